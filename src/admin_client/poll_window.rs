@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::batch::FeedId;
 use crate::pacing::{
-    Direction, Grant, InFlightWindow, PacedTransfer, PathController, SMALLEST_REQUEST,
+    Direction, Grant, InFlightWindow, MIN_REQUEST_BYTES, PacedTransfer, PathController,
 };
 use crate::shard::driver::clock::Clock;
 
@@ -87,33 +87,33 @@ impl PollWindow {
     fn try_admit(&self, bytes: u64) -> Option<AdmittedPoll<'_>> {
         let now = self.clock.now();
         let mut paced = self.paced.borrow_mut();
-        paced.window.poll_turn(now);
-        if !paced.window.admit(ONLY_FEED, bytes) {
+        paced.window.pop_admitted_feed(now);
+        if !paced.window.admit_or_enqueue(ONLY_FEED, bytes) {
             return None;
         }
         let lane = paced.lane_for(bytes);
         paced.lanes[lane] += bytes;
         paced.last_number += 1;
         let number = paced.last_number;
-        let transfer = PacedTransfer { feed: ONLY_FEED, bytes, allowance: paced.allowance() };
-        paced.window.begin(now, number, transfer);
+        let transfer = PacedTransfer { feed: ONLY_FEED, bytes, allowed_bytes: paced.allowance() };
+        paced.window.begin_request(now, number, transfer);
         Some(AdmittedPoll { polls: self, number, lane, bytes, has_succeeded: false })
     }
 }
 
 impl PacedPolls {
     fn connections(&self) -> usize {
-        self.window.grant().connections.min(MAX_LANES)
+        self.window.grant().max_read_connections.min(MAX_LANES)
     }
 
     fn allowance(&self) -> u64 {
-        self.window.allowance(self.connections())
+        self.window.max_request_bytes(self.connections())
     }
 
     /// Chooses the least loaded connection for a poll. A small poll always uses the first
     /// connection, because it is not worth the login that a further connection needs.
     fn lane_for(&self, bytes: u64) -> usize {
-        let lanes = if bytes < SMALLEST_REQUEST / 2 { 1 } else { self.connections() };
+        let lanes = if bytes < MIN_REQUEST_BYTES / 2 { 1 } else { self.connections() };
         (0..lanes).min_by_key(|lane| self.lanes[*lane]).unwrap_or(0)
     }
 }
@@ -137,13 +137,16 @@ impl Drop for AdmittedPoll<'_> {
         let now = self.polls.clock.now();
         let PacedPolls { controller, window, lanes, .. } = &mut *self.polls.paced.borrow_mut();
         lanes[self.lane] -= self.bytes;
-        window.end(now, self.number, self.has_succeeded);
+        window.end_request(now, self.number, self.has_succeeded);
         if let Some(report) = window.poll_report(now.mono)
             && controller.handle_report(now.mono, 0, report)
         {
             // Pacing in time is turned off. A waiting poll is woken only when another poll ends,
             // and there is no timer that could release it later.
-            window.handle_grant(Grant { spread: Duration::ZERO, ..controller.grant(now.mono, 0) });
+            window.handle_grant(Grant {
+                stagger_period: Duration::ZERO,
+                ..controller.grant(now.mono, 0)
+            });
         }
         self.polls.freed.notify_one();
     }

@@ -34,24 +34,24 @@ pub const ENTRIES_PER_MS: usize = 8;
 /// Schedules the saves of one state file.
 #[derive(Debug)]
 pub struct Lane {
-    interval: Duration,
+    min_save_interval: Duration,
     /// How long the last save took.
     last_save_duration: Duration,
     /// The minimum time from the start of the last save to the start of an urgent save.
-    barrier_gap: Duration,
+    min_urgent_save_interval: Duration,
     /// The generation of the latest save that was started.
-    generation: u64,
+    started_generation: u64,
     /// The generation of the latest save that succeeded.
-    durable: u64,
+    durable_generation: u64,
     has_unsaved_changes: bool,
-    has_barrier: bool,
-    last_start: Option<Millis>,
+    needs_urgent_save: bool,
+    last_save_started_at: Option<Millis>,
     /// While a save is running, the position of each feed that it writes.
-    in_flight: Option<Vec<(FeedId, u64)>>,
-    retry_at: Option<Millis>,
+    positions_being_saved: Option<Vec<(FeedId, u64)>>,
+    save_retry_at: Option<Millis>,
     backoff: Backoff,
-    saves: u64,
-    failures: u64,
+    successful_save_count: u64,
+    failed_save_count: u64,
 }
 
 /// The result of a save.
@@ -70,25 +70,25 @@ impl Lane {
     /// on disk.
     pub fn new(interval: Duration, generation: u64) -> Lane {
         Lane {
-            interval,
+            min_save_interval: interval,
             last_save_duration: Duration::ZERO,
-            barrier_gap: Duration::ZERO,
-            generation,
-            durable: generation,
+            min_urgent_save_interval: Duration::ZERO,
+            started_generation: generation,
+            durable_generation: generation,
             has_unsaved_changes: false,
-            has_barrier: false,
-            last_start: None,
-            in_flight: None,
-            retry_at: None,
+            needs_urgent_save: false,
+            last_save_started_at: None,
+            positions_being_saved: None,
+            save_retry_at: None,
             backoff: Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_LONGEST),
-            saves: 0,
-            failures: 0,
+            successful_save_count: 0,
+            failed_save_count: 0,
         }
     }
 
     /// Changes the minimum time between ordinary saves, counted from the last save.
     pub fn set_interval(&mut self, interval: Duration) {
-        self.interval = interval;
+        self.min_save_interval = interval;
     }
 
     /// Records that a feed's position has moved, so that a save becomes due.
@@ -99,18 +99,18 @@ impl Lane {
     /// Requests an urgent save, and returns the generation to wait for.
     pub fn barrier(&mut self) -> u64 {
         self.has_unsaved_changes = true;
-        self.has_barrier = true;
-        self.generation + 1
+        self.needs_urgent_save = true;
+        self.started_generation + 1
     }
 
     /// True once the save of `generation`, or a later one, is on disk.
     pub fn reached(&self, generation: u64) -> bool {
-        self.durable >= generation || sabotage::is(Sabotage::AckBeforeDurable)
+        self.durable_generation >= generation || sabotage::is(Sabotage::AckBeforeDurable)
     }
 
     /// The generation on disk.
     pub fn durable(&self) -> u64 {
-        self.durable
+        self.durable_generation
     }
 
     /// Whether the last save failed. Feeds must not send while this is true.
@@ -120,26 +120,28 @@ impl Lane {
 
     /// The numbers of saves that have succeeded and that have failed.
     pub fn totals(&self) -> (u64, u64) {
-        (self.saves, self.failures)
+        (self.successful_save_count, self.failed_save_count)
     }
 
     /// Whether no save is pending or running.
     pub fn is_quiet(&self) -> bool {
-        !self.has_unsaved_changes && self.in_flight.is_none()
+        !self.has_unsaved_changes && self.positions_being_saved.is_none()
     }
 
     /// When to call [`Lane::start`] next, if a save is pending.
     pub fn due_at(&self) -> Option<Millis> {
-        if !self.has_unsaved_changes || self.in_flight.is_some() {
+        if !self.has_unsaved_changes || self.positions_being_saved.is_some() {
             return None;
         }
-        if let Some(at) = self.retry_at {
+        if let Some(at) = self.save_retry_at {
             return Some(at);
         }
-        let usual = self.interval.max(pace(self.last_save_duration));
-        match self.last_start {
-            Some(last) if !self.has_barrier => Some(last + usual),
-            Some(last) if !self.barrier_gap.is_zero() => Some(last + self.barrier_gap.min(usual)),
+        let usual = self.min_save_interval.max(min_interval_after_save(self.last_save_duration));
+        match self.last_save_started_at {
+            Some(last) if !self.needs_urgent_save => Some(last + usual),
+            Some(last) if !self.min_urgent_save_interval.is_zero() => {
+                Some(last + self.min_urgent_save_interval.min(usual))
+            }
             _ => Some(Millis(0)),
         }
     }
@@ -154,15 +156,16 @@ impl Lane {
         if self.due_at()? > now {
             return None;
         }
-        self.generation += 1;
+        self.started_generation += 1;
         self.has_unsaved_changes = false;
-        self.has_barrier = false;
-        self.retry_at = None;
-        self.last_start = Some(now);
+        self.needs_urgent_save = false;
+        self.save_retry_at = None;
+        self.last_save_started_at = Some(now);
         let positions = positions();
-        self.barrier_gap = Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
-        self.in_flight = Some(positions);
-        Some(self.generation)
+        self.min_urgent_save_interval =
+            Duration::from_millis((positions.len() / ENTRIES_PER_MS) as u64);
+        self.positions_being_saved = Some(positions);
+        Some(self.started_generation)
     }
 
     /// Handles the completion of a save.
@@ -173,34 +176,36 @@ impl Lane {
         is_durable: bool,
         rng: &mut fastrand::Rng,
     ) -> Saved {
-        let Some(positions) = self.in_flight.take_if(|_| generation == self.generation) else {
+        let Some(positions) =
+            self.positions_being_saved.take_if(|_| generation == self.started_generation)
+        else {
             return Saved::Unexpected;
         };
         if is_durable {
             assert!(
-                generation > self.durable,
+                generation > self.durable_generation,
                 "I4: generation {generation} after {}",
-                self.durable
+                self.durable_generation
             );
-            self.durable = generation;
+            self.durable_generation = generation;
             self.last_save_duration =
-                self.last_start.map_or(Duration::ZERO, |start| now.since(start));
+                self.last_save_started_at.map_or(Duration::ZERO, |start| now.since(start));
             self.backoff.reset();
-            self.saves += 1;
+            self.successful_save_count += 1;
             return Saved::Durable(positions);
         }
         // The next save includes the changes of the failed one, so a feed that waits for the failed
         // generation may continue as soon as any later one is on disk.
         self.has_unsaved_changes = true;
-        self.failures += 1;
-        self.retry_at = Some(now + self.backoff.failed(rng));
+        self.failed_save_count += 1;
+        self.save_retry_at = Some(now + self.backoff.failed(rng));
         Saved::Failed
     }
 }
 
 /// The minimum time between the starts of two saves, if the first one `took` this long. A save
 /// counts as taking at least 1 ms.
-fn pace(took: Duration) -> Duration {
+fn min_interval_after_save(took: Duration) -> Duration {
     let took = took.max(Duration::from_millis(1));
     took.saturating_mul(PACE).min(took.saturating_add(PACE_LONGEST))
 }

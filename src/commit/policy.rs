@@ -15,26 +15,32 @@ use crate::time::Millis;
 #[derive(Debug)]
 pub(crate) struct CommitPolicy {
     mode: SourceMode,
-    threshold: u32,
+    degraded_after_failures: u32,
     degraded_after: Duration,
     backoff: Backoff,
-    failing: Option<FailingCommits>,
+    failing_commits: Option<FailingCommits>,
 }
 
 /// A series of failed commits.
 #[derive(Debug)]
 struct FailingCommits {
-    since: Millis,
+    first_failed_at: Millis,
     /// When to try the commit again, or `None` if the source has stopped.
     retry_at: Option<Millis>,
-    error: String,
+    last_error: String,
 }
 
 impl CommitPolicy {
     pub fn new(mode: SourceMode, plan: &DeliveryPlan) -> CommitPolicy {
         let (threshold, degraded_after) = (plan.commit_failure_threshold, plan.degraded_after);
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        CommitPolicy { mode, threshold, degraded_after, backoff, failing: None }
+        CommitPolicy {
+            mode,
+            degraded_after_failures: threshold,
+            degraded_after,
+            backoff,
+            failing_commits: None,
+        }
     }
 
     /// Changes the mode. A plug-in's mode is known only once the plug-in is loaded.
@@ -43,71 +49,73 @@ impl CommitPolicy {
     }
 
     pub fn may_commit(&self, now: Millis) -> bool {
-        self.failing.is_none() || self.retry_at().is_some_and(|at| at <= now)
+        self.failing_commits.is_none() || self.commit_retry_at().is_some_and(|at| at <= now)
     }
 
-    pub fn retry_at(&self) -> Option<Millis> {
-        self.failing.as_ref()?.retry_at
+    pub fn commit_retry_at(&self) -> Option<Millis> {
+        self.failing_commits.as_ref()?.retry_at
     }
 
     /// Returns whether the commit is retried. If not, the source must stop.
     pub fn handle_failure(&mut self, now: Millis, error: String, rng: &mut fastrand::Rng) -> bool {
         let retry_at = match self.mode {
             SourceMode::Cdc => Some(now + self.backoff.failed(rng)),
-            SourceMode::Polling { .. } => Some(now + self.backoff.first),
+            SourceMode::Polling { .. } => Some(now + self.backoff.first_delay),
             SourceMode::Opaque => None,
         };
-        let since = self.failing.as_ref().map_or(now, |failing| failing.since);
-        self.failing = Some(FailingCommits { since, retry_at, error });
+        let since = self.failing_commits.as_ref().map_or(now, |failing| failing.first_failed_at);
+        self.failing_commits =
+            Some(FailingCommits { first_failed_at: since, retry_at, last_error: error });
         retry_at.is_some()
     }
 
     /// Forgets the failures, after a successful commit or an operator's restart.
     pub fn reset(&mut self) {
         self.backoff.reset();
-        self.failing = None;
+        self.failing_commits = None;
     }
 
     /// If the source counts as `Degraded`, returns since when its commits have failed, and the last
     /// error.
-    pub fn degraded(&self, now: Millis) -> Option<(Millis, &str)> {
-        let FailingCommits { since, error, .. } = self.failing.as_ref()?;
-        let is_degraded =
-            self.backoff.failures >= self.threshold || now.since(*since) > self.degraded_after;
+    pub fn degraded_since_and_error(&self, now: Millis) -> Option<(Millis, &str)> {
+        let FailingCommits { first_failed_at: since, last_error: error, .. } =
+            self.failing_commits.as_ref()?;
+        let is_degraded = self.backoff.failures >= self.degraded_after_failures
+            || now.since(*since) > self.degraded_after;
         is_degraded.then_some((*since, error))
     }
 }
 
 /// `first`, doubled `times` times and capped at `longest`.
-pub(crate) fn doubled(first: Duration, longest: Duration, times: u32) -> Duration {
+pub(crate) fn exponential_delay(first: Duration, longest: Duration, times: u32) -> Duration {
     first.saturating_mul(1 << times.min(20)).min(longest)
 }
 
 /// Shortens `wait` by a random part of up to a quarter, so that operations that failed together do
 /// not retry together.
-pub(crate) fn jittered(wait: Duration, rng: &mut fastrand::Rng) -> Duration {
+pub(crate) fn shorten_by_jitter(wait: Duration, rng: &mut fastrand::Rng) -> Duration {
     wait - wait.mul_f64(rng.f64() / 4.0)
 }
 
 /// Exponential back-off with jitter between two bounds; any success resets it.
 #[derive(Clone, Debug)]
 pub struct Backoff {
-    first: Duration,
-    longest: Duration,
+    first_delay: Duration,
+    max_delay: Duration,
     failures: u32,
 }
 
 impl Backoff {
     /// The delay starts at `first` and doubles up to `longest`.
     pub fn new(first: Duration, longest: Duration) -> Backoff {
-        Backoff { first, longest: longest.max(first), failures: 0 }
+        Backoff { first_delay: first, max_delay: longest.max(first), failures: 0 }
     }
 
     /// Counts a failure and returns how long to wait.
     pub fn failed(&mut self, rng: &mut fastrand::Rng) -> Duration {
-        let wait = doubled(self.first, self.longest, self.failures);
+        let wait = exponential_delay(self.first_delay, self.max_delay, self.failures);
         self.failures = self.failures.saturating_add(1);
-        jittered(wait, rng)
+        shorten_by_jitter(wait, rng)
     }
 
     /// Resets the delay after a success.

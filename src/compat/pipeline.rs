@@ -32,7 +32,7 @@ impl Conns {
 
     /// Ends all of a feed's visits.
     pub fn leave(&mut self, feed: FeedId, out: &mut Vec<Command>) {
-        commands(out, |out| self.end_visits(feed, out));
+        commands(out, |out| self.release_other_node_slots(feed, out));
     }
 
     /// Closes the slot if no feed uses or visits it.
@@ -42,7 +42,7 @@ impl Conns {
 
     /// Dials the slots that are due, and returns the time of the next dial.
     pub fn dial(&mut self, now: Millis, out: &mut Vec<Command>) -> Option<Millis> {
-        commands(out, |out| self.dial_due(now, out))
+        commands(out, |out| self.dial_due_slots(now, out))
     }
 
     /// Closes a slot that is up.

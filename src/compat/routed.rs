@@ -13,7 +13,7 @@ use crate::ingest::postgres_cdc::source::PostgresCdc;
 use crate::pg_wire::Lsn;
 use crate::shard::event::CaptureSpec;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::routed::RoutedSpec;
+use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SourceStatus};
 use crate::statefile::CaptureCounters;
 use crate::statefile::routed::{DeliveryCounters, RoutedState};
@@ -61,17 +61,17 @@ impl Router {
     }
 }
 
-impl From<CaptureSpec> for RoutedSpec {
-    fn from(spec: CaptureSpec) -> RoutedSpec {
+impl From<CaptureSpec> for RoutedFeedSpec {
+    fn from(spec: CaptureSpec) -> RoutedFeedSpec {
         let CaptureSpec { id, plan, saved, carried, generation, accept_gap } = spec;
-        RoutedSpec {
-            offsets: None,
+        RoutedFeedSpec {
+            saved_exactly_once_offsets: None,
             id,
             plan: DeliveryPlan::of(&plan),
-            saved: saved.clone().map(|saved| RoutedState::from(saved).delivery),
+            saved_delivery_state: saved.clone().map(|saved| RoutedState::from(saved).delivery),
             source: Box::new(PostgresCdc::new(id, plan, saved, accept_gap)),
-            carried: carried.into_iter().map(RoutedState::from).collect(),
-            generation,
+            entries_of_earlier_configs: carried.into_iter().map(RoutedState::from).collect(),
+            state_file_generation: generation,
         }
     }
 }
@@ -79,7 +79,10 @@ impl From<CaptureSpec> for RoutedSpec {
 impl Pipeline {
     /// Every Postgres capture as status shows it.
     pub fn captures(&self, now: Now) -> Vec<CaptureSnapshot> {
-        self.routed(now).into_iter().filter_map(RoutedSnapshot::into_capture).collect()
+        self.routed_status_reports(now)
+            .into_iter()
+            .filter_map(RoutedSnapshot::into_capture)
+            .collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::driver::files::read_state_files;
 use crate::statefile::format::{
-    Fault, FormatError, LATEST, VERSION, WITH_CHECKPOINTS, decode_up_to,
+    Fault, FormatError, LATEST_VERSION, OPAQUE_CHECKPOINT_VERSION, VERSION, decode_up_to_version,
 };
 use crate::statefile::inspect::{FoundFile, StateError};
 use crate::statefile::{SourceState, StateFiles};
@@ -15,7 +15,7 @@ use crate::statefile::{SourceState, StateFiles};
 /// Decodes a state file. `file` names the file in errors. If its last component is a state file
 /// name, the source and shard must match that name.
 pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
-    decode_up_to(VERSION, bytes, file).map(|read| read.state)
+    decode_up_to_version(VERSION, bytes, file).map(|read| read.state)
 }
 
 /// Every state file of the directory, in order of name; an unusable one is listed with its error.
@@ -41,8 +41,8 @@ fn released(files: StateFiles) -> Vec<FoundFile> {
         let (source, shard) = (&file.source, file.shard);
         let seen = match (files.opaque(source, shard), files.snapshots(source, shard)) {
             ([], []) => continue,
-            (_, []) => WITH_CHECKPOINTS,
-            _ => LATEST,
+            (_, []) => OPAQUE_CHECKPOINT_VERSION,
+            _ => LATEST_VERSION,
         };
         let fault = Fault::NewerVersion { seen, known: VERSION };
         file.state = Err(FormatError { file: file.file.clone(), fault }.into());

@@ -1,10 +1,10 @@
-//! The released `Waiter` and `Purpose` of a request, and their conversions.
+//! The released `RequestOrigin` and `RequestPurpose` of a request, and their conversions.
 
 use crate::batch::FeedId;
 use crate::fanout::producer::Token;
 use crate::shard::event::{ConnId, Ticket};
 use crate::shard::pipeline::conns::Conns;
-use crate::shard::pipeline::waiter::{Purpose, Waiter};
+use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 
 /// The recipient of a reply. The round identifies replies to an abandoned attempt.
 #[derive(Clone, Copy, Debug)]
@@ -65,68 +65,69 @@ pub enum ReleasedPurpose {
 impl Conns {
     /// The slot and the recipient of this reply.
     pub fn answered(&mut self, ticket: Ticket) -> Option<(ConnId, ReleasedWaiter)> {
-        let (conn, Waiter { feed, round, purpose }) = self.take_waiter(ticket)?;
+        let (conn, RequestOrigin { feed, feed_attempt_number: round, purpose }) =
+            self.take_pending_request(ticket)?;
         Some((conn, ReleasedWaiter { feed, round, purpose: purpose.into() }))
     }
 }
 
-impl From<ReleasedWaiter> for Waiter {
-    fn from(ReleasedWaiter { feed, round, purpose }: ReleasedWaiter) -> Waiter {
-        Waiter { feed, round, purpose: purpose.into() }
+impl From<ReleasedWaiter> for RequestOrigin {
+    fn from(ReleasedWaiter { feed, round, purpose }: ReleasedWaiter) -> RequestOrigin {
+        RequestOrigin { feed, feed_attempt_number: round, purpose: purpose.into() }
     }
 }
 
-impl From<ReleasedPurpose> for Purpose {
-    fn from(value: ReleasedPurpose) -> Purpose {
+impl From<ReleasedPurpose> for RequestPurpose {
+    fn from(value: ReleasedPurpose) -> RequestPurpose {
         match value {
-            ReleasedPurpose::UpstreamTopic => Purpose::UpstreamTopic,
-            ReleasedPurpose::DownstreamTopic => Purpose::DownstreamTopic,
-            ReleasedPurpose::Roster => Purpose::Roster,
-            ReleasedPurpose::UpstreamRoster => Purpose::UpstreamRoster,
-            ReleasedPurpose::Primary => Purpose::Primary,
-            ReleasedPurpose::Vote => Purpose::Vote,
-            ReleasedPurpose::Tail => Purpose::Tail,
-            ReleasedPurpose::Locate => Purpose::Locate,
-            ReleasedPurpose::CompareDownstream => Purpose::CompareDownstream,
-            ReleasedPurpose::CompareUpstream => Purpose::CompareUpstream,
-            ReleasedPurpose::CompareSaved => Purpose::CompareSaved,
-            ReleasedPurpose::Identity => Purpose::Identity,
-            ReleasedPurpose::Earliest => Purpose::Earliest,
-            ReleasedPurpose::Watch => Purpose::Watch,
-            ReleasedPurpose::Poll => Purpose::Poll,
-            ReleasedPurpose::Send => Purpose::Send,
-            ReleasedPurpose::List => Purpose::ListTopics,
-            ReleasedPurpose::Look => Purpose::InactiveLookup,
-            ReleasedPurpose::Vet => Purpose::VerifyNode,
+            ReleasedPurpose::UpstreamTopic => RequestPurpose::UpstreamTopic,
+            ReleasedPurpose::DownstreamTopic => RequestPurpose::DownstreamTopic,
+            ReleasedPurpose::Roster => RequestPurpose::Roster,
+            ReleasedPurpose::UpstreamRoster => RequestPurpose::UpstreamRoster,
+            ReleasedPurpose::Primary => RequestPurpose::Primary,
+            ReleasedPurpose::Vote => RequestPurpose::Vote,
+            ReleasedPurpose::Tail => RequestPurpose::Tail,
+            ReleasedPurpose::Locate => RequestPurpose::Locate,
+            ReleasedPurpose::CompareDownstream => RequestPurpose::CompareDownstream,
+            ReleasedPurpose::CompareUpstream => RequestPurpose::CompareUpstream,
+            ReleasedPurpose::CompareSaved => RequestPurpose::CompareSaved,
+            ReleasedPurpose::Identity => RequestPurpose::Identity,
+            ReleasedPurpose::Earliest => RequestPurpose::Earliest,
+            ReleasedPurpose::Watch => RequestPurpose::Watch,
+            ReleasedPurpose::Poll => RequestPurpose::Poll,
+            ReleasedPurpose::Send => RequestPurpose::Send,
+            ReleasedPurpose::List => RequestPurpose::ListTopics,
+            ReleasedPurpose::Look => RequestPurpose::InactiveLookup,
+            ReleasedPurpose::Vet => RequestPurpose::VerifyNode,
             ReleasedPurpose::Capture(token) => token.into(),
         }
     }
 }
 
-impl From<Purpose> for ReleasedPurpose {
-    fn from(value: Purpose) -> ReleasedPurpose {
+impl From<RequestPurpose> for ReleasedPurpose {
+    fn from(value: RequestPurpose) -> ReleasedPurpose {
         match value {
-            Purpose::UpstreamTopic => ReleasedPurpose::UpstreamTopic,
-            Purpose::DownstreamTopic => ReleasedPurpose::DownstreamTopic,
-            Purpose::Roster => ReleasedPurpose::Roster,
-            Purpose::UpstreamRoster => ReleasedPurpose::UpstreamRoster,
-            Purpose::Primary => ReleasedPurpose::Primary,
-            Purpose::Vote => ReleasedPurpose::Vote,
-            Purpose::Tail => ReleasedPurpose::Tail,
-            Purpose::Locate => ReleasedPurpose::Locate,
-            Purpose::CompareDownstream => ReleasedPurpose::CompareDownstream,
-            Purpose::CompareUpstream => ReleasedPurpose::CompareUpstream,
-            Purpose::CompareSaved => ReleasedPurpose::CompareSaved,
-            Purpose::Identity => ReleasedPurpose::Identity,
-            Purpose::Earliest => ReleasedPurpose::Earliest,
-            Purpose::Watch => ReleasedPurpose::Watch,
-            Purpose::Poll => ReleasedPurpose::Poll,
-            Purpose::Send => ReleasedPurpose::Send,
-            Purpose::ListTopics => ReleasedPurpose::List,
-            Purpose::InactiveLookup => ReleasedPurpose::Look,
-            Purpose::VerifyNode => ReleasedPurpose::Vet,
-            Purpose::RoutedSend(queue) => ReleasedPurpose::Capture(Token::Send(queue)),
-            Purpose::RoutedTopic(topic) => ReleasedPurpose::Capture(Token::Ensure(topic)),
+            RequestPurpose::UpstreamTopic => ReleasedPurpose::UpstreamTopic,
+            RequestPurpose::DownstreamTopic => ReleasedPurpose::DownstreamTopic,
+            RequestPurpose::Roster => ReleasedPurpose::Roster,
+            RequestPurpose::UpstreamRoster => ReleasedPurpose::UpstreamRoster,
+            RequestPurpose::Primary => ReleasedPurpose::Primary,
+            RequestPurpose::Vote => ReleasedPurpose::Vote,
+            RequestPurpose::Tail => ReleasedPurpose::Tail,
+            RequestPurpose::Locate => ReleasedPurpose::Locate,
+            RequestPurpose::CompareDownstream => ReleasedPurpose::CompareDownstream,
+            RequestPurpose::CompareUpstream => ReleasedPurpose::CompareUpstream,
+            RequestPurpose::CompareSaved => ReleasedPurpose::CompareSaved,
+            RequestPurpose::Identity => ReleasedPurpose::Identity,
+            RequestPurpose::Earliest => ReleasedPurpose::Earliest,
+            RequestPurpose::Watch => ReleasedPurpose::Watch,
+            RequestPurpose::Poll => ReleasedPurpose::Poll,
+            RequestPurpose::Send => ReleasedPurpose::Send,
+            RequestPurpose::ListTopics => ReleasedPurpose::List,
+            RequestPurpose::InactiveLookup => ReleasedPurpose::Look,
+            RequestPurpose::VerifyNode => ReleasedPurpose::Vet,
+            RequestPurpose::RoutedSend(queue) => ReleasedPurpose::Capture(Token::Send(queue)),
+            RequestPurpose::RoutedTopic(topic) => ReleasedPurpose::Capture(Token::Ensure(topic)),
         }
     }
 }

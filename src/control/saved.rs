@@ -13,7 +13,7 @@ use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
 use crate::sabotage::{self, Sabotage};
-use crate::shard::routed::RoutedSpec;
+use crate::shard::routed::RoutedFeedSpec;
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, OpaqueState, SourceState, StateFiles};
@@ -217,7 +217,7 @@ impl SavedRouted {
         id: FeedId,
         plan: &RoutedPlan,
         accept_gap: bool,
-    ) -> Result<(RoutedSpec, Option<String>), String> {
+    ) -> Result<(RoutedFeedSpec, Option<String>), String> {
         let SavedRouted { entry, mut carried, generation, .. } = self;
         let offsets =
             carried.iter().position(RoutedState::has_offsets).map(|at| carried.remove(at));
@@ -235,7 +235,18 @@ impl SavedRouted {
             (opened, _) => (opened?, None),
         };
         let plan = plan.delivery.clone();
-        Ok((RoutedSpec { id, plan, source, saved, offsets, carried, generation }, refused))
+        Ok((
+            RoutedFeedSpec {
+                id,
+                plan,
+                source,
+                saved_delivery_state: saved,
+                saved_exactly_once_offsets: offsets,
+                entries_of_earlier_configs: carried,
+                state_file_generation: generation,
+            },
+            refused,
+        ))
     }
 }
 
@@ -523,6 +534,9 @@ mod tests {
         assert!(open("fail").is_err_and(|why| why.contains("cannot be decoded")));
         let (spec, refused) = open("reset").unwrap();
         assert!(refused.is_some());
-        assert_eq!(spec.saved.map(|it| (it.epoch, it.counters.resets)), Some((5, 1)));
+        assert_eq!(
+            spec.saved_delivery_state.map(|it| (it.epoch, it.counters.resets)),
+            Some((5, 1))
+        );
     }
 }

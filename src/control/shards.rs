@@ -62,7 +62,7 @@ impl ShardSet {
             // A broker in the shard's own thread has no link that pacing could protect.
             let paced_shards = options.in_process.is_none().then(|| options.sizing.shards());
             let make = move || match paced_shards {
-                Some(shards) => Pipeline::paced(pipeline, shards),
+                Some(shards) => Pipeline::with_pacing(pipeline, shards),
                 None => Pipeline::new(pipeline),
             };
             // The thread is not joined: its last message reports that it has ended.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Control;
 use crate::batch::SourceKey;
 use crate::shard::event::Input;
-use crate::shard::pipeline::leaving::Removed;
+use crate::shard::pipeline::leaving::RemovedSource;
 
 /// How often a task checks what it waits for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -52,11 +52,11 @@ impl Stopping {
         self.0.borrow().is_empty()
     }
 
-    pub fn handle_removed(&self, removed: &Removed) {
+    pub fn handle_removed(&self, removed: &RemovedSource) {
         let mut sources = self.0.borrow_mut();
         if let Some(progress) = sources.get_mut(&removed.source).filter(|it| it.shards > 0) {
             progress.shards -= 1;
-            progress.is_drained &= removed.is_drained;
+            progress.is_drained &= removed.was_drained_in_time;
         }
     }
 

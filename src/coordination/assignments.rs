@@ -144,7 +144,7 @@ impl Assignments {
             awaited.extend(is_urgent.then(|| unit.clone()));
             self.mark(unit, is_urgent);
         }
-        if !file.state.captures.is_empty() || !file.opaque.is_empty() {
+        if !file.state.captures.is_empty() || !file.opaque_entries.is_empty() {
             let (unit, new) =
                 (Unit::of_source(&source), Record { file: Some(file), ..Record::default() });
             let size = new.encode().len();

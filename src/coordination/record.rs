@@ -70,17 +70,20 @@ impl Record {
         let [control, file] = parts.map(|part| part.map(format::with_padding));
         let fault = |error: format::FormatError| error.fault;
         let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;
-        let file = file.map(|it| format::decode_up_to(format::LATEST, &it, "")).transpose();
+        let file = file
+            .map(|it| format::decode_up_to_version(format::LATEST_VERSION, &it, ""))
+            .transpose();
         let record = Record { control: control.unwrap_or_default(), file: file.map_err(fault)? };
-        let is_own = |StateFile { state, opaque, .. }: &StateFile| match &state.feeds[..] {
-            [] => unit.topic.is_none(),
-            [entry] => {
-                of_entry(&state.source, entry) == *unit
-                    && state.captures.is_empty()
-                    && opaque.is_empty()
-            }
-            _ => false,
-        };
+        let is_own =
+            |StateFile { state, opaque_entries: opaque, .. }: &StateFile| match &state.feeds[..] {
+                [] => unit.topic.is_none(),
+                [entry] => {
+                    of_entry(&state.source, entry) == *unit
+                        && state.captures.is_empty()
+                        && opaque.is_empty()
+                }
+                _ => false,
+            };
         match record.file.iter().all(|file| file.state.source == unit.source && is_own(file)) {
             true => Ok(record),
             false => Err(Fault::BadBody("it holds the position of something else".into())),

@@ -113,19 +113,19 @@ pub fn name(bytes: &[u8]) -> Option<&str> {
 /// Appends a dead letter's user headers: the reason and the intended destination. A name that does
 /// not fit a header is truncated.
 pub fn dead_letter_headers(out: &mut Vec<u8>, reason: Reason, stream: &[u8], topic: &[u8]) {
-    reason_headers(out, reason.as_str(), stream, topic);
+    write_reason_headers(out, reason.as_str(), stream, topic);
 }
 
 /// Like [`dead_letter_headers`], with the reason as text, for reasons outside [`Reason`].
-pub(super) fn reason_headers(out: &mut Vec<u8>, reason: &str, stream: &[u8], topic: &[u8]) {
+pub(super) fn write_reason_headers(out: &mut Vec<u8>, reason: &str, stream: &[u8], topic: &[u8]) {
     encode_header(out, "tidegate_reason", reason);
     for (key, value) in [("tidegate_stream", stream), ("tidegate_topic", topic)] {
-        truncated_header(out, key, &String::from_utf8_lossy(value));
+        write_truncated_header(out, key, &String::from_utf8_lossy(value));
     }
 }
 
 /// Appends a header with as much of `text` as fits, unless that is empty.
-pub(super) fn truncated_header(out: &mut Vec<u8>, key: &str, text: &str) {
+pub(super) fn write_truncated_header(out: &mut Vec<u8>, key: &str, text: &str) {
     encode_header(out, key, &text[..text.floor_char_boundary(LONGEST_NAME)]);
 }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::admission::{Reason, judge};
 use super::partition::{self, PartitionRequest};
 use super::route::{BoundRoute, Columns};
-use super::transform::{encode, selected_text};
+use super::transform::{encode_payload, routing_value_text};
 use crate::batch::TopicName;
 use crate::config::{
     DeliveryPlan, MqttFilter, OnMissingDestination, PartitionBy, RouteTransform, RoutingPlan,
@@ -49,7 +49,7 @@ pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str)
 
 /// Appends the values that routed one message, apart from its stream and topic.
 pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Columns) {
-    match route.origin.as_deref() {
+    match route.dead_letter_origin.as_deref() {
         Some(RouteOrigin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
         Some(RouteOrigin::Mapping(value)) => encode_header(out, MATCH, value),
         None => false,
@@ -77,8 +77,8 @@ pub(super) fn write_unmapped(
 ) {
     if let Some(selector) = plan.route().and_then(|it| it.topic.as_ref())
         && selector.header().is_some()
-        && route.origin.is_none()
-        && let Some(value) = selected_text(plan, selector, &[], request_headers)
+        && route.dead_letter_origin.is_none()
+        && let Some(value) = routing_value_text(plan, selector, &[], request_headers)
     {
         encode_header(out, MATCH, &String::from_utf8_lossy(&value));
     }
@@ -169,7 +169,7 @@ impl<'a> DeadLetterMessage<'a> {
             return Some(self.payload.to_vec());
         };
         let mut out = Vec::new();
-        encode(encoding, self.payload, origin_us, &mut out).ok()?;
+        encode_payload(encoding, self.payload, origin_us, &mut out).ok()?;
         Some(out)
     }
 
@@ -222,7 +222,7 @@ impl<'a> DeadLetterMessage<'a> {
         let later = || plan.transforms.iter().rev().take_while(|it| it.name() != "route");
         let is_header = selector.header().is_some();
         let may_lack = is_header || later().next().is_some();
-        let read = selected_text(plan, selector, self.payload, self.own_headers);
+        let read = routing_value_text(plan, selector, self.payload, self.own_headers);
         let is_intact = read.is_some() && (is_header || later().all(Transform::is_removal));
         if recorded.is_none() && is_same && may_lack && !is_intact {
             // `on_missing_destination` has not seen a message that `encode` refused.
@@ -282,7 +282,7 @@ impl<'a> DeadLetterMessage<'a> {
         });
         let is_same = self.header(KEYED_BY).unwrap_or_default() == keyed_by(plan);
         if let Some(selector) = plan.partition_key().filter(|_| !is_same)
-            && let Some(key) = selected_text(plan, selector, self.payload, self.own_headers)
+            && let Some(key) = routing_value_text(plan, selector, self.payload, self.own_headers)
         {
             return Some(PartitionRequest::Hash(partition::hash(&key)));
         }

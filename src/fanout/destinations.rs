@@ -21,7 +21,7 @@ use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
-use super::transform::UNREADABLE;
+use super::transform::UNREADABLE_PAYLOAD_REASON;
 use crate::batch::TopicName;
 use crate::config::BreakerPlan;
 use crate::iggy_wire::SendTo;
@@ -98,30 +98,30 @@ pub struct Destination {
     pub most_record: usize,
     /// Whether `exactly_once` blocks sends, because it has yet to read the topic back and save its
     /// offsets.
-    pub(crate) is_held: bool,
+    pub(crate) is_held_by_exactly_once: bool,
     /// Whether `last_error` means that the Iggy user lacks a permission.
-    is_denied: bool,
-    stream_key: Box<[u8]>,
-    topic_key: Box<[u8]>,
+    is_permission_denied: bool,
+    stream_name_bytes: Box<[u8]>,
+    topic_name_bytes: Box<[u8]>,
 }
 
 impl Destination {
     /// Replaces the latest error.
-    pub(crate) fn set_error(&mut self, text: &str) {
+    pub(crate) fn set_last_error(&mut self, text: &str) {
         self.last_error = Some(text.into());
-        self.is_denied = false;
+        self.is_permission_denied = false;
     }
 
     /// Counts a failed request, which becomes the latest error.
     pub(crate) fn count_failure(&mut self, text: &str, is_denied: bool) {
         self.counters.errors += 1;
         self.last_error = Some(text.into());
-        self.is_denied = is_denied;
+        self.is_permission_denied = is_denied;
     }
 
     /// Whether the latest error means that the Iggy user lacks a permission.
-    pub(crate) fn is_denied(&self) -> bool {
-        self.is_denied
+    pub(crate) fn is_permission_denied(&self) -> bool {
+        self.is_permission_denied
     }
 
     /// The topic's partition count, once it has been looked up.
@@ -130,7 +130,7 @@ impl Destination {
     }
 
     /// The partition count of an admitted destination, once known.
-    pub(crate) fn live_partitions(&self) -> Option<u32> {
+    pub(crate) fn admitted_partition_count(&self) -> Option<u32> {
         self.partitions().filter(|_| self.is_live())
     }
 
@@ -150,20 +150,20 @@ impl Destination {
 #[derive(Debug)]
 pub struct Destinations {
     entries: Vec<Destination>,
-    by_name: HashTable<u32>,
+    entry_index_by_name: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    recent: Recent,
-    breaker: BreakerPlan,
+    recent_lookup_cache: Recent,
+    breaker_plan: BreakerPlan,
     max_destinations: u32,
     live: u32,
-    refused: u32,
+    refused_count: u32,
     /// The entry that refused destinations share when they cannot get one of their own.
-    shared_refused: Option<DestId>,
+    shared_refused_entry: Option<DestId>,
     nowhere: Option<DestId>,
-    unreadable: Option<DestId>,
+    unreadable_placeholder: Option<DestId>,
     /// The default destination, while it has had no message and so does not count toward
     /// `max_destinations`.
-    unused_default: Option<DestId>,
+    unused_default_destination: Option<DestId>,
 }
 
 impl Destinations {
@@ -171,32 +171,34 @@ impl Destinations {
     pub fn new(max_destinations: u32, breaker: BreakerPlan) -> Destinations {
         Destinations {
             entries: Vec::new(),
-            by_name: HashTable::new(),
+            entry_index_by_name: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            recent: Recent::default(),
-            breaker,
+            recent_lookup_cache: Recent::default(),
+            breaker_plan: breaker,
             max_destinations,
             live: 0,
-            refused: 0,
-            shared_refused: None,
+            refused_count: 0,
+            shared_refused_entry: None,
             nowhere: None,
-            unreadable: None,
-            unused_default: None,
+            unreadable_placeholder: None,
+            unused_default_destination: None,
         }
     }
 
     /// Finds the entry for this stream and topic.
     #[inline(always)]
     pub fn find(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        self.recent.find(stream, topic, || self.find_by_hash(stream, topic))
+        self.recent_lookup_cache.find(stream, topic, || self.find_by_hash(stream, topic))
     }
 
     #[inline(never)]
     fn find_by_hash(&self, stream: &[u8], topic: &[u8]) -> Option<DestId> {
-        let hash = hash_of(&self.hasher, stream, topic);
-        let found = self.by_name.find(hash, |index| {
+        let hash = hash_stream_and_topic(&self.hasher, stream, topic);
+        let found = self.entry_index_by_name.find(hash, |index| {
             let entry = self.entries.get(*index as usize);
-            entry.is_some_and(|entry| *entry.topic_key == *topic && *entry.stream_key == *stream)
+            entry.is_some_and(|entry| {
+                *entry.topic_name_bytes == *topic && *entry.stream_name_bytes == *stream
+            })
         });
         found.map(|index| DestId(*index))
     }
@@ -207,22 +209,23 @@ impl Destinations {
         if let Some(id) = self.find(stream.as_bytes(), topic.as_bytes()) {
             return self.at(id).is_live().then_some(id);
         }
-        if self.live - u32::from(self.unused_default.is_some()) >= self.max_destinations {
+        if self.live - u32::from(self.unused_default_destination.is_some()) >= self.max_destinations
+        {
             return None;
         }
         self.live += 1;
-        Some(self.insert(Standing::Live, stream.as_bytes(), topic.as_bytes()))
+        Some(self.insert_named_entry(Standing::Live, stream.as_bytes(), topic.as_bytes()))
     }
 
     /// Exempts the default destination from `max_destinations` until its first message, when
-    /// [`Destinations::mark_used`] is called for it.
-    pub(super) fn mark_unused(&mut self, id: DestId) {
-        self.unused_default = Some(id);
+    /// [`Destinations::count_toward_limit`] is called for it.
+    pub(super) fn exempt_from_limit(&mut self, id: DestId) {
+        self.unused_default_destination = Some(id);
     }
 
     /// Records that a message goes to this entry, which then counts toward `max_destinations`.
-    pub(super) fn mark_used(&mut self, id: DestId) {
-        self.unused_default.take_if(|unused_default| *unused_default == id);
+    pub(super) fn count_toward_limit(&mut self, id: DestId) {
+        self.unused_default_destination.take_if(|unused_default| *unused_default == id);
     }
 
     /// Finds or creates the entry under which the messages of a refused destination are held.
@@ -231,16 +234,16 @@ impl Destinations {
             return id;
         }
         let is_long = stream.len() > LONGEST_NAME || topic.len() > LONGEST_NAME;
-        if is_long || self.refused >= self.max_destinations {
-            if let Some(id) = self.shared_refused {
+        if is_long || self.refused_count >= self.max_destinations {
+            if let Some(id) = self.shared_refused_entry {
                 return id;
             }
-            let id = self.push(TopicName::new("…", "…"), Standing::Refused(reason));
-            self.shared_refused = Some(id);
+            let id = self.push_unindexed_entry(TopicName::new("…", "…"), Standing::Refused(reason));
+            self.shared_refused_entry = Some(id);
             return id;
         }
-        self.refused += 1;
-        self.insert(Standing::Refused(reason), stream, topic)
+        self.refused_count += 1;
+        self.insert_named_entry(Standing::Refused(reason), stream, topic)
     }
 
     /// The placeholder entry for messages that have no destination.
@@ -248,22 +251,28 @@ impl Destinations {
         if let Some(id) = self.nowhere {
             return id;
         }
-        let id = self.push(TopicName::new("", ""), Standing::Nowhere);
+        let id = self.push_unindexed_entry(TopicName::new("", ""), Standing::Nowhere);
         self.nowhere = Some(id);
         id
     }
 
     /// The placeholder entry for messages that a transform refuses, and that therefore have no
     /// destination.
-    pub(super) fn unreadable(&mut self) -> DestId {
-        let known = self.unreadable;
-        let id = known.unwrap_or_else(|| self.push(TopicName::new("", ""), Standing::Nowhere));
-        *self.unreadable.insert(id)
+    pub(super) fn unreadable_placeholder(&mut self) -> DestId {
+        let known = self.unreadable_placeholder;
+        let id = known.unwrap_or_else(|| {
+            self.push_unindexed_entry(TopicName::new("", ""), Standing::Nowhere)
+        });
+        *self.unreadable_placeholder.insert(id)
     }
 
     /// The reason, as status shows it, why the messages of a [`Standing::Nowhere`] entry are held.
-    pub(super) fn why_nowhere(&self, id: DestId) -> &'static str {
-        if self.unreadable == Some(id) { UNREADABLE } else { "no_destination" }
+    pub(super) fn placeholder_hold_reason(&self, id: DestId) -> &'static str {
+        if self.unreadable_placeholder == Some(id) {
+            UNREADABLE_PAYLOAD_REASON
+        } else {
+            "no_destination"
+        }
     }
 
     /// The entry with this id.
@@ -287,22 +296,22 @@ impl Destinations {
     }
 
     /// Adds an entry and indexes it by its names, so that [`Destinations::find`] finds it.
-    fn insert(&mut self, standing: Standing, stream: &[u8], topic: &[u8]) -> DestId {
+    fn insert_named_entry(&mut self, standing: Standing, stream: &[u8], topic: &[u8]) -> DestId {
         let text = String::from_utf8_lossy;
-        let id = self.push(TopicName::new(&text(stream), &text(topic)), standing);
+        let id = self.push_unindexed_entry(TopicName::new(&text(stream), &text(topic)), standing);
         let entry = self.at_mut(id);
-        entry.stream_key = stream.into();
-        entry.topic_key = topic.into();
-        let hash = hash_of(&self.hasher, stream, topic);
+        entry.stream_name_bytes = stream.into();
+        entry.topic_name_bytes = topic.into();
+        let hash = hash_stream_and_topic(&self.hasher, stream, topic);
         let (entries, hasher) = (&self.entries, &self.hasher);
-        self.by_name.insert_unique(hash, id.0, |index| {
+        self.entry_index_by_name.insert_unique(hash, id.0, |index| {
             let entry = &entries[*index as usize];
-            hash_of(hasher, &entry.stream_key, &entry.topic_key)
+            hash_stream_and_topic(hasher, &entry.stream_name_bytes, &entry.topic_name_bytes)
         });
         id
     }
 
-    fn push(&mut self, topic: TopicName, standing: Standing) -> DestId {
+    fn push_unindexed_entry(&mut self, topic: TopicName, standing: Standing) -> DestId {
         let id = DestId(u32::try_from(self.entries.len()).unwrap_or(u32::MAX));
         let frame_overhead = send_frame_len(&topic.stream, &topic.topic, SendTo::Partition(0), 0);
         self.entries.push(Destination {
@@ -310,7 +319,7 @@ impl Destinations {
             standing,
             facts: None,
             ensure: Ensure::default(),
-            breaker: Breaker::new(self.breaker),
+            breaker: Breaker::new(self.breaker_plan),
             counters: DestinationCounters::default(),
             last_error: None,
             kept: VecDeque::new(),
@@ -318,17 +327,17 @@ impl Destinations {
             is_volatile: false,
             turn: 0,
             most_record: MAX_REQUEST - frame_overhead,
-            is_held: false,
-            is_denied: false,
-            stream_key: Box::default(),
-            topic_key: Box::default(),
+            is_held_by_exactly_once: false,
+            is_permission_denied: false,
+            stream_name_bytes: Box::default(),
+            topic_name_bytes: Box::default(),
         });
         id
     }
 }
 
 #[inline(always)] // once for every row
-fn hash_of(hasher: &DefaultHashBuilder, stream: &[u8], topic: &[u8]) -> u64 {
+fn hash_stream_and_topic(hasher: &DefaultHashBuilder, stream: &[u8], topic: &[u8]) -> u64 {
     let mut hasher = hasher.build_hasher();
     hasher.write(stream);
     hasher.write(topic);

@@ -71,29 +71,29 @@ pub enum Ack {
 pub struct Writer {
     queue: Runs,
     /// A refused batch, which is sent again unchanged before the queue.
-    again: Option<Batch>,
+    batch_to_resend: Option<Batch>,
     in_flight: Option<InFlight>,
     next_offset: u64,
-    not_before: Millis,
-    refusals: u32,
+    next_send_at: Millis,
+    consecutive_refusals: u32,
     /// A temporary limit on the messages in one send, while a bad message is being searched for.
-    most_messages: Option<u32>,
-    unknowns: Unknowns,
+    max_messages_per_send: Option<u32>,
+    unknown_outcomes: UnknownOutcomeStreak,
 }
 
 /// Consecutive sends of the same batch that got no reply and turned out not to be appended.
 #[derive(Debug, Default)]
-struct Unknowns {
-    at: u64,
-    count: u32,
-    messages: u32,
-    until: u64,
+struct UnknownOutcomeStreak {
+    batch_first_offset: u64,
+    unanswered_send_count: u32,
+    batch_message_count: u32,
+    message_limit_end_offset: u64,
     /// When the first of these sends was found not to be appended. The time is kept when the batch
     /// is halved.
-    since: Millis,
+    first_unanswered_at: Millis,
     /// How many of these sends went out after the destination had acked some other send later than
     /// the first failure. Such an ack shows that the destination itself works.
-    proven: u32,
+    sends_after_other_acks: u32,
 }
 
 /// What the writer concludes about a batch whose sends repeatedly get no reply.
@@ -127,8 +127,8 @@ impl Writer {
         self.clear_queue();
         self.in_flight = None;
         self.next_offset = next_offset;
-        self.not_before = Millis(0);
-        self.refusals = 0;
+        self.next_send_at = Millis(0);
+        self.consecutive_refusals = 0;
     }
 
     /// Drops the queued records and forgets the send in flight, because the connection is gone.
@@ -154,12 +154,12 @@ impl Writer {
     }
 
     /// The bytes that wait to be sent, a refused batch included.
-    pub(crate) fn next_bytes(&self) -> u64 {
-        self.waiting() + self.again.as_ref().map_or(0, |batch| batch.len() as u64)
+    pub(crate) fn unsent_bytes(&self) -> u64 {
+        self.waiting() + self.batch_to_resend.as_ref().map_or(0, |batch| batch.len() as u64)
     }
 
     fn has_queued(&self) -> bool {
-        !self.queue.is_empty() || self.again.is_some()
+        !self.queue.is_empty() || self.batch_to_resend.is_some()
     }
 
     /// Whether a send is in flight and awaits its reply.
@@ -170,7 +170,7 @@ impl Writer {
     /// Drops what is queued but not sent.
     pub fn clear_queue(&mut self) {
         self.queue.clear();
-        self.again = None;
+        self.batch_to_resend = None;
     }
 
     /// The destination offset that the next message must get.
@@ -184,25 +184,25 @@ impl Writer {
         if self.in_flight.is_some() {
             return None;
         }
-        let again = self.again.as_ref().map(Batch::first_offset);
+        let again = self.batch_to_resend.as_ref().map(Batch::first_offset);
         again.or_else(|| self.queue.first_offset())
     }
 
     /// When the next send may go out, or `None` while a send is in flight or nothing is queued.
     pub fn next_at(&self) -> Option<Millis> {
-        (self.in_flight.is_none() && self.has_queued()).then_some(self.not_before)
+        (self.in_flight.is_none() && self.has_queued()).then_some(self.next_send_at)
     }
 
     /// The next batch to send, filled from the queue within `most`. `Err` holds the upstream offset
     /// of a message that exceeds the frame limit.
     pub fn next(&mut self, now: Millis, most: SendLimits) -> Result<Option<Relay>, u64> {
         let is_busy = self.in_flight.is_some() && !sabotage::is(Sabotage::WindowOfTwo);
-        if is_busy || now < self.not_before {
+        if is_busy || now < self.next_send_at {
             return Ok(None);
         }
-        let batch = match self.again.take() {
+        let batch = match self.batch_to_resend.take() {
             Some(batch) => Some(batch),
-            None => self.queue.take(&self.limits(most))?,
+            None => self.queue.take(&self.batch_limits(most))?,
         };
         let Some(batch) = batch else { return Ok(None) };
         let relay = batch.relay().clone();
@@ -212,36 +212,39 @@ impl Writer {
 
     /// Like `next`, but takes only one message from the queue. Such a send measures the
     /// network delay, or carries a message that exceeds the current size limit.
-    pub(crate) fn next_alone(
+    pub(crate) fn next_single_message(
         &mut self,
         now: Millis,
         most: SendLimits,
     ) -> Result<Option<Relay>, u64> {
-        let before = self.most_messages.replace(1);
+        let before = self.max_messages_per_send.replace(1);
         let next = self.next(now, most);
-        self.most_messages = before;
+        self.max_messages_per_send = before;
         next
     }
 
     /// The first message of the queue.
-    pub(crate) fn first(&self) -> Option<MessageView<'_>> {
+    pub(crate) fn first_queued_message(&self) -> Option<MessageView<'_>> {
         self.queue.first()
     }
 
     /// Until these upstream offsets are acked, no send has more than `most` messages. This replaces
     /// any earlier limit.
-    pub(crate) fn isolate(&mut self, offsets: Range<u64>, most: u32) {
-        self.most_messages = (!offsets.is_empty()).then_some(most.max(1));
-        self.unknowns = Unknowns { until: offsets.end, ..Unknowns::default() };
+    pub(crate) fn limit_messages_per_send(&mut self, offsets: Range<u64>, most: u32) {
+        self.max_messages_per_send = (!offsets.is_empty()).then_some(most.max(1));
+        self.unknown_outcomes = UnknownOutcomeStreak {
+            message_limit_end_offset: offsets.end,
+            ..UnknownOutcomeStreak::default()
+        };
     }
 
     /// The limits for the next batch: those in `most`, and the lower message count that applies
     /// while the writer searches for a message that the destination does not accept.
-    fn limits(&self, most: SendLimits) -> Limits {
+    fn batch_limits(&self, most: SendLimits) -> Limits {
         Limits {
             bytes: most.bytes,
             merged: most.merged.min(most.bytes),
-            messages: self.most_messages.unwrap_or(u32::MAX),
+            messages: self.max_messages_per_send.unwrap_or(u32::MAX),
             large: if most.is_far { usize::MAX } else { SMALL_RECORD },
         }
     }
@@ -249,48 +252,53 @@ impl Writer {
     /// Handles the destination's ack of the send in flight. `base_offset` is the offset that the
     /// first message got, or `None` if the reply named no offset, which leaves the outcome unknown.
     pub fn confirmed(&mut self, base_offset: Option<u64>) -> Ack {
-        self.refusals = 0;
+        self.consecutive_refusals = 0;
         let Some(confirmed) = base_offset else { return Ack::Unknown };
         let Some(done) = self.in_flight.take() else { return Ack::Unknown };
         if confirmed != done.expected {
             return Ack::Diverged { expected: done.expected, confirmed };
         }
         self.next_offset = done.expected + u64::from(done.batch.count());
-        self.lift_limit(&done.batch);
+        self.end_message_limit_if_acked(&done.batch);
         Ack::Done(done.batch)
     }
 
     /// Removes the temporary limit on messages per send once all offsets that it was set for are
     /// acked.
     #[inline]
-    fn lift_limit(&mut self, acked: &Batch) {
-        if self.most_messages.is_some() && acked.next_offset() >= self.unknowns.until {
-            self.most_messages = None;
-            self.unknowns = Unknowns::default();
+    fn end_message_limit_if_acked(&mut self, acked: &Batch) {
+        if self.max_messages_per_send.is_some()
+            && acked.next_offset() >= self.unknown_outcomes.message_limit_end_offset
+        {
+            self.max_messages_per_send = None;
+            self.unknown_outcomes = UnknownOutcomeStreak::default();
         }
     }
 
     /// Handles an ack when the server chooses the partition, so that there is no expected offset to
     /// check. Returns the acked batch.
     pub fn confirmed_anywhere(&mut self) -> Option<Batch> {
-        self.refusals = 0;
-        self.in_flight.take().map(|done| done.batch).inspect(|batch| self.lift_limit(batch))
+        self.consecutive_refusals = 0;
+        self.in_flight
+            .take()
+            .map(|done| done.batch)
+            .inspect(|batch| self.end_message_limit_if_acked(batch))
     }
 
     /// Handles a send that the server refused as "not accepted" (error 58). The batch is sent again
     /// after a pause.
     pub fn not_accepted(&mut self, now: Millis) {
         self.put_back();
-        let pause = NOT_ACCEPTED_PAUSE * (1 << self.refusals.min(5));
-        self.refusals = self.refusals.saturating_add(1);
-        self.not_before = now + pause.min(NOT_ACCEPTED_LONGEST);
+        let pause = NOT_ACCEPTED_PAUSE * (1 << self.consecutive_refusals.min(5));
+        self.consecutive_refusals = self.consecutive_refusals.saturating_add(1);
+        self.next_send_at = now + pause.min(NOT_ACCEPTED_LONGEST);
     }
 
     /// Makes the batch in flight the next one to send again. The caller must know that the batch
     /// was not appended, or that duplicates are acceptable.
     pub fn put_back(&mut self) {
         if let Some(refused) = self.in_flight.take() {
-            self.again = Some(refused.batch);
+            self.batch_to_resend = Some(refused.batch);
         }
     }
 
@@ -314,32 +322,43 @@ impl Writer {
     pub fn looked(&mut self, position: u64, lost: (u64, u64, u32), at: Lookup) -> Suspicion {
         let (first, until, messages) = lost;
         if position != first {
-            self.unknowns = Unknowns::default();
-            self.most_messages = None;
+            self.unknown_outcomes = UnknownOutcomeStreak::default();
+            self.max_messages_per_send = None;
             return Suspicion::None;
         }
-        if self.unknowns.at != first || self.unknowns.messages != messages {
-            let known = &self.unknowns;
-            let is_known = first < known.until && known.messages > 0;
-            let since = if is_known { known.since } else { at.now };
-            let until = until.max(known.until);
-            self.unknowns = Unknowns { at: first, count: 0, messages, until, since, proven: 0 };
-            self.most_messages = Some(messages);
+        if self.unknown_outcomes.batch_first_offset != first
+            || self.unknown_outcomes.batch_message_count != messages
+        {
+            let known = &self.unknown_outcomes;
+            let is_known = first < known.message_limit_end_offset && known.batch_message_count > 0;
+            let since = if is_known { known.first_unanswered_at } else { at.now };
+            let until = until.max(known.message_limit_end_offset);
+            self.unknown_outcomes = UnknownOutcomeStreak {
+                batch_first_offset: first,
+                unanswered_send_count: 0,
+                batch_message_count: messages,
+                message_limit_end_offset: until,
+                first_unanswered_at: since,
+                sends_after_other_acks: 0,
+            };
+            self.max_messages_per_send = Some(messages);
         }
-        self.unknowns.count = self.unknowns.count.saturating_add(1);
-        if at.behind.is_some_and(|ack| ack > self.unknowns.since) {
-            self.unknowns.proven = self.unknowns.proven.saturating_add(1);
+        self.unknown_outcomes.unanswered_send_count =
+            self.unknown_outcomes.unanswered_send_count.saturating_add(1);
+        if at.behind.is_some_and(|ack| ack > self.unknown_outcomes.first_unanswered_at) {
+            self.unknown_outcomes.sends_after_other_acks =
+                self.unknown_outcomes.sends_after_other_acks.saturating_add(1);
         }
-        if self.unknowns.count < UNKNOWNS_UNTIL_HALVED {
+        if self.unknown_outcomes.unanswered_send_count < UNKNOWNS_UNTIL_HALVED {
             return Suspicion::None;
         }
         if messages == 1 {
-            let is_proven = self.unknowns.proven >= UNKNOWNS_UNTIL_HALVED;
+            let is_proven = self.unknown_outcomes.sends_after_other_acks >= UNKNOWNS_UNTIL_HALVED;
             return if is_proven { Suspicion::Message(first) } else { Suspicion::Outage(first) };
         }
         let half = (messages / 2).max(1);
-        self.most_messages = Some(half);
-        self.unknowns.count = 0;
+        self.max_messages_per_send = Some(half);
+        self.unknown_outcomes.unanswered_send_count = 0;
         Suspicion::Halved(half)
     }
 }

@@ -14,7 +14,8 @@ use super::naming::{Named, of_boolean};
 use super::partition::PartitionRequest;
 use super::route::{BoundRoute, Columns, Routed, Router};
 use super::transform::{
-    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE, field_text,
+    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON,
+    json_field_text,
 };
 use super::writer::SourceMessage as _;
 use crate::batch::TopicName;
@@ -72,15 +73,16 @@ pub(crate) fn explain_sample(
     let table = sample.table.as_ref();
     let (schema, name) = table.map_or(("", ""), |table| (&table.schema, &table.name));
     let bound = router.bind(&mut known, schema, name, &columns).map_err(|why| why.to_string())?;
-    let bound = bound.with_conversions(|at| members[names[at]].is_boolean().then_some(of_boolean));
+    let bound =
+        bound.with_name_conversions(|at| members[names[at]].is_boolean().then_some(of_boolean));
     let headers = payload::encode_headers(&sample.headers);
     let message = ExplainedMessage { columns: &texts, payload: "", headers: &headers };
     let values = Named::new(&bound, message);
     let partitions = routing.topic_defaults.partitions_count;
-    let is_outside = bound.wish(&values).partition(partitions, 0) >= partitions;
+    let is_outside = bound.wish(&values).resolve_partition(partitions, 0) >= partitions;
     // A source that strips columns has no route transform, so the payload has no say in this.
     let fate = verdict(routing, router.route(&mut known, &bound, &values), is_outside).0;
-    let stripped = Some(bound.stripped_of(&values)).filter(|_| fate != "dead_letter");
+    let stripped = Some(bound.stripped_columns_of_row(&values)).filter(|_| fate != "dead_letter");
     let stripped: Vec<String> =
         stripped.unwrap_or_default().as_slice().iter().map(|at| names[*at].clone()).collect();
 
@@ -101,7 +103,9 @@ pub(crate) fn explain_sample(
     loop {
         let (explanation, shown) = trial.explain(&mut prepared, &values, std::mem::take(&mut why));
         explained.push((explanation, shown.filter(|_| payload.is_some())));
-        if !prepared.next_element(&mut scratch, |it, outcome| why.push(step(it, outcome))) {
+        if !prepared
+            .advance_to_next_element(&mut scratch, |it, outcome| why.push(step(it, outcome)))
+        {
             return Ok(explained);
         }
     }
@@ -126,13 +130,14 @@ impl Trial<'_> {
         row: &impl Columns,
         mut why: Vec<String>,
     ) -> Explained {
-        let (plan, routing, route) = (self.plan, &self.plan.routing, message.route);
+        let (plan, routing, route) =
+            (self.plan, &self.plan.routing, message.route_after_transforms);
         let partitions = routing.topic_defaults.partitions_count;
         let (mut to, mut id, mut payload) = (None, None, None);
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
-        } else if message.decisions.refused.is_some() {
-            (refusal(routing, Reason::TooLarge), Some(UNREADABLE))
+        } else if message.decisions.unreadable_and_refused.is_some() {
+            (refusal(routing, Reason::TooLarge), Some(UNREADABLE_PAYLOAD_REASON))
         } else {
             let routed = self.router.route(&mut self.known, route, &message);
             let table = self.sample.table.as_ref();
@@ -143,13 +148,15 @@ impl Trial<'_> {
             };
             let request = route.wish(&message);
             id = match (plan.partition_key(), request) {
-                (Some(_), PartitionRequest::Hash(_)) => Some(request.partition(partitions, 0)),
+                (Some(_), PartitionRequest::Hash(_)) => {
+                    Some(request.resolve_partition(partitions, 0))
+                }
                 _ => partition(routing, request, partitions, &self.sample.key, &mut why),
             };
             why.extend(move_words(plan, self.bound));
             why.extend(mirror_words(plan));
             payload = message.payload().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-            verdict(routing, routed, request.partition(partitions, 0) >= partitions)
+            verdict(routing, routed, request.resolve_partition(partitions, 0) >= partitions)
         };
         let (verdict, reason) =
             if self.is_captured { (verdict, reason) } else { ("drop", Some("not_captured")) };
@@ -174,7 +181,7 @@ fn lossy((stream, topic): (&[u8], &[u8])) -> TopicName {
 
 /// The names of stream and topic that the row's columns give.
 fn names_of(route: &BoundRoute, row: &impl Columns) -> [Option<String>; 2] {
-    let texts = row.two_texts(route.columns.name_positions());
+    let texts = row.two_texts(route.routing_columns.name_positions());
     texts.map(|text| Some(String::from_utf8_lossy(text?).into_owned()))
 }
 
@@ -192,7 +199,8 @@ fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {
 }
 
 fn move_words(plan: &DeliveryPlan, route: &BoundRoute) -> Option<String> {
-    let columns: Vec<String> = route.columns_read().map(|(_, name)| format!("{name:?}")).collect();
+    let columns: Vec<String> =
+        route.columns_read_by_routing().map(|(_, name)| format!("{name:?}")).collect();
     (plan.on_row_moved == OnRowMoved::DeleteOld && !columns.is_empty()).then(|| {
         let columns = columns.join(" or ");
         format!("on_row_moved: an UPDATE that changes {columns} sends a DELETE to this place")
@@ -262,7 +270,7 @@ fn text_of(row: &str, name: &String, value: &Value) -> Option<String> {
         Value::Bool(yes) => Some(if *yes { "t" } else { "f" }.to_owned()),
         Value::String(text) => Some(text.clone()),
         // The scale of a numeric is part of its text.
-        Value::Number(_) => field_text(row, name).map(str::to_owned),
+        Value::Number(_) => json_field_text(row, name).map(str::to_owned),
         other => Some(other.to_string()),
     }
 }
@@ -321,7 +329,7 @@ fn partition(
     why: &mut Vec<String>,
 ) -> Option<u32> {
     let by_identity = routing.partition_by == PartitionBy::Identity;
-    let id = request.partition(partitions, 0);
+    let id = request.resolve_partition(partitions, 0);
     why.push(match (request, &routing.partition_key_column) {
         (PartitionRequest::Balanced, Some(column)) => {
             format!("partition key {column:?} is NULL or missing: any partition")
@@ -381,7 +389,7 @@ fn verdict_words(verdict: &str, reason: Option<&str>) -> String {
         "partition_id_out_of_range" => "the topic has no such partition",
         "not_captured" => return "all that would hold if the table were captured".to_owned(),
         "empty_array" => return "an empty array makes no message".to_owned(),
-        UNREADABLE => "a transform refuses its payload",
+        UNREADABLE_PAYLOAD_REASON => "a transform refuses its payload",
         "cap" => "max_destinations is reached",
         _ => "nothing names a destination",
     };

@@ -20,10 +20,10 @@ use crate::iggy_wire::assemble::{BatchBuilder, Body, LeftOut};
 const MAX_SPARE_BUFFERS: usize = 32;
 /// The initial capacity of a record, enough for a few rows. It is not a power of two, or the
 /// records of hundreds of destinations would map to the same CPU cache sets and evict each other.
-const MIN_CAPACITY: usize = 3 << 10;
+const MIN_RECORD_CAPACITY: usize = 3 << 10;
 /// If a finished record's buffer is more than this many times its size, the record is copied into a
 /// smaller buffer.
-const MAX_SLACK_FACTOR: usize = 4;
+const MAX_CAPACITY_TO_SIZE_RATIO: usize = 4;
 
 /// The messages of one batch for one destination partition, in order.
 #[derive(Debug)]
@@ -79,42 +79,42 @@ enum PartitionChoice {
 struct OpenRecord {
     dest: DestId,
     partition_choice: PartitionChoice,
-    batch: BatchBuilder,
-    requests: Vec<PartitionRequest>,
+    builder: BatchBuilder,
+    partition_requests: Vec<PartitionRequest>,
 }
 
 /// What is remembered of a destination's last record, to find or allocate its next one quickly.
 #[derive(Clone, Copy, Debug, Default)]
-struct RecordHint {
+struct LastRecordOfDestination {
     /// The record's index in `Groups::open_records`. Checking it is faster than the hash map, and
     /// usually succeeds because rows alternate among a few destinations.
-    at: usize,
+    open_record_index: usize,
     /// The record's size in bytes, which predicts the size of the next one.
-    bytes: usize,
+    record_len: usize,
 }
 
 /// The message groups of the batch that is being filled.
 #[derive(Debug)]
 pub struct Groups {
-    open: Vec<OpenRecord>,
-    index: HashMap<(DestId, PartitionChoice), usize>,
+    open_records: Vec<OpenRecord>,
+    record_index_by_partition: HashMap<(DestId, PartitionChoice), usize>,
     /// The index and size of each destination's last record, indexed by [`DestId::index`].
-    hints: Vec<RecordHint>,
+    last_record_by_destination: Vec<LastRecordOfDestination>,
     /// The bytes that were allocated in advance for this batch's records, according to the size of
     /// each destination's last record.
     preallocated_bytes: usize,
     /// The index in `open_records` of the record that took the last message.
-    current: usize,
+    current_record_index: usize,
     /// The message groups that were closed before the end of the batch, in order.
-    closed: Vec<Group>,
+    closed_message_groups: Vec<Group>,
     bytes: usize,
     messages: u64,
     max_batch_bytes: usize,
     /// Whether rows keep their order across destinations (`max_concurrent_destinations = 1`).
-    ordered: bool,
+    keeps_global_order: bool,
     /// Spare buffers, sorted by size.
-    spare: Vec<Vec<u8>>,
-    spare_bytes: usize,
+    spare_buffers: Vec<Vec<u8>>,
+    spare_buffer_bytes: usize,
 }
 
 impl Groups {
@@ -122,18 +122,18 @@ impl Groups {
     /// order across destinations.
     pub fn new(max_batch_bytes: usize, ordered: bool) -> Groups {
         Groups {
-            open: Vec::new(),
-            index: HashMap::new(),
-            hints: Vec::new(),
+            open_records: Vec::new(),
+            record_index_by_partition: HashMap::new(),
+            last_record_by_destination: Vec::new(),
             preallocated_bytes: 0,
-            current: 0,
-            closed: Vec::new(),
+            current_record_index: 0,
+            closed_message_groups: Vec::new(),
             bytes: 0,
             messages: 0,
             max_batch_bytes,
-            ordered,
-            spare: Vec::new(),
-            spare_bytes: 0,
+            keeps_global_order: ordered,
+            spare_buffers: Vec::new(),
+            spare_buffer_bytes: 0,
         }
     }
 
@@ -147,32 +147,38 @@ impl Groups {
         body: impl Body<E>,
     ) -> Result<(), LeftOut<E>> {
         let Label { dest, choice, id, origin_us } = label;
-        match self.hints.get(dest.index()) {
-            Some(hint) if self.is_record_for(hint.at, dest, choice_of(choice)) => {
-                self.current = hint.at
+        match self.last_record_by_destination.get(dest.index()) {
+            Some(hint)
+                if self.is_record_for(
+                    hint.open_record_index,
+                    dest,
+                    partition_choice_of(choice),
+                ) =>
+            {
+                self.current_record_index = hint.open_record_index
             }
-            _ => self.switch_to_record(dest, choice_of(choice)),
+            _ => self.switch_to_record(dest, partition_choice_of(choice)),
         }
-        let mut open = &mut self.open[self.current];
+        let mut open = &mut self.open_records[self.current_record_index];
         // When rows must keep their order across destinations, a row that asks for another
         // partition than the previous row starts a new record. A shared record would be split by
         // partition later, which would reorder its rows.
         let needs_new_group =
-            |last: &PartitionRequest| self.ordered && choice != KeyChoice::Later(*last);
+            |last: &PartitionRequest| self.keeps_global_order && choice != KeyChoice::Later(*last);
         let is_later = matches!(choice, KeyChoice::Later(_));
-        if !open.batch.takes(origin_us)
-            || is_later && open.requests.last().is_some_and(needs_new_group)
+        if !open.builder.takes(origin_us)
+            || is_later && open.partition_requests.last().is_some_and(needs_new_group)
         {
-            open = self.close_current();
+            open = self.close_current_record();
         }
-        open.batch.add(id, origin_us, most_record, body)?;
-        if open.batch.record_len() > most_record {
+        open.builder.add(id, origin_us, most_record, body)?;
+        if open.builder.record_len() > most_record {
             open = self.move_last_to_new_record();
         }
         if let KeyChoice::Later(request) = choice {
-            open.requests.push(request);
+            open.partition_requests.push(request);
         }
-        self.bytes += open.batch.last_added();
+        self.bytes += open.builder.last_added();
         self.messages += 1;
         Ok(())
     }
@@ -180,38 +186,38 @@ impl Groups {
     /// Moves the last message into a new record, because it made the current one too long.
     #[cold]
     fn move_last_to_new_record(&mut self) -> &mut OpenRecord {
-        let last = self.open[self.current].batch.take_last();
-        let open = self.close_current();
-        open.batch = last;
+        let last = self.open_records[self.current_record_index].builder.take_last();
+        let open = self.close_current_record();
+        open.builder = last;
         open
     }
 
     /// Adds a marker in place of a message that cannot be sent. Later messages of the same
     /// partition wait behind the marker, so that they stay in order.
     pub fn stone(&mut self, dest: DestId, choice: KeyChoice, reason: Reason) {
-        let partition_choice = choice_of(choice);
+        let partition_choice = partition_choice_of(choice);
         self.switch_to_record(dest, partition_choice);
-        self.close_current();
+        self.close_current_record();
         let requests = match choice {
             KeyChoice::Later(request) => vec![request],
             KeyChoice::Partition(_) => Vec::new(),
         };
-        let target = target(partition_choice, requests);
-        self.closed.push(Group { dest, target, content: Content::Stone(reason) });
+        let target = partition_target_of(partition_choice, requests);
+        self.closed_message_groups.push(Group { dest, target, content: Content::Stone(reason) });
         self.messages += 1;
     }
 
     /// Closes every open record of this destination. Call it when the topic's partition count
     /// changes, so that rows partitioned by the new count follow the earlier ones.
     pub fn split(&mut self, dest: DestId) {
-        let current = self.current;
-        for at in 0..self.open.len() {
-            if self.open[at].dest == dest && !self.open[at].batch.is_empty() {
-                self.current = at;
-                self.close_current();
+        let current = self.current_record_index;
+        for at in 0..self.open_records.len() {
+            if self.open_records[at].dest == dest && !self.open_records[at].builder.is_empty() {
+                self.current_record_index = at;
+                self.close_current_record();
             }
         }
-        self.current = current;
+        self.current_record_index = current;
     }
 
     /// The number of messages in the batch.
@@ -221,7 +227,7 @@ impl Groups {
 
     /// The destination of the message that was just added.
     pub(super) fn last_destination(&self) -> DestId {
-        self.open[self.current].dest
+        self.open_records[self.current_record_index].dest
     }
 
     /// Whether the batch is empty.
@@ -236,8 +242,8 @@ impl Groups {
 
     /// The bytes that the batch's buffers occupy, including the spare ones.
     pub fn room(&self) -> usize {
-        let open: usize = self.open.iter().map(|open| open.batch.capacity()).sum();
-        open + self.spare_bytes
+        let open: usize = self.open_records.iter().map(|open| open.builder.capacity()).sum();
+        open + self.spare_buffer_bytes
     }
 
     /// Whether the batch is full.
@@ -248,14 +254,14 @@ impl Groups {
     /// Closes the batch and begins the next. Returns its message groups, with those of each
     /// destination partition in the order of their rows.
     pub fn close(&mut self) -> Vec<Group> {
-        let mut groups = std::mem::take(&mut self.closed);
-        groups.reserve(self.open.len());
-        let next = Vec::with_capacity(self.open.len());
-        for open in std::mem::replace(&mut self.open, next) {
+        let mut groups = std::mem::take(&mut self.closed_message_groups);
+        groups.reserve(self.open_records.len());
+        let next = Vec::with_capacity(self.open_records.len());
+        for open in std::mem::replace(&mut self.open_records, next) {
             groups.extend(self.finish_record(open));
         }
-        self.index.clear();
-        self.current = 0;
+        self.record_index_by_partition.clear();
+        self.current_record_index = 0;
         self.bytes = 0;
         self.messages = 0;
         self.preallocated_bytes = 0;
@@ -265,117 +271,127 @@ impl Groups {
     /// Keeps a buffer for reuse. The spare buffers may total twice the size of a full batch; beyond
     /// that, the smallest are freed.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
-        let most = 2 * self.max_batch_bytes.max(MIN_CAPACITY);
+        let most = 2 * self.max_batch_bytes.max(MIN_RECORD_CAPACITY);
         let bytes = buffer.capacity();
-        if !(MIN_CAPACITY..=most).contains(&bytes) {
+        if !(MIN_RECORD_CAPACITY..=most).contains(&bytes) {
             return;
         }
-        let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
-        self.spare.insert(at, buffer);
-        self.spare_bytes += bytes;
-        while self.spare_bytes > most || self.spare.len() > MAX_SPARE_BUFFERS {
-            self.spare_bytes -= self.spare.remove(0).capacity();
+        let at = self.spare_buffers.partition_point(|spare| spare.capacity() < bytes);
+        self.spare_buffers.insert(at, buffer);
+        self.spare_buffer_bytes += bytes;
+        while self.spare_buffer_bytes > most || self.spare_buffers.len() > MAX_SPARE_BUFFERS {
+            self.spare_buffer_bytes -= self.spare_buffers.remove(0).capacity();
         }
     }
 
     /// Releases every buffer that is not in use.
     pub fn trim(&mut self) {
-        self.spare = Vec::new();
-        self.spare_bytes = 0;
+        self.spare_buffers = Vec::new();
+        self.spare_buffer_bytes = 0;
     }
 
     fn is_record_for(&self, at: usize, dest: DestId, partition_choice: PartitionChoice) -> bool {
-        self.open
+        self.open_records
             .get(at)
             .is_some_and(|open| open.dest == dest && open.partition_choice == partition_choice)
     }
 
     fn switch_to_record(&mut self, dest: DestId, partition_choice: PartitionChoice) {
-        if self.ordered && !self.open.is_empty() {
-            self.close_current();
-            let open = self.open.remove(self.current);
-            self.index.clear();
-            self.recycle(open.batch.into_buffer());
+        if self.keeps_global_order && !self.open_records.is_empty() {
+            self.close_current_record();
+            let open = self.open_records.remove(self.current_record_index);
+            self.record_index_by_partition.clear();
+            self.recycle(open.builder.into_buffer());
         }
-        if let Some(index) = self.index.get(&(dest, partition_choice)) {
-            self.current = *index;
+        if let Some(index) = self.record_index_by_partition.get(&(dest, partition_choice)) {
+            self.current_record_index = *index;
         } else {
             let batch = self.new_record(dest);
-            self.current = self.open.len();
-            self.index.insert((dest, partition_choice), self.current);
-            self.open.push(OpenRecord { dest, partition_choice, batch, requests: Vec::new() });
+            self.current_record_index = self.open_records.len();
+            self.record_index_by_partition
+                .insert((dest, partition_choice), self.current_record_index);
+            self.open_records.push(OpenRecord {
+                dest,
+                partition_choice,
+                builder: batch,
+                partition_requests: Vec::new(),
+            });
         }
-        self.hint(dest).at = self.current;
+        self.last_record_mut(dest).open_record_index = self.current_record_index;
     }
 
     /// Closes the current record and begins another for the same destination.
     #[cold]
-    fn close_current(&mut self) -> &mut OpenRecord {
-        let fresh = self.new_record(self.open[self.current].dest);
-        let open = &mut self.open[self.current];
+    fn close_current_record(&mut self) -> &mut OpenRecord {
+        let fresh = self.new_record(self.open_records[self.current_record_index].dest);
+        let open = &mut self.open_records[self.current_record_index];
         let full = OpenRecord {
             dest: open.dest,
             partition_choice: open.partition_choice,
-            batch: std::mem::replace(&mut open.batch, fresh),
-            requests: std::mem::take(&mut open.requests),
+            builder: std::mem::replace(&mut open.builder, fresh),
+            partition_requests: std::mem::take(&mut open.partition_requests),
         };
         let group = self.finish_record(full);
-        self.closed.extend(group);
-        &mut self.open[self.current]
+        self.closed_message_groups.extend(group);
+        &mut self.open_records[self.current_record_index]
     }
 
-    fn hint(&mut self, dest: DestId) -> &mut RecordHint {
-        if self.hints.len() <= dest.index() {
-            self.hints.resize(dest.index() + 1, RecordHint::default());
+    fn last_record_mut(&mut self, dest: DestId) -> &mut LastRecordOfDestination {
+        if self.last_record_by_destination.len() <= dest.index() {
+            self.last_record_by_destination
+                .resize(dest.index() + 1, LastRecordOfDestination::default());
         }
-        &mut self.hints[dest.index()]
+        &mut self.last_record_by_destination[dest.index()]
     }
 
     /// Allocates an empty record with the capacity that the destination's last one needed, up to
     /// twice a full batch for all records. A record that had to grow would be copied repeatedly and
     /// would fragment memory.
     fn new_record(&mut self, dest: DestId) -> BatchBuilder {
-        let mut bytes = self.hint(dest).bytes;
+        let mut bytes = self.last_record_mut(dest).record_len;
         if self.preallocated_bytes + bytes > 2 * self.max_batch_bytes {
             bytes = 0;
         }
         self.preallocated_bytes += bytes;
-        let at = self.spare.partition_point(|spare| spare.capacity() < bytes);
-        let room = if at < self.spare.len() {
-            let room = self.spare.remove(at);
-            self.spare_bytes -= room.capacity();
+        let at = self.spare_buffers.partition_point(|spare| spare.capacity() < bytes);
+        let room = if at < self.spare_buffers.len() {
+            let room = self.spare_buffers.remove(at);
+            self.spare_buffer_bytes -= room.capacity();
             room
         } else {
-            Vec::with_capacity((bytes + bytes / 4).max(MIN_CAPACITY))
+            Vec::with_capacity((bytes + bytes / 4).max(MIN_RECORD_CAPACITY))
         };
         BatchBuilder::in_buffer(room)
     }
 
     fn finish_record(&mut self, open: OpenRecord) -> Option<Group> {
-        if open.batch.is_empty() {
-            self.recycle(open.batch.into_buffer());
+        if open.builder.is_empty() {
+            self.recycle(open.builder.into_buffer());
             return None;
         }
-        let mut batch = open.batch;
-        self.hint(open.dest).bytes = batch.record_len();
-        if batch.capacity() / MAX_SLACK_FACTOR > batch.record_len() {
+        let mut batch = open.builder;
+        self.last_record_mut(open.dest).record_len = batch.record_len();
+        if batch.capacity() / MAX_CAPACITY_TO_SIZE_RATIO > batch.record_len() {
             let (exact, old) = batch.compact();
             batch = exact;
             self.recycle(old);
         }
-        let target = target(open.partition_choice, open.requests);
+        let target = partition_target_of(open.partition_choice, open.partition_requests);
         Some(Group { dest: open.dest, target, content: Content::Batch(batch) })
     }
 }
 
-fn choice_of(choice: KeyChoice) -> PartitionChoice {
+fn partition_choice_of(choice: KeyChoice) -> PartitionChoice {
     match choice {
         KeyChoice::Partition(partition) => PartitionChoice::Partition(partition),
         KeyChoice::Later(_) => PartitionChoice::Later,
     }
 }
 
-fn target(partition_choice: PartitionChoice, requests: Vec<PartitionRequest>) -> Target {
+fn partition_target_of(
+    partition_choice: PartitionChoice,
+    requests: Vec<PartitionRequest>,
+) -> Target {
     match partition_choice {
         PartitionChoice::Partition(partition) => Target::Partition(partition),
         PartitionChoice::Later => Target::Later(requests),
@@ -579,7 +595,11 @@ mod tests {
         let mut groups = Groups::new(1_000, false);
         write(&mut groups, A, P0, 1, &[0; 400]);
         write(&mut groups, A, P0, 1, &[0; 100]);
-        assert_eq!(groups.bytes(), groups.open[0].batch.record_len(), "its header counts once");
+        assert_eq!(
+            groups.bytes(),
+            groups.open_records[0].builder.record_len(),
+            "its header counts once"
+        );
         assert!(!groups.is_full());
         write(&mut groups, B, P0, 2, &[0; 400]);
         assert!(groups.is_full() && groups.bytes() >= 1_000);

@@ -52,19 +52,20 @@ impl Open {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Linger {
     /// When the current batch was opened.
-    opened_at: Option<Millis>,
-    closed_at: Millis,
+    batch_opened_at: Option<Millis>,
+    previous_batch_closed_at: Millis,
     /// Whether the last batch was filled fast enough for the row rate to count as high, so that the
     /// next batch stays open longer.
-    is_high_rate: bool,
+    is_row_rate_high: bool,
 }
 
 impl Linger {
     /// The time at which to close the batch, or `None` to close it now. The caller may close it
     /// sooner, when it is full or an ack arrives.
     pub fn until(&mut self, now: Millis, open: Open) -> Option<Millis> {
-        let opened_at = *self.opened_at.get_or_insert(now);
-        let continues_high_rate = self.is_high_rate && opened_at.since(self.closed_at) <= FOLLOWS;
+        let opened_at = *self.batch_opened_at.get_or_insert(now);
+        let continues_high_rate =
+            self.is_row_rate_high && opened_at.since(self.previous_batch_closed_at) <= FOLLOWS;
         let linger = match (continues_high_rate, open.is_busy || !open.has_messages) {
             _ if open.is_last => LINGER_LAST,
             _ if !open.patience.is_zero() => LINGER_THICK + open.patience,
@@ -77,11 +78,11 @@ impl Linger {
 
     /// Records that a batch of `bytes` was closed, and updates the estimate of the row rate.
     pub fn closed(&mut self, now: Millis, bytes: usize) {
-        let millis = now.since(self.closed_at).as_millis().max(1);
+        let millis = now.since(self.previous_batch_closed_at).as_millis().max(1);
         let rate = u128::try_from(bytes).unwrap_or(u128::MAX) / millis;
-        self.is_high_rate = rate >= THICK as u128;
-        self.opened_at = None;
-        self.closed_at = now;
+        self.is_row_rate_high = rate >= THICK as u128;
+        self.batch_opened_at = None;
+        self.previous_batch_closed_at = now;
     }
 }
 

@@ -121,7 +121,7 @@ impl<R: Columns> Named<R> {
             let column = column.as_ref()?;
             column.conversion?(row.text(column.index)?)
         };
-        let [stream, topic] = &route.columns.names;
+        let [stream, topic] = &route.routing_columns.names;
         Named { converted: [convert(stream), convert(topic)], row }
     }
 }

@@ -42,7 +42,7 @@ impl PartitionRequest {
     /// The requested partition in a topic of `count` partitions. `turn` is the destination's
     /// round-robin counter, for rows without a key. An id is returned as it is, even if it is out
     /// of range.
-    pub(crate) fn partition(self, count: u32, turn: u32) -> u32 {
+    pub(crate) fn resolve_partition(self, count: u32, turn: u32) -> u32 {
         match self {
             PartitionRequest::Balanced => among(turn, count),
             PartitionRequest::Hash(hash) => among(hash, count),

@@ -34,13 +34,13 @@ pub trait Columns {
 /// indexes.
 #[derive(Clone, Debug)]
 pub struct BoundRoute {
-    rule: DestinationRule,
+    destination_rule: DestinationRule,
     /// The destination of every row, or `None` if each row names its own in its columns.
     fixed_destination: Option<TopicName>,
-    key: PartitionKeyRule,
+    partition_key_rule: PartitionKeyRule,
     stripped: Vec<usize>,
-    pub(super) columns: RoutingColumns,
-    pub(super) origin: Option<Arc<RouteOrigin>>,
+    pub(super) routing_columns: RoutingColumns,
+    pub(super) dead_letter_origin: Option<Arc<RouteOrigin>>,
 }
 
 impl BoundRoute {
@@ -54,69 +54,79 @@ impl BoundRoute {
     /// The routing columns that `strip` removes from this row's payload: those of
     /// [`BoundRoute::stripped`] that have a value in the row.
     #[inline]
-    pub(super) fn stripped_of(&self, row: &Named<impl Columns>) -> Stripped {
-        if self.stripped.is_empty() { Stripped::default() } else { self.columns.carried(row) }
+    pub(super) fn stripped_columns_of_row(&self, row: &Named<impl Columns>) -> Stripped {
+        if self.stripped.is_empty() {
+            Stripped::default()
+        } else {
+            self.routing_columns.carried(row)
+        }
     }
 
     /// The index and name of each column that decides where a row goes.
-    pub(crate) fn columns_read(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.columns.all()
+    pub(crate) fn columns_read_by_routing(&self) -> impl Iterator<Item = (usize, &str)> {
+        self.routing_columns.all()
     }
 
     /// Sets how the text of a routing column is turned into a stream or topic name, for column
     /// types whose text cannot be used as it is.
-    pub(crate) fn with_conversions(
+    pub(crate) fn with_name_conversions(
         mut self,
         conversion_at: impl Fn(usize) -> Option<NameConversion>,
     ) -> BoundRoute {
-        self.columns.set_conversions(conversion_at);
-        let columns = self.columns.clone();
-        let route = match &mut self.rule {
+        self.routing_columns.set_conversions(conversion_at);
+        let columns = self.routing_columns.clone();
+        let route = match &mut self.destination_rule {
             DestinationRule::Transformed(untransformed, _) => untransformed,
             _ => &mut self,
         };
-        if let DestinationRule::Columns { stream, topic } = &mut route.rule {
+        if let DestinationRule::Columns { stream, topic } = &mut route.destination_rule {
             [*stream, *topic] = columns.name_positions();
         }
-        route.columns = columns;
+        route.routing_columns = columns;
         self
     }
 
     /// The source's transforms, and the route of a message for which they choose none.
     #[inline]
-    pub(super) fn transforms(&self) -> Option<(&BoundRoute, &Transforms)> {
-        let DestinationRule::Transformed(untransformed, transforms) = &self.rule else {
+    pub(super) fn base_route_and_transforms(&self) -> Option<(&BoundRoute, &Transforms)> {
+        let DestinationRule::Transformed(untransformed, transforms) = &self.destination_rule else {
             return None;
         };
         Some((untransformed, transforms))
     }
 
     /// A route with a fixed destination, no partition key and no stripped columns.
-    fn fixed(verdict: AdmissionVerdict, fixed_destination: Option<&TopicName>) -> BoundRoute {
+    fn to_fixed_destination(
+        verdict: AdmissionVerdict,
+        fixed_destination: Option<&TopicName>,
+    ) -> BoundRoute {
         let (rule, fixed_destination) =
             (DestinationRule::Fixed(verdict), fixed_destination.cloned());
         let (stripped, columns) = Default::default();
         BoundRoute {
-            rule,
+            destination_rule: rule,
             fixed_destination,
-            key: PartitionKeyRule::None,
+            partition_key_rule: PartitionKeyRule::None,
             stripped,
-            columns,
-            origin: None,
+            routing_columns: columns,
+            dead_letter_origin: None,
         }
     }
 
     /// Makes the route read the partition key from column 0, if the source itself gives every
     /// message a key. Such a source presents the key as that column.
-    fn with_source_key(self, plan: &DeliveryPlan) -> BoundRoute {
+    fn with_source_partition_key(self, plan: &DeliveryPlan) -> BoundRoute {
         let key = PartitionKeyRule::Column { index: 0, encoding: KeyEncoding::KeyU32 };
-        if plan.is_keyed { BoundRoute { key, ..self } } else { self }
+        if plan.is_keyed { BoundRoute { partition_key_rule: key, ..self } } else { self }
     }
 
     /// Lets a partition key that a transform has chosen take precedence over the route's own key.
-    fn with_chosen_key(self, plan: &DeliveryPlan) -> BoundRoute {
+    fn with_transform_partition_key(self, plan: &DeliveryPlan) -> BoundRoute {
         match plan.partition_key() {
-            Some(_) => BoundRoute { key: PartitionKeyRule::Chosen(Box::new(self.key)), ..self },
+            Some(_) => BoundRoute {
+                partition_key_rule: PartitionKeyRule::Chosen(Box::new(self.partition_key_rule)),
+                ..self
+            },
             None => self,
         }
     }
@@ -124,15 +134,15 @@ impl BoundRoute {
     /// The partition that a row asks for, according to its key.
     #[inline(always)]
     pub fn wish(&self, row: &impl Columns) -> PartitionRequest {
-        match self.key {
+        match self.partition_key_rule {
             PartitionKeyRule::None => PartitionRequest::Balanced,
-            _ => self.key.request(row),
+            _ => self.partition_key_rule.partition_request(row),
         }
     }
 
     /// The indexes of the columns that routing reads. Their values must be in text format.
     pub fn reads(&self) -> impl Iterator<Item = usize> {
-        self.columns_read().map(|(index, _)| index)
+        self.columns_read_by_routing().map(|(index, _)| index)
     }
 }
 
@@ -224,7 +234,7 @@ pub struct Router {
     dead_letter: Option<DestId>,
     /// The entry of the dead-letter topic and the reason, if the admission lists refuse that topic.
     /// It then takes dead letters only, and no row that names it.
-    reserved_dead_letter: Option<(DestId, Reason)>,
+    dead_letter_only_destination: Option<(DestId, Reason)>,
     pub(super) counters: RouteCounters,
     transforms: Option<Arc<Transforms>>,
 }
@@ -236,7 +246,7 @@ impl Router {
         for name in plan.literals() {
             let dest = destinations.admit(&name.stream, &name.topic);
             if let Some(dest) = dest.filter(|_| plan.routing.default.as_ref() == Some(&name)) {
-                destinations.mark_unused(dest);
+                destinations.exempt_from_limit(dest);
             }
         }
         let admission = &plan.routing.admission;
@@ -248,20 +258,26 @@ impl Router {
         let mut bind = |to: Option<&TopicName>| match to {
             Some(name) => {
                 let (stream, topic) = (name.stream.as_bytes(), name.topic.as_bytes());
-                BoundRoute::fixed(admit(admission, destinations, stream, topic), to)
+                BoundRoute::to_fixed_destination(
+                    find_or_admit_destination(admission, destinations, stream, topic),
+                    to,
+                )
             }
-            None => {
-                BoundRoute::fixed(AdmissionVerdict::Missing(OnMissingDestination::Default), None)
-            }
+            None => BoundRoute::to_fixed_destination(
+                AdmissionVerdict::Missing(OnMissingDestination::Default),
+                None,
+            ),
         };
-        let bind = |to: Option<&TopicName>| bind(to).with_source_key(&plan).with_chosen_key(&plan);
+        let bind = |to: Option<&TopicName>| {
+            bind(to).with_source_partition_key(&plan).with_transform_partition_key(&plan)
+        };
         let transforms =
             (!plan.transforms.is_empty()).then(|| Arc::new(Transforms::new(plan.clone(), bind)));
         Router {
             plan,
             routing_columns_seen: BTreeMap::new(),
             dead_letter,
-            reserved_dead_letter,
+            dead_letter_only_destination: reserved_dead_letter,
             counters,
             transforms,
         }
@@ -275,7 +291,7 @@ impl Router {
     }
 
     /// Forgets the routing columns of this schema's tables, so that losing one is no error.
-    pub(crate) fn forget(&mut self, schema: &str) {
+    pub(crate) fn forget_routing_columns(&mut self, schema: &str) {
         self.routing_columns_seen.retain(|table, _| table.0 != schema);
     }
 
@@ -319,17 +335,14 @@ impl Router {
     ) -> Result<BoundRoute, RouteError> {
         let plan = self.plan.clone();
         let routing = &plan.routing;
+        let seen = &mut self.routing_columns_seen;
         let mut find = |key: &'static str, column: &Option<String>| -> Result<_, RouteError> {
             let Some(column) = column else { return Ok(None) };
             let index = columns.iter().position(|(name, _)| *name == column);
             let table = (schema.to_owned(), name.to_owned());
             if index.is_some() {
-                self.routing_columns_seen.entry(table).or_default().insert(column.clone());
-            } else if self
-                .routing_columns_seen
-                .get(&table)
-                .is_some_and(|routing_columns_seen| routing_columns_seen.contains(column))
-            {
+                seen.entry(table).or_default().insert(column.clone());
+            } else if seen.get(&table).is_some_and(|names| names.contains(column)) {
                 let (table, column) = (format!("{schema}.{name}"), column.clone());
                 return Err(RouteError { table, column, key });
             }
@@ -345,7 +358,7 @@ impl Router {
         let (topic, stream) = if fixed.is_some() { (None, None) } else { (topic?, stream?) };
         let key_column = if by_table.is_some() { key_column.unwrap_or(None) } else { key_column? };
         let (rule, fixed_destination) = match fixed {
-            Some(to) => (DestinationRule::Fixed(self.admit(destinations, to)), Some(to)),
+            Some(to) => (DestinationRule::Fixed(self.admit_destination(destinations, to)), fixed),
             None if routing.topic_column.is_some() || routing.stream_column.is_some() => {
                 (DestinationRule::Columns { stream, topic }, None)
             }
@@ -364,48 +377,59 @@ impl Router {
             }
             (None, PartitionBy::Balanced) => PartitionKeyRule::None,
         };
-        let mut stripped: Vec<usize> =
-            if routing.strip { topic.into_iter().chain(stream).collect() } else { Vec::new() };
+        let mut stripped = Vec::from_iter([topic, stream].into_iter().flatten());
+        stripped.retain(|_| routing.strip);
         stripped.sort_unstable();
         stripped.dedup();
         let column = |index: usize| RoutingColumn::new(index, columns[index].0);
         let columns = RoutingColumns {
             names: [stream.map(column), topic.map(column)],
-            key: key.indexes().iter().copied().map(column).collect(),
+            key: key.key_column_indexes().iter().copied().map(column).collect(),
         };
-        let fixed_destination = fixed_destination.cloned();
-        let origin = RouteOrigin::of_table(schema, name);
-        let route = BoundRoute { rule, fixed_destination, key, stripped, columns, origin };
-        Ok(self.with_transforms(route))
+        Ok(self.attach_transforms(BoundRoute {
+            destination_rule: rule,
+            fixed_destination: fixed_destination.cloned(),
+            partition_key_rule: key,
+            stripped,
+            routing_columns: columns,
+            dead_letter_origin: RouteOrigin::of_table(schema, name),
+        }))
     }
 
     /// Computes the route for messages that name their destination themselves. If `key` is given,
     /// column 0 of each message is its partition key, in that encoding.
-    pub(super) fn bind_own(
+    pub(super) fn bind_to_named_destination(
         &self,
         destinations: &mut Destinations,
         to: &TopicName,
         key: Option<KeyEncoding>,
     ) -> BoundRoute {
-        let route = BoundRoute::fixed(self.admit(destinations, to), Some(to));
+        let route =
+            BoundRoute::to_fixed_destination(self.admit_destination(destinations, to), Some(to));
         let key = key.map_or(PartitionKeyRule::None, |encoding| PartitionKeyRule::Column {
             index: 0,
             encoding,
         });
-        self.with_transforms(BoundRoute { key, ..route })
+        self.attach_transforms(BoundRoute { partition_key_rule: key, ..route })
     }
 
-    fn with_transforms(&self, route: BoundRoute) -> BoundRoute {
-        let route = route.with_source_key(&self.plan);
+    fn attach_transforms(&self, route: BoundRoute) -> BoundRoute {
+        let route = route.with_source_partition_key(&self.plan);
         let Some(transforms) = self.transforms.clone() else { return route };
-        let untransformed = Box::new(route.clone().with_chosen_key(&self.plan));
-        BoundRoute { rule: DestinationRule::Transformed(untransformed, transforms), ..route }
+        let untransformed = Box::new(route.clone().with_transform_partition_key(&self.plan));
+        BoundRoute {
+            destination_rule: DestinationRule::Transformed(untransformed, transforms),
+            ..route
+        }
     }
 
     /// The entry for a message that is too large for the `route` transform to read: the default
     /// destination, or else the placeholder for messages without one. Returns `None` if there is no
     /// such transform.
-    pub(super) fn unreadable(&self, destinations: &mut Destinations) -> Option<DestId> {
+    pub(super) fn destination_for_unreadable(
+        &self,
+        destinations: &mut Destinations,
+    ) -> Option<DestId> {
         let default = &self.plan.route()?.default;
         let default = default.as_ref().and_then(|to| destinations.admit(&to.stream, &to.topic));
         Some(default.unwrap_or_else(|| destinations.nowhere()))
@@ -417,11 +441,13 @@ impl Router {
         bound: &'r BoundRoute,
         row: &'r impl Columns,
     ) -> (&'r [u8], &'r [u8]) {
-        let bound = bound.transforms().map_or(bound, |(route, _)| route);
+        let bound = bound.base_route_and_transforms().map_or(bound, |(route, _)| route);
         let default_name = bound.fixed_destination.as_ref().or(self.plan.routing.default.as_ref());
         let default_name = default_name
             .map_or((&[][..], &[][..]), |to| (to.stream.as_bytes(), to.topic.as_bytes()));
-        let DestinationRule::Columns { stream, topic } = &bound.rule else { return default_name };
+        let DestinationRule::Columns { stream, topic } = &bound.destination_rule else {
+            return default_name;
+        };
         let own = |index: &Option<usize>| index.and_then(|index| row.text(index));
         (own(stream).unwrap_or(default_name.0), own(topic).unwrap_or(default_name.1))
     }
@@ -436,7 +462,7 @@ impl Router {
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Option<(DestId, u32)> {
-        let dest = match bound.rule {
+        let dest = match bound.destination_rule {
             DestinationRule::Fixed(AdmissionVerdict::Known(dest)) => dest,
             DestinationRule::Fixed(_) | DestinationRule::Transformed(..) => return None,
             DestinationRule::Columns { stream, topic } => {
@@ -450,7 +476,7 @@ impl Router {
                 )?
             }
         };
-        if self.reserved_for(dest).is_some() {
+        if self.refusal_if_dead_letter_only(dest).is_some() {
             return None;
         }
         let entry = destinations.at(dest);
@@ -468,7 +494,7 @@ impl Router {
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Routed {
-        let verdict = match &bound.rule {
+        let verdict = match &bound.destination_rule {
             DestinationRule::Fixed(verdict) => *verdict,
             DestinationRule::Columns { stream, topic } => {
                 self.destination_from_columns(destinations, row, *stream, *topic)
@@ -481,16 +507,16 @@ impl Router {
             AdmissionVerdict::Missing(OnMissingDestination::Default) => {
                 self.counters.unmatched_default += 1;
                 let default = self.plan.routing.default.as_ref();
-                default.map_or(verdict, |to| self.admit(destinations, to))
+                default.map_or(verdict, |to| self.admit_destination(destinations, to))
             }
             other => other,
         };
         match verdict {
             AdmissionVerdict::Known(dest) => {
-                destinations.mark_used(dest);
-                self.route_to_entry(destinations, dest, bound, row)
+                destinations.count_toward_limit(dest);
+                self.route_to_known_destination(destinations, dest, bound, row)
             }
-            AdmissionVerdict::Refused(reason, policy) => self.refuse(reason, policy),
+            AdmissionVerdict::Refused(reason, policy) => self.drop_or_dead_letter(reason, policy),
             AdmissionVerdict::Missing(OnMissingDestination::Error) => {
                 self.counters.unmatched_error += 1;
                 Routed::Unmatched(destinations.nowhere())
@@ -504,7 +530,7 @@ impl Router {
 
     /// Whether the row names a destination that admission always refuses, or a partition that does
     /// not exist.
-    pub(super) fn is_unreachable(
+    pub(super) fn is_row_undeliverable(
         &self,
         destinations: &Destinations,
         bound: &BoundRoute,
@@ -521,21 +547,23 @@ impl Router {
     /// The reason to refuse a row that names this destination, if the destination is reserved for
     /// dead letters.
     #[inline(always)]
-    fn reserved_for(&self, dest: DestId) -> Option<Reason> {
-        self.reserved_dead_letter.filter(|(target, _)| *target == dest).map(|(_, reason)| reason)
+    fn refusal_if_dead_letter_only(&self, dest: DestId) -> Option<Reason> {
+        self.dead_letter_only_destination
+            .filter(|(target, _)| *target == dest)
+            .map(|(_, reason)| reason)
     }
 
     /// Chooses the partition for a row whose destination has an entry, and applies the admission
     /// policy.
-    fn route_to_entry(
+    fn route_to_known_destination(
         &mut self,
         destinations: &Destinations,
         dest: DestId,
         bound: &BoundRoute,
         row: &impl Columns,
     ) -> Routed {
-        if let Some(reason) = self.reserved_for(dest) {
-            return self.refuse(reason, Disposition::DeadLetter);
+        if let Some(reason) = self.refusal_if_dead_letter_only(dest) {
+            return self.drop_or_dead_letter(reason, Disposition::DeadLetter);
         }
         let entry = destinations.at(dest);
         let choice = choose(bound.wish(row), entry.partitions(), entry.turn);
@@ -556,7 +584,7 @@ impl Router {
                 self.reject(reason);
                 Routed::Held(dest, choice, reason)
             }
-            policy => self.refuse(reason, policy),
+            policy => self.drop_or_dead_letter(reason, policy),
         }
     }
 
@@ -579,15 +607,24 @@ impl Router {
         self.counters.unmatched_default += u64::from(lacks_topic || lacks_stream);
         let stream = own_stream.unwrap_or(default.stream.as_bytes());
         let topic = own_topic.unwrap_or(default.topic.as_bytes());
-        admit(&self.plan.routing.admission, destinations, stream, topic)
+        find_or_admit_destination(&self.plan.routing.admission, destinations, stream, topic)
     }
 
-    fn admit(&self, destinations: &mut Destinations, to: &TopicName) -> AdmissionVerdict {
+    fn admit_destination(
+        &self,
+        destinations: &mut Destinations,
+        to: &TopicName,
+    ) -> AdmissionVerdict {
         let admission = &self.plan.routing.admission;
-        admit(admission, destinations, to.stream.as_bytes(), to.topic.as_bytes())
+        find_or_admit_destination(
+            admission,
+            destinations,
+            to.stream.as_bytes(),
+            to.topic.as_bytes(),
+        )
     }
 
-    fn refuse(&mut self, reason: Reason, policy: Disposition) -> Routed {
+    fn drop_or_dead_letter(&mut self, reason: Reason, policy: Disposition) -> Routed {
         self.reject(reason);
         let to = self.dead_letter.filter(|_| policy == Disposition::DeadLetter);
         to.map_or(Routed::Dropped(Some(reason)), |dest| Routed::DeadLetter(dest, reason))
@@ -596,7 +633,7 @@ impl Router {
 
 /// Finds the entry for these names in the destination table. New names are checked against the
 /// admission lists and get an entry.
-fn admit(
+fn find_or_admit_destination(
     plan: &AdmissionPlan,
     destinations: &mut Destinations,
     stream: &[u8],
@@ -632,7 +669,7 @@ pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> 
 
 /// A column index that no real column has. At it, a transformed message returns the hash of the
 /// partition key that a transform chose, as four little-endian bytes.
-pub(super) const CHOSEN_KEY: usize = usize::MAX - 2;
+pub(super) const TRANSFORM_KEY_COLUMN_INDEX: usize = usize::MAX - 2;
 
 /// Where a route finds the partition key of a row.
 #[derive(Clone, Debug)]
@@ -644,23 +681,23 @@ enum PartitionKeyRule {
         encoding: KeyEncoding,
     },
     Identity(Vec<usize>),
-    /// The key that a transform chose, read at [`CHOSEN_KEY`]. The boxed key applies if it chose
-    /// none.
+    /// The key that a transform chose, read at [`TRANSFORM_KEY_COLUMN_INDEX`]. The boxed key
+    /// applies if it chose none.
     Chosen(Box<PartitionKeyRule>),
 }
 
 impl PartitionKeyRule {
     /// The indexes of the row's columns that make up the key.
-    fn indexes(&self) -> &[usize] {
+    fn key_column_indexes(&self) -> &[usize] {
         match self {
             PartitionKeyRule::None => &[],
             PartitionKeyRule::Column { index, .. } => std::slice::from_ref(index),
             PartitionKeyRule::Identity(indexes) => indexes,
-            PartitionKeyRule::Chosen(otherwise) => otherwise.indexes(),
+            PartitionKeyRule::Chosen(otherwise) => otherwise.key_column_indexes(),
         }
     }
 
-    fn request(&self, row: &impl Columns) -> PartitionRequest {
+    fn partition_request(&self, row: &impl Columns) -> PartitionRequest {
         match self {
             PartitionKeyRule::None => PartitionRequest::Balanced,
             PartitionKeyRule::Column { index, encoding } => match row.text(*index) {
@@ -671,9 +708,9 @@ impl PartitionKeyRule {
                 partition::identity(indexes.len(), indexes.iter().map(|index| row.text(*index)))
             }
             PartitionKeyRule::Chosen(otherwise) => {
-                match row.text(CHOSEN_KEY).and_then(<[u8]>::first_chunk) {
+                match row.text(TRANSFORM_KEY_COLUMN_INDEX).and_then(<[u8]>::first_chunk) {
                     Some(hash) => PartitionRequest::Hash(u32::from_le_bytes(*hash)),
-                    None => otherwise.request(row),
+                    None => otherwise.partition_request(row),
                 }
             }
         }

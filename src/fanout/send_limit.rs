@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use crate::commit::policy::doubled;
+use crate::commit::policy::exponential_delay;
 use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::time::Millis;
 
@@ -167,7 +167,7 @@ impl SendLimit {
             Some(it) if lost > it.limit => return,
             _ => ((lost / 2).max(SMALL_SEND), lost, 0),
         };
-        let test_at = now + doubled(FIRST_PAUSE, LONGEST_PAUSE, failed_tests);
+        let test_at = now + exponential_delay(FIRST_PAUSE, LONGEST_PAUSE, failed_tests);
         self.found = Some(FoundLimit { limit, refused, test_at, failed_tests });
     }
 }

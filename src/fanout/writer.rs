@@ -8,18 +8,20 @@ mod list;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-pub(crate) use self::list::{AdmittedList, ListRefusal};
-use super::admission::{Disposition, Reason, disposition, reason_headers};
+pub(crate) use self::list::{AdmittedMessageList, MessageListRefusal};
+use super::admission::{Disposition, Reason, disposition, write_reason_headers};
 use super::dead_letter::{write_origin, write_source, write_unencoded, write_unmapped};
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
 use super::partition::PartitionRequest;
-use super::producer::refused::{RowDescriptionText, UnverifiedRow, first_refusal_line};
+use super::producer::refused::{
+    RowDescriptionText, UnverifiedPartitionRow, first_refusal_log_line,
+};
 use super::producer::{Producer, Written};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
 use super::stamp::{MessagePosition, MessageStamp};
-use super::transform::{TransformedMessage, UNREADABLE};
+use super::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use crate::batch::TopicName;
 use crate::config::KeyEncoding;
 use crate::iggy_wire::assemble::{LeftOut, copy_of};
@@ -101,47 +103,47 @@ pub(crate) trait SourceMessage: Columns {
 #[derive(Clone, Copy, Debug)]
 struct MessagePlacement {
     dest: DestId,
-    choice: KeyChoice,
+    partition_choice: KeyChoice,
     /// Why the message is a dead letter, if it is one.
-    dead_letter: Option<Reason>,
+    dead_letter_reason: Option<Reason>,
 }
 
 impl MessagePlacement {
     /// The placement of an ordinary message, which is not a dead letter.
-    fn at(dest: DestId, choice: KeyChoice) -> MessagePlacement {
-        MessagePlacement { dest, choice, dead_letter: None }
+    fn without_dead_letter(dest: DestId, choice: KeyChoice) -> MessagePlacement {
+        MessagePlacement { dest, partition_choice: choice, dead_letter_reason: None }
     }
 }
 
 /// The handle through which a source appends messages to the batch under construction.
 pub(crate) struct BatchWriter<'a> {
     producer: &'a mut Producer,
-    yield_at: usize,
-    is_blocked: bool,
+    yield_at_batch_bytes: usize,
+    must_wait_for_acks: bool,
 }
 
 impl<'a> BatchWriter<'a> {
     /// Creates a writer that asks the source to yield once the batch has `yield_at` bytes.
     pub fn new(producer: &'a mut Producer, yield_at: usize, is_blocked: bool) -> BatchWriter<'a> {
-        BatchWriter { producer, yield_at, is_blocked }
+        BatchWriter { producer, yield_at_batch_bytes: yield_at, must_wait_for_acks: is_blocked }
     }
 
     /// Whether the source must return from `poll`, so that the feed can seal the batch or check its
     /// memory.
     #[inline]
     pub fn should_yield(&self) -> bool {
-        self.producer.is_full() || self.producer.open_bytes() >= self.yield_at
+        self.producer.is_full() || self.producer.open_bytes() >= self.yield_at_batch_bytes
     }
 
     /// Whether so many messages await their acks that the source must not start on new input. The
     /// next ack gives the source another turn.
-    pub fn is_blocked(&self) -> bool {
-        self.is_blocked
+    pub fn must_wait_for_acks(&self) -> bool {
+        self.must_wait_for_acks
     }
 
     /// Computes the route for the rows of a table. `columns` has each column's name and whether it
     /// is part of the key.
-    pub fn bind(
+    pub fn bind_table_route(
         &mut self,
         schema: &str,
         name: &str,
@@ -151,14 +153,18 @@ impl<'a> BatchWriter<'a> {
     }
 
     /// Computes the route for messages that have neither a table nor columns.
-    pub fn bind_fixed(&mut self) -> BoundRoute {
-        self.bind("", "", &[]).expect("only a table that had columns can lose one")
+    pub fn bind_tableless_route(&mut self) -> BoundRoute {
+        self.bind_table_route("", "", &[]).expect("only a table that had columns can lose one")
     }
 
     /// Computes the route for messages that name their destination themselves. If `key` is given,
     /// column 0 of each message is its partition key, in that encoding.
-    pub fn bind_own(&mut self, to: &TopicName, key: Option<KeyEncoding>) -> BoundRoute {
-        self.producer.router.bind_own(&mut self.producer.destinations, to, key)
+    pub fn bind_to_named_destination(
+        &mut self,
+        to: &TopicName,
+        key: Option<KeyEncoding>,
+    ) -> BoundRoute {
+        self.producer.router.bind_to_named_destination(&mut self.producer.destinations, to, key)
     }
 
     /// Gives the source access to the producer, to save its routing columns, log warnings and read
@@ -175,7 +181,9 @@ impl<'a> BatchWriter<'a> {
         message: M,
     ) -> Result<(), M::Error> {
         match self.producer.settled(route, &message) {
-            Some((dest, id)) => self.write(route, message, dest, KeyChoice::Partition(id), &[]),
+            Some((dest, id)) => {
+                self.write_to_record(route, message, dest, KeyChoice::Partition(id), &[])
+            }
             None => self.append_slow(route, message),
         }
     }
@@ -183,7 +191,7 @@ impl<'a> BatchWriter<'a> {
     /// Like [`BatchWriter::append`], except that a message for one of the `deferred` destinations
     /// is neither written nor counted. Returns whether the message was appended.
     #[inline(never)]
-    pub fn append_unless<M: SourceMessage>(
+    pub fn append_unless_deferred<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         message: M,
@@ -197,11 +205,12 @@ impl<'a> BatchWriter<'a> {
         let mut is_appended = true;
         self.for_each_transformed::<M, M::Error>(route, message, |writer, route, message| {
             let counters = writer.producer.router.counters;
-            let dest = match (message.too_large, message.decisions.refused) {
-                (Some(_), _) => None,
-                (_, Some(_)) => writer.place_unreadable().1,
-                _ => destination(writer.producer.route(route, &message)),
-            };
+            let dest =
+                match (message.oversized_payload_len, message.decisions.unreadable_and_refused) {
+                    (Some(_), _) => None,
+                    (_, Some(_)) => writer.unreadable_policy_and_dest().1,
+                    _ => destination_of_routed(writer.producer.route(route, &message)),
+                };
             writer.producer.router.counters = counters;
             if dest.is_some_and(|dest| deferred.contains(&dest)) {
                 message.decisions = Default::default();
@@ -215,23 +224,24 @@ impl<'a> BatchWriter<'a> {
 
     /// The destination of the message that was appended last, if the batch now has more than
     /// `messages` messages.
-    pub fn destination_since(&self, messages: u64) -> Option<DestId> {
-        let groups = &self.producer.groups;
+    pub fn last_destination_if_appended(&self, messages: u64) -> Option<DestId> {
+        let groups = &self.producer.open_batch;
         (groups.messages() > messages).then(|| groups.last_destination())
     }
 
     /// Whether a message of this route can be sent while an earlier one for another destination is
     /// still waiting.
-    pub fn can_overtake(&self, route: &BoundRoute) -> bool {
+    pub fn can_overtake_other_topics(&self, route: &BoundRoute) -> bool {
         let Producer { plan, queues, .. } = &*self.producer;
-        let has_choice = plan.route().is_some() || route.columns.names.iter().any(Option::is_some);
+        let has_choice =
+            plan.route().is_some() || route.routing_columns.names.iter().any(Option::is_some);
         has_choice && !queues.is_ordered() && !plan.splits()
     }
 
     /// The batch number below which every message for this destination has been delivered. That
     /// includes messages that became dead letters later, because their partition turned out not to
     /// exist.
-    pub fn delivered_below(&self, dest: DestId) -> u64 {
+    pub fn first_undelivered_batch(&self, dest: DestId) -> u64 {
         let Producer { plan, router, queues, .. } = &*self.producer;
         if plan.splits() {
             // The other parts of a split message may have gone to any destination, so only complete
@@ -247,7 +257,7 @@ impl<'a> BatchWriter<'a> {
 
     /// Whether messages for this destination are held up by a problem of that destination alone,
     /// such as failing sends or a refused name.
-    pub fn is_failing(&self, dest: DestId) -> bool {
+    pub fn is_destination_failing(&self, dest: DestId) -> bool {
         let Producer { destinations, queues, .. } = &*self.producer;
         let entry = destinations.at(dest);
         entry.is_suspect()
@@ -259,32 +269,38 @@ impl<'a> BatchWriter<'a> {
     /// Whether an update moves a row: `new` has another stream, topic or partition key than `old`.
     /// It is false if admission refuses the old destination, because the old row never arrived
     /// there.
-    pub fn has_left<R: Columns + Copy>(&self, route: &BoundRoute, old: &R, new: &R) -> bool {
+    pub fn update_moves_row<R: Columns + Copy>(
+        &self,
+        route: &BoundRoute,
+        old: &R,
+        new: &R,
+    ) -> bool {
         let (old, new) = (Named::new(route, *old), Named::new(route, *new));
         let Producer { router, destinations, .. } = &*self.producer;
         (router.meant(route, &old) != router.meant(route, &new)
             || route.wish(&old) != route.wish(&new))
-            && !router.is_unreachable(destinations, route, &old)
+            && !router.is_row_undeliverable(destinations, route, &old)
     }
 
     /// Routes a list of messages without writing them, and refuses the whole list if one would be
     /// held. It serves sources such as a webhook, which can reject the request instead.
-    pub fn admit_all<M: SourceMessage<Error = Infallible>>(
+    pub fn admit_all_or_none<M: SourceMessage<Error = Infallible>>(
         &mut self,
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
-    ) -> Result<AdmittedList, ListRefusal> {
-        AdmittedList::of(self, route, messages)
+    ) -> Result<AdmittedMessageList, MessageListRefusal> {
+        AdmittedMessageList::admit_all_or_none(self, route, messages)
     }
 
-    /// Writes the messages that [`BatchWriter::admit_all`] has admitted. Each must fit a frame.
+    /// Writes the messages that [`BatchWriter::admit_all_or_none`] has admitted. Each must fit a
+    /// frame.
     pub fn append_admitted<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
-        admitted: AdmittedList,
+        admitted: AdmittedMessageList,
     ) -> Result<(), M::Error> {
-        admitted.append(self, route, messages)
+        admitted.append_to_batch(self, route, messages)
     }
 
     /// The policy for a message that a transform refuses, and the dead-letter destination if the
@@ -298,10 +314,10 @@ impl<'a> BatchWriter<'a> {
 
     /// Like [`BatchWriter::unreadable_policy`], but if the policy holds the message, it also
     /// returns the entry of the destination table where it waits.
-    fn place_unreadable(&mut self) -> (Disposition, Option<DestId>) {
+    fn unreadable_policy_and_dest(&mut self) -> (Disposition, Option<DestId>) {
         match self.unreadable_policy() {
             (Disposition::Keep, _) => {
-                (Disposition::Keep, Some(self.producer.destinations.unreadable()))
+                (Disposition::Keep, Some(self.producer.destinations.unreadable_placeholder()))
             }
             other => other,
         }
@@ -314,64 +330,81 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         mut message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
-        let (dest, headers) = match self.place_unreadable() {
+        let (dest, headers) = match self.unreadable_policy_and_dest() {
             (Disposition::Keep, Some(dest)) => {
-                self.hold(route, dest, &mut message);
+                self.hold_for_operator(route, dest, &mut message);
                 (dest, Vec::new())
             }
             (_, Some(dest)) => {
-                let mut headers = self.dead_letter_headers(route, &message, UNREADABLE);
-                if message.decisions.refused.is_some_and(|refusal| refusal.is_encoding) {
+                let mut headers =
+                    self.count_and_label_dead_letter(route, &message, UNREADABLE_PAYLOAD_REASON);
+                if message
+                    .decisions
+                    .unreadable_and_refused
+                    .is_some_and(|refusal| refusal.is_from_encode_transform)
+                {
                     write_unencoded(&mut headers);
                 }
                 (dest, headers)
             }
             (_, None) => {
-                self.log_first_refusal(route, &message, UNREADABLE, true);
-                self.record((MessageOutcome::Dropped, UNREADABLE), route, &message);
+                self.log_first_refusal(route, &message, UNREADABLE_PAYLOAD_REASON, true);
+                self.record_outcome(
+                    (MessageOutcome::Dropped, UNREADABLE_PAYLOAD_REASON),
+                    route,
+                    &message,
+                );
                 return Ok(());
             }
         };
-        self.write(route, message, dest, self.producer.any_partition(dest), &headers)
+        self.write_to_record(route, message, dest, self.producer.any_partition(dest), &headers)
     }
 
     /// Applies the admission policy to a message of `size` bytes that was too large for the source
     /// to read.
     #[cold]
-    pub fn refuse(&mut self, route: &BoundRoute, message: impl SourceMessage, size: usize) {
-        self.refuse_transformed(
+    pub fn refuse_oversized(
+        &mut self,
+        route: &BoundRoute,
+        message: impl SourceMessage,
+        size: usize,
+    ) {
+        self.route_and_refuse_oversized(
             route,
             &mut TransformedMessage::untransformed(route, message),
             size,
         );
     }
 
-    fn refuse_transformed(
+    fn route_and_refuse_oversized(
         &mut self,
         route: &BoundRoute,
         mut message: impl SourceMessage,
         size: usize,
     ) {
-        let place = match self.producer.unreadable() {
-            Some(dest) => Some(MessagePlacement::at(dest, self.producer.any_partition(dest))),
-            None => self.admit(route, &mut message),
+        let place = match self.producer.destination_for_unreadable() {
+            Some(dest) => {
+                Some(MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest)))
+            }
+            None => self.route_and_admit(route, &mut message),
         };
-        if let Some(MessagePlacement { dest, choice, .. }) = place {
+        if let Some(MessagePlacement { dest, partition_choice: choice, .. }) = place {
             let written = self.producer.refuse(dest, choice, size);
             self.handle_oversized(route, message, written);
         }
     }
 
-    /// Like [`BatchWriter::refuse`], for a source that can hold the message itself, so that no
-    /// destination is blocked. The source must hold it if the result is [`Disposition::Keep`].
+    /// Like [`BatchWriter::refuse_oversized`], for a source that can hold the message itself, so
+    /// that no destination is blocked. The source must hold it if the result is
+    /// [`Disposition::Keep`].
     #[cold]
-    pub fn refuse_unrouted(
+    pub fn refuse_oversized_unrouted(
         &mut self,
         route: &BoundRoute,
         message: impl SourceMessage,
         size: usize,
     ) -> Disposition {
-        let (disposition, dead_letter) = self.producer.refuse_unrouted();
+        let (disposition, dead_letter) = self.producer.refuse_oversized_unrouted();
         if let Some(dest) = dead_letter {
             self.handle_oversized(route, message, Written::DeadLetter(dest, size));
         } else if disposition == Disposition::Drop {
@@ -397,21 +430,23 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         mut message: &mut TransformedMessage<'_, M>,
     ) -> Result<(), M::Error> {
-        if let Some(size) = message.too_large {
-            self.refuse_transformed(route, message, size);
+        if let Some(size) = message.oversized_payload_len {
+            self.route_and_refuse_oversized(route, message, size);
             return Ok(());
         }
-        if message.decisions.refused.is_some() {
+        if message.decisions.unreadable_and_refused.is_some() {
             return self.refuse_unreadable(route, message);
         }
         let place = match self.producer.settled(route, &message) {
-            Some((dest, id)) => Some(MessagePlacement::at(dest, KeyChoice::Partition(id))),
-            None => self.admit(route, &mut message),
+            Some((dest, id)) => {
+                Some(MessagePlacement::without_dead_letter(dest, KeyChoice::Partition(id)))
+            }
+            None => self.route_and_admit(route, &mut message),
         };
         let Some(place) = place else { return Ok(()) };
         let may_become_dead_letter = self.remember_unverified_partition(route, &mut message, place);
-        if may_become_dead_letter || place.dead_letter.is_some() {
-            message.keep_all_columns(&mut self.producer.scratch)?;
+        if may_become_dead_letter || place.dead_letter_reason.is_some() {
+            message.restore_stripped_columns(&mut self.producer.transform_buffers)?;
         }
         self.write_admitted(route, message, place)
     }
@@ -426,45 +461,53 @@ impl<'a> BatchWriter<'a> {
         mut f: impl FnMut(&mut Self, &BoundRoute, &mut TransformedMessage<'_, M>) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut prepared = TransformedMessage::untransformed(route, message);
-        prepared.prepare(&mut self.producer.scratch, |_, _| {})?;
+        prepared.strip_and_transform(&mut self.producer.transform_buffers, |_, _| {})?;
         let (mut result, mut has_message) = (Ok(()), !prepared.is_empty_split());
         while has_message {
-            result = f(self, prepared.route, &mut prepared);
-            if let (Some(why), None) = (prepared.decisions.passed, prepared.decisions.refused) {
+            result = f(self, prepared.route_after_transforms, &mut prepared);
+            if let (Some(why), None) = (
+                prepared.decisions.unreadable_but_passed,
+                prepared.decisions.unreadable_and_refused,
+            ) {
                 let cause =
                     || format!("{}: {}", SourceMessage::describe(&&mut prepared), why.cause);
                 self.producer.outcomes.record(
-                    (MessageOutcome::Unreadable, why.transform),
+                    (MessageOutcome::Unreadable, why.transform_name),
                     1,
                     cause,
                 );
             }
-            if let Some(text) = self.producer.scratch.count_unreadable(&prepared.decisions) {
+            if let Some(text) =
+                self.producer.transform_buffers.count_unreadable(&prepared.decisions)
+            {
                 self.producer.tell(text);
             }
-            has_message =
-                result.is_ok() && prepared.next_element(&mut self.producer.scratch, |_, _| {});
+            has_message = result.is_ok()
+                && prepared
+                    .advance_to_next_element(&mut self.producer.transform_buffers, |_, _| {});
         }
-        prepared.recycle(&mut self.producer.scratch);
+        prepared.recycle_buffers(&mut self.producer.transform_buffers);
         result
     }
 
-    /// Writes a message to the place that [`BatchWriter::admit`] chose for it.
+    /// Writes a message to the place that [`BatchWriter::route_and_admit`] chose for it.
     fn write_admitted<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         message: M,
-        MessagePlacement { dest, choice, dead_letter }: MessagePlacement,
+        placement: MessagePlacement,
     ) -> Result<(), M::Error> {
-        let headers =
-            dead_letter.map(|reason| self.dead_letter_headers(route, &message, reason.as_str()));
-        self.write(route, message, dest, choice, &headers.unwrap_or_default())
+        let MessagePlacement { dest, partition_choice: choice, dead_letter_reason: dead_letter } =
+            placement;
+        let headers = dead_letter
+            .map(|reason| self.count_and_label_dead_letter(route, &message, reason.as_str()));
+        self.write_to_record(route, message, dest, choice, &headers.unwrap_or_default())
     }
 
     /// Routes a message, and counts it if it is dropped or matches no destination. The count goes
     /// to `pending` if that is given, and otherwise to the producer.
     #[inline]
-    fn route(
+    fn route_and_count(
         &mut self,
         route: &BoundRoute,
         message: &impl SourceMessage,
@@ -491,29 +534,29 @@ impl<'a> BatchWriter<'a> {
 
     /// Routes a message and applies the admission policy. Returns where to write it, or `None` if
     /// it is dropped.
-    fn admit(
+    fn route_and_admit(
         &mut self,
         route: &BoundRoute,
         message: &mut impl SourceMessage,
     ) -> Option<MessagePlacement> {
-        Some(match self.route(route, &*message, None) {
+        Some(match self.route_and_count(route, &*message, None) {
             // An open circuit breaker closes by itself, so its messages wait without an operator's
             // decision.
             Routed::Destination(dest, choice) | Routed::Held(dest, choice, Reason::CircuitOpen) => {
-                MessagePlacement::at(dest, choice)
+                MessagePlacement::without_dead_letter(dest, choice)
             }
             Routed::Held(dest, choice, _) => {
-                self.hold(route, dest, message);
-                MessagePlacement::at(dest, choice)
+                self.hold_for_operator(route, dest, message);
+                MessagePlacement::without_dead_letter(dest, choice)
             }
             Routed::Unmatched(dest) => {
-                self.hold(route, dest, message);
-                MessagePlacement::at(dest, self.producer.any_partition(dest))
+                self.hold_for_operator(route, dest, message);
+                MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest))
             }
             Routed::DeadLetter(dest, why) => MessagePlacement {
                 dest,
-                choice: self.producer.any_partition(dest),
-                dead_letter: Some(why),
+                partition_choice: self.producer.any_partition(dest),
+                dead_letter_reason: Some(why),
             },
             Routed::Dropped(why) => {
                 self.log_first_refusal(
@@ -535,25 +578,37 @@ impl<'a> BatchWriter<'a> {
         &mut self,
         route: &BoundRoute,
         message: &mut impl SourceMessage,
-        MessagePlacement { dest, choice, .. }: MessagePlacement,
+        MessagePlacement { dest, partition_choice: choice, .. }: MessagePlacement,
     ) -> bool {
         let KeyChoice::Later(PartitionRequest::Id(partition)) = choice else { return false };
         let routing = &self.producer.plan.routing;
         let is_likely = partition >= routing.topic_defaults.partitions_count;
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);
-        if self.producer.refused.should_describe(dest, partition, is_likely) {
+        if self.producer.refused_rows.should_keep_description(dest, partition, is_likely) {
             let (batch, (id, _)) = (self.producer.batches(), message.identity());
-            let (description, mut origin) = (describe(route, message), Vec::new());
+            let (description, mut origin) = (describe_row(route, message), Vec::new());
             write_origin(&mut origin, route, message);
-            let row = UnverifiedRow { dest, partition, batch, id, description, origin };
-            self.producer.refused.push(row);
+            let row = UnverifiedPartitionRow {
+                dest,
+                requested_partition: partition,
+                batch_number: batch,
+                message_id: id,
+                description,
+                origin_headers: origin,
+            };
+            self.producer.refused_rows.push_unverified_row(row);
         }
         is_likely && policy == Disposition::DeadLetter
     }
 
-    fn hold(&mut self, route: &BoundRoute, dest: DestId, message: &mut impl SourceMessage) {
+    fn hold_for_operator(
+        &mut self,
+        route: &BoundRoute,
+        dest: DestId,
+        message: &mut impl SourceMessage,
+    ) {
         message.mark_held();
-        self.producer.name_kept(dest, || describe(route, message).to_string());
+        self.producer.name_kept(dest, || describe_row(route, message).to_string());
     }
 
     /// Logs a dropped or dead-lettered message, if it is the first one with this reason and
@@ -565,13 +620,13 @@ impl<'a> BatchWriter<'a> {
         why: &str,
         drops: bool,
     ) {
-        let Producer { router, refused, .. } = &mut *self.producer;
-        if refused.is_first(why, router.meant(route, message)) {
-            self.producer.tell(first_refusal_line(why, &describe(route, message), drops));
+        let Producer { router, refused_rows: refused, .. } = &mut *self.producer;
+        if refused.mark_if_first_refusal(why, router.meant(route, message)) {
+            self.producer.tell(first_refusal_log_line(why, &describe_row(route, message), drops));
         }
     }
 
-    fn record(
+    fn record_outcome(
         &mut self,
         what: (MessageOutcome, &'static str),
         route: &BoundRoute,
@@ -583,18 +638,18 @@ impl<'a> BatchWriter<'a> {
 
     /// Counts and logs a dead letter, and returns its user headers: the reason, the intended
     /// destination and the row's description.
-    fn dead_letter_headers(
+    fn count_and_label_dead_letter(
         &mut self,
         route: &BoundRoute,
         message: &impl SourceMessage,
         reason: &'static str,
     ) -> Vec<u8> {
         self.log_first_refusal(route, message, reason, false);
-        self.record((MessageOutcome::DeadLettered, reason), route, message);
+        self.record_outcome((MessageOutcome::DeadLettered, reason), route, message);
         let (stream, topic) = self.producer.router.meant(route, message);
         let mut headers = Vec::new();
-        reason_headers(&mut headers, reason, stream, topic);
-        describe(route, message).write_headers(&mut headers);
+        write_reason_headers(&mut headers, reason, stream, topic);
+        describe_row(route, message).write_dead_letter_headers(&mut headers);
         write_source(&mut headers, &self.producer.plan, reason);
         write_origin(&mut headers, route, message);
         write_unmapped(&mut headers, &self.producer.plan, route, message.request_headers());
@@ -602,7 +657,7 @@ impl<'a> BatchWriter<'a> {
     }
 
     #[inline(always)] // keeps the decoded message in registers
-    fn write<M: SourceMessage>(
+    fn write_to_record<M: SourceMessage>(
         &mut self,
         route: &BoundRoute,
         mut message: M,
@@ -611,7 +666,7 @@ impl<'a> BatchWriter<'a> {
         more_headers: &[u8],
     ) -> Result<(), M::Error> {
         let (id, origin_us) = message.identity();
-        let stamp = self.stamp(&mut message);
+        let stamp = self.exactly_once_stamp(&mut message);
         let written = self.producer.add(
             Label { dest, choice, id, origin_us },
             #[inline(always)]
@@ -633,7 +688,7 @@ impl<'a> BatchWriter<'a> {
     }
 
     #[inline(always)]
-    fn stamp(&mut self, message: &mut impl SourceMessage) -> Option<MessageStamp> {
+    fn exactly_once_stamp(&mut self, message: &mut impl SourceMessage) -> Option<MessageStamp> {
         let exactly_once = self.producer.exactly_once.as_mut()?;
         if message.has_opaque_headers() {
             exactly_once.handle_unstamped();
@@ -652,20 +707,28 @@ impl<'a> BatchWriter<'a> {
         how: Written,
     ) {
         if let Written::Held(dest) = how {
-            self.hold(route, dest, &mut message);
+            self.hold_for_operator(route, dest, &mut message);
         }
         if how == Written::Dropped {
             self.log_first_refusal(route, &message, Reason::TooLarge.as_str(), true);
-            self.record((MessageOutcome::Dropped, Reason::TooLarge.as_str()), route, &message);
+            self.record_outcome(
+                (MessageOutcome::Dropped, Reason::TooLarge.as_str()),
+                route,
+                &message,
+            );
         }
         if let Written::DeadLetter(dest, size) = how {
             let (id, origin_us) = message.identity();
             let label = Label { dest, choice: self.producer.any_partition(dest), id, origin_us };
             let mut headers = Vec::new();
             message.write_headers(&mut headers);
-            headers.extend(self.dead_letter_headers(route, &message, Reason::TooLarge.as_str()));
+            headers.extend(self.count_and_label_dead_letter(
+                route,
+                &message,
+                Reason::TooLarge.as_str(),
+            ));
             encode_header(&mut headers, "tidegate_size", &size.to_string());
-            if let Some(stamp) = self.stamp(&mut message) {
+            if let Some(stamp) = self.exactly_once_stamp(&mut message) {
                 stamp.write(&mut headers, 0);
             }
             // The dead letter has only a key and a few hundred bytes of headers, so it always fits
@@ -675,7 +738,7 @@ impl<'a> BatchWriter<'a> {
     }
 }
 
-fn destination(routed: Routed) -> Option<DestId> {
+fn destination_of_routed(routed: Routed) -> Option<DestId> {
     match routed {
         Routed::Destination(dest, _)
         | Routed::Held(dest, ..)
@@ -693,7 +756,8 @@ fn describe_with_destination(
     route: &BoundRoute,
     message: &impl SourceMessage,
 ) -> String {
-    let (description, (stream, topic)) = (describe(route, message), router.meant(route, message));
+    let (description, (stream, topic)) =
+        (describe_row(route, message), router.meant(route, message));
     match stream.is_empty() && topic.is_empty() {
         true => description.to_string(),
         false => format!("{description}, for {}/{}", shortened(stream), shortened(topic)),
@@ -701,7 +765,7 @@ fn describe_with_destination(
 }
 
 #[cold]
-fn describe(route: &BoundRoute, message: &impl SourceMessage) -> RowDescriptionText {
-    let values = message.routed_field().unwrap_or_else(|| route.columns.describe(message));
-    RowDescriptionText { row: message.describe(), values }
+fn describe_row(route: &BoundRoute, message: &impl SourceMessage) -> RowDescriptionText {
+    let values = message.routed_field().unwrap_or_else(|| route.routing_columns.describe(message));
+    RowDescriptionText { row_label: message.describe(), routing_values: values }
 }

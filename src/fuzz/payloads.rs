@@ -112,12 +112,12 @@ fn messages(route: &BoundRoute, data: &[u8]) -> Vec<Vec<u8>> {
     let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
     while has_message {
         let payload = SourceMessage::payload(&&mut it).unwrap_or_default().to_vec();
-        if it.decisions.refused.is_some() {
+        if it.decisions.unreadable_and_refused.is_some() {
             assert_eq!(payload, b"null");
         } else {
             all.push(payload);
         }
-        has_message = it.next_element(&mut scratch, |_, _| {});
+        has_message = it.advance_to_next_element(&mut scratch, |_, _| {});
     }
     all
 }

@@ -65,7 +65,7 @@ fn record(data: &[u8]) -> bool {
     let (version, parts) = postcard::from_bytes::<Parts>(data).unwrap_or_default();
     let parts = parts.map(|part| resealed(&part?));
     let image = format::with_padding(parts[1].as_deref().unwrap_or_default());
-    let unit = match format::decode_up_to(format::LATEST, &image, "") {
+    let unit = match format::decode_up_to_version(format::LATEST_VERSION, &image, "") {
         Ok(file) => match file.state.feeds.first() {
             Some(entry) => of_entry(&file.state.source, entry),
             None => Unit::of_source(&file.state.source),
@@ -85,7 +85,7 @@ fn record(data: &[u8]) -> bool {
 fn resealed(part: &[u8]) -> Option<Vec<u8>> {
     let (header, body) = part.split_at_checked(format::HEADER_LEN)?;
     let version = u32::from_le_bytes(header[8..12].try_into().ok()?);
-    Some(format::without_padding(&format::seal(version, 7, body)).to_vec())
+    Some(format::without_padding(&format::add_header_and_padding(version, 7, body)).to_vec())
 }
 
 pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
@@ -98,7 +98,8 @@ pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
     seeds.push(include_bytes!("../../tests/golden/state/v1.report").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.record").to_vec());
     let golden = include_bytes!("../../tests/golden/state/v7.state");
-    let mut file = format::decode_up_to(format::LATEST, golden, "").expect("a state file");
+    let mut file =
+        format::decode_up_to_version(format::LATEST_VERSION, golden, "").expect("a state file");
     file.state.feeds.clear();
     seeds.push(Record { file: Some(file), ..Record::default() }.encode().to_vec());
     seeds

@@ -23,46 +23,46 @@ use super::record::Relay;
 /// A batch under construction.
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
-    blob: Vec<u8>,
-    span: Span,
+    message_frames: Vec<u8>,
+    timestamp_range: TimestampRange,
     /// The range of timestamps before the last message was added, so that the message can be taken
     /// out again.
-    before: Span,
+    range_before_last_message: TimestampRange,
     count: u32,
     /// The byte index in the buffer at which the last message frame starts.
-    last: usize,
+    last_frame_start: usize,
 }
 
 /// One message of an unsealed batch.
 #[derive(Clone, Copy, Debug)]
 pub struct UnsealedMessage<'a> {
-    frame: &'a [u8],
-    origin: u64,
+    frame_bytes: &'a [u8],
+    origin_timestamp_us: u64,
 }
 
 impl<'a> UnsealedMessage<'a> {
     /// The message's id.
     pub fn id(&self) -> u128 {
-        self.parts().map_or(0, |frame| frame.id)
+        self.parse_frame().map_or(0, |frame| frame.id)
     }
 
     /// Absolute origin timestamp, microseconds.
     pub fn origin_timestamp(&self) -> u64 {
-        self.origin
+        self.origin_timestamp_us
     }
 
     /// The message's payload.
     pub fn payload(&self) -> &'a [u8] {
-        self.parts().map_or(&[], |frame| frame.payload)
+        self.parse_frame().map_or(&[], |frame| frame.payload)
     }
 
     /// The user headers in Iggy's type-length-value encoding.
     pub fn user_headers(&self) -> &'a [u8] {
-        self.parts().map_or(&[], |frame| frame.user_headers)
+        self.parse_frame().map_or(&[], |frame| frame.user_headers)
     }
 
-    fn parts(&self) -> Option<Frame<'a>> {
-        Frame::at(self.frame, 0)
+    fn parse_frame(&self) -> Option<Frame<'a>> {
+        Frame::at(self.frame_bytes, 0)
     }
 }
 
@@ -84,25 +84,28 @@ impl<E, F: FnOnce(&mut Vec<u8>) -> Result<usize, LeftOut<E>>> Body<E> for F {}
 
 /// The oldest and the newest origin timestamp in a batch.
 #[derive(Clone, Copy, Debug)]
-struct Span {
-    oldest: u64,
-    newest: u64,
+struct TimestampRange {
+    oldest_us: u64,
+    newest_us: u64,
 }
 
-impl Default for Span {
+impl Default for TimestampRange {
     /// An empty range. The timestamp of the first message becomes both the oldest and the newest.
-    fn default() -> Span {
-        Span { oldest: u64::MAX, newest: 0 }
+    fn default() -> TimestampRange {
+        TimestampRange { oldest_us: u64::MAX, newest_us: 0 }
     }
 }
 
-impl Span {
-    fn with(self, origin: u64) -> Span {
-        Span { oldest: self.oldest.min(origin), newest: self.newest.max(origin) }
+impl TimestampRange {
+    fn extended_to(self, origin: u64) -> TimestampRange {
+        TimestampRange {
+            oldest_us: self.oldest_us.min(origin),
+            newest_us: self.newest_us.max(origin),
+        }
     }
 
-    fn fits(self) -> bool {
-        apart(self.oldest, self.newest).is_some()
+    fn fits_timestamp_delta(self) -> bool {
+        timestamp_delta_between(self.oldest_us, self.newest_us).is_some()
     }
 }
 
@@ -110,7 +113,7 @@ impl BatchBuilder {
     /// An empty batch that reuses this buffer's capacity.
     pub fn in_buffer(mut buffer: Vec<u8>) -> BatchBuilder {
         buffer.clear();
-        BatchBuilder { blob: buffer, ..BatchBuilder::default() }
+        BatchBuilder { message_frames: buffer, ..BatchBuilder::default() }
     }
 
     /// The number of messages.
@@ -125,29 +128,35 @@ impl BatchBuilder {
 
     /// The size of the sealed record: the batch header and the message frames, in bytes.
     pub fn record_len(&self) -> usize {
-        BATCH_HEADER_LEN.saturating_add(self.blob.len())
+        BATCH_HEADER_LEN.saturating_add(self.message_frames.len())
     }
 
     /// The size of a record that would hold only the last message.
     pub fn last_len(&self) -> usize {
-        BATCH_HEADER_LEN.saturating_add(self.blob.len().saturating_sub(self.last))
+        BATCH_HEADER_LEN
+            .saturating_add(self.message_frames.len().saturating_sub(self.last_frame_start))
     }
 
     /// The bytes that the last message added to the record. For the first, this includes the batch
     /// header.
     pub fn last_added(&self) -> usize {
-        if self.count == 1 { self.last_len() } else { self.blob.len().saturating_sub(self.last) }
+        if self.count == 1 {
+            self.last_len()
+        } else {
+            self.message_frames.len().saturating_sub(self.last_frame_start)
+        }
     }
 
     /// The capacity of the buffer.
     pub fn capacity(&self) -> usize {
-        self.blob.capacity()
+        self.message_frames.capacity()
     }
 
     /// Whether a message of this origin timestamp can join: a batch spans at most 2^32 − 1 µs
     /// (71.6 minutes) and holds at most 2^32 − 1 messages.
     pub fn takes(&self, origin_timestamp: u64) -> bool {
-        self.count < u32::MAX && self.span.with(origin_timestamp).fits()
+        self.count < u32::MAX
+            && self.timestamp_range.extended_to(origin_timestamp).fits_timestamp_delta()
     }
 
     /// Adds a message unless a record with only this message would exceed `most` bytes. The caller
@@ -160,18 +169,19 @@ impl BatchBuilder {
         most: usize,
         body: impl Body<E>,
     ) -> Result<(), LeftOut<E>> {
-        let start = self.blob.len();
+        let start = self.message_frames.len();
         let mut header = unsealed_frame_header(id, 0, 0, 0);
         put::<40, 8, 48>(&mut header, origin_timestamp.to_le_bytes());
-        self.blob.extend_from_slice(&header);
-        let headers = body(&mut self.blob).inspect_err(|_| self.blob.truncate(start))?;
-        let frame = self.blob.get_mut(start..).unwrap_or_default();
+        self.message_frames.extend_from_slice(&header);
+        let headers =
+            body(&mut self.message_frames).inspect_err(|_| self.message_frames.truncate(start))?;
+        let frame = self.message_frames.get_mut(start..).unwrap_or_default();
         let size = BATCH_HEADER_LEN.saturating_add(frame.len());
-        if size > most || put_lengths(frame, headers).is_none() {
-            self.blob.truncate(start);
+        if size > most || write_frame_lengths(frame, headers).is_none() {
+            self.message_frames.truncate(start);
             return Err(LeftOut::TooLarge(size));
         }
-        self.count_in(start, origin_timestamp);
+        self.account_for_message(start, origin_timestamp);
         Ok(())
     }
 
@@ -182,18 +192,19 @@ impl BatchBuilder {
         if self.count == 0 {
             return taken;
         }
-        if let Some(message) = self.message(self.last) {
-            taken.count_in(0, message.origin);
+        if let Some(message) = self.message_at_byte(self.last_frame_start) {
+            taken.account_for_message(0, message.origin_timestamp_us);
         }
         // Copy whichever part is smaller, because the last message may have 64 MiB.
-        if self.last < self.blob.len() / 2 {
-            let head = self.blob.get(..self.last).unwrap_or_default().to_vec();
-            self.blob.drain(..self.last);
-            taken.blob = std::mem::replace(&mut self.blob, head);
+        if self.last_frame_start < self.message_frames.len() / 2 {
+            let head =
+                self.message_frames.get(..self.last_frame_start).unwrap_or_default().to_vec();
+            self.message_frames.drain(..self.last_frame_start);
+            taken.message_frames = std::mem::replace(&mut self.message_frames, head);
         } else {
-            taken.blob = self.blob.split_off(self.last);
+            taken.message_frames = self.message_frames.split_off(self.last_frame_start);
         }
-        self.span = self.before;
+        self.timestamp_range = self.range_before_last_message;
         self.count = self.count.saturating_sub(1);
         taken
     }
@@ -202,16 +213,16 @@ impl BatchBuilder {
     pub fn messages(&self) -> impl Iterator<Item = UnsealedMessage<'_>> {
         let mut at = 0;
         std::iter::from_fn(move || {
-            let message = self.message(at)?;
-            at = at.saturating_add(message.frame.len());
+            let message = self.message_at_byte(at)?;
+            at = at.saturating_add(message.frame_bytes.len());
             Some(message)
         })
     }
 
     /// Appends a copy of a message from another batch.
     pub fn push(&mut self, message: UnsealedMessage<'_>) {
-        self.count_in(self.blob.len(), message.origin);
-        self.blob.extend_from_slice(message.frame);
+        self.account_for_message(self.message_frames.len(), message.origin_timestamp_us);
+        self.message_frames.extend_from_slice(message.frame_bytes);
     }
 
     /// Appends a copy of a whole batch, unless the two cannot be merged or the record would exceed
@@ -220,30 +231,31 @@ impl BatchBuilder {
         if other.is_empty() {
             return true;
         }
-        let Span { oldest, newest } = other.span;
-        let span = self.span.with(oldest).with(newest);
-        let fits = span.fits() && self.record_len().saturating_add(other.blob.len()) <= most;
+        let TimestampRange { oldest_us: oldest, newest_us: newest } = other.timestamp_range;
+        let span = self.timestamp_range.extended_to(oldest).extended_to(newest);
+        let fits = span.fits_timestamp_delta()
+            && self.record_len().saturating_add(other.message_frames.len()) <= most;
         let Some(count) = self.count.checked_add(other.count).filter(|_| fits) else {
             return false;
         };
-        self.last = self.blob.len().saturating_add(other.last);
-        self.before = self.span.with(oldest);
-        self.span = span;
+        self.last_frame_start = self.message_frames.len().saturating_add(other.last_frame_start);
+        self.range_before_last_message = self.timestamp_range.extended_to(oldest);
+        self.timestamp_range = span;
         self.count = count;
-        self.blob.extend_from_slice(&other.blob);
+        self.message_frames.extend_from_slice(&other.message_frames);
         true
     }
 
     /// Copies the batch into a buffer of exactly its size. Also returns the old buffer, for reuse.
     pub fn compact(mut self) -> (BatchBuilder, Vec<u8>) {
-        let exact = self.blob.as_slice().to_vec();
-        let old = std::mem::replace(&mut self.blob, exact);
+        let exact = self.message_frames.as_slice().to_vec();
+        let old = std::mem::replace(&mut self.message_frames, exact);
         (self, old)
     }
 
     /// Returns the buffer for reuse.
     pub fn into_buffer(self) -> Vec<u8> {
-        self.blob
+        self.message_frames
     }
 
     /// Writes the offset deltas, timestamp deltas and checksums; `None` if the batch is empty.
@@ -251,7 +263,7 @@ impl BatchBuilder {
         if self.is_empty() {
             return None;
         }
-        let oldest = self.span.oldest;
+        let oldest = self.timestamp_range.oldest_us;
         let length = u64::try_from(self.record_len()).unwrap_or(u64::MAX);
         let mut header = BatchHeader {
             origin_timestamp: oldest,
@@ -261,13 +273,13 @@ impl BatchBuilder {
         };
         let mut sum = BatchChecksum::new(&header);
         let mut delta = 0u32;
-        let mut next = number(&mut self.blob, delta, oldest);
+        let mut next = write_frame_deltas(&mut self.message_frames, delta, oldest);
         while let Some((frame, rest)) = next {
             // Write the header of the next message frame before hashing this one. The CPU stalls
             // when it reads bytes that were just written in smaller pieces, and this gives those
             // writes time to finish.
             delta = delta.saturating_add(1);
-            next = number(rest, delta, oldest);
+            next = write_frame_deltas(rest, delta, oldest);
             let (place, hashed) = frame.split_first_chunk_mut()?;
             let checksum = XxHash3_64::oneshot(hashed);
             *place = checksum.to_le_bytes();
@@ -277,29 +289,29 @@ impl BatchBuilder {
             return None;
         }
         header.batch_checksum = sum.finish(&header, None);
-        Some(Relay::sealed(self.blob.into(), header))
+        Some(Relay::sealed(self.message_frames.into(), header))
     }
 
     /// Updates the message count and the timestamp range for a message whose frame starts at byte
     /// `start` of the buffer.
     #[inline(always)]
-    fn count_in(&mut self, start: usize, origin: u64) {
-        self.before = self.span;
-        self.span = self.span.with(origin);
-        self.last = start;
+    fn account_for_message(&mut self, start: usize, origin: u64) {
+        self.range_before_last_message = self.timestamp_range;
+        self.timestamp_range = self.timestamp_range.extended_to(origin);
+        self.last_frame_start = start;
         self.count = self.count.saturating_add(1);
     }
 
-    fn message(&self, at: usize) -> Option<UnsealedMessage<'_>> {
-        let frame = Frame::at(&self.blob, at)?;
-        Some(UnsealedMessage { frame: frame.bytes, origin: frame.reserved })
+    fn message_at_byte(&self, at: usize) -> Option<UnsealedMessage<'_>> {
+        let frame = Frame::at(&self.message_frames, at)?;
+        Some(UnsealedMessage { frame_bytes: frame.bytes, origin_timestamp_us: frame.reserved })
     }
 }
 
 /// Writes the lengths of the payload and of the user headers into the header of a message frame,
 /// whose last `headers` bytes are the user headers. Returns `None` if a length exceeds 32 bits.
 #[inline(always)]
-fn put_lengths(frame: &mut [u8], headers: usize) -> Option<()> {
+fn write_frame_lengths(frame: &mut [u8], headers: usize) -> Option<()> {
     let (header, body) = frame.split_first_chunk_mut::<FRAME_HEADER_LEN>()?;
     let payload = body.len().checked_sub(headers)?;
     put::<32, 4, 48>(header, u32::try_from(headers).ok()?.to_le_bytes());
@@ -319,18 +331,22 @@ pub fn copy_of(payload: &[u8], user_headers: &[u8]) -> impl Body<Infallible> {
 /// Writes the offset delta and the timestamp delta into the first message frame of `blob`, which
 /// then lacks only its checksum. Returns that message frame and the bytes after it.
 #[inline(always)]
-fn number(blob: &mut [u8], offset_delta: u32, oldest: u64) -> Option<(&mut [u8], &mut [u8])> {
+fn write_frame_deltas(
+    blob: &mut [u8],
+    offset_delta: u32,
+    oldest: u64,
+) -> Option<(&mut [u8], &mut [u8])> {
     let (frame, rest) = blob.split_at_mut_checked(Frame::at(blob, 0)?.end)?;
     let header = frame.first_chunk_mut::<FRAME_HEADER_LEN>()?;
     let origin = u64::from_le_bytes(super::layout::get::<40, 8, 48>(header));
-    let timestamp_delta = apart(oldest, origin)?;
+    let timestamp_delta = timestamp_delta_between(oldest, origin)?;
     put::<24, 4, 48>(header, offset_delta.to_le_bytes());
     put::<28, 4, 48>(header, timestamp_delta.to_le_bytes());
     put::<40, 8, 48>(header, [0; 8]);
     Some((frame, rest))
 }
 
-fn apart(oldest: u64, newest: u64) -> Option<u32> {
+fn timestamp_delta_between(oldest: u64, newest: u64) -> Option<u32> {
     u32::try_from(newest.saturating_sub(oldest)).ok()
 }
 

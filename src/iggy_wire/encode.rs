@@ -112,103 +112,115 @@ impl Outgoing {
     }
 
     /// Returns the same request in a buffer that is overwritten with zeros when it is dropped.
-    pub(super) fn wiped(self) -> Outgoing {
+    pub(super) fn zeroed_on_drop(self) -> Outgoing {
         Outgoing { head: wiped(self.head.into()), ..self }
     }
 }
 
 /// Encodes `request` for server 0.9.
 pub fn encode(request: &Request, envelope: Envelope) -> Result<Outgoing, WireError> {
-    draft(request)?.seal_with_checksum(envelope)
+    encode_request_body(request)?.finish_with_body_checksum(envelope)
 }
 
 /// Encodes the body of `request`, and leaves the header empty because it differs between the server
 /// versions.
-pub(super) fn draft(request: &Request) -> Result<Draft, WireError> {
+pub(super) fn encode_request_body(request: &Request) -> Result<UnfinishedRequest, WireError> {
     let mut tail = None;
     let mut more = Vec::new();
     let (operation, head) = match request {
-        Request::Ping | Request::ClusterMetadata | Request::Streams => (OP_NON_REPLICATED, head(0)),
+        Request::Ping | Request::ClusterMetadata | Request::Streams => {
+            (OP_NON_REPLICATED, buffer_with_blank_header(0))
+        }
         Request::DescribeTopicOptions => {
             let scope = system::describe_options::OPTIONS_SCOPE_TOPIC;
             let body = system::DescribeOptionsRequest { scope };
-            (OP_NON_REPLICATED, cold(&body))
+            (OP_NON_REPLICATED, encode_with_iggy_codec(&body))
         }
         Request::Stream { stream } => {
-            let body = streams::GetStreamRequest { stream_id: stream_id(stream)? };
-            (OP_NON_REPLICATED, cold(&body))
+            let body = streams::GetStreamRequest { stream_id: stream_identifier(stream)? };
+            (OP_NON_REPLICATED, encode_with_iggy_codec(&body))
         }
         Request::Topics { stream } => {
-            let body = topics::GetTopicsRequest { stream_id: stream_id(stream)? };
-            (OP_NON_REPLICATED, cold(&body))
+            let body = topics::GetTopicsRequest { stream_id: stream_identifier(stream)? };
+            (OP_NON_REPLICATED, encode_with_iggy_codec(&body))
         }
         Request::Topic { stream, topic } => {
-            let stream_id = stream_id(stream)?;
-            let topic_id = topic_id(topic)?;
-            (OP_NON_REPLICATED, cold(&topics::GetTopicRequest { stream_id, topic_id }))
+            let stream_id = stream_identifier(stream)?;
+            let body = topics::GetTopicRequest { stream_id, topic_id: topic_identifier(topic)? };
+            (OP_NON_REPLICATED, encode_with_iggy_codec(&body))
         }
         Request::CreateStream { stream } => {
             let body = streams::CreateStreamRequest {
-                name: name("stream name", stream)?,
+                name: checked_wire_name("stream name", stream)?,
                 options: WireOptions::empty(),
             };
-            (OP_CREATE_STREAM, cold(&body))
+            (OP_CREATE_STREAM, encode_with_iggy_codec(&body))
         }
         Request::CreateTopic { stream, topic, partitions, options } => {
             let body = topics::CreateTopicRequest {
-                stream_id: stream_id(stream)?,
+                stream_id: stream_identifier(stream)?,
                 partitions_count: *partitions,
-                name: name("topic name", topic)?,
-                options: topic_options(options)?,
+                name: checked_wire_name("topic name", topic)?,
+                options: encode_topic_options(options)?,
             };
-            (OP_CREATE_TOPIC, cold(&body))
+            (OP_CREATE_TOPIC, encode_with_iggy_codec(&body))
         }
         Request::CreatePartitions { stream, topic, add } => {
             let body = partitions::CreatePartitionsRequest {
-                stream_id: stream_id(stream)?,
-                topic_id: topic_id(topic)?,
+                stream_id: stream_identifier(stream)?,
+                topic_id: topic_identifier(topic)?,
                 partitions_count: *add,
             };
-            (OP_CREATE_PARTITIONS, cold(&body))
+            (OP_CREATE_PARTITIONS, encode_with_iggy_codec(&body))
         }
         Request::Poll { stream, topic, partition, from, count } => {
-            (OP_NON_REPLICATED, poll(stream, topic, *partition, *from, *count, false)?)
+            (OP_NON_REPLICATED, encode_poll(stream, topic, *partition, *from, *count, false)?)
         }
         Request::Primary { stream, topic, partition } => {
-            (OP_NON_REPLICATED, poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
+            (OP_NON_REPLICATED, encode_poll(stream, topic, *partition, PollFrom::Last, 1, true)?)
         }
         Request::Send { stream, topic, to, record } => {
             tail = Some(record.blob().clone());
             more = record.more().to_vec();
-            (OP_SEND, send(stream, topic, *to, record)?)
+            (OP_SEND, encode_send_head(stream, topic, *to, record)?)
         }
-        Request::Logout => (OP_LOGOUT, head(0)),
+        Request::Logout => (OP_LOGOUT, buffer_with_blank_header(0)),
     };
-    Ok(Draft { operation, code: command_code(request), head, tail, more })
+    Ok(UnfinishedRequest {
+        operation_code: operation,
+        command_code: command_code(request),
+        header_and_body: head,
+        message_frames: tail,
+        further_message_frames: more,
+    })
 }
 
 /// Encodes a login. Its buffer is overwritten with zeros when it is dropped.
 pub fn encode_login(credentials: &Credentials, client: u128) -> Result<Outgoing, WireError> {
     let version_info = ClientVersionInfo {
         protocol_version: IGGY_PROTOCOL_VERSION,
-        sdk_name: name("client name", SDK_NAME)?,
-        sdk_version: name("client version", env!("CARGO_PKG_VERSION"))?,
+        sdk_name: checked_wire_name("client name", SDK_NAME)?,
+        sdk_version: checked_wire_name("client version", env!("CARGO_PKG_VERSION"))?,
     };
     let head = match credentials {
-        Credentials::Password { username, password } => cold(&users::LoginRegisterRequest {
+        Credentials::Password { username, password } => {
+            encode_with_iggy_codec(&users::LoginRegisterRequest {
+                version_info,
+                username: checked_wire_name("user name", username)?,
+                password: checked_secret_text("password", password.expose())?.into(),
+                client_context: None,
+            })
+        }
+        Credentials::Token(token) => encode_with_iggy_codec(&users::LoginRegisterWithPatRequest {
             version_info,
-            username: name("user name", username)?,
-            password: secret("password", password.expose())?.into(),
-            client_context: None,
-        }),
-        Credentials::Token(token) => cold(&users::LoginRegisterWithPatRequest {
-            version_info,
-            token: secret("personal access token", token.expose())?.into(),
+            token: checked_secret_text("personal access token", token.expose())?.into(),
             client_context: None,
         }),
     };
     let envelope = Envelope { client, session: 0, number: 0 };
-    Draft::new(OP_REGISTER, 0, head).seal_with_checksum(envelope).map(Outgoing::wiped)
+    UnfinishedRequest::new(OP_REGISTER, 0, head)
+        .finish_with_body_checksum(envelope)
+        .map(Outgoing::zeroed_on_drop)
 }
 
 /// The length of the request that sends a record of `record_len` bytes. No server accepts a request
@@ -240,7 +252,7 @@ pub(crate) fn command_code(request: &Request) -> u32 {
     }
 }
 
-fn poll(
+fn encode_poll(
     stream: &str,
     topic: &str,
     partition: u32,
@@ -253,11 +265,11 @@ fn poll(
         PollFrom::First => (3, 0),
         PollFrom::Last => (4, 0),
     };
-    poll_at(stream, topic, partition, strategy, count, auto_commit)
+    encode_poll_with_strategy(stream, topic, partition, strategy, count, auto_commit)
 }
 
 /// Encodes a poll whose starting point is given as the protocol's strategy code and its value.
-pub(super) fn poll_at(
+pub(super) fn encode_poll_with_strategy(
     stream: &str,
     topic: &str,
     partition: u32,
@@ -265,7 +277,9 @@ pub(super) fn poll_at(
     count: u32,
     auto_commit: bool,
 ) -> Result<BytesMut, WireError> {
-    let mut buf = head(names_len(stream, topic).saturating_add(7 + 5 + 9 + 4 + 1));
+    let mut buf = buffer_with_blank_header(
+        stream_and_topic_names_len(stream, topic).saturating_add(7 + 5 + 9 + 4 + 1),
+    );
     put_consumer(&mut buf, POLL_CONSUMER_ID);
     put_name(&mut buf, "stream name", stream)?;
     put_name(&mut buf, "topic name", topic)?;
@@ -278,9 +292,14 @@ pub(super) fn poll_at(
     Ok(buf)
 }
 
-fn send(stream: &str, topic: &str, to: SendTo, record: &Relay) -> Result<BytesMut, WireError> {
+fn encode_send_head(
+    stream: &str,
+    topic: &str,
+    to: SendTo,
+    record: &Relay,
+) -> Result<BytesMut, WireError> {
     let metadata = send_metadata_len(stream, topic, to);
-    let mut buf = head(metadata.saturating_add(4 + BATCH_HEADER_LEN));
+    let mut buf = buffer_with_blank_header(metadata.saturating_add(4 + BATCH_HEADER_LEN));
     buf.put_u32_le(u32::try_from(metadata).unwrap_or(u32::MAX));
     put_name(&mut buf, "stream name", stream)?;
     put_name(&mut buf, "topic name", topic)?;
@@ -297,43 +316,59 @@ fn send(stream: &str, topic: &str, to: SendTo, record: &Relay) -> Result<BytesMu
 }
 
 /// Allocates a request's buffer, with a zeroed header and room for `body` bytes after it.
-pub(super) fn head(body: usize) -> BytesMut {
+pub(super) fn buffer_with_blank_header(body: usize) -> BytesMut {
     let mut buf = BytesMut::with_capacity(HEADER_LEN.saturating_add(body));
     buf.put_bytes(0, HEADER_LEN);
     buf
 }
 
-fn cold(body: &impl WireEncode) -> BytesMut {
-    let mut buf = head(body.encoded_size());
+fn encode_with_iggy_codec(body: &impl WireEncode) -> BytesMut {
+    let mut buf = buffer_with_blank_header(body.encoded_size());
     body.encode(&mut buf);
     buf
 }
 
 /// A request whose body is encoded, and whose header is still filled with zeros.
-pub(super) struct Draft {
-    operation: u8,
-    pub code: u32,
-    pub head: BytesMut,
-    tail: Option<Bytes>,
-    more: Vec<Bytes>,
+pub(super) struct UnfinishedRequest {
+    operation_code: u8,
+    pub command_code: u32,
+    pub header_and_body: BytesMut,
+    message_frames: Option<Bytes>,
+    further_message_frames: Vec<Bytes>,
 }
 
-impl Draft {
-    pub fn new(operation: u8, code: u32, head: BytesMut) -> Draft {
-        Draft { operation, code, head, tail: None, more: Vec::new() }
+impl UnfinishedRequest {
+    pub fn new(operation: u8, code: u32, head: BytesMut) -> UnfinishedRequest {
+        UnfinishedRequest {
+            operation_code: operation,
+            command_code: code,
+            header_and_body: head,
+            message_frames: None,
+            further_message_frames: Vec::new(),
+        }
     }
 
-    pub fn seal_with_checksum(self, envelope: Envelope) -> Result<Outgoing, WireError> {
-        let checksum = match self.operation {
+    pub fn finish_with_body_checksum(self, envelope: Envelope) -> Result<Outgoing, WireError> {
+        let checksum = match self.operation_code {
             OP_NON_REPLICATED | OP_SEND => 0,
-            _ => XxHash3_64::oneshot(self.head.get(HEADER_LEN..).unwrap_or_default()),
+            _ => XxHash3_64::oneshot(self.header_and_body.get(HEADER_LEN..).unwrap_or_default()),
         };
-        self.seal(envelope, checksum.into())
+        self.finish_header(envelope, checksum.into())
     }
 
     /// Fills in the header, now that the length is known.
-    pub fn seal(self, envelope: Envelope, request_checksum: u128) -> Result<Outgoing, WireError> {
-        let Draft { operation, code, mut head, tail, more } = self;
+    pub fn finish_header(
+        self,
+        envelope: Envelope,
+        request_checksum: u128,
+    ) -> Result<Outgoing, WireError> {
+        let UnfinishedRequest {
+            operation_code: operation,
+            command_code: code,
+            header_and_body: mut head,
+            message_frames: tail,
+            further_message_frames: more,
+        } = self;
         let rest = Outgoing { head: Bytes::new(), tail, more };
         let length = head.len().saturating_add(rest.len());
         let size = u32::try_from(length).ok().filter(|_| length <= MAX_REQUEST);
@@ -355,26 +390,26 @@ fn send_metadata_len(stream: &str, topic: &str, to: SendTo) -> usize {
         SendTo::Partition(_) => 6,
         SendTo::Balanced => 2,
     };
-    names_len(stream, topic).saturating_add(to_len + 4)
+    stream_and_topic_names_len(stream, topic).saturating_add(to_len + 4)
 }
 
-fn names_len(stream: &str, topic: &str) -> usize {
+fn stream_and_topic_names_len(stream: &str, topic: &str) -> usize {
     4usize.saturating_add(stream.len()).saturating_add(topic.len())
 }
 
-fn name(what: &'static str, text: &str) -> Result<WireName, WireError> {
+fn checked_wire_name(what: &'static str, text: &str) -> Result<WireName, WireError> {
     WireName::new(text).map_err(|_| bad_length(what, text.len(), "1 to 255 bytes"))
 }
 
-fn stream_id(stream: &str) -> Result<WireIdentifier, WireError> {
-    Ok(WireIdentifier::String(name("stream name", stream)?))
+fn stream_identifier(stream: &str) -> Result<WireIdentifier, WireError> {
+    Ok(WireIdentifier::String(checked_wire_name("stream name", stream)?))
 }
 
-fn topic_id(topic: &str) -> Result<WireIdentifier, WireError> {
-    Ok(WireIdentifier::String(name("topic name", topic)?))
+fn topic_identifier(topic: &str) -> Result<WireIdentifier, WireError> {
+    Ok(WireIdentifier::String(checked_wire_name("topic name", topic)?))
 }
 
-fn secret(what: &'static str, text: &str) -> Result<String, WireError> {
+fn checked_secret_text(what: &'static str, text: &str) -> Result<String, WireError> {
     match u8::try_from(text.len()) {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => Err(bad_length(what, text.len(), "at most 255 bytes")),
@@ -383,17 +418,17 @@ fn secret(what: &'static str, text: &str) -> Result<String, WireError> {
 
 /// The topic options that are sent as 64-bit numbers. If they were sent as text, the server would
 /// require a unit for some of them, such as a duration for `message_expiry`.
-const WIDE_OPTIONS: [&str; 4] =
+const U64_TOPIC_OPTIONS: [&str; 4] =
     ["message_expiry", "max_topic_size", "segment_size", "size_of_messages_required_to_save"];
-const KIND_UINT64: u8 = 12;
+const VALUE_KIND_UINT64: u8 = 12;
 
-pub(super) fn topic_options(options: &[TopicOption]) -> Result<WireOptions, WireError> {
+pub(super) fn encode_topic_options(options: &[TopicOption]) -> Result<WireOptions, WireError> {
     let mut block = Vec::new();
     for option in options {
-        if WIDE_OPTIONS.contains(&option.key.as_str())
+        if U64_TOPIC_OPTIONS.contains(&option.key.as_str())
             && let Ok(number) = option.value.parse::<u64>()
         {
-            encode_typed(&mut block, &option.key, KIND_UINT64, &number.to_le_bytes());
+            encode_typed(&mut block, &option.key, VALUE_KIND_UINT64, &number.to_le_bytes());
         } else if !encode_header(&mut block, &option.key, &option.value) {
             let seen = option.key.len().max(option.value.len());
             return Err(bad_length("topic option key or value", seen, "1 to 255 bytes each"));

@@ -23,7 +23,10 @@ use super::blob::BATCH_HEADER_LEN;
 use super::command::{Node, Polled, Reply, Request, TopicOption};
 use super::decode::{self, Expect, outcome};
 use super::dialect::Dialect;
-use super::encode::{self, Draft, Envelope, Outgoing, command_code, head, topic_options};
+use super::encode::{
+    self, Envelope, Outgoing, UnfinishedRequest, buffer_with_blank_header, command_code,
+    encode_topic_options,
+};
 use super::error::{ServerError, WireError};
 use super::frame::{OP_NON_REPLICATED, ReplyHeader};
 use super::grants::{Grants, Query};
@@ -222,7 +225,7 @@ impl Call {
 
     /// The frame for server 0.9.
     pub fn encode(&self, envelope: Envelope) -> Result<Outgoing, WireError> {
-        self.draft(Dialect::V09)?.seal_with_checksum(envelope)
+        self.draft(Dialect::V09)?.finish_with_body_checksum(envelope)
     }
 
     /// The frame for server 0.10. `limits` apply to a poll.
@@ -233,10 +236,10 @@ impl Call {
         }
     }
 
-    fn draft(&self, dialect: Dialect) -> Result<Draft, WireError> {
-        let mut body = head(0);
+    fn draft(&self, dialect: Dialect) -> Result<UnfinishedRequest, WireError> {
+        let mut body = buffer_with_blank_header(0);
         let code = match self {
-            Call::Plain(request) => return encode::draft(request),
+            Call::Plain(request) => return encode::encode_request_body(request),
             Call::Groups { stream, topic } => {
                 put_topic(&mut body, stream, topic)?;
                 codes::GET_CONSUMER_GROUPS_CODE
@@ -268,7 +271,8 @@ impl Call {
             }
             Call::FirstSince { stream, topic, partition, time } => {
                 let from = (WirePollingStrategy::timestamp(0).kind, time.0);
-                body = encode::poll_at(stream, topic, *partition, from, 1, false)?;
+                body =
+                    encode::encode_poll_with_strategy(stream, topic, *partition, from, 1, false)?;
                 codes::POLL_MESSAGES_CODE
             }
             Call::StreamIds => codes::GET_STREAMS_CODE,
@@ -288,7 +292,7 @@ impl Call {
                 0
             }
         };
-        Ok(Draft::new(self.expected().operation(), code, body))
+        Ok(UnfinishedRequest::new(self.expected().operation(), code, body))
     }
 }
 
@@ -330,8 +334,8 @@ fn update(
     dialect: Dialect,
     (stream, topic): (&Arc<str>, &Arc<str>),
     options: &[TopicOption],
-) -> Result<Draft, WireError> {
-    let mut body = head(0);
+) -> Result<UnfinishedRequest, WireError> {
+    let mut body = buffer_with_blank_header(0);
     let operation = match dialect {
         Dialect::V09 => {
             put_topic(&mut body, stream, topic)?;
@@ -345,8 +349,8 @@ fn update(
             OP_UPDATE_RESOURCE
         }
     };
-    body.put_slice(topic_options(options)?.as_bytes());
-    Ok(Draft::new(operation, 0, body))
+    body.put_slice(encode_topic_options(options)?.as_bytes());
+    Ok(UnfinishedRequest::new(operation, 0, body))
 }
 
 impl From<Expect> for Expected {

@@ -45,58 +45,58 @@ pub const MERGED_MESSAGES_MOST: u32 = 100_000;
 pub struct Run {
     /// The message frames of the first record without its batch header, followed by the other
     /// records with their headers.
-    bytes: BytesMut,
-    front: FirstRecord,
-    index: RunIndex,
+    unsent_bytes: BytesMut,
+    first_record: UnsentRecord,
+    record_index: RunIndex,
     next_offset: u64,
-    last: LastRecord,
+    last_record: TrailingRecord,
     /// The record before the last one. It is `None` if there is none, or if [`Run::without_last`]
     /// has been called.
-    second_last: Option<LastRecord>,
+    second_last_record: Option<TrailingRecord>,
 }
 
 /// Describes an unsent record of a run. A run keeps one for its first record, whose batch header is
 /// no longer in the buffer, and derives those of the later records from its index.
 #[derive(Clone, Copy, Debug)]
-struct FirstRecord {
+struct UnsentRecord {
     first_offset: u64,
-    count: u32,
+    message_count: u32,
     origin_timestamp: u64,
     /// An upper bound for the timestamp deltas of the record's messages.
     max_timestamp_delta: u32,
     /// The length of the record's message frames, in bytes.
-    len: usize,
+    frames_len: usize,
     /// The index in [`RunIndex::lanes`] at which the intermediate checksum state of this record's
     /// messages begins. With that state, a checksum can be updated without reading the payload
     /// again.
-    lanes_at: usize,
+    first_checksum_state_index: usize,
     /// The index of the following record in [`RunIndex::later`], the list of the records after the
     /// reply's first.
-    next: usize,
+    next_record_index: usize,
 }
 
 /// The size of the first messages of a record: their number, their bytes, and the number of their
 /// intermediate checksum states in [`RunIndex::lanes`].
 #[derive(Default)]
 struct RecordPrefix {
-    count: u32,
-    len: usize,
-    lanes: usize,
+    message_count: u32,
+    frames_len: usize,
+    checksum_state_count: usize,
 }
 
 /// Describes one of the last two records of a run, so that the last can be read or dropped without
 /// a scan.
 #[derive(Clone, Copy, Debug)]
-struct LastRecord {
+struct TrailingRecord {
     first_offset: u64,
     /// The number of messages in the record, including any at its start that the poll did not
     /// return.
-    count: u32,
+    message_count: u32,
     origin_timestamp: u64,
     /// The length of the record's batch header and message frames, in bytes.
-    len: usize,
+    len_with_header: usize,
     /// The length of the record's last message frame, in bytes.
-    frame: usize,
+    last_frame_len: usize,
 }
 
 /// The limits of one send.
@@ -119,7 +119,7 @@ pub struct Batch {
     records: u32,
     origin_timestamp: u64,
     /// The length of the last message's frame, in bytes.
-    last: usize,
+    last_frame_len: usize,
 }
 
 /// The queue of a feed's unsent runs, in the order of their offsets.
@@ -129,43 +129,48 @@ pub struct Runs {
     bytes: usize,
 }
 
-impl FirstRecord {
-    fn new(first_offset: u64, entry: RecordEntry, next: usize) -> FirstRecord {
+impl UnsentRecord {
+    fn new(first_offset: u64, entry: RecordEntry, next: usize) -> UnsentRecord {
         let RecordEntry { origin_timestamp, count, max_timestamp_delta, len, lanes_at } = entry;
         let len = wide(len);
         let lanes_at = wide(lanes_at);
-        FirstRecord {
+        UnsentRecord {
             first_offset,
-            count,
+            message_count: count,
             origin_timestamp,
             max_timestamp_delta,
-            len,
-            lanes_at,
-            next,
+            frames_len: len,
+            first_checksum_state_index: lanes_at,
+            next_record_index: next,
         }
     }
 
     /// Describes the record that follows this one in its run, if any.
-    fn following(&self, index: &RunIndex) -> Option<FirstRecord> {
-        let entry = index.later.get(self.next)?;
-        Some(FirstRecord::new(self.next_offset(), *entry, self.next.saturating_add(1)))
+    fn following_record(&self, index: &RunIndex) -> Option<UnsentRecord> {
+        let entry = index.later.get(self.next_record_index)?;
+        Some(UnsentRecord::new(
+            self.next_offset(),
+            *entry,
+            self.next_record_index.saturating_add(1),
+        ))
     }
 
     /// Removes the record's first messages, whose size is `head`.
-    fn drop_head(&mut self, head: &RecordPrefix) {
-        self.first_offset = self.first_offset.saturating_add(u64::from(head.count));
-        self.count = self.count.saturating_sub(head.count);
-        self.len = self.len.saturating_sub(head.len);
-        self.lanes_at = self.lanes_at.saturating_add(head.lanes);
+    fn drop_first_messages(&mut self, head: &RecordPrefix) {
+        self.first_offset = self.first_offset.saturating_add(u64::from(head.message_count));
+        self.message_count = self.message_count.saturating_sub(head.message_count);
+        self.frames_len = self.frames_len.saturating_sub(head.frames_len);
+        self.first_checksum_state_index =
+            self.first_checksum_state_index.saturating_add(head.checksum_state_count);
     }
 
     fn next_offset(&self) -> u64 {
-        self.first_offset.saturating_add(u64::from(self.count))
+        self.first_offset.saturating_add(u64::from(self.message_count))
     }
 
     /// The record's origin timestamp and an upper bound for that of its newest message, or `None`
     /// if the bound overflows.
-    fn span(&self) -> Option<(u64, u64)> {
+    fn timestamp_range(&self) -> Option<(u64, u64)> {
         Some((
             self.origin_timestamp,
             self.origin_timestamp.checked_add(self.max_timestamp_delta.into())?,
@@ -173,15 +178,15 @@ impl FirstRecord {
     }
 
     /// The length of the record with its header, in bytes.
-    fn size(&self) -> usize {
-        BATCH_HEADER_LEN.saturating_add(self.len)
+    fn len_with_header(&self) -> usize {
+        BATCH_HEADER_LEN.saturating_add(self.frames_len)
     }
 }
 
 impl Run {
     /// Absolute offset of the first message.
     pub fn first_offset(&self) -> u64 {
-        self.front.first_offset
+        self.first_record.first_offset
     }
 
     /// The offset after the last message.
@@ -191,94 +196,111 @@ impl Run {
 
     /// The number of messages, which is at least 1.
     pub fn count(&self) -> u64 {
-        self.next_offset.saturating_sub(self.front.first_offset)
+        self.next_offset.saturating_sub(self.first_record.first_offset)
     }
 
     /// The first message.
     pub fn first(&self) -> Option<MessageView<'_>> {
-        let frame = Frame::at(&self.bytes, 0)?;
-        Some(view(&frame, self.front.first_offset, self.front.origin_timestamp))
+        let frame = Frame::at(&self.unsent_bytes, 0)?;
+        Some(message_view_of_frame(
+            &frame,
+            self.first_record.first_offset,
+            self.first_record.origin_timestamp,
+        ))
     }
 
     /// The last message.
     pub fn last(&self) -> Option<MessageView<'_>> {
-        let frame = Frame::at(&self.bytes, self.bytes.len().checked_sub(self.last.frame)?)?;
-        Some(view(&frame, self.next_offset.saturating_sub(1), self.last.origin_timestamp))
+        let frame = Frame::at(
+            &self.unsent_bytes,
+            self.unsent_bytes.len().checked_sub(self.last_record.last_frame_len)?,
+        )?;
+        Some(message_view_of_frame(
+            &frame,
+            self.next_offset.saturating_sub(1),
+            self.last_record.origin_timestamp,
+        ))
     }
 
     /// Returns the length of the last record and the total length of the records before it, in
     /// bytes.
     pub fn last_and_rest(&self) -> (usize, usize) {
-        let all = self.bytes.len().saturating_add(BATCH_HEADER_LEN);
-        (self.last.len, all.saturating_sub(self.last.len))
+        let all = self.unsent_bytes.len().saturating_add(BATCH_HEADER_LEN);
+        (self.last_record.len_with_header, all.saturating_sub(self.last_record.len_with_header))
     }
 
     /// Returns the message counts of the last record but one and of the last record. The reply may
     /// have ended within the last record.
-    pub(crate) fn last_counts(&self) -> (Option<u32>, u32) {
-        (self.second_last.map(|second_last| second_last.count), self.last.count)
+    pub(crate) fn last_two_message_counts(&self) -> (Option<u32>, u32) {
+        (
+            self.second_last_record.map(|second_last| second_last.message_count),
+            self.last_record.message_count,
+        )
     }
 
     /// Drops the last record. Returns `None` if it is the only one, or if this was called before.
     pub fn without_last(mut self) -> Option<Run> {
-        let second_last = self.second_last.take()?;
-        let rest = self.bytes.len().checked_sub(self.last.len)?;
-        self.bytes.truncate(rest);
-        self.index.later.pop();
-        self.next_offset = self.last.first_offset;
-        self.last = second_last;
+        let second_last = self.second_last_record.take()?;
+        let rest = self.unsent_bytes.len().checked_sub(self.last_record.len_with_header)?;
+        self.unsent_bytes.truncate(rest);
+        self.record_index.later.pop();
+        self.next_offset = self.last_record.first_offset;
+        self.last_record = second_last;
         Some(self)
     }
 
     /// Drops the messages below `offset`. Returns `None` if no message is left.
     pub fn from_offset(mut self, offset: u64) -> Option<Run> {
-        while self.front.next_offset() <= offset {
-            self.bytes.advance(self.front.len.min(self.bytes.len()));
+        while self.first_record.next_offset() <= offset {
+            self.unsent_bytes.advance(self.first_record.frames_len.min(self.unsent_bytes.len()));
             self.advance_to_next_record().then_some(())?;
         }
-        let dropped = offset.saturating_sub(self.front.first_offset);
+        let dropped = offset.saturating_sub(self.first_record.first_offset);
         let dropped = u32::try_from(dropped).ok().filter(|dropped| *dropped > 0);
         if let Some(dropped) = dropped {
-            let head = self.head(dropped)?;
-            self.front.drop_head(&head);
-            self.bytes.advance(head.len);
+            let head = self.measure_first_messages(dropped)?;
+            self.first_record.drop_first_messages(&head);
+            self.unsent_bytes.advance(head.frames_len);
         }
         Some(self)
     }
 
     /// The bytes of the run's index, which it needs in addition to the reply's buffer.
-    pub(crate) fn overhead(&self) -> u64 {
-        u64::try_from(self.index.size()).unwrap_or(u64::MAX)
+    pub(crate) fn index_memory_bytes(&self) -> u64 {
+        u64::try_from(self.record_index.size()).unwrap_or(u64::MAX)
     }
 
     /// Iterates over the records, each with the byte index in the buffer at which its messages end.
-    fn records(&self) -> impl Iterator<Item = (FirstRecord, usize)> {
-        let mut next = Some((self.front, 0_usize));
+    fn records_with_end_bytes(&self) -> impl Iterator<Item = (UnsentRecord, usize)> {
+        let mut next = Some((self.first_record, 0_usize));
         std::iter::from_fn(move || {
             let (record, at) = next?;
-            let end = at.saturating_add(record.len);
+            let end = at.saturating_add(record.frames_len);
             next = record
-                .following(&self.index)
+                .following_record(&self.record_index)
                 .map(|record| (record, end.saturating_add(BATCH_HEADER_LEN)));
             Some((record, end))
         })
     }
 
-    fn head(&self, count: u32) -> Option<RecordPrefix> {
-        let mut head = RecordPrefix { count, ..RecordPrefix::default() };
+    fn measure_first_messages(&self, count: u32) -> Option<RecordPrefix> {
+        let mut head = RecordPrefix { message_count: count, ..RecordPrefix::default() };
         for _ in 0..count {
-            let frame = Frame::at(&self.bytes, head.len)?;
-            head.len = frame.end;
-            head.lanes = head.lanes.saturating_add(checksum::blocks(frame.input().len()));
+            let frame = Frame::at(&self.unsent_bytes, head.frames_len)?;
+            head.frames_len = frame.end;
+            head.checksum_state_count =
+                head.checksum_state_count.saturating_add(checksum::blocks(frame.input().len()));
         }
         Some(head)
     }
 
     /// Advances to the next record after the front one was removed. Returns false if there is none.
     fn advance_to_next_record(&mut self) -> bool {
-        let Some(front) = self.front.following(&self.index) else { return false };
-        self.front = front;
-        self.bytes.advance(BATCH_HEADER_LEN.min(self.bytes.len()));
+        let Some(front) = self.first_record.following_record(&self.record_index) else {
+            return false;
+        };
+        self.first_record = front;
+        self.unsent_bytes.advance(BATCH_HEADER_LEN.min(self.unsent_bytes.len()));
         true
     }
 }
@@ -318,12 +340,20 @@ impl Batch {
     /// The last message, with its upstream offset.
     pub fn last(&self) -> Option<MessageView<'_>> {
         let part = self.relay.more().last().unwrap_or(self.relay.blob());
-        let frame = Frame::at(part, part.len().checked_sub(self.last)?)?;
-        Some(view(&frame, self.next_offset().saturating_sub(1), self.origin_timestamp))
+        let frame = Frame::at(part, part.len().checked_sub(self.last_frame_len)?)?;
+        Some(message_view_of_frame(
+            &frame,
+            self.next_offset().saturating_sub(1),
+            self.origin_timestamp,
+        ))
     }
 }
 
-fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageView<'a> {
+fn message_view_of_frame<'a>(
+    frame: &Frame<'a>,
+    offset: u64,
+    origin_timestamp: u64,
+) -> MessageView<'a> {
     MessageView {
         offset,
         id: frame.id,
@@ -336,42 +366,42 @@ fn view<'a>(frame: &Frame<'a>, offset: u64, origin_timestamp: u64) -> MessageVie
 /// The records at the front of the queue that fit one send.
 #[derive(Debug, Default)]
 struct SendPlan {
-    records: u32,
-    count: u32,
+    record_count: u32,
+    message_count: u32,
     /// The total length of the selected message frames, in bytes.
-    len: usize,
+    frames_len: usize,
     /// The oldest and the newest origin timestamp, or `None` if the first record must be sent by
     /// itself.
-    span: Option<(u64, u64)>,
+    timestamp_range: Option<(u64, u64)>,
     next_offset: u64,
     /// The number of queued runs (poll replies) whose records all go into this send.
-    runs: usize,
+    whole_run_count: usize,
     /// If a part of the next run is sent too: the last record of that part, and the byte index in
     /// the run's buffer at which that record ends.
-    rest: Option<(FirstRecord, usize)>,
+    partial_run_end: Option<(UnsentRecord, usize)>,
 }
 
 impl SendPlan {
     /// Adds a record to the batch if it stays within `limits`, and returns whether it did.
-    fn try_add(&mut self, record: &FirstRecord, limits: &Limits) -> bool {
-        let len = self.len.saturating_add(record.len);
+    fn try_add_record(&mut self, record: &UnsentRecord, limits: &Limits) -> bool {
+        let len = self.frames_len.saturating_add(record.frames_len);
         let size = BATCH_HEADER_LEN.saturating_add(len);
-        let count = self.count.saturating_add(record.count);
-        let is_large = record.size() > limits.large;
+        let count = self.message_count.saturating_add(record.message_count);
+        let is_large = record.len_with_header() > limits.large;
         if size > limits.bytes || count > limits.messages {
             return false;
         }
-        if self.records == 0 {
+        if self.record_count == 0 {
             // A record that is sent by itself keeps its timestamp deltas, so their range does not
             // matter.
-            self.span = if is_large { None } else { record.span() };
+            self.timestamp_range = if is_large { None } else { record.timestamp_range() };
         } else {
             let is_next = record.first_offset == self.next_offset;
             let fits = size <= limits.merged && count <= MERGED_MESSAGES_MOST;
-            if is_large || !is_next || !fits || self.span.is_none() {
+            if is_large || !is_next || !fits || self.timestamp_range.is_none() {
                 return false;
             }
-            let spans = self.span.zip(record.span());
+            let spans = self.timestamp_range.zip(record.timestamp_range());
             let span = spans.map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
             // A message stores its timestamp as a 32-bit delta from the batch's timestamp, so the
             // messages of a batch can be at most 71 minutes apart.
@@ -379,11 +409,11 @@ impl SendPlan {
             else {
                 return false;
             };
-            self.span = Some(span);
+            self.timestamp_range = Some(span);
         }
-        self.records = self.records.saturating_add(1);
-        self.count = count;
-        self.len = len;
+        self.record_count = self.record_count.saturating_add(1);
+        self.message_count = count;
+        self.frames_len = len;
         self.next_offset = record.next_offset();
         true
     }
@@ -392,7 +422,7 @@ impl SendPlan {
 impl Runs {
     /// Appends a run.
     pub fn push(&mut self, run: Run) {
-        self.bytes = self.bytes.saturating_add(run.bytes.len());
+        self.bytes = self.bytes.saturating_add(run.unsent_bytes.len());
         self.runs.push_back(run);
     }
 
@@ -424,77 +454,81 @@ impl Runs {
     /// Takes the next batch within `limits`: several records, one, or the first messages of one.
     /// `Err` holds the offset of a message that is too large by itself.
     pub fn take(&mut self, limits: &Limits) -> Result<Option<Batch>, u64> {
-        let plan = self.plan(limits);
+        let plan = self.plan_next_send(limits);
         let Some(run) = self.runs.front_mut() else { return Ok(None) };
-        let batch = match plan.records {
+        let batch = match plan.record_count {
             0 => split_first_record(run, limits)?,
             1 => take_first_record(run),
-            _ => self.merged(&plan),
+            _ => self.take_merged_batch(&plan),
         };
         if self
             .runs
             .front_mut()
-            .is_some_and(|run| run.front.len == 0 && !run.advance_to_next_record())
+            .is_some_and(|run| run.first_record.frames_len == 0 && !run.advance_to_next_record())
         {
             self.runs.pop_front();
         }
-        self.bytes = self.runs.iter().map(|run| run.bytes.len()).sum();
+        self.bytes = self.runs.iter().map(|run| run.unsent_bytes.len()).sum();
         Ok(batch)
     }
 
-    fn plan(&self, limits: &Limits) -> SendPlan {
+    fn plan_next_send(&self, limits: &Limits) -> SendPlan {
         let mut plan = SendPlan::default();
         for run in self.runs.iter().take(PARTS_MOST) {
-            for (record, end) in run.records() {
-                if !plan.try_add(&record, limits) {
+            for (record, end) in run.records_with_end_bytes() {
+                if !plan.try_add_record(&record, limits) {
                     return plan;
                 }
-                plan.rest = Some((record, end));
+                plan.partial_run_end = Some((record, end));
             }
-            plan.runs = plan.runs.saturating_add(1);
-            plan.rest = None;
+            plan.whole_run_count = plan.whole_run_count.saturating_add(1);
+            plan.partial_run_end = None;
         }
         plan
     }
 
     /// Removes the records that `plan` has selected from the queue, and merges them into one batch.
-    fn merged(&mut self, plan: &SendPlan) -> Option<Batch> {
-        let (oldest, _) = plan.span?;
-        let length = BATCH_HEADER_LEN.saturating_add(plan.len);
+    fn take_merged_batch(&mut self, plan: &SendPlan) -> Option<Batch> {
+        let (oldest, _) = plan.timestamp_range?;
+        let length = BATCH_HEADER_LEN.saturating_add(plan.frames_len);
         let header = BatchHeader {
             origin_timestamp: oldest,
             batch_length: u64::try_from(length).unwrap_or(u64::MAX),
-            message_count: plan.count,
+            message_count: plan.message_count,
             ..BatchHeader::default()
         };
-        let mut merge = MergedBatch::new(&header);
+        let mut merge = MergedBatchBuilder::new(&header);
         let first_offset = self.first_offset()?;
-        for _ in 0..plan.runs {
+        for _ in 0..plan.whole_run_count {
             let Some(run) = self.runs.pop_front() else { break };
-            merge.append_renumbered(run.front, run.bytes, &run.index);
+            merge.append_renumbered(run.first_record, run.unsent_bytes, &run.record_index);
         }
-        if let Some((last, end)) = plan.rest
+        if let Some((last, end)) = plan.partial_run_end
             && let Some(run) = self.runs.front_mut()
         {
-            merge.append_renumbered(run.front, run.bytes.split_to(end), &run.index);
-            run.front = FirstRecord { len: 0, ..last };
+            merge.append_renumbered(
+                run.first_record,
+                run.unsent_bytes.split_to(end),
+                &run.record_index,
+            );
+            run.first_record = UnsentRecord { frames_len: 0, ..last };
         }
-        merge.batch(header, first_offset)
+        merge.finish_batch(header, first_offset)
     }
 }
 
 /// Removes the front record from the run, as a batch of its own.
 fn take_first_record(run: &mut Run) -> Option<Batch> {
-    let front = run.front;
-    let precomputed = &run.index.precomputed;
-    let frames = run.bytes.split_to(std::mem::take(&mut run.front.len));
+    let front = run.first_record;
+    let precomputed = &run.record_index.precomputed;
+    let frames = run.unsent_bytes.split_to(std::mem::take(&mut run.first_record.frames_len));
     // Checksums are precomputed for whole records only. A record that has lost its first messages
     // starts at another offset, so the search finds none.
     let found = precomputed.binary_search_by_key(&front.first_offset, |entry| entry.first_offset);
-    renumbered_if_cut(
+    single_record_batch(
         front,
         frames,
-        &run.index,
+        &run.record_index,
         found.ok().and_then(|at| precomputed.get(at).copied()),
     )
 }
@@ -502,16 +536,25 @@ fn take_first_record(run: &mut Run) -> Option<Batch> {
 /// Splits a batch off the first record, which is too large for one send. The rest of the record
 /// stays in the run.
 fn split_first_record(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u64> {
-    let mut count = run.front.count.min(limits.messages.max(1));
+    let mut count = run.first_record.message_count.min(limits.messages.max(1));
     loop {
-        let Some(head) = run.head(count) else { return Ok(None) };
-        if BATCH_HEADER_LEN.saturating_add(head.len) <= limits.bytes {
-            let record = FirstRecord { count, len: head.len, ..run.front };
-            run.front.drop_head(&head);
-            return Ok(renumbered_if_cut(record, run.bytes.split_to(head.len), &run.index, None));
+        let Some(head) = run.measure_first_messages(count) else { return Ok(None) };
+        if BATCH_HEADER_LEN.saturating_add(head.frames_len) <= limits.bytes {
+            let record = UnsentRecord {
+                message_count: count,
+                frames_len: head.frames_len,
+                ..run.first_record
+            };
+            run.first_record.drop_first_messages(&head);
+            return Ok(single_record_batch(
+                record,
+                run.unsent_bytes.split_to(head.frames_len),
+                &run.record_index,
+                None,
+            ));
         }
         if count == 1 {
-            return Err(run.front.first_offset);
+            return Err(run.first_record.first_offset);
         }
         count /= 2;
     }
@@ -519,8 +562,8 @@ fn split_first_record(run: &mut Run, limits: &Limits) -> Result<Option<Batch>, u
 
 /// Makes a batch of one record. If the record's first messages were removed, the offset deltas of
 /// the others are rewritten to start at 0. Otherwise its message frames stay unchanged.
-fn renumbered_if_cut(
-    record: FirstRecord,
+fn single_record_batch(
+    record: UnsentRecord,
     frames: BytesMut,
     index: &RunIndex,
     known_checksum: Option<PrecomputedChecksum>,
@@ -529,56 +572,63 @@ fn renumbered_if_cut(
     let header = BatchHeader {
         origin_timestamp: record.origin_timestamp,
         batch_length: u64::try_from(length).unwrap_or(u64::MAX),
-        message_count: record.count,
+        message_count: record.message_count,
         ..BatchHeader::default()
     };
     if let Some(PrecomputedChecksum { checksum, last, .. }) = known_checksum {
         let header = BatchHeader { batch_checksum: checksum, ..header };
         let relay = Relay::merged(frames.freeze(), Vec::new(), header, record.first_offset);
         let origin_timestamp = record.origin_timestamp;
-        return Some(Batch { relay, records: 1, origin_timestamp, last });
+        return Some(Batch { relay, records: 1, origin_timestamp, last_frame_len: last });
     }
-    let mut merge = MergedBatch::new(&header);
+    let mut merge = MergedBatchBuilder::new(&header);
     match Frame::at(&frames, 0)?.offset_delta {
-        0 => merge.keep(frames),
-        _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.keep(frames),
+        0 => merge.append_unchanged(frames),
+        _ if sabotage::is(Sabotage::HeadCutAsIs) => merge.append_unchanged(frames),
         _ => merge.append_renumbered(record, frames, index),
     }
-    merge.batch(header, record.first_offset)
+    merge.finish_batch(header, record.first_offset)
 }
 
 /// A merged batch under construction.
-struct MergedBatch {
+struct MergedBatchBuilder {
     /// The origin timestamp of the batch, which is the oldest of its records.
-    oldest: u64,
-    sum: BatchChecksum,
-    parts: VecDeque<Bytes>,
-    records: u32,
+    oldest_origin_timestamp: u64,
+    batch_checksum: BatchChecksum,
+    write_buffers: VecDeque<Bytes>,
+    record_count: u32,
     /// The number of messages that have been added.
-    count: u32,
+    message_count: u32,
     /// The length of the last message frame that was added, in bytes.
-    last: usize,
+    last_frame_len: usize,
 }
 
-impl MergedBatch {
+impl MergedBatchBuilder {
     /// Starts a batch. `header` must be complete except for its checksum.
-    fn new(header: &BatchHeader) -> MergedBatch {
+    fn new(header: &BatchHeader) -> MergedBatchBuilder {
         let sum = BatchChecksum::new(header);
         let parts = VecDeque::new();
-        MergedBatch { oldest: header.origin_timestamp, sum, parts, records: 0, count: 0, last: 0 }
+        MergedBatchBuilder {
+            oldest_origin_timestamp: header.origin_timestamp,
+            batch_checksum: sum,
+            write_buffers: parts,
+            record_count: 0,
+            message_count: 0,
+            last_frame_len: 0,
+        }
     }
 
     /// Adds the message frames of one record unchanged. Their offset deltas must already start at
     /// 0.
-    fn keep(&mut self, frames: BytesMut) {
+    fn append_unchanged(&mut self, frames: BytesMut) {
         let mut at = 0;
         while let Some(frame) = Frame::at(&frames, at) {
-            self.sum.add(frame.checksum);
-            self.last = frame.bytes.len();
+            self.batch_checksum.add(frame.checksum);
+            self.last_frame_len = frame.bytes.len();
             at = frame.end;
         }
-        self.records = 1;
-        self.parts.push_back(frames.freeze());
+        self.record_count = 1;
+        self.write_buffers.push_back(frames.freeze());
     }
 
     /// Adds all records in `bytes`, which begins with the messages of `record`. The offset deltas,
@@ -586,7 +636,7 @@ impl MergedBatch {
     /// batch, and the batch headers between them are left out.
     fn append_renumbered(
         &mut self,
-        mut record: FirstRecord,
+        mut record: UnsentRecord,
         mut bytes: BytesMut,
         index: &RunIndex,
     ) {
@@ -594,35 +644,49 @@ impl MergedBatch {
         let mut to = 0;
         loop {
             if from != to {
-                bytes.copy_within(from..from + record.len, to);
+                bytes.copy_within(from..from + record.frames_len, to);
             }
-            let later = record.origin_timestamp.saturating_sub(self.oldest);
+            let later = record.origin_timestamp.saturating_sub(self.oldest_origin_timestamp);
             let later = u32::try_from(later).unwrap_or(u32::MAX);
-            let lanes = index.lanes.get(record.lanes_at..).unwrap_or_default();
-            let renumber = Renumber { first: self.count, later, lanes };
-            self.last = renumber.apply(&mut bytes[to..to + record.len], &mut self.sum);
-            self.count = self.count.saturating_add(record.count);
-            self.records = self.records.saturating_add(1);
-            from += record.len + BATCH_HEADER_LEN;
-            to += record.len;
-            let Some(next) = record.following(index).filter(|_| from < bytes.len()) else { break };
+            let lanes = index.lanes.get(record.first_checksum_state_index..).unwrap_or_default();
+            let renumber = Renumber { first: self.message_count, later, lanes };
+            self.last_frame_len =
+                renumber.apply(&mut bytes[to..to + record.frames_len], &mut self.batch_checksum);
+            self.message_count = self.message_count.saturating_add(record.message_count);
+            self.record_count = self.record_count.saturating_add(1);
+            from += record.frames_len + BATCH_HEADER_LEN;
+            to += record.frames_len;
+            let Some(next) = record.following_record(index).filter(|_| from < bytes.len()) else {
+                break;
+            };
             record = next;
-            if record.len > SMALL_RECORD {
-                self.parts.push_back(bytes.split_to(from).freeze().slice(..to));
+            if record.frames_len > SMALL_RECORD {
+                self.write_buffers.push_back(bytes.split_to(from).freeze().slice(..to));
                 from = 0;
                 to = 0;
             }
         }
         bytes.truncate(to);
-        self.parts.push_back(bytes.freeze());
+        self.write_buffers.push_back(bytes.freeze());
     }
 
-    fn batch(mut self, header: BatchHeader, first_offset: u64) -> Option<Batch> {
-        let header = BatchHeader { batch_checksum: self.sum.finish(&header, None), ..header };
-        let relay = Relay::merged(self.parts.pop_front()?, self.parts.into(), header, first_offset);
-        let records = self.records;
-        let last = self.last;
-        Some(Batch { relay, records, origin_timestamp: header.origin_timestamp, last })
+    fn finish_batch(mut self, header: BatchHeader, first_offset: u64) -> Option<Batch> {
+        let header =
+            BatchHeader { batch_checksum: self.batch_checksum.finish(&header, None), ..header };
+        let relay = Relay::merged(
+            self.write_buffers.pop_front()?,
+            self.write_buffers.into(),
+            header,
+            first_offset,
+        );
+        let records = self.record_count;
+        let last = self.last_frame_len;
+        Some(Batch {
+            relay,
+            records,
+            origin_timestamp: header.origin_timestamp,
+            last_frame_len: last,
+        })
     }
 }
 

@@ -31,17 +31,17 @@ pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
 /// When two messages arrive within this time, the partition counts as active for the same time
 /// after the second one, which means that further messages are expected.
-pub(crate) const ACTIVE_FOR: Duration = Duration::from_secs(5);
+pub(crate) const ACTIVE_PARTITION_PERIOD: Duration = Duration::from_secs(5);
 /// A reply with messages counts as *sparse* if the previous reply with messages came at least this
 /// much earlier.
-const ISOLATED_AFTER: Duration = Duration::from_secs(1);
+const SPARSE_REPLY_MIN_SILENCE: Duration = Duration::from_secs(1);
 /// After this many sparse replies in a row (each after a second or more without messages), the
 /// reader no longer expects one message to be followed soon by another.
-const ISOLATED_IN_A_ROW: u8 = 2;
+const SPARSE_REPLY_STREAK: u8 = 2;
 /// How many polls are made between two messages that arrive at a steady pace.
-const POLLS_PER_INTERVAL: u32 = 3;
+const POLLS_BETWEEN_ARRIVALS: u32 = 3;
 /// A reply with this many messages is followed by the next poll at once.
-const DENSE_MESSAGES: u32 = 8;
+const MIN_MESSAGES_TO_POLL_AT_ONCE: u32 = 8;
 /// If the latest reply is older than this, the next poll reads the last message again, to check
 /// that the log has not been replaced meanwhile.
 pub const STALL: Duration = Duration::from_secs(1);
@@ -49,14 +49,14 @@ pub const STALL: Duration = Duration::from_secs(1);
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the number of messages per poll grows after a reply that had as many
 /// messages as were requested.
-const COUNT_GROWTH: u32 = 8;
+const POLL_COUNT_GROWTH_FACTOR: u32 = 8;
 /// Bytes assumed per message before the first reply.
-const SIZE_GUESS: u64 = 4096;
+const INITIAL_MESSAGE_BYTES_GUESS: u64 = 4096;
 /// The least memory reserved for a reply, so that an unexpectedly large message in a quiet
 /// partition does not end the connection.
 pub const RESERVE_LEAST: u64 = 64 * 1024;
 /// The bytes reserved for the headers of a reply and of its records, in addition to the messages.
-const REPLY_SLACK: u64 = 4096;
+const REPLY_HEADER_MARGIN_BYTES: u64 = 4096;
 
 /// A poll to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,56 +96,56 @@ pub enum Outcome {
 /// The reader of one partition.
 #[derive(Debug)]
 pub struct Reader {
-    verify: Verify,
+    record_verification: Verify,
     cursor: u64,
     /// The message before the cursor, if it is known.
-    last: Option<Fingerprint>,
+    last_read_fingerprint: Option<Fingerprint>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
-    is_before_start: bool,
+    awaits_initial_offset: bool,
     /// Whether the next poll must read the last message again, to check that the log has not been
     /// replaced.
-    needs_overlap: bool,
+    must_reread_last_message: bool,
     /// The poll in flight.
-    asked: Option<PollRequest>,
+    poll_in_flight: Option<PollRequest>,
     /// Whether the server truncates a reply to the reserved bytes.
-    limits_bytes: bool,
+    server_caps_reply_bytes: bool,
     /// Whether a poll of an idle partition accepts the first part of a record, instead of reading
     /// the record again as a whole.
-    keeps_partial: bool,
+    keeps_partial_records: bool,
     /// A cautiously high estimate of the bytes of one message.
     message_size_estimate: u64,
     /// The mean bytes of a message in the latest reply that had any.
     latest_message_size: u64,
     record_size: RecordSize,
     /// How many messages the next poll asks for, unless the partition is idle or memory is short.
-    count: u32,
+    messages_per_poll: u32,
     /// Whether the latest reply had no new message.
-    was_empty: bool,
+    was_last_reply_empty: bool,
     /// Whether messages arrive so fast that each poll follows the previous reply at once.
-    is_dense: bool,
+    polls_without_pause: bool,
     /// The pause before the next poll.
-    pause_length: Duration,
+    pause_between_polls: Duration,
     /// When messages last arrived.
     messages_arrived_at: Millis,
     /// A moving average of the time between replies that have messages.
     arrival_interval: Duration,
     /// How many consecutive replies with messages each came after a long silence
-    /// ([`ISOLATED_AFTER`]).
-    isolated_replies: u8,
-    active_until: Millis,
-    next_at: Millis,
+    /// ([`SPARSE_REPLY_MIN_SILENCE`]).
+    sparse_reply_streak: u8,
+    expects_messages_until: Millis,
+    next_poll_at: Millis,
     back_off_until: Millis,
     replied_at: Millis,
     /// The end offset that upstream last reported.
-    end: u64,
+    reported_end_offset: u64,
     has_reported_end: bool,
     /// When the last poll was sent.
-    asked_at: Millis,
+    poll_sent_at: Millis,
     /// When upstream last confirmed its end offset: it had no later message at that time.
-    end_as_of: Option<Millis>,
+    end_confirmed_at: Option<Millis>,
     /// Set if upstream keeps reporting an end offset whose last messages it has lost in a crash:
     /// the cursor at which the stored messages really end, and the higher end that is reported.
-    lost_end: Option<(u64, u64)>,
+    cursor_and_stale_end: Option<(u64, u64)>,
     not_ready_since: Option<Millis>,
 }
 
@@ -153,33 +153,33 @@ impl Reader {
     /// Creates a reader at offset 0. Call [`Reader::seek`] before the first poll.
     pub fn new(verify: Verify) -> Reader {
         Reader {
-            verify,
+            record_verification: verify,
             cursor: 0,
-            last: None,
-            is_before_start: false,
-            needs_overlap: false,
-            asked: None,
-            limits_bytes: false,
-            keeps_partial: false,
-            message_size_estimate: SIZE_GUESS,
-            latest_message_size: SIZE_GUESS,
+            last_read_fingerprint: None,
+            awaits_initial_offset: false,
+            must_reread_last_message: false,
+            poll_in_flight: None,
+            server_caps_reply_bytes: false,
+            keeps_partial_records: false,
+            message_size_estimate: INITIAL_MESSAGE_BYTES_GUESS,
+            latest_message_size: INITIAL_MESSAGE_BYTES_GUESS,
             record_size: RecordSize::default(),
-            count: 1,
-            was_empty: false,
-            is_dense: false,
-            pause_length: Duration::ZERO,
+            messages_per_poll: 1,
+            was_last_reply_empty: false,
+            polls_without_pause: false,
+            pause_between_polls: Duration::ZERO,
             messages_arrived_at: Millis(0),
             arrival_interval: Duration::ZERO,
-            isolated_replies: 0,
-            active_until: Millis(0),
-            next_at: Millis(0),
+            sparse_reply_streak: 0,
+            expects_messages_until: Millis(0),
+            next_poll_at: Millis(0),
             back_off_until: Millis(0),
             replied_at: Millis(0),
-            end: 0,
+            reported_end_offset: 0,
             has_reported_end: false,
-            asked_at: Millis(0),
-            end_as_of: None,
-            lost_end: None,
+            poll_sent_at: Millis(0),
+            end_confirmed_at: None,
+            cursor_and_stale_end: None,
             not_ready_since: None,
         }
     }
@@ -187,11 +187,11 @@ impl Reader {
     /// Continues at `cursor`. `last` is the message before it, if known.
     pub fn seek(&mut self, cursor: u64, last: Option<Fingerprint>) {
         self.cursor = cursor;
-        self.last = last;
-        self.is_before_start = false;
-        self.end_as_of = None;
-        self.needs_overlap = last.is_some();
-        self.asked = None;
+        self.last_read_fingerprint = last;
+        self.awaits_initial_offset = false;
+        self.end_confirmed_at = None;
+        self.must_reread_last_message = last.is_some();
+        self.poll_in_flight = None;
         self.make_poll_due();
         self.not_ready_since = None;
     }
@@ -199,27 +199,27 @@ impl Reader {
     /// Marks the cursor as an explicit start offset. The reader counts as caught up until the log
     /// reaches it. This lasts until the first record or the next [`Reader::seek`].
     pub fn wait_for_cursor(&mut self) {
-        self.is_before_start = true;
+        self.awaits_initial_offset = true;
     }
 
     /// Forgets the outstanding poll after a reconnect.
     pub fn reconnected(&mut self) {
-        self.asked = None;
-        self.needs_overlap = self.last.is_some();
+        self.poll_in_flight = None;
+        self.must_reread_last_message = self.last_read_fingerprint.is_some();
         self.make_poll_due();
-        self.next_at = self.back_off_until;
+        self.next_poll_at = self.back_off_until;
     }
 
     /// Sets whether the server that gets the next poll can limit its reply by bytes.
-    pub(crate) fn set_limits_bytes(&mut self, limits_bytes: bool) {
-        self.limits_bytes = limits_bytes;
+    pub(crate) fn set_server_caps_reply_bytes(&mut self, limits_bytes: bool) {
+        self.server_caps_reply_bytes = limits_bytes;
     }
 
     /// An idle reader polls for one message, and normally reads a record again if that message is
     /// only its beginning. With `keeps`, it accepts the partial record, so that no message is read
     /// twice.
     pub(crate) fn keep_partial_records(&mut self, keeps: bool) {
-        self.keeps_partial = keeps;
+        self.keeps_partial_records = keeps;
     }
 
     /// The next offset to read.
@@ -229,41 +229,45 @@ impl Reader {
 
     /// The offset and the fingerprint of the message before the cursor, if it is known.
     pub(crate) fn last_read(&self) -> Option<(u64, Fingerprint)> {
-        self.cursor.checked_sub(1).zip(self.last)
+        self.cursor.checked_sub(1).zip(self.last_read_fingerprint)
     }
 
     /// Treats the reported `end` as equal to the cursor, because a crash has lost all messages in
     /// between.
-    pub(crate) fn ignore_end(&mut self, end: u64) {
-        self.lost_end = Some((self.cursor, end));
-        self.end = self.stored_end(self.end);
+    pub(crate) fn ignore_stale_end_offset(&mut self, end: u64) {
+        self.cursor_and_stale_end = Some((self.cursor, end));
+        self.reported_end_offset = self.corrected_end_offset(self.reported_end_offset);
         self.not_ready_since = None;
     }
 
     /// The lowest offset that upstream's next message can have.
     pub(crate) fn awaited_offset(&self) -> u64 {
-        self.lost_end
+        self.cursor_and_stale_end
             .filter(|(cursor, _)| *cursor == self.cursor)
             .map_or(self.cursor, |(_, end)| end)
     }
 
-    fn stored_end(&self, reported: u64) -> u64 {
-        if self.lost_end == Some((self.cursor, reported)) { self.cursor } else { reported }
+    fn corrected_end_offset(&self, reported: u64) -> u64 {
+        if self.cursor_and_stale_end == Some((self.cursor, reported)) {
+            self.cursor
+        } else {
+            reported
+        }
     }
 
     /// Whether a poll is in flight.
     pub fn is_waiting(&self) -> bool {
-        self.asked.is_some()
+        self.poll_in_flight.is_some()
     }
 
     /// The offset of upstream's next message as last reported, but not less than the cursor.
     pub fn end(&self) -> u64 {
-        self.end.max(self.cursor)
+        self.reported_end_offset.max(self.cursor)
     }
 
     /// The end offset that upstream last reported, even if it is below the cursor.
     pub fn reported_end(&self) -> u64 {
-        self.end
+        self.reported_end_offset
     }
 
     /// Whether upstream has reported an end offset.
@@ -273,25 +277,25 @@ impl Reader {
 
     /// The time at which the reported end was last confirmed: upstream had no later message then.
     /// Topic lookups do not confirm it, because their counters may lag.
-    pub(crate) fn end_as_of(&self) -> Option<Millis> {
-        self.end_as_of
+    pub(crate) fn end_confirmed_at(&self) -> Option<Millis> {
+        self.end_confirmed_at
     }
 
     /// Records that a request sent at `asked_at` has confirmed the reported end.
     pub(crate) fn confirm_end(&mut self, asked_at: Millis) {
-        self.end_as_of = self.end_as_of.max(Some(asked_at));
+        self.end_confirmed_at = self.end_confirmed_at.max(Some(asked_at));
     }
 
     /// Takes the end offset from a topic lookup, which keeps the lag current while this reader does
     /// not poll.
     pub fn saw_end(&mut self, end: u64) {
         self.has_reported_end = true;
-        self.end = self.stored_end(end);
+        self.reported_end_offset = self.corrected_end_offset(end);
     }
 
     /// When the next poll may go out.
     pub fn next_at(&self) -> Millis {
-        self.next_at
+        self.next_poll_at
     }
 
     /// When the last reply came.
@@ -302,19 +306,19 @@ impl Reader {
     /// Whether the partition is idle, that is, whether the pause between polls has grown to its
     /// maximum.
     pub fn is_idle(&self) -> bool {
-        self.pause_length >= IDLE_LONGEST
+        self.pause_between_polls >= IDLE_LONGEST
     }
 
     /// Until when another message is expected, because the latest two came close together.
-    pub(crate) fn active_until(&self) -> Millis {
-        self.active_until
+    pub(crate) fn expects_messages_until(&self) -> Millis {
+        self.expects_messages_until
     }
 
     /// Whether the last reply came within a few seconds after messages had arrived, in a partition
     /// whose messages do not usually come one by one with long pauses.
     pub(crate) fn was_busy_lately(&self) -> bool {
-        self.replied_at.since(self.messages_arrived_at) < ACTIVE_FOR
-            && self.isolated_replies < ISOLATED_IN_A_ROW
+        self.replied_at.since(self.messages_arrived_at) < ACTIVE_PARTITION_PERIOD
+            && self.sparse_reply_streak < SPARSE_REPLY_STREAK
     }
 
     /// Since when the log has been shorter than before.
@@ -330,42 +334,43 @@ impl Reader {
 
     /// Makes the next poll due at once.
     pub fn nudge(&mut self) {
-        self.next_at = Millis(0);
+        self.next_poll_at = Millis(0);
     }
 
     /// Sends no poll before `at`, even on a new connection. This is the back-off after a reply that
     /// contradicted its request.
     pub fn punish_until(&mut self, at: Millis) {
         self.back_off_until = at;
-        self.next_at = at;
+        self.next_poll_at = at;
     }
 
     /// Sends no poll before `at`, unless the connection is replaced.
     pub fn sleep_until(&mut self, at: Millis) {
-        self.next_at = at;
+        self.next_poll_at = at;
     }
 
     /// Suspends polling until [`Reader::nudge`] makes a poll due, the cursor is moved, or the
     /// connection is replaced.
-    pub(crate) fn park(&mut self) {
-        self.next_at = Millis::NEVER;
+    pub(crate) fn suspend_polling(&mut self) {
+        self.next_poll_at = Millis::NEVER;
     }
 
-    pub(crate) fn is_parked(&self) -> bool {
-        self.next_at == Millis::NEVER
+    pub(crate) fn is_polling_suspended(&self) -> bool {
+        self.next_poll_at == Millis::NEVER
     }
 
     /// The next poll, for a reply of about `target` bytes, if one is due and none is in flight.
     pub fn ask(&self, now: Millis, target: u64) -> Option<PollRequest> {
-        if self.asked.is_some() || now < self.next_at {
+        if self.poll_in_flight.is_some() || now < self.next_poll_at {
             return None;
         }
-        let prove = self.includes_overlap(now);
+        let prove = self.rereads_last_message(now);
         let lead = u64::from(prove);
         let fits = (target / self.message_size_estimate.max(1)).clamp(1, u64::from(COUNT_MOST));
-        let count = self.wanted_count().min(fits) + lead;
-        let (from, reserve) = (PollFrom::Offset(self.cursor - lead), self.reserve_for(count));
-        if self.limits_bytes && self.reserve_for(1 + lead) <= target {
+        let count = self.wanted_message_count().min(fits) + lead;
+        let (from, reserve) =
+            (PollFrom::Offset(self.cursor - lead), self.reply_bytes_to_reserve(count));
+        if self.server_caps_reply_bytes && self.reply_bytes_to_reserve(1 + lead) <= target {
             return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
         }
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
@@ -373,27 +378,39 @@ impl Reader {
 
     /// For a poll of about `size` bytes, returns a message count that is likely to end with a whole
     /// record, and the expected bytes of the reply.
-    pub(crate) fn whole_records(&self, size: u64) -> (u64, u64) {
+    pub(crate) fn size_poll_to_whole_records(&self, size: u64) -> (u64, u64) {
         let count = self.record_size.round(size / self.message_size_estimate.max(1));
-        (count, count.saturating_mul(self.message_size_estimate).saturating_add(REPLY_SLACK))
+        (
+            count,
+            count
+                .saturating_mul(self.message_size_estimate)
+                .saturating_add(REPLY_HEADER_MARGIN_BYTES),
+        )
     }
 
     /// Limits `poll` to `count` new messages, without changing the memory that it reserves.
-    pub(crate) fn shorten(&self, now: Millis, poll: PollRequest, count: u64) -> PollRequest {
+    pub(crate) fn limit_poll_count(
+        &self,
+        now: Millis,
+        poll: PollRequest,
+        count: u64,
+    ) -> PollRequest {
         let count =
-            u32::try_from(count + u64::from(self.includes_overlap(now))).unwrap_or(u32::MAX);
+            u32::try_from(count + u64::from(self.rereads_last_message(now))).unwrap_or(u32::MAX);
         PollRequest { count: poll.count.min(count), ..poll }
     }
 
-    fn reserve_for(&self, count: u64) -> u64 {
-        let expected = count.saturating_mul(self.message_size_estimate).saturating_add(REPLY_SLACK);
+    fn reply_bytes_to_reserve(&self, count: u64) -> u64 {
+        let expected = count
+            .saturating_mul(self.message_size_estimate)
+            .saturating_add(REPLY_HEADER_MARGIN_BYTES);
         expected.saturating_add(expected / 2).max(RESERVE_LEAST)
     }
 
     /// The known upstream backlog that the next poll would fetch if it had room, in bytes.
     pub fn appetite(&self) -> u64 {
-        self.wanted_count()
-            .min(self.end.saturating_sub(self.cursor))
+        self.wanted_message_count()
+            .min(self.reported_end_offset.saturating_sub(self.cursor))
             .saturating_mul(self.message_size_estimate)
     }
 
@@ -409,14 +426,16 @@ impl Reader {
 
     /// Lets the next poll ask for `count` messages of a known backlog at once. Normally the count
     /// grows from poll to poll, but with a distant server each such step costs a long round trip.
-    pub(crate) fn raise_count(&mut self, count: u64) {
-        let count = count.min(self.end.saturating_sub(self.cursor)).min(u64::from(COUNT_MOST));
-        self.count = self.count.max(count as u32);
+    pub(crate) fn raise_messages_per_poll(&mut self, count: u64) {
+        let count = count
+            .min(self.reported_end_offset.saturating_sub(self.cursor))
+            .min(u64::from(COUNT_MOST));
+        self.messages_per_poll = self.messages_per_poll.max(count as u32);
     }
 
     /// The most messages that are likely to fit into `bytes`, and at least one. The count is
     /// rounded to whole records. If not even one record fits, `may_cut` allows a part of a record.
-    pub(crate) fn count_within(&self, bytes: u64, may_cut: bool) -> u64 {
+    pub(crate) fn messages_fitting_bytes(&self, bytes: u64, may_cut: bool) -> u64 {
         let count = (bytes / self.latest_message_size).clamp(1, u64::from(COUNT_MOST));
         let whole = self.record_size.round(count);
         if may_cut { whole.min(count) } else { whole }
@@ -424,30 +443,30 @@ impl Reader {
 
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
-        self.asked = Some(ask);
+        self.poll_in_flight = Some(ask);
     }
 
-    /// Like [`Reader::asked`], but also records when the poll was sent. The reply will show that
-    /// the log had no later message at that time.
-    pub(crate) fn asked_at(&mut self, now: Millis, ask: PollRequest) {
-        self.asked_at = now;
+    /// Like [`Reader::poll_in_flight`], but also records when the poll was sent. The reply will
+    /// show that the log had no later message at that time.
+    pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) {
+        self.poll_sent_at = now;
         self.asked(ask);
     }
 
     /// Handles a reply that exceeded its reservation: lowers the count and raises the size
     /// estimate.
     pub fn too_large(&mut self, size: u64) {
-        let count = self.asked.take().map_or(1, |ask| u64::from(ask.count));
+        let count = self.poll_in_flight.take().map_or(1, |ask| u64::from(ask.count));
         // A server that limits replies by bytes exceeds the limit only for a single message.
-        let count = if self.limits_bytes { 1 } else { count };
+        let count = if self.server_caps_reply_bytes { 1 } else { count };
         self.message_size_estimate =
             (size / count.max(1)).max(self.message_size_estimate.saturating_mul(2));
-        self.count = (self.count / 2).max(1);
+        self.messages_per_poll = (self.messages_per_poll / 2).max(1);
     }
 
     /// Handles a poll without a reply, which is then repeated.
     pub fn unanswered(&mut self) {
-        self.asked = None;
+        self.poll_in_flight = None;
     }
 
     /// Interprets the reply to the poll in flight. Only [`Outcome::Records`] moves the cursor.
@@ -463,7 +482,7 @@ impl Reader {
         mut polled: Polled,
         scanned: Option<Box<Scanned>>,
     ) -> Outcome {
-        let Some(ask) = self.asked.take() else {
+        let Some(ask) = self.poll_in_flight.take() else {
             return Outcome::Wrong("a poll reply without a pending poll".into());
         };
         let PollFrom::Offset(asked) = ask.from else {
@@ -471,7 +490,7 @@ impl Reader {
         };
         self.replied_at = now;
         let size = polled.records.len() as u64;
-        let run = match polled.take_scanned(self.verify, scanned) {
+        let run = match polled.take_scanned(self.record_verification, scanned) {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
@@ -479,22 +498,24 @@ impl Reader {
         let Some(run) = run else {
             return self.handle_empty_reply(now, asked, &polled);
         };
-        self.end = self.stored_end(polled.current_offset.saturating_add(1)).max(run.next_offset());
-        match self.accept(asked, run) {
+        self.reported_end_offset = self
+            .corrected_end_offset(polled.current_offset.saturating_add(1))
+            .max(run.next_offset());
+        match self.check_reply_continuity(asked, run) {
             Ok(run) => {
                 // A poll that began below the cursor has read the last message again and found it
                 // unchanged, so the next poll need not repeat that check.
-                self.needs_overlap &= asked == self.cursor;
-                self.confirm_end(self.asked_at);
-                self.advance(now, ask, polled.count, run, size)
+                self.must_reread_last_message &= asked == self.cursor;
+                self.confirm_end(self.poll_sent_at);
+                self.advance_cursor(now, ask, polled.count, run, size)
             }
             Err(outcome) => outcome,
         }
     }
 
     /// The offset after those that the outstanding poll asks for, or the cursor.
-    pub(crate) fn asked_until(&self) -> u64 {
-        match self.asked {
+    pub(crate) fn requested_end_offset(&self) -> u64 {
+        match self.poll_in_flight {
             Some(PollRequest { from: PollFrom::Offset(from), count, .. }) => {
                 from.saturating_add(count.into())
             }
@@ -505,75 +526,85 @@ impl Reader {
     /// Sizes a read-ahead poll of about `size` bytes and at most `most` messages. Returns the
     /// number of new messages, and the bytes to reserve. Those bytes include one earlier message,
     /// which the poll reads again to check that the log continues.
-    pub(crate) fn range_size(&self, size: u64, most: u64) -> (u32, u64) {
-        let count = self.whole_records(size).0.min(most).clamp(1, u64::from(COUNT_MOST - 1));
-        (u32::try_from(count).unwrap_or(1), self.reserve_for(count + 1))
+    pub(crate) fn size_read_ahead_poll(&self, size: u64, most: u64) -> (u32, u64) {
+        let count =
+            self.size_poll_to_whole_records(size).0.min(most).clamp(1, u64::from(COUNT_MOST - 1));
+        (u32::try_from(count).unwrap_or(1), self.reply_bytes_to_reserve(count + 1))
     }
 
     /// Moves the cursor past a reply that was read ahead, and returns its new messages. The reply
     /// must repeat the last message read and add one; otherwise returns `None` and changes nothing.
-    pub(crate) fn join(&mut self, fetched: ReadAheadReply) -> Option<Run> {
-        let (end, time, size) = (fetched.end, fetched.time.clone(), fetched.size);
+    pub(crate) fn accept_read_ahead_reply(&mut self, fetched: ReadAheadReply) -> Option<Run> {
+        let (end, time, size) = (
+            fetched.log_end_offset,
+            fetched.request_period.clone(),
+            fetched.message_count_and_bytes,
+        );
         let (last_offset, last_message) = self.last_read()?;
-        let run = fetched.after(last_offset, last_message)?;
+        let run = fetched.messages_after(last_offset, last_message)?;
         // The reply may be older than others, so it must not lower the end or the time of its
         // confirmation.
-        self.end = self.end.max(end);
+        self.reported_end_offset = self.reported_end_offset.max(end);
         self.replied_at = self.replied_at.max(time.end);
         self.confirm_end(time.start);
         self.update_size_estimate(size.0, size.1);
         self.cursor = run.next_offset();
-        self.last = run.last().map(|last| fingerprint(&last));
+        self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
-        self.needs_overlap = true;
+        self.must_reread_last_message = true;
         Some(run)
     }
 
     /// The number of new messages to request, which is 1 while no messages are expected.
-    fn wanted_count(&self) -> u64 {
-        if self.is_probing() { 1 } else { u64::from(self.count) }
+    fn wanted_message_count(&self) -> u64 {
+        if self.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
     }
 
     /// Whether no messages are expected, so that the next poll only checks for any.
-    fn is_probing(&self) -> bool {
-        self.was_empty || self.is_idle()
+    fn expects_no_messages(&self) -> bool {
+        self.was_last_reply_empty || self.is_idle()
     }
 
     /// Whether the next poll reads the last message again, to check that the log has not been
     /// replaced.
-    pub(crate) fn includes_overlap(&self, now: Millis) -> bool {
+    pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
         let stalled = now.since(self.replied_at) > STALL;
-        (self.needs_overlap || stalled) && self.last.is_some() && self.cursor > 0
+        (self.must_reread_last_message || stalled)
+            && self.last_read_fingerprint.is_some()
+            && self.cursor > 0
     }
 
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
-        self.needs_overlap = true;
+        self.must_reread_last_message = true;
         self.schedule_after_empty(now);
         // A poll that reads the last message again must return at least that message. Only a poll
         // that starts at the cursor may come back empty.
-        self.end = self.stored_end(end_of_log_read(polled, self.cursor));
-        let not_there_yet = self.is_before_start && self.end < self.cursor;
-        let caught_up = asked == self.cursor && (self.end == self.cursor || not_there_yet);
+        self.reported_end_offset = self.corrected_end_offset(end_of_log_read(polled, self.cursor));
+        let not_there_yet = self.awaits_initial_offset && self.reported_end_offset < self.cursor;
+        let caught_up =
+            asked == self.cursor && (self.reported_end_offset == self.cursor || not_there_yet);
         // The last message read may be missing because retention has emptied the log. The log then
         // still ends at the cursor.
-        let emptied = asked < self.cursor && self.end == self.cursor && self.end > 0;
+        let emptied = asked < self.cursor
+            && self.reported_end_offset == self.cursor
+            && self.reported_end_offset > 0;
         if caught_up || emptied {
             self.not_ready_since = None;
-            self.confirm_end(self.asked_at);
+            self.confirm_end(self.poll_sent_at);
             return Outcome::Idle;
         }
         self.not_ready_since.get_or_insert(now);
         Outcome::NotReady(format!(
             "asked for offset {asked}, got no message; the log ends at {}, read so far {}",
-            self.end, self.cursor
+            self.reported_end_offset, self.cursor
         ))
     }
 
     /// Checks that a reply begins at the requested offset. If the poll read the last message again,
     /// checks that it is unchanged and removes it. Messages before a hole are kept, and the next
     /// poll finds the hole.
-    fn accept(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
+    fn check_reply_continuity(&self, asked: u64, run: Run) -> Result<Option<Run>, Outcome> {
         let first = run.first_offset();
         if first < asked {
             return Err(Outcome::Wrong(format!("asked for offset {asked}, got {first}")));
@@ -584,7 +615,7 @@ impl Reader {
         if asked == self.cursor {
             return Ok(Some(run));
         }
-        let Some(expected) = self.last else {
+        let Some(expected) = self.last_read_fingerprint else {
             return Err(Outcome::Wrong(format!(
                 "polled offset {asked}, but no earlier message is known to compare with"
             )));
@@ -601,7 +632,7 @@ impl Reader {
         Ok(run.from_offset(self.cursor))
     }
 
-    fn advance(
+    fn advance_cursor(
         &mut self,
         now: Millis,
         ask: PollRequest,
@@ -611,38 +642,48 @@ impl Reader {
     ) -> Outcome {
         // A reply with only the message that was read before does not show that the server can
         // return the later messages that it reports.
-        if run.is_some() || self.end <= self.cursor {
+        if run.is_some() || self.reported_end_offset <= self.cursor {
             self.not_ready_since = None;
         }
         self.update_size_estimate(count, size);
         // The reply is full and the log has more, so the last record may be partial.
         let until = run.as_ref().map_or(self.cursor, Run::next_offset);
-        let cut = (count >= ask.count || self.limits_bytes) && self.end > until;
+        let cut = (count >= ask.count || self.server_caps_reply_bytes)
+            && self.reported_end_offset > until;
         // An idle poll asks for one message, which may be only the start of a record. Read that
         // record again whole, so that it can be sent on unchanged.
-        let rereads = cut && self.is_probing() && !self.keeps_partial;
+        let rereads = cut && self.expects_no_messages() && !self.keeps_partial_records;
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
-            if self.end > self.cursor {
+            if self.reported_end_offset > self.cursor {
                 // The reply held only the message that was read before, or a partial record, so
                 // request more.
-                let growth = if self.limits_bytes { COUNT_MOST } else { COUNT_GROWTH };
-                self.count = self.count.max(2).saturating_mul(growth).min(COUNT_MOST);
+                let growth = if self.server_caps_reply_bytes {
+                    COUNT_MOST
+                } else {
+                    POLL_COUNT_GROWTH_FACTOR
+                };
+                self.messages_per_poll =
+                    self.messages_per_poll.max(2).saturating_mul(growth).min(COUNT_MOST);
                 self.make_poll_due();
                 return Outcome::Idle;
             }
-            self.needs_overlap = true;
+            self.must_reread_last_message = true;
             self.schedule_after_empty(now);
             return Outcome::Idle;
         };
         self.cursor = run.next_offset();
         self.record_size.handle_reply(&run);
-        self.last = run.last().map(|last| fingerprint(&last));
-        self.is_before_start = false;
+        self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
+        self.awaits_initial_offset = false;
         self.schedule_after_messages(now, count);
         if count >= ask.count || cut {
-            let base = if self.limits_bytes { self.count.max(count) } else { self.count };
-            self.count = base.saturating_mul(COUNT_GROWTH).min(COUNT_MOST);
+            let base = if self.server_caps_reply_bytes {
+                self.messages_per_poll.max(count)
+            } else {
+                self.messages_per_poll
+            };
+            self.messages_per_poll = base.saturating_mul(POLL_COUNT_GROWTH_FACTOR).min(COUNT_MOST);
         }
         Outcome::Records(Box::new(run))
     }
@@ -662,28 +703,34 @@ impl Reader {
 
     /// Schedules the next poll after a reply with messages.
     fn schedule_after_messages(&mut self, now: Millis, count: u32) {
-        self.is_dense |= count >= DENSE_MESSAGES;
+        self.polls_without_pause |= count >= MIN_MESSAGES_TO_POLL_AT_ONCE;
         let silence = if self.messages_arrived_at == Millis(0) {
-            ACTIVE_FOR
+            ACTIVE_PARTITION_PERIOD
         } else {
             now.since(self.messages_arrived_at)
         };
-        self.isolated_replies =
-            if silence < ISOLATED_AFTER { 0 } else { self.isolated_replies.saturating_add(1) };
-        if silence < ACTIVE_FOR {
-            self.active_until = now + ACTIVE_FOR;
+        self.sparse_reply_streak = if silence < SPARSE_REPLY_MIN_SILENCE {
+            0
+        } else {
+            self.sparse_reply_streak.saturating_add(1)
+        };
+        if silence < ACTIVE_PARTITION_PERIOD {
+            self.expects_messages_until = now + ACTIVE_PARTITION_PERIOD;
         }
         // Update the average time between arrivals. The new value is capped, because a long silence
         // does not predict the rate that follows. If the first poll after a pause already found
         // messages, the pause was too long, so the new value is zero.
-        let most =
-            if self.was_empty { (self.arrival_interval + IDLE_FIRST) * 2 } else { Duration::ZERO };
+        let most = if self.was_last_reply_empty {
+            (self.arrival_interval + IDLE_FIRST) * 2
+        } else {
+            Duration::ZERO
+        };
         let since = now.since(self.messages_arrived_at).min(most);
         self.arrival_interval = (self.arrival_interval + since) / 2;
         self.messages_arrived_at = now;
         self.make_poll_due();
-        if self.end <= self.cursor && !self.is_dense {
-            self.delay_poll(now, self.arrival_interval / POLLS_PER_INTERVAL);
+        if self.reported_end_offset <= self.cursor && !self.polls_without_pause {
+            self.delay_poll(now, self.arrival_interval / POLLS_BETWEEN_ARRIVALS);
         }
     }
 
@@ -694,30 +741,31 @@ impl Reader {
         self.delay_poll(
             now,
             if is_late {
-                self.pause_length * 2
+                self.pause_between_polls * 2
             } else {
-                self.arrival_interval / POLLS_PER_INTERVAL
+                self.arrival_interval / POLLS_BETWEEN_ARRIVALS
             },
         );
-        self.was_empty = true;
-        self.is_dense = false;
+        self.was_last_reply_empty = true;
+        self.polls_without_pause = false;
     }
 
     /// Delays the next poll by `pause`, rounded up to whole milliseconds. If upstream is far away
     /// and its messages come seconds apart, the longest pause applies at once, because shorter
     /// pauses would only cause traffic.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
-        let is_distant = now.since(self.asked_at) >= LONG_PATH;
-        let is_sparse = self.isolated_replies >= ISOLATED_IN_A_ROW && now < self.active_until;
+        let is_distant = now.since(self.poll_sent_at) >= LONG_PATH;
+        let is_sparse =
+            self.sparse_reply_streak >= SPARSE_REPLY_STREAK && now < self.expects_messages_until;
         let shortest = if is_distant && is_sparse { IDLE_LONGEST } else { IDLE_FIRST };
-        self.pause_length = pause.clamp(shortest, IDLE_LONGEST);
-        self.next_at = now + (self.pause_length + Duration::from_micros(999));
+        self.pause_between_polls = pause.clamp(shortest, IDLE_LONGEST);
+        self.next_poll_at = now + (self.pause_between_polls + Duration::from_micros(999));
     }
 
     fn make_poll_due(&mut self) {
-        self.was_empty = false;
-        self.pause_length = Duration::ZERO;
-        self.next_at = Millis(0);
+        self.was_last_reply_empty = false;
+        self.pause_between_polls = Duration::ZERO;
+        self.next_poll_at = Millis(0);
     }
 }
 
@@ -727,11 +775,11 @@ impl Reader {
 pub(crate) struct ReadAheadReply {
     run: Run,
     /// The end offset of the log, as this reply reports it.
-    end: u64,
+    log_end_offset: u64,
     /// The time from the request to the arrival of the reply.
-    time: Range<Millis>,
+    request_period: Range<Millis>,
     /// The number of messages in the reply, and their bytes.
-    size: (u32, u64),
+    message_count_and_bytes: (u32, u64),
 }
 
 impl ReadAheadReply {
@@ -744,19 +792,25 @@ impl ReadAheadReply {
         scanned: Option<Box<Scanned>>,
     ) -> Option<ReadAheadReply> {
         let size = (polled.count, polled.records.len() as u64);
-        let run = polled.take_scanned(reader.verify, scanned).ok()??;
+        let run = polled.take_scanned(reader.record_verification, scanned).ok()??;
         let end = polled.current_offset.saturating_add(1).max(run.next_offset());
-        Some(ReadAheadReply { run, end, time, size })
+        Some(ReadAheadReply {
+            run,
+            log_end_offset: end,
+            request_period: time,
+            message_count_and_bytes: size,
+        })
     }
 
-    /// The memory that the reply needs in addition to its bytes on the wire; see [`Run::overhead`].
-    pub fn overhead(&self) -> u64 {
-        self.run.overhead()
+    /// The memory that the reply needs in addition to its bytes on the wire; see
+    /// [`Run::index_memory_bytes`].
+    pub fn memory_overhead_bytes(&self) -> u64 {
+        self.run.index_memory_bytes()
     }
 
     /// Returns the messages that follow `message` at `offset`. Returns `None` if the reply lacks
     /// that message, or has none after it.
-    fn after(self, offset: u64, message: Fingerprint) -> Option<Run> {
+    fn messages_after(self, offset: u64, message: Fingerprint) -> Option<Run> {
         let run = self.run.from_offset(offset).filter(|run| run.first_offset() == offset)?;
         (fingerprint(&run.first()?) == message).then_some(())?;
         run.from_offset(offset + u64::from(!UnitSabotage::OverlapKept.is_on()))
@@ -782,7 +836,7 @@ mod tests {
     fn reader() -> Reader {
         let mut reader = Reader::new(Verify::Full);
         let poll = PollRequest { from: PollFrom::Offset(0), count: 10, reserve: RESERVE_LEAST };
-        reader.asked_at(Millis(1000), poll);
+        reader.poll_sent_at(Millis(1000), poll);
         let outcome = reader.replied(Millis(1001), reply(0..10, 100, b"a"));
         assert!(matches!(outcome, Outcome::Records(_)));
         reader
@@ -791,7 +845,7 @@ mod tests {
     fn join(reader: &mut Reader, asked_at: u64, polled: Polled) -> Option<Range<u64>> {
         let fetched =
             ReadAheadReply::new(reader, Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
-        reader.join(fetched).map(|run| run.first_offset()..run.next_offset())
+        reader.accept_read_ahead_reply(fetched).map(|run| run.first_offset()..run.next_offset())
     }
 
     #[test]
@@ -816,9 +870,9 @@ mod tests {
     fn an_old_range_lowers_neither_the_end_nor_its_date_and_the_next_poll_proves_the_history() {
         let mut reader = reader();
         assert!(join(&mut reader, 500, reply(9..20, 20, b"a")).is_some());
-        assert_eq!((reader.reported_end(), reader.end_as_of()), (100, Some(Millis(1000))));
+        assert_eq!((reader.reported_end(), reader.end_confirmed_at()), (100, Some(Millis(1000))));
         assert!(join(&mut reader, 1200, reply(19..30, 120, b"a")).is_some());
-        assert_eq!((reader.reported_end(), reader.end_as_of()), (120, Some(Millis(1200))));
+        assert_eq!((reader.reported_end(), reader.end_confirmed_at()), (120, Some(Millis(1200))));
         assert_eq!(reader.ask(Millis(1300), 1 << 20).unwrap().from, PollFrom::Offset(29));
     }
 }

@@ -59,14 +59,14 @@ pub(crate) fn open(
             };
             let moves = RowMoves::of(&routed.delivery);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
-            source.use_formats(&routed.delivery, &options.message_prefixes);
+            source.use_envelope_and_prefixes(&routed.delivery, &options.message_prefixes);
             source.use_slot_options(options);
-            source.use_snapshots(snapshots, options);
+            source.restore_snapshots(snapshots, options);
             source.use_column_rules(routed.delivery.columns.clone(), guarded);
             if routed.delivery.has_imported_slot {
                 source.use_imported_slot();
             }
-            Box::new(source.with_moves(moves))
+            Box::new(source.with_row_move_policy(moves))
         }
         SourcePlan::File(plan) => Box::new(file::Files::new(plan.clone(), saved)?),
         SourcePlan::PostgresPoll(plan) => {

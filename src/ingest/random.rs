@@ -86,7 +86,7 @@ impl Source for Random {
 
     /// The only event that this source requests is [`SourceEvent::Saved`].
     fn handle_event(&mut self, cx: &mut SourceCtx<'_>, _: SourceEvent) -> Result<(), SourceError> {
-        self.route = Some(cx.batch.bind_fixed());
+        self.route = Some(cx.batch.bind_tableless_route());
         cx.request(Action::Report(reason::RUNNING, String::new()));
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Source for Random {
         let (Some(route), Some(seed)) = (&self.route, self.state.seed) else {
             return Ok(Polled::Idle);
         };
-        if cx.batch.is_blocked() {
+        if cx.batch.must_wait_for_acks() {
             return Ok(Polled::Idle);
         }
         let (left, due_at) = &mut self.burst;
@@ -144,7 +144,9 @@ impl Source for Random {
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some((_, count)) = self.sealed.pop_front_if(|(id, _)| *id < durable.below()) {
+        while let Some((_, count)) =
+            self.sealed.pop_front_if(|(id, _)| *id < durable.covers_batches_below())
+        {
             self.durable = count;
         }
         cx.request(Action::Committed(Ok(())));

@@ -19,7 +19,7 @@ pub(super) struct RecordSize {
 
 impl RecordSize {
     pub fn handle_reply(&mut self, run: &Run) {
-        let (before, last) = run.last_counts();
+        let (before, last) = run.last_two_message_counts();
         self.read = last.into();
         self.messages = before.map_or(self.messages, u64::from).max(self.read);
     }

@@ -31,11 +31,11 @@ pub(crate) use self::window::{InFlightWindow, PacedTransfer};
 
 /// The budget never limits a request to fewer bytes than this. Smaller requests would waste the
 /// link, because the headers of a request and its reply take about 800 bytes, 5 % of this size.
-pub(crate) const SMALLEST_REQUEST: u64 = 16 << 10;
+pub(crate) const MIN_REQUEST_BYTES: u64 = 16 << 10;
 /// The usual size of a *range*, which is a poll that reads ahead over a connection of its own.
 /// Ranges are delivered in offset order, so a lost packet in one range delays all later ranges
 /// until that range is complete (head-of-line blocking). Larger ranges lengthen this delay.
-pub(crate) const RANGE_BYTES: u64 = 2 << 20;
+pub(crate) const READ_AHEAD_POLL_BYTES: u64 = 2 << 20;
 
 /// Which way the messages travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +60,7 @@ pub(crate) struct TcpRoundTrip {
     /// The moving average over the latest packets (TCP's SRTT).
     pub smoothed: Duration,
     /// The minimum that the kernel has seen on this connection.
-    pub least: Duration,
+    pub minimum: Duration,
 }
 
 /// The share of a path's budget that the controller gives to one shard, with the rules for using
@@ -69,38 +69,38 @@ pub(crate) struct TcpRoundTrip {
 pub(crate) struct Grant {
     /// The number of the controller's current round of measurement. The shard records it with each
     /// request, because only the requests that begin in a round show the effect of its budget.
-    pub round: u32,
+    pub round_number: u32,
     /// The bytes that the shard may have in flight.
-    pub bytes: u64,
+    pub max_bytes_in_flight: u64,
     /// Set while the budget is too small to divide, so that the shards must take turns. It is the
     /// number of the shard's latest *request permit*: the shard may begin one request each time
     /// that this number changes.
-    pub turn: Option<u32>,
+    pub request_permit_number: Option<u32>,
     /// The request size below which the shard does not divide its share any further. When more
     /// feeds compete, they wait for each other instead of making smaller requests.
-    pub efficient_request: u64,
+    pub efficient_request_bytes: u64,
     /// The shard staggers its requests so that `bytes` are spread over this time. Requests that
     /// begin together also end together, and would then leave the link idle for a round trip.
-    pub spread: Duration,
+    pub stagger_period: Duration,
     /// The number of connections over which the shard may read a backlog.
-    pub connections: usize,
+    pub max_read_connections: usize,
     /// After this long, a request no longer counts as in flight. Otherwise a partition whose server
     /// does not answer would hold up all the others.
-    pub overdue_after: Duration,
+    pub request_overdue_after: Duration,
     /// The minimum time between two reports of a shard while the budget limits its requests.
     pub report_interval: Duration,
     /// Whether the round-trip time is at least `LONG_PATH`. The controller tolerates less queueing
     /// delay on such a path than on a local one.
-    pub is_long: bool,
+    pub has_long_round_trip: bool,
     /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
-    pub is_full: bool,
+    pub is_path_saturated: bool,
     /// Whether the path is saturated because of the network link, and not because of the server.
-    pub is_link_full: bool,
+    pub is_link_saturated: bool,
 }
 
 /// Returns how many requests of `size` bytes fit into `budget`, and at least one. The last request
 /// may exceed the budget by three quarters of its size, because on a slow link one request fewer
 /// would leave the link idle.
-fn requests_within(budget: u64, size: u64) -> u64 {
+fn requests_fitting_budget(budget: u64, size: u64) -> u64 {
     ((budget + size * 3 / 4) / size).max(1)
 }

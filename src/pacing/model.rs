@@ -8,7 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
-use super::{Direction, InFlightWindow, PacedTransfer, PathController, RANGE_BYTES, TcpRoundTrip};
+use super::{
+    Direction, InFlightWindow, PacedTransfer, PathController, READ_AHEAD_POLL_BYTES, TcpRoundTrip,
+};
 use crate::batch::FeedId;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -129,7 +131,7 @@ impl ModelPath {
             (Direction::Write, 2) => self.round_trip + 10_000,
             _ => self.round_trip / 2 + 10_000,
         };
-        (base + 2 * self.time_of(super::SMALLEST_REQUEST)) as f64
+        (base + 2 * self.time_of(super::MIN_REQUEST_BYTES)) as f64
     }
 }
 
@@ -173,23 +175,27 @@ impl LinkModel {
     fn take_turn(&mut self, feed: FeedId) {
         let (shard, now) = (self.shard_of(feed), self.clock());
         let feeds = (self.path.partitions as usize - shard).div_ceil(self.windows.len());
-        let connections = self.windows[shard].grant().connections.min(32);
+        let connections = self.windows[shard].grant().max_read_connections.min(32);
         let reads_ahead = self.path.direction == Direction::Read
             && self.path.round_trip >= 5000
             && self.path.trickle.is_none();
         let (side_by_side, largest) = match reads_ahead && connections > feeds.min(4) {
-            true => (connections, RANGE_BYTES),
+            true => (connections, READ_AHEAD_POLL_BYTES),
             false => (1, LARGEST_REQUEST),
         };
         let wanted = self.path.trickle.unwrap_or(largest);
         while self.busy[feed.0 as usize] < side_by_side.div_ceil(feeds)
-            && self.windows[shard].admit(feed, wanted)
+            && self.windows[shard].admit_or_enqueue(feed, wanted)
         {
-            let allowance = self.windows[shard].allowance(side_by_side);
+            let allowance = self.windows[shard].max_request_bytes(side_by_side);
             let bytes = allowance.min(wanted);
             self.last_request += 1;
             let request = self.last_request;
-            self.windows[shard].begin(now, request, PacedTransfer { feed, bytes, allowance });
+            self.windows[shard].begin_request(
+                now,
+                request,
+                PacedTransfer { feed, bytes, allowed_bytes: allowance },
+            );
             self.busy[feed.0 as usize] += 1;
             self.missing.insert(request, bytes);
             let state = ModelRequest { feed, unsent: bytes, on_the_way: 0, queued: 0 };
@@ -258,9 +264,10 @@ impl LinkModel {
         if self.path.direction == Direction::Write {
             let least = Duration::from_micros(self.path.round_trip);
             let smoothed = least + Duration::from_micros(request.queued);
-            self.windows[shard].handle_round_trip(number, TcpRoundTrip { smoothed, least });
+            self.windows[shard]
+                .handle_round_trip(number, TcpRoundTrip { smoothed, minimum: least });
         }
-        self.windows[shard].end(now, number, true);
+        self.windows[shard].end_request(now, number, true);
         self.busy[request.feed.0 as usize] -= 1;
         self.take_turn(request.feed);
         self.serve_windows();
@@ -272,7 +279,7 @@ impl LinkModel {
         let mut has_new_grants = true;
         while std::mem::take(&mut has_new_grants) {
             for shard in 0..self.path.shards {
-                while let Some(feed) = self.windows[usize::from(shard)].poll_turn(now) {
+                while let Some(feed) = self.windows[usize::from(shard)].pop_admitted_feed(now) {
                     self.take_turn(feed);
                 }
                 if let Some(report) = self.windows[usize::from(shard)].poll_report(now.mono) {
@@ -393,7 +400,7 @@ fn a_link_between_regions_is_full_within_seconds_over_few_connections() {
         let figures = model.run(28);
         assert!(figures.utilization > 0.97 && figures.queue < 36_000.0, "{figures:?}");
         assert!(figures.most_requests <= 8 && figures.feeds_served == 4, "{figures:?}");
-        assert!(model.controller.grant(model.clock().mono, 0).is_link_full);
+        assert!(model.controller.grant(model.clock().mono, 0).is_link_saturated);
     }
 }
 
@@ -406,7 +413,7 @@ fn random_losses_lead_to_more_connections_and_not_to_a_smaller_budget() {
         let one_connection = window as f64 / 0.08 / path.rate;
         let figures = model.run(5);
         assert!(figures.utilization > 20.0 * one_connection, "{window}: {figures:?}");
-        assert!(!model.controller.grant(model.clock().mono, 0).is_link_full);
+        assert!(!model.controller.grant(model.clock().mono, 0).is_link_saturated);
     }
 }
 

@@ -25,7 +25,7 @@ use super::error::PgWireError;
 use super::lsn::Lsn;
 use super::reader::Reader;
 
-pub(crate) use logical::LogicalHead;
+pub(crate) use logical::LogicalMessageHeader;
 pub use message::{Message, OldKind, Prepared};
 pub use relation::{ColumnInfo, Columns, RelationBody, RelationIds};
 pub use tuple::{Column, Full, Tuple, TupleBuilder, TupleColumns};
@@ -48,7 +48,7 @@ pub struct DecodeError {
 /// begins with a transaction id.
 pub fn decode(data: &[u8], streamed: bool) -> Result<Message<'_>, DecodeError> {
     let mut reader = Reader::new(data);
-    let message = message(&mut reader, streamed);
+    let message = read_message(&mut reader, streamed);
     match message.and_then(|message| reader.end("message").map(|()| message)) {
         Ok(message) => Ok(message),
         Err(problem) => Err(decode_error(data, reader, problem)),
@@ -82,80 +82,80 @@ fn decode_error(data: &[u8], reader: Reader<'_>, problem: PgWireError) -> Decode
     DecodeError { tag, length: data.len(), offset, problem }
 }
 
-fn message<'a>(reader: &mut Reader<'a>, streamed: bool) -> Result<Message<'a>, PgWireError> {
+fn read_message<'a>(reader: &mut Reader<'a>, streamed: bool) -> Result<Message<'a>, PgWireError> {
     let tag = reader.u8("tag")?;
     if let b'I' | b'U' | b'D' | b'R' | b'Y' | b'T' | b'M' = tag {
         let xid = if streamed { Some(reader.u32("transaction")?) } else { None };
         return match tag {
-            b'I' => insert(reader, xid),
-            b'U' => update(reader, xid),
-            b'D' => delete(reader, xid),
+            b'I' => read_insert(reader, xid),
+            b'U' => read_update(reader, xid),
+            b'D' => read_delete(reader, xid),
             b'R' => Ok(Message::Relation { xid, relation: RelationBody::read(reader)? }),
-            b'Y' => type_name(reader, xid),
-            b'T' => truncate(reader, xid),
-            _ => logical(reader, xid),
+            b'Y' => read_type_message(reader, xid),
+            b'T' => read_truncate(reader, xid),
+            _ => read_logical_message(reader, xid),
         };
     }
     match tag {
         b'B' => Ok(Message::Begin {
-            final_lsn: lsn(reader, "final LSN")?,
+            final_lsn: read_lsn(reader, "final LSN")?,
             commit_time: reader.i64("commit time")?,
             xid: reader.u32("transaction")?,
         }),
-        b'C' => commit(reader),
+        b'C' => read_commit(reader),
         b'O' => Ok(Message::Origin {
-            lsn: lsn(reader, "origin's LSN")?,
+            lsn: read_lsn(reader, "origin's LSN")?,
             name: reader.text("origin's name")?,
         }),
         b'S' => Ok(Message::StreamStart {
             xid: reader.u32("transaction")?,
-            first: flag(reader, "first piece")?,
+            first: read_bool_byte(reader, "first piece")?,
         }),
         b'E' => Ok(Message::StreamStop),
-        b'c' => stream_commit(reader),
-        b'A' => stream_abort(reader),
-        b'b' => Ok(Message::BeginPrepare(prepared(reader)?)),
-        b'P' => prepared_with_flags(reader).map(Message::Prepare),
-        b'K' => prepared_with_flags(reader).map(Message::CommitPrepared),
-        b'p' => prepared_with_flags(reader).map(Message::StreamPrepare),
-        b'r' => rollback(reader),
-        _ => Err(unexpected_byte("tag", tag, "a message of pgoutput versions 1 to 4")),
+        b'c' => read_stream_commit(reader),
+        b'A' => read_stream_abort(reader),
+        b'b' => Ok(Message::BeginPrepare(read_prepared_transaction(reader)?)),
+        b'P' => read_prepared_with_flags(reader).map(Message::Prepare),
+        b'K' => read_prepared_with_flags(reader).map(Message::CommitPrepared),
+        b'p' => read_prepared_with_flags(reader).map(Message::StreamPrepare),
+        b'r' => read_rollback_prepared(reader),
+        _ => Err(unexpected_byte_error("tag", tag, "a message of pgoutput versions 1 to 4")),
     }
 }
 
-fn insert<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
+fn read_insert<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
     let relation = reader.u32("relation")?;
     match reader.u8("kind of tuple")? {
         b'N' => Ok(Message::Insert { xid, relation, new: Tuple::read(reader)? }),
-        kind => Err(unexpected_byte("kind of tuple", kind, "'N'")),
+        kind => Err(unexpected_byte_error("kind of tuple", kind, "'N'")),
     }
 }
 
-fn update<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
+fn read_update<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
     let relation = reader.u32("relation")?;
     let mut kind = reader.u8("kind of tuple")?;
     let mut old = None;
-    if let Some(old_kind) = old_kind(kind) {
+    if let Some(old_kind) = old_row_kind_of_tag(kind) {
         old = Some((old_kind, Tuple::read(reader)?));
         kind = reader.u8("kind of the new tuple")?;
     }
     match kind {
         b'N' => Ok(Message::Update { xid, relation, old, new: Tuple::read(reader)? }),
-        kind if old.is_some() => Err(unexpected_byte("kind of the new tuple", kind, "'N'")),
-        kind => Err(unexpected_byte("kind of tuple", kind, "'K', 'O' or 'N'")),
+        kind if old.is_some() => Err(unexpected_byte_error("kind of the new tuple", kind, "'N'")),
+        kind => Err(unexpected_byte_error("kind of tuple", kind, "'K', 'O' or 'N'")),
     }
 }
 
-fn delete<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
+fn read_delete<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
     let relation = reader.u32("relation")?;
     let kind = reader.u8("kind of tuple")?;
-    match old_kind(kind) {
+    match old_row_kind_of_tag(kind) {
         Some(kind) => Ok(Message::Delete { xid, relation, kind, old: Tuple::read(reader)? }),
-        None => Err(unexpected_byte("kind of tuple", kind, "'K' or 'O'")),
+        None => Err(unexpected_byte_error("kind of tuple", kind, "'K' or 'O'")),
     }
 }
 
-fn old_kind(kind: u8) -> Option<OldKind> {
+fn old_row_kind_of_tag(kind: u8) -> Option<OldKind> {
     match kind {
         b'K' => Some(OldKind::Key),
         b'O' => Some(OldKind::Full),
@@ -163,7 +163,10 @@ fn old_kind(kind: u8) -> Option<OldKind> {
     }
 }
 
-fn type_name<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
+fn read_type_message<'a>(
+    reader: &mut Reader<'a>,
+    xid: Option<u32>,
+) -> Result<Message<'a>, PgWireError> {
     Ok(Message::Type {
         xid,
         id: reader.u32("type")?,
@@ -172,75 +175,82 @@ fn type_name<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a
     })
 }
 
-fn truncate<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
+fn read_truncate<'a>(
+    reader: &mut Reader<'a>,
+    xid: Option<u32>,
+) -> Result<Message<'a>, PgWireError> {
     let count = reader.u32("number of relations")?;
     let flags = reader.u8("truncate flags")?;
     if flags & !3 != 0 {
-        return Err(unexpected_byte("truncate flags", flags, "cascade 1 and restart 2"));
+        return Err(unexpected_byte_error("truncate flags", flags, "cascade 1 and restart 2"));
     }
     let relations = RelationIds::read(reader, count)?;
     let (cascade, restart_identity) = (flags & 1 != 0, flags & 2 != 0);
     Ok(Message::Truncate { xid, relations, cascade, restart_identity })
 }
 
-fn logical<'a>(reader: &mut Reader<'a>, xid: Option<u32>) -> Result<Message<'a>, PgWireError> {
-    let transactional = flag(reader, "message flags")?;
-    let lsn = lsn(reader, "message's LSN")?;
+fn read_logical_message<'a>(
+    reader: &mut Reader<'a>,
+    xid: Option<u32>,
+) -> Result<Message<'a>, PgWireError> {
+    let transactional = read_bool_byte(reader, "message flags")?;
+    let lsn = read_lsn(reader, "message's LSN")?;
     let prefix = reader.text("message's prefix")?;
     let length = reader.u32("message's length")?;
     let content = reader.take(super::reader::wide(length), "message's content")?;
     Ok(Message::Logical { xid, transactional, lsn, prefix, content })
 }
 
-fn commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
+fn read_commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     read_unused_flags(reader)?;
     Ok(Message::Commit {
-        commit_lsn: lsn(reader, "commit LSN")?,
-        end_lsn: lsn(reader, "end LSN")?,
+        commit_lsn: read_lsn(reader, "commit LSN")?,
+        end_lsn: read_lsn(reader, "end LSN")?,
         commit_time: reader.i64("commit time")?,
     })
 }
 
-fn stream_commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
+fn read_stream_commit<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     let xid = reader.u32("transaction")?;
     read_unused_flags(reader)?;
     Ok(Message::StreamCommit {
         xid,
-        commit_lsn: lsn(reader, "commit LSN")?,
-        end_lsn: lsn(reader, "end LSN")?,
+        commit_lsn: read_lsn(reader, "commit LSN")?,
+        end_lsn: read_lsn(reader, "end LSN")?,
         commit_time: reader.i64("commit time")?,
     })
 }
 
-fn stream_abort<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
+fn read_stream_abort<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     let xid = reader.u32("transaction")?;
     let subxid = reader.u32("subtransaction")?;
     let abort = if reader.rest().is_empty() {
         None
     } else {
-        Some((lsn(reader, "abort LSN")?, reader.i64("abort time")?))
+        Some((read_lsn(reader, "abort LSN")?, reader.i64("abort time")?))
     };
     Ok(Message::StreamAbort { xid, subxid, abort })
 }
 
-fn prepared_with_flags<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
+fn read_prepared_with_flags<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
     read_unused_flags(reader)?;
-    prepared(reader)
+    read_prepared_transaction(reader)
 }
 
-fn prepared<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
+fn read_prepared_transaction<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>, PgWireError> {
     Ok(Prepared {
-        lsn: lsn(reader, "prepare LSN")?,
-        end_lsn: lsn(reader, "end LSN")?,
+        lsn: read_lsn(reader, "prepare LSN")?,
+        end_lsn: read_lsn(reader, "end LSN")?,
         time: reader.i64("prepare time")?,
         xid: reader.u32("transaction")?,
         gid: reader.text("name of the prepared transaction")?,
     })
 }
 
-fn rollback<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
+fn read_rollback_prepared<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     read_unused_flags(reader)?;
-    let (at, end_lsn) = (lsn(reader, "prepare's end LSN")?, lsn(reader, "rollback's end LSN")?);
+    let (at, end_lsn) =
+        (read_lsn(reader, "prepare's end LSN")?, read_lsn(reader, "rollback's end LSN")?);
     let (time, rollback_time) = (reader.i64("prepare time")?, reader.i64("rollback time")?);
     let xid = reader.u32("transaction")?;
     let gid = reader.text("name of the prepared transaction")?;
@@ -248,7 +258,7 @@ fn rollback<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     Ok(Message::RollbackPrepared { prepared, rollback_time })
 }
 
-fn lsn(reader: &mut Reader<'_>, what: &'static str) -> Result<Lsn, PgWireError> {
+fn read_lsn(reader: &mut Reader<'_>, what: &'static str) -> Result<Lsn, PgWireError> {
     reader.u64(what).map(Lsn)
 }
 
@@ -256,20 +266,20 @@ fn lsn(reader: &mut Reader<'_>, what: &'static str) -> Result<Lsn, PgWireError> 
 fn read_unused_flags(reader: &mut Reader<'_>) -> Result<(), PgWireError> {
     match reader.u8("flags")? {
         0 => Ok(()),
-        flags => Err(unexpected_byte("flags", flags, "0")),
+        flags => Err(unexpected_byte_error("flags", flags, "0")),
     }
 }
 
-fn flag(reader: &mut Reader<'_>, what: &'static str) -> Result<bool, PgWireError> {
+fn read_bool_byte(reader: &mut Reader<'_>, what: &'static str) -> Result<bool, PgWireError> {
     match reader.u8(what)? {
         0 => Ok(false),
         1 => Ok(true),
-        other => Err(unexpected_byte(what, other, "0 or 1")),
+        other => Err(unexpected_byte_error(what, other, "0 or 1")),
     }
 }
 
 #[cold]
-fn unexpected_byte(what: &'static str, seen: u8, expected: &'static str) -> PgWireError {
+fn unexpected_byte_error(what: &'static str, seen: u8, expected: &'static str) -> PgWireError {
     let seen = if seen.is_ascii_graphic() {
         format!("'{}'", char::from(seen))
     } else {

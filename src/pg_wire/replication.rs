@@ -78,13 +78,13 @@ pub fn parse(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
             let sent_at = field(2).cast_signed();
             Ok(Replication::Data { start: Lsn(field(0)), wal_end: Lsn(field(1)), sent_at, data })
         }
-        _ => parse_slowly(copy_data_body),
+        _ => parse_with_error_details(copy_data_body),
     }
 }
 
 /// The slow path, for keepalives and malformed messages.
 #[cold]
-fn parse_slowly(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
+fn parse_with_error_details(copy_data_body: &[u8]) -> Result<Replication<'_>, PgWireError> {
     let mut reader = Reader::new(copy_data_body);
     match reader.u8("kind of a replication message")? {
         b'w' => Ok(Replication::Data {
@@ -248,12 +248,12 @@ impl Identity {
     /// Parses the rows that IDENTIFY_SYSTEM returned.
     pub fn read(answer: &[Rows]) -> Result<Identity, PgWireError> {
         const WHAT: &str = "answer to IDENTIFY_SYSTEM";
-        let row = OneRow::of(answer, WHAT)?;
+        let row = SingleRowResult::from_result(answer, WHAT)?;
         Ok(Identity {
-            system_id: row.parsed("systemid", "a system identifier")?,
-            timeline: row.parsed("timeline", "a timeline")?,
-            wal_end: row.parsed("xlogpos", "a log position")?,
-            database: row.value("dbname").map(str::to_owned),
+            system_id: row.parse_column("systemid", "a system identifier")?,
+            timeline: row.parse_column("timeline", "a timeline")?,
+            wal_end: row.parse_column("xlogpos", "a log position")?,
+            database: row.column_text("dbname").map(str::to_owned),
         })
     }
 }
@@ -270,10 +270,10 @@ pub struct SlotCreated {
 impl SlotCreated {
     /// Parses the rows that CREATE_REPLICATION_SLOT returned.
     pub fn read(answer: &[Rows]) -> Result<SlotCreated, PgWireError> {
-        let row = OneRow::of(answer, "answer to CREATE_REPLICATION_SLOT")?;
+        let row = SingleRowResult::from_result(answer, "answer to CREATE_REPLICATION_SLOT")?;
         Ok(SlotCreated {
-            consistent_point: row.parsed("consistent_point", "a log position")?,
-            snapshot: row.value("snapshot_name").map(str::to_owned),
+            consistent_point: row.parse_column("consistent_point", "a log position")?,
+            snapshot: row.column_text("snapshot_name").map(str::to_owned),
         })
     }
 }
@@ -290,7 +290,8 @@ pub struct Fork {
 /// The forks that TIMELINE_HISTORY lists, oldest first.
 pub fn read_timeline_history(answer: &[Rows]) -> Result<Vec<Fork>, PgWireError> {
     const WHAT: &str = "answer to TIMELINE_HISTORY";
-    let content = OneRow::of(answer, WHAT)?.value("content").unwrap_or_default();
+    let content =
+        SingleRowResult::from_result(answer, WHAT)?.column_text("content").unwrap_or_default();
     let mut forks = Vec::new();
     for line in content.lines().map(str::trim) {
         if line.is_empty() || line.starts_with('#') {
@@ -310,17 +311,22 @@ pub fn read_timeline_history(answer: &[Rows]) -> Result<Vec<Fork>, PgWireError> 
 }
 
 /// The single row of a command's result, with access by column name.
-struct OneRow<'r> {
-    rows: &'r Rows,
-    row: &'r [Option<String>],
-    what: &'static str,
+struct SingleRowResult<'r> {
+    result_set: &'r Rows,
+    row_values: &'r [Option<String>],
+    result_description: &'static str,
 }
 
-impl<'r> OneRow<'r> {
-    fn of(answer: &'r [Rows], what: &'static str) -> Result<OneRow<'r>, PgWireError> {
+impl<'r> SingleRowResult<'r> {
+    fn from_result(
+        answer: &'r [Rows],
+        what: &'static str,
+    ) -> Result<SingleRowResult<'r>, PgWireError> {
         let mut found = answer.iter().flat_map(|rows| rows.rows.iter().map(move |row| (rows, row)));
         match (found.next(), found.next()) {
-            (Some((rows, row)), None) => Ok(OneRow { rows, row, what }),
+            (Some((rows, row)), None) => {
+                Ok(SingleRowResult { result_set: rows, row_values: row, result_description: what })
+            }
             (none, _) => {
                 let seen = if none.is_none() { "no row" } else { "several rows" }.to_owned();
                 Err(PgWireError::Invalid { what, seen, expected: "one row" })
@@ -328,17 +334,17 @@ impl<'r> OneRow<'r> {
         }
     }
 
-    fn value(&self, column: &str) -> Option<&'r str> {
-        let index = self.rows.columns.iter().position(|name| name == column)?;
-        self.row.get(index)?.as_deref()
+    fn column_text(&self, column: &str) -> Option<&'r str> {
+        let index = self.result_set.columns.iter().position(|name| name == column)?;
+        self.row_values.get(index)?.as_deref()
     }
 
-    fn parsed<T: std::str::FromStr>(
+    fn parse_column<T: std::str::FromStr>(
         &self,
         column: &str,
         expected: &'static str,
     ) -> Result<T, PgWireError> {
-        let value = self.value(column);
+        let value = self.column_text(column);
         value.and_then(|value| value.parse().ok()).ok_or_else(|| {
             let seen = match value {
                 Some(value) => {
@@ -346,7 +352,7 @@ impl<'r> OneRow<'r> {
                 }
                 None => format!("no {column}"),
             };
-            PgWireError::Invalid { what: self.what, seen, expected }
+            PgWireError::Invalid { what: self.result_description, seen, expected }
         })
     }
 }

@@ -28,8 +28,8 @@ use crate::shard::admin_command::{Abandon, SnapshotOrder};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::IdleEvent;
-use crate::shard::pipeline::leaving::Removed;
-use crate::shard::routed::RoutedSpec;
+use crate::shard::pipeline::leaving::RemovedSource;
+use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::wait::{ConnEvent, WaitCommand};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
@@ -71,7 +71,7 @@ pub(crate) enum Input {
     /// Start this mirror feed.
     AddFeed(Box<FeedSpec>),
     /// Start this routed source. After a removal, the spec must come from the latest state file.
-    AddRouted(Box<RoutedSpec>),
+    AddRouted(Box<RoutedFeedSpec>),
     /// Start this Postgres capture. Only other programs send this; the daemon uses `AddRouted`.
     AddCapture(Box<CaptureSpec>),
     /// Give up the batches that a Postgres capture cannot deliver, as an operator has asked.
@@ -155,7 +155,7 @@ pub(crate) enum Output {
     Worker(FeedId, WorkerRequest),
     /// The pipeline has forgotten a source. The driver closes the source's connections to Postgres,
     /// and then tells the control thread.
-    Removed(Removed),
+    Removed(RemovedSource),
     /// Pass a message to the control thread.
     ToControl(ShardMessage),
 }
@@ -274,7 +274,7 @@ impl ConnFailure {
     }
 
     /// Whether the server was reached, and will refuse again until somebody changes a setting.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_permanent_refusal(&self) -> bool {
         matches!(
             self,
             ConnFailure::Tls { .. }
@@ -289,7 +289,7 @@ impl ConnFailure {
     }
 
     /// Whether the connection ended without our closing it.
-    pub fn is_fault(&self) -> bool {
+    pub fn is_unintended_close(&self) -> bool {
         !matches!(self, ConnFailure::Closed | ConnFailure::TooLarge { .. })
     }
 
@@ -302,7 +302,7 @@ impl ConnFailure {
     }
 
     /// The reason that status shows. `unreachable` stands for every cause without its own reason.
-    pub fn reason(&self, unreachable: Reason) -> Reason {
+    pub fn status_reason(&self, unreachable: Reason) -> Reason {
         match self {
             ConnFailure::Tls { .. } => reason::CLUSTER_TLS_FAILED,
             ConnFailure::Login { .. } => reason::LOGIN_REFUSED,

@@ -18,8 +18,8 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::admin_command::Answer;
 use super::event::Input;
-use super::pipeline::leaving::Removed;
-use super::routed::RoutedSpec;
+use super::pipeline::leaving::RemovedSource;
+use super::routed::RoutedFeedSpec;
 use super::snapshot::ShardStatus;
 use crate::batch::{FeedId, SourceKey};
 #[doc(hidden, no_inline)]
@@ -40,7 +40,7 @@ pub(crate) enum ShardCommand {
     Input(Input),
     /// Like [`Input::AddRouted`], together with the handle of the source's worker thread if it has
     /// one.
-    AddRouted(Box<RoutedSpec>, Option<WorkerHandle>),
+    AddRouted(Box<RoutedFeedSpec>, Option<WorkerHandle>),
     /// Replace the settings of a cluster, or forget it with `None`. No source of the shard may be
     /// using the cluster.
     Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
@@ -91,7 +91,7 @@ pub(crate) enum ShardMessage {
     Transfers(Box<(PathKey, TransferReport)>),
     /// The reply to [`Input::Remove`]: the source has no feed, connection or save left on the
     /// shard.
-    Removed(Removed),
+    Removed(RemovedSource),
     /// A source that runs in a group wants to save its state, which must reach etcd first.
     Save(SharedSave),
     /// The reply to [`Input::Release`]: the feed has been dropped, and its last save has ended.

@@ -16,7 +16,7 @@ pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
 pub(crate) use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
-use crate::shard::mirror::bottleneck::Usage;
+use crate::shard::mirror::bottleneck::ShardResourceUsage;
 pub use crate::statefile::LsnGap;
 use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;
@@ -49,7 +49,7 @@ pub(crate) struct ShardStatus {
     pub unstarted: HashMap<SourceKey, (Millis, UnstartedLag)>,
     /// The CPU and network usage that the driver has measured. The pipeline derives `bottlenecks`
     /// from it.
-    pub usage: Usage,
+    pub usage: ShardResourceUsage,
     pub bottlenecks: Vec<(SourceKey, Bottleneck)>,
     /// The traffic of the whole daemon. The control thread adds it to the first shard's status.
     pub traffic: TrafficByCluster,
@@ -65,7 +65,7 @@ impl ShardStatus {
             lag_times: LagTimes::default(),
             lags: HashMap::new(),
             unstarted: HashMap::new(),
-            usage: Usage::default(),
+            usage: ShardResourceUsage::default(),
             bottlenecks: Vec::new(),
             traffic: TrafficByCluster::new(),
         }

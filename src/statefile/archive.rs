@@ -444,7 +444,7 @@ impl BodyV6 {
         captures.iter_mut().zip(destinations).for_each(|(it, all)| it.destinations = all.load());
         let (source, feeds) = (source.into(), feeds.collect());
         let state = SourceState { source, shard, generation, saved_at, feeds, captures };
-        StateFile { state, opaque: self.opaque.load(), snapshots: Vec::new() }
+        StateFile { state, opaque_entries: self.opaque.load(), snapshots: Vec::new() }
     }
 }
 

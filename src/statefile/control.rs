@@ -196,13 +196,13 @@ impl ControlState {
         let stops = self.stops.iter().map(|((topic, p), stop)| (names(topic), *p, stop.clone()));
         let body: ControlBody = (starts.collect(), stops.collect());
         let body = postcard::to_allocvec(&body).expect("serializing into memory does not fail");
-        format::seal(VERSION, 0, &body)
+        format::add_header_and_padding(VERSION, 0, &body)
     }
 
     /// `file` names the file in errors.
     pub fn decode(bytes: &[u8], file: &str) -> Result<ControlState, FormatError> {
         let error = |fault| FormatError { file: file.to_owned(), fault };
-        let (_, body) = format::unseal(bytes, VERSION).map_err(error)?;
+        let (_, body) = format::verify_and_split_file(bytes, VERSION).map_err(error)?;
         let (starts, stops): ControlBody =
             postcard::from_bytes(body).map_err(|why| error(Fault::BadBody(why.to_string())))?;
         let pair = |[a, b, c, d]: TopicPairNames| (TopicName::new(&a, &b), TopicName::new(&c, &d));
@@ -254,14 +254,17 @@ mod tests {
             let mut bytes = GOLDEN.to_vec();
             bytes[at] ^= 1 << rng.u8(0..8);
             assert!(ControlState::decode(&bytes, "x").is_err(), "byte {at}");
-            let mut body = format::unseal(GOLDEN, VERSION).unwrap().1.to_vec();
+            let mut body = format::verify_and_split_file(GOLDEN, VERSION).unwrap().1.to_vec();
             let at = at % body.len();
             body[at] = rng.u8(..);
-            if let Ok(read) = ControlState::decode(&format::seal(VERSION, 0, &body), "x") {
+            if let Ok(read) =
+                ControlState::decode(&format::add_header_and_padding(VERSION, 0, &body), "x")
+            {
                 assert_eq!(ControlState::decode(&read.encode(), "x").unwrap(), read);
             }
         }
-        let newer = ControlState::decode(&format::seal(2, 0, b""), "x").unwrap_err();
+        let newer =
+            ControlState::decode(&format::add_header_and_padding(2, 0, b""), "x").unwrap_err();
         assert_eq!(newer.fault, Fault::NewerVersion { seen: 2, known: 1 });
     }
 

@@ -26,7 +26,7 @@ pub(crate) struct OpaqueState {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct StateFile {
     pub state: SourceState,
-    pub opaque: Vec<OpaqueState>,
+    pub opaque_entries: Vec<OpaqueState>,
     pub snapshots: Vec<SlotSnapshots>,
 }
 
@@ -45,12 +45,12 @@ impl StateFile {
                 Checkpoint::Opaque(checkpoint) => opaque.push(OpaqueState { delivery, checkpoint }),
             }
         }
-        StateFile { state, opaque, snapshots: all }
+        StateFile { state, opaque_entries: opaque, snapshots: all }
     }
 
     /// The bytes of the file; see [`format::encode_entries`].
     pub fn encode(&self) -> Vec<u8> {
-        format::encode_entries(&self.state, &self.opaque, &self.snapshots)
+        format::encode_entries(&self.state, &self.opaque_entries, &self.snapshots)
     }
 }
 
@@ -73,8 +73,10 @@ impl StateFiles {
         file: String,
         bytes: Result<&[u8], StateError>,
     ) {
-        let read = bytes.and_then(|bytes| Ok(format::decode_up_to(format::LATEST, bytes, &file)?));
-        let state = read.map(|StateFile { state, opaque, snapshots }| {
+        let read = bytes.and_then(|bytes| {
+            Ok(format::decode_up_to_version(format::LATEST_VERSION, bytes, &file)?)
+        });
+        let state = read.map(|StateFile { state, opaque_entries: opaque, snapshots }| {
             self.snapshots.insert((source.into(), shard), snapshots);
             self.opaque.insert((source.into(), shard), opaque);
             state

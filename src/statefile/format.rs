@@ -37,10 +37,10 @@ pub const HEADER_LEN: usize = 64;
 /// The version of a file that holds only mirror partitions and replication slots.
 pub const VERSION: u32 = 5;
 /// The format version that adds checkpoints which a source encodes itself.
-pub(crate) const WITH_CHECKPOINTS: u32 = 6;
+pub(crate) const OPAQUE_CHECKPOINT_VERSION: u32 = 6;
 /// The newest format version that this program reads and writes. It adds further state for each
 /// replication slot, such as the progress of table snapshots.
-pub(crate) const LATEST: u32 = 7;
+pub(crate) const LATEST_VERSION: u32 = 7;
 /// The oldest readable version, which holds only mirrors.
 pub const OLDEST_VERSION: u32 = 1;
 /// The first bytes of a file. The non-ASCII byte and the newline expose damage by text tools.
@@ -158,23 +158,25 @@ pub(super) fn encode_entries(
     opaque: &[OpaqueState],
     snapshots: &[SlotSnapshots],
 ) -> Vec<u8> {
-    if let Err(fault) = check(state, opaque).and_then(|()| snapshots::check(snapshots, state)) {
+    if let Err(fault) =
+        check_entries(state, opaque).and_then(|()| snapshots::check(snapshots, state))
+    {
         panic!("inconsistent state of source {:?} is not saved: {fault}", state.source);
     }
     let (version, body) = match (opaque, snapshots) {
         ([], []) => (VERSION, rkyv::to_bytes::<rancor::Error>(&Body::from(state))),
-        (_, []) => (WITH_CHECKPOINTS, rkyv::to_bytes(&BodyV6::new(state, opaque))),
-        _ => (LATEST, rkyv::to_bytes(&BodyV7::new(BodyV6::new(state, opaque), snapshots))),
+        (_, []) => (OPAQUE_CHECKPOINT_VERSION, rkyv::to_bytes(&BodyV6::new(state, opaque))),
+        _ => (LATEST_VERSION, rkyv::to_bytes(&BodyV7::new(BodyV6::new(state, opaque), snapshots))),
     };
     let body =
         body.expect("serializing into memory fails only beyond 2 GiB, far above MAX_GAPS × feeds");
-    seal(version, state.generation, &body)
+    add_header_and_padding(version, state.generation, &body)
 }
 
 /// A file's bytes: the header, `body` and the padding.
-pub(crate) fn seal(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
+pub(crate) fn add_header_and_padding(version: u32, generation: u64, body: &[u8]) -> Vec<u8> {
     let mut image = Vec::with_capacity((HEADER_LEN + body.len()).next_multiple_of(BLOCK));
-    image.extend_from_slice(&header(version, generation, body));
+    image.extend_from_slice(&encode_header(version, generation, body));
     image.extend_from_slice(body);
     image.resize(image.len().next_multiple_of(BLOCK), 0);
     image
@@ -194,9 +196,13 @@ pub(crate) fn with_padding(bytes: &[u8]) -> Vec<u8> {
 
 /// Decodes a file of format `known` or older. `file` names the file in errors. If its last
 /// component is a state file name, the source and shard must match that name.
-pub(crate) fn decode_up_to(known: u32, bytes: &[u8], file: &str) -> Result<StateFile, FormatError> {
-    decode_unnamed(bytes, known)
-        .and_then(|read| check_name(&read.state, file).map(|()| read))
+pub(crate) fn decode_up_to_version(
+    known: u32,
+    bytes: &[u8],
+    file: &str,
+) -> Result<StateFile, FormatError> {
+    decode_without_name_check(bytes, known)
+        .and_then(|read| check_file_name(&read.state, file).map(|()| read))
         .map_err(|fault| FormatError { file: file.to_owned(), fault })
 }
 
@@ -235,7 +241,7 @@ impl std::error::Error for FormatError {
     }
 }
 
-fn header(version: u32, generation: u64, body: &[u8]) -> [u8; HEADER_LEN] {
+fn encode_header(version: u32, generation: u64, body: &[u8]) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     header[0..8].copy_from_slice(&MAGIC);
     header[8..12].copy_from_slice(&version.to_le_bytes());
@@ -253,16 +259,19 @@ pub(super) struct CheckedHeader {
     version: u32,
     body_len: usize,
     generation: u64,
-    body_sum: u128,
+    body_checksum: u128,
 }
 
 /// The header and the body of an undamaged file of format `known` or older.
-pub(super) fn unseal(bytes: &[u8], known: u32) -> Result<(CheckedHeader, &[u8]), Fault> {
+pub(super) fn verify_and_split_file(
+    bytes: &[u8],
+    known: u32,
+) -> Result<(CheckedHeader, &[u8]), Fault> {
     let header = read_header(bytes, known)?;
     let (body, padding) = bytes[HEADER_LEN..].split_at(header.body_len);
     let seen = XxHash3_128::oneshot(body);
-    if seen != header.body_sum {
-        return Err(Fault::BodyChecksum { seen, expected: header.body_sum });
+    if seen != header.body_checksum {
+        return Err(Fault::BodyChecksum { seen, expected: header.body_checksum });
     }
     if let Some(at) = padding.iter().position(|b| *b != 0) {
         let offset = (HEADER_LEN + header.body_len + at) as u64;
@@ -271,16 +280,16 @@ pub(super) fn unseal(bytes: &[u8], known: u32) -> Result<(CheckedHeader, &[u8]),
     Ok((header, body))
 }
 
-fn decode_unnamed(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
-    let (header, body) = unseal(bytes, known)?;
+fn decode_without_name_check(bytes: &[u8], known: u32) -> Result<StateFile, Fault> {
+    let (header, body) = verify_and_split_file(bytes, known)?;
     let read = read_body(body, &header)?;
-    check(&read.state, &read.opaque)?;
+    check_entries(&read.state, &read.opaque_entries)?;
     snapshots::check(&read.snapshots, &read.state)?;
-    if header.version == LATEST && read.snapshots.is_empty() {
-        inconsistent("format 7".to_owned(), "no snapshot".to_owned(), "at least one")?;
+    if header.version == LATEST_VERSION && read.snapshots.is_empty() {
+        inconsistency_error("format 7".to_owned(), "no snapshot".to_owned(), "at least one")?;
     }
-    if header.version == WITH_CHECKPOINTS && read.opaque.is_empty() {
-        inconsistent("format 6".to_owned(), "no checkpoint".to_owned(), "at least one")?;
+    if header.version == OPAQUE_CHECKPOINT_VERSION && read.opaque_entries.is_empty() {
+        inconsistency_error("format 6".to_owned(), "no checkpoint".to_owned(), "at least one")?;
     }
     Ok(read)
 }
@@ -293,7 +302,7 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
     let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
         return Err(Fault::Cut { have, need: BLOCK as u64 });
     };
-    let magic = field::<8>(header, 0);
+    let magic = header_bytes_at::<8>(header, 0);
     if magic != MAGIC {
         return Err(Fault::BadMagic { seen: magic });
     }
@@ -303,7 +312,7 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
     if seen != expected {
         return Err(Fault::HeaderChecksum { seen, expected });
     }
-    let version = u32::from_le_bytes(field(header, 8));
+    let version = u32::from_le_bytes(header_bytes_at(header, 8));
     if version > known {
         return Err(Fault::NewerVersion { seen: version, known });
     }
@@ -312,7 +321,11 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
         return Err(Fault::BadHeader { field: "version", seen, expected });
     }
     let fixed = [
-        ("header len", u64::from(u32::from_le_bytes(field(header, 12))), HEADER_LEN as u64),
+        (
+            "header len",
+            u64::from(u32::from_le_bytes(header_bytes_at(header, 12))),
+            HEADER_LEN as u64,
+        ),
         ("zero", u64_at(header, 48), 0),
     ];
     for (field, seen, expected) in fixed {
@@ -331,8 +344,8 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
     }
     // The cast is lossless: the file is in memory and longer than its body.
     let body_len = body_len as usize;
-    let body_sum = u128::from_le_bytes(field(header, 32));
-    Ok(CheckedHeader { version, body_len, generation: u64_at(header, 24), body_sum })
+    let body_sum = u128::from_le_bytes(header_bytes_at(header, 32));
+    Ok(CheckedHeader { version, body_len, generation: u64_at(header, 24), body_checksum: body_sum })
 }
 
 /// Validates the body in place. It is copied only if the caller's buffer is misaligned.
@@ -347,7 +360,7 @@ fn read_body(body: &[u8], header: &CheckedHeader) -> Result<StateFile, Fault> {
         &copy
     };
     let invalid = |error: rancor::Error| Fault::BadBody(error.to_string());
-    if header.version == LATEST {
+    if header.version == LATEST_VERSION {
         return Ok(from_bytes::<BodyV7, _>(aligned).map_err(invalid)?.load(header.generation));
     }
     let body = match header.version {
@@ -362,16 +375,20 @@ fn read_body(body: &[u8], header: &CheckedHeader) -> Result<StateFile, Fault> {
 }
 
 /// Checks the constraints that the archive's types cannot express.
-fn check(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
+fn check_entries(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
     if !is_source_key(&state.source) {
         let seen = format!("key {:?}", state.source);
-        return inconsistent("source".to_owned(), seen, "one or more of a-z, 0-9, _, -");
+        return inconsistency_error("source".to_owned(), seen, "one or more of a-z, 0-9, _, -");
     }
     let mut known = HashSet::with_capacity(state.feeds.len());
     for feed in &state.feeds {
         check_feed(feed)?;
         if !known.insert((&feed.upstream, &feed.downstream, feed.partition)) {
-            return inconsistent(place(feed), "a second entry".to_owned(), "one entry per feed");
+            return inconsistency_error(
+                describe_feed(feed),
+                "a second entry".to_owned(),
+                "one entry per feed",
+            );
         }
     }
     let mut slots = HashSet::with_capacity(state.captures.len());
@@ -379,7 +396,7 @@ fn check(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
         capture::check(entry)?;
         if !slots.insert(&entry.slot) {
             let place = format!("slot {:?}", entry.slot);
-            return inconsistent(place, "a second entry".to_owned(), "one entry per slot");
+            return inconsistency_error(place, "a second entry".to_owned(), "one entry per slot");
         }
     }
     let mut kinds = HashSet::new();
@@ -398,13 +415,13 @@ fn check(state: &SourceState, opaque: &[OpaqueState]) -> Result<(), Fault> {
         } else {
             continue;
         };
-        return inconsistent(format!("checkpoint of kind {kind:?}"), seen, expected);
+        return inconsistency_error(format!("checkpoint of kind {kind:?}"), seen, expected);
     }
     Ok(())
 }
 
 fn check_feed(feed: &FeedState) -> Result<(), Fault> {
-    let bad = |seen: String, expected| inconsistent(place(feed), seen, expected);
+    let bad = |seen: String, expected| inconsistency_error(describe_feed(feed), seen, expected);
     for name in [
         &feed.upstream.stream,
         &feed.upstream.topic,
@@ -452,32 +469,34 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
     Ok(())
 }
 
-fn check_name(state: &SourceState, file: &str) -> Result<(), Fault> {
+fn check_file_name(state: &SourceState, file: &str) -> Result<(), Fault> {
     let name = file.rsplit('/').next().unwrap_or(file);
     match parse_file_name(name) {
-        Some((source, shard)) if source != &*state.source || shard != state.shard => inconsistent(
-            "file name".to_owned(),
-            format!("content of source {:?}, shard {}", state.source, state.shard),
-            "source and shard of the file's name",
-        ),
+        Some((source, shard)) if source != &*state.source || shard != state.shard => {
+            inconsistency_error(
+                "file name".to_owned(),
+                format!("content of source {:?}, shard {}", state.source, state.shard),
+                "source and shard of the file's name",
+            )
+        }
         _ => Ok(()),
     }
 }
 
-fn inconsistent(place: String, seen: String, expected: &'static str) -> Result<(), Fault> {
+fn inconsistency_error(place: String, seen: String, expected: &'static str) -> Result<(), Fault> {
     Err(Fault::Inconsistent { place, seen, expected })
 }
 
-fn place(feed: &FeedState) -> String {
+fn describe_feed(feed: &FeedState) -> String {
     format!("feed {} -> {} partition {}", feed.upstream, feed.downstream, feed.partition)
 }
 
-fn field<const N: usize>(header: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
+fn header_bytes_at<const N: usize>(header: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
     std::array::from_fn(|i| header[at + i])
 }
 
 fn u64_at(header: &[u8; HEADER_LEN], at: usize) -> u64 {
-    u64::from_le_bytes(field(header, at))
+    u64::from_le_bytes(header_bytes_at(header, at))
 }
 
 // The error texts above name these limits.
@@ -513,7 +532,7 @@ mod tests {
 
     /// Prepends a valid header to any `body`.
     fn sealed(body: &[u8], change: impl FnOnce(&mut [u8; HEADER_LEN])) -> Vec<u8> {
-        let mut head = header(VERSION, 9, body);
+        let mut head = encode_header(VERSION, 9, body);
         change(&mut head);
         let sum = XxHash3_64::oneshot(&head[..56]);
         head[56..].copy_from_slice(&sum.to_le_bytes());
@@ -590,7 +609,7 @@ mod tests {
     }
 
     fn of_version(version: u32, body: &[u8]) -> Vec<u8> {
-        let head = header(version, full_state().generation, body);
+        let head = encode_header(version, full_state().generation, body);
         let mut image = [&head[..], body].concat();
         image.resize(image.len().next_multiple_of(BLOCK), 0);
         image

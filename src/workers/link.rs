@@ -109,7 +109,10 @@ fn event(result: Result<LinkAnswer, CallError>) -> WorkerEvent {
 fn failed(error: CallError) -> LinkAnswer {
     let failure = match error {
         CallError::Unreachable(cause) => {
-            return LinkAnswer::Failed(cause.reason(UPSTREAM_UNREACHABLE), cause.to_string());
+            return LinkAnswer::Failed(
+                cause.status_reason(UPSTREAM_UNREACHABLE),
+                cause.to_string(),
+            );
         }
         CallError::Failed(failure) => failure,
     };

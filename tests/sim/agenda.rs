@@ -7,7 +7,7 @@ use crate::batch::FeedId;
 use crate::config::RoutedPlan;
 use crate::shard::event::Input;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::routed::RoutedSpec;
+use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::wait::ConnEvent;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -49,7 +49,7 @@ pub enum Due {
 
 /// An opened source, and what it was opened with.
 pub struct NewSource {
-    pub spec: Box<RoutedSpec>,
+    pub spec: Box<RoutedFeedSpec>,
     pub plan: RoutedPlan,
     pub accept_gap: bool,
 }

@@ -65,7 +65,7 @@ impl Daemon {
             let buffer_limit = tight.unwrap_or(plan.daemon.max_buffered_bytes / u64::from(shards));
             let config = PipelineConfig { shard: number, buffer_limit, seed };
             Shard {
-                pipeline: Pipeline::paced(config, shards),
+                pipeline: Pipeline::with_pacing(config, shards),
                 has_turned: false,
                 memory: Memory::default(),
                 queue: EventQueue::default(),

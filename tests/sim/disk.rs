@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::event::Input;
-use crate::statefile::format::{LATEST, decode_up_to};
+use crate::statefile::format::{LATEST_VERSION, decode_up_to_version};
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
 use crate::statefile::routed::OFFSETS_KIND;
@@ -117,8 +117,9 @@ impl Disk {
         let Saving { owner, source, shard, generation, save } =
             self.saving.remove(&id).expect("it was seen");
         if result.is_ok() {
-            let file = decode_up_to(LATEST, save.image(), "its image");
-            let StateFile { state, opaque, .. } = file.expect("a file that is read");
+            let file = decode_up_to_version(LATEST_VERSION, save.image(), "its image");
+            let StateFile { state, opaque_entries: opaque, .. } =
+                file.expect("a file that is read");
             self.checkpoints.insert((source.clone(), shard), opaque);
             assert_eq!(state.generation, generation);
             self.known.insert((source.clone(), shard), state.clone());
@@ -233,7 +234,7 @@ impl Disk {
             let path = Path::new(DIR).join(file_name(source, *shard));
             let bytes = self.files.read(&path).unwrap_or_default();
             let name = path.display().to_string();
-            let state = decode_up_to(LATEST, bytes, &name).map(|file| file.state);
+            let state = decode_up_to_version(LATEST_VERSION, bytes, &name).map(|file| file.state);
             let found = state.as_ref().map(|state| state.generation);
             assert!(
                 found.is_ok_and(|found| found >= *generation),

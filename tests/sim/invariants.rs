@@ -102,7 +102,8 @@ pub fn check_send(
 /// The accounted bytes beyond what outstanding requests may return and what captures keep for
 /// reuse.
 pub fn held_for_nobody(world: &World, shard: &Shard) -> u64 {
-    let reads = shard.pipeline.routed(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
+    let reads =
+        shard.pipeline.routed_status_reports(world.agenda.clock()).len() as u64 * CAPTURE_AT_REST;
     shard.pipeline.buffered().0.saturating_sub(shard.memory.bytes() + reads)
 }
 

@@ -17,7 +17,7 @@ use crate::config::{MirrorPlan, RoutedPlan};
 use crate::control::saved::SavedRouted;
 use crate::shard::event::{FeedSpec, Input};
 use crate::shard::pipeline::Pipeline;
-use crate::shard::pipeline::leaving::Removed;
+use crate::shard::pipeline::leaving::RemovedSource;
 use crate::time::Now;
 
 use crate::sim::agenda::NewSource;
@@ -99,10 +99,10 @@ impl Remover {
     }
 
     /// What adds the mirror again, once it is gone from the shard with this number.
-    pub fn reload(&mut self, removed: Removed, number: u16, world: &mut World) -> Vec<Input> {
+    pub fn reload(&mut self, removed: RemovedSource, number: u16, world: &mut World) -> Vec<Input> {
         let (plan, source) = (self.reloading.take().expect("a removal"), removed.source);
         let mut counts = RELOADED.get().expect("it was set");
-        counts[usize::from(!removed.is_drained)] += 1;
+        counts[usize::from(!removed.was_drained_in_time)] += 1;
         RELOADED.set(Some(counts));
         let files = world.disk.settle_where(|key, it| (key, it) == (&*source, number)).of(&source);
         let file = files.usable().find(|file| file.shard == number);
@@ -119,7 +119,7 @@ impl Remover {
     pub fn released(&mut self, id: FeedId, shard: &Pipeline, now: Now) -> Option<Again> {
         assert_eq!(self.leaving.take(), Some(id));
         assert!(shard.snapshot(now).iter().all(|feed| feed.id != id));
-        assert!(shard.routed(now).iter().all(|feed| feed.id != id));
+        assert!(shard.routed_status_reports(now).iter().all(|feed| feed.id != id));
         let [feeds, captures] = REMOVED.get()?;
         if let Some(spec) = self.feeds.extract_if(.., |spec| spec.id == id).next() {
             REMOVED.set(Some([feeds + 1, captures]));

@@ -251,7 +251,7 @@ impl Sim {
                 let partition = Some((feed.upstream, feed.partition));
                 met.push(Met { source: feed.source, shard, partition, state });
             }
-            for feed in pipeline.routed(clock) {
+            for feed in pipeline.routed_status_reports(clock) {
                 let lags = feed.status.slot.is_some_and(|slot| slot.lag_bytes > 0);
                 let state = State::of(&feed.condition, feed.pending_batches > 0 || lags);
                 met.push(Met { source: feed.source, shard, partition: None, state });

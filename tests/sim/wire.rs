@@ -16,7 +16,7 @@ use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
 use crate::shard::client::{
-    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, handshake_header,
+    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitCommand};
@@ -148,7 +148,7 @@ impl Wires {
         }
         self.drive(world, number, |link, world| {
             link.sends.extend(sending.map(|sending| (ticket, sending)));
-            link.client.request(now(world), ticket, request, limit, timeout);
+            link.client.send_request(now(world), ticket, request, limit, timeout);
         });
     }
 
@@ -156,7 +156,9 @@ impl Wires {
     pub fn wait(&mut self, world: &mut World, (shard, conn): (u16, ConnId), command: WaitCommand) {
         match (self.find(Owner::Shard(shard), conn), command) {
             (Some(number), command) => {
-                self.drive(world, number, |link, world| link.client.wait(now(world), command));
+                self.drive(world, number, |link, world| {
+                    link.client.handle_long_poll_command(now(world), command)
+                });
             }
             (None, WaitCommand::Start(wait)) => {
                 let lost = ConnEvent::Waited(wait.id, Err(Failure::Lost));
@@ -180,7 +182,7 @@ impl Wires {
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         self.drive(world, number, |link, world| {
-            link.client.call(now(world), ticket, call, limit, timeout);
+            link.client.send_call(now(world), ticket, call, limit, timeout);
         });
     }
 
@@ -317,7 +319,7 @@ impl Link {
         let dial = Due::Dial { link: self.number, socket: id, address, why };
         world.agenda.later(after, Agendum::Wire(dial));
         if node.is_some() {
-            match self.client.handshake(id, &self.plan.credentials) {
+            match self.client.encode_handshake(id, &self.plan.credentials) {
                 Ok(login) => self.submit(world, id, &login),
                 Err(cause) => self.end(world, id, cause),
             }
@@ -379,7 +381,7 @@ impl Link {
             return;
         }
         let address = socket.address.clone();
-        let (header, _) = handshake_header(&address, &header).expect("a header");
+        let (header, _) = parse_handshake_header(&address, &header).expect("a header");
         match self.client.handle_handshake(id, header, body) {
             Ok(true) => {
                 socket.is_open = true;

@@ -18,7 +18,7 @@ use crate::batch::{FeedId, TopicName};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::driver::link::Link;
 use crate::shard::event::{CallError, Failure};
-use crate::shard::pipeline::conns::look_up;
+use crate::shard::pipeline::conns::topic_lookup_request;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Status, reason};
@@ -210,7 +210,7 @@ pub(super) async fn measure(
 ) -> bool {
     let Some(probe) = backlogs.borrow_mut().poll_probe(now) else { return false };
     let request = match &probe {
-        BacklogProbe::Topic(name) => look_up(name),
+        BacklogProbe::Topic(name) => topic_lookup_request(name),
         BacklogProbe::Oldest { topic, partition, position, .. } => Request::Poll {
             stream: topic.stream.clone(),
             topic: topic.topic.clone(),

@@ -164,7 +164,7 @@ impl TopicListing {
         let problem = |reason, why: String| (reason, format!("listing {what}: {why}"));
         let why = error.cause.to_string();
         if let AdminErrorCause::Unreachable(cause) = &error.cause {
-            return Err((cause.reason(reason::UPSTREAM_UNREACHABLE), why));
+            return Err((cause.status_reason(reason::UPSTREAM_UNREACHABLE), why));
         }
         let refusal = error.refusal();
         if error.is_unavailable() {

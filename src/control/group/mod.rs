@@ -229,7 +229,7 @@ impl GroupTask {
     }
 
     pub fn handle_save(&self, shard: u16, save: SharedSave) {
-        let file = format::decode_up_to(format::LATEST, &save.image, "");
+        let file = format::decode_up_to_version(format::LATEST_VERSION, &save.image, "");
         let file = file.expect("a shard encodes only what can be decoded");
         if let Some(source) = self.sources.borrow_mut().get_mut(&save.source) {
             source.generation = source.generation.max(save.generation);

@@ -95,7 +95,7 @@ impl LoginProbe {
             let answer = link.request(&Request::Ping).await;
             link.close().await;
             if let Err(CallError::Unreachable(error)) = answer {
-                return Err((error.reason(*silent), error.to_string()));
+                return Err((error.status_reason(*silent), error.to_string()));
             }
         }
         let Some(database) = &self.database else { return Ok(()) };

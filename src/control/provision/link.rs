@@ -59,7 +59,7 @@ impl ClusterReachability {
             self.retry_at = now.mono + self.backoff.failed(rng);
         }
         self.several = None;
-        let reason = error.reason(self.silent);
+        let reason = error.status_reason(self.silent);
         let known = self.condition.get_or_insert_with(|| condition(reason, String::new(), now));
         known.update(reason, error.to_string(), now);
     }

@@ -9,7 +9,7 @@ use super::topic::{ProvisionStep, ProvisionedTopic};
 use crate::batch::TopicName;
 use crate::config::{InitialOffset, TopicPlan};
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::shard::mirror::event::{FixedStart, MirrorEvent};
+use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
@@ -145,12 +145,12 @@ impl ControlRecords {
     ) -> Option<MirrorEvent> {
         let start = start.and_then(|start| {
             let offset = *start.offsets.get(&partition)?;
-            Some(FixedStart {
-                created_at: start.found?.0,
+            Some(SavedStartOffset {
+                topic_created_at: start.found?.0,
                 offset,
-                seen_at: start.seen_at,
-                is_imported: start.is_imported(),
-                is_timed: self.start_time.is_some() && !start.is_imported(),
+                fixed_at_micros: start.seen_at,
+                is_from_iggy_connector: start.is_imported(),
+                is_from_timestamp: self.start_time.is_some() && !start.is_imported(),
             })
         });
         let stop = self.state.stops.get(&(pair(name), Some(partition)));

@@ -34,8 +34,8 @@ use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::mirror::watch::RENEW_AT_MOST_EVERY;
-use crate::shard::pipeline::source::save_failed;
+use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
+use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
@@ -197,7 +197,7 @@ impl MirrorTask {
 
     /// Looks for new topics and partitions now, unless this call has done so within `max_age`.
     pub(in crate::control) fn renew_topics(&self, now: Now, max_age: Duration) {
-        let max_age = max_age.max(RENEW_AT_MOST_EVERY);
+        let max_age = max_age.max(MIN_END_REFRESH_INTERVAL);
         if self.renewed_at.get().is_none_or(|at| now.mono.since(at) >= max_age) {
             self.renewed_at.set(Some(now.mono));
             self.update(|provisioner| provisioner.hurry_all(now));
@@ -416,7 +416,7 @@ impl MirrorTask {
                 *problem = None;
             }
             Err(error) => {
-                let condition = save_failed(&error, control.clock.now());
+                let condition = save_failure_condition(&error, control.clock.now());
                 let source = self.plan.key.clone();
                 problem.get_or_insert(SourceFinding { source, topic: None, condition });
             }
@@ -661,7 +661,7 @@ async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState
         let Err(error) = files::save(&control.state_dir, save, &control.faults).await else {
             return true;
         };
-        let condition = save_failed(&error, control.clock.now());
+        let condition = save_failure_condition(&error, control.clock.now());
         let key = source.plan.key.clone();
         source.set_findings(vec![SourceFinding { source: key, topic: None, condition }]);
         control.changed();

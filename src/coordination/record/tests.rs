@@ -13,7 +13,7 @@ fn source() -> SourceKey {
 }
 
 fn full_file() -> StateFile {
-    format::decode_up_to(format::LATEST, FULL_FILE, "").unwrap()
+    format::decode_up_to_version(format::LATEST_VERSION, FULL_FILE, "").unwrap()
 }
 
 fn entries() -> Vec<FeedState> {
@@ -91,7 +91,7 @@ fn a_mirror_keeps_its_newest_entries_its_starts_and_its_stops() {
 fn a_routed_source_keeps_its_slots_snapshots_and_checkpoints_in_one_record() {
     let mut file = full_file();
     file.state.feeds.clear();
-    assert!(!file.snapshots.is_empty() && !file.opaque.is_empty());
+    assert!(!file.snapshots.is_empty() && !file.opaque_entries.is_empty());
     let files = files_of(&[file], &ControlState::default());
     let (units, joined) = through_etcd(&files);
     assert_eq!(units, [Unit::of_source(&source())]);

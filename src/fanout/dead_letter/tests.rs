@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::{Config, SystemSecrets, describe};
-use crate::fanout::admission::reason_headers;
+use crate::fanout::admission::write_reason_headers;
 use crate::fanout::producer::Producer;
 
 const ROW: &str = r#"{"data":{"kind":"login","tenant":"acme","part":3,"none":null}}"#;
@@ -95,7 +95,7 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         let route = Producer::with_plan(plan.clone()).bind("", "", &[]).unwrap();
         let (mut request, mut headers) = (Vec::new(), Vec::new());
         encode_header(&mut request, "x-kind", "login");
-        reason_headers(&mut headers, "unknown", b"s", b"rest");
+        write_reason_headers(&mut headers, "unknown", b"s", b"rest");
         write_source(&mut headers, plan, "unknown");
         write_unmapped(&mut headers, plan, &route, &request);
         let (to, _) =

@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 
 use crate::config::{DeliveryPlan, EnvelopePlan, PayloadFormat, RowFormat, TableName, Transform};
 use crate::config::{Dialect, Sample, Selector};
-use crate::fanout::admission::truncated_header;
+use crate::fanout::admission::write_truncated_header;
 use crate::fanout::route::Columns;
-use crate::fanout::transform::{TransformOutcome, refusal, without_fields};
+use crate::fanout::transform::{TransformOutcome, json_without_fields, refusal_for_unreadable};
 use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
@@ -30,7 +30,7 @@ pub(super) struct ExplainedMessage<'a> {
 
 pub(super) fn encode_headers(headers: &[(String, String)]) -> Vec<u8> {
     let mut encoded = Vec::new();
-    headers.iter().for_each(|(name, value)| truncated_header(&mut encoded, name, value));
+    headers.iter().for_each(|(name, value)| write_truncated_header(&mut encoded, name, value));
     encoded
 }
 
@@ -72,7 +72,7 @@ pub(super) fn of_row(
     row: &str,
     stripped: &[String],
 ) -> Result<String, String> {
-    let data = without_fields(row, stripped);
+    let data = json_without_fields(row, stripped);
     let is_iggy = rows.dialect == Dialect::Iggy;
     Ok(match rows.envelope {
         EnvelopePlan::Record if rows.dialect == Dialect::Debezium => {
@@ -117,7 +117,7 @@ pub(super) fn without_excluded(
     if excluded.is_empty() {
         return Ok((sample, Vec::new()));
     }
-    sample.row = Some(without_fields(row, &excluded));
+    sample.row = Some(json_without_fields(row, &excluded));
     sample.key.retain(|name| filter.sends(name));
     Ok((sample, vec![format!("excluded columns are not sent: {}", excluded.join(", "))]))
 }
@@ -183,7 +183,9 @@ pub(super) fn describe(
         TransformOutcome::Unreadable(why) => match transform {
             Transform::Route(_) => format!("{why}: {}", missing()),
             Transform::Encode(_) => format!("{why}, and is refused"),
-            _ if refusal(plan, transform, why).is_some() => format!("{why}, and is refused"),
+            _ if refusal_for_unreadable(plan, transform, why).is_some() => {
+                format!("{why}, and is refused")
+            }
             _ => format!("{why}, and stays as it is"),
         },
         TransformOutcome::Rewritten => "the payload is changed".to_owned(),

@@ -31,7 +31,7 @@ use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
 pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
-use self::topics::{LookupCtx, TopicLookups, reset_idle_breaker};
+use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
 use super::admission::{Disposition, Reason, disposition};
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
@@ -55,14 +55,14 @@ pub struct Producer {
     pub(super) destinations: Destinations,
     pub(crate) router: Router,
     pub(crate) outcomes: Outcomes,
-    pub(super) refused: RefusedRows,
-    pub(super) groups: Groups,
+    pub(super) refused_rows: RefusedRows,
+    pub(super) open_batch: Groups,
     pub(super) queues: PartitionQueues,
-    lookups: TopicLookups,
+    topic_lookups: TopicLookups,
     /// The state of `exactly_once`, if it is enabled. The feed creates and saves it.
     pub(crate) exactly_once: Option<Box<ExactlyOnce>>,
-    log: NoticeLog,
-    pub(super) scratch: TransformBuffers,
+    notice_log: NoticeLog,
+    pub(super) transform_buffers: TransformBuffers,
     acked_messages: u64,
     acked_bytes: u64,
 }
@@ -85,14 +85,14 @@ impl Producer {
         Producer {
             router: Router::with_plan(plan.clone(), &mut destinations),
             destinations,
-            groups: Groups::new(max_bytes, concurrent == 1),
+            open_batch: Groups::new(max_bytes, concurrent == 1),
             queues: PartitionQueues::new(options),
-            lookups: TopicLookups::new(plan.clone()),
+            topic_lookups: TopicLookups::new(plan.clone()),
             exactly_once: None,
-            log: NoticeLog::default(),
+            notice_log: NoticeLog::default(),
             outcomes: Outcomes::default(),
-            refused: RefusedRows::default(),
-            scratch: TransformBuffers::default(),
+            refused_rows: RefusedRows::default(),
+            transform_buffers: TransformBuffers::default(),
             acked_messages: 0,
             acked_bytes: 0,
             plan,
@@ -101,14 +101,14 @@ impl Producer {
 
     /// Begins to look up or create every destination that the plan names.
     pub fn start(&mut self, now: Millis) {
-        self.lookups.start(now, &self.destinations);
+        self.topic_lookups.start_configured_lookups(now, &self.destinations);
     }
 
     /// Whether the lookups that [`Producer::start`] began have finished or timed out. A destination
     /// that is not ready by then is logged, and looked up again when a message is routed to it.
     pub fn is_warm(&mut self, now: Millis) -> bool {
-        let (lookups, mut cx) = self.lookups(now);
-        lookups.is_warm(&mut cx)
+        let (lookups, mut cx) = self.topic_lookups(now);
+        lookups.poll_startup_lookups_done(&mut cx)
     }
 
     /// Computes the route for the rows of one version of a table. `columns` has each column's name
@@ -135,8 +135,8 @@ impl Producer {
 
     /// Forgets which routing columns the tables of this schema have had, so that it is no error if
     /// a table lacks one later.
-    pub(crate) fn forget(&mut self, schema: &str) {
-        self.router.forget(schema);
+    pub(crate) fn forget_routing_columns(&mut self, schema: &str) {
+        self.router.forget_routing_columns(schema);
     }
 
     /// Routes a row. The caller then adds it, unless it is dropped.
@@ -154,8 +154,8 @@ impl Producer {
     /// The destination for a message that is too large for the `route` transform to read: the
     /// default destination, or else the placeholder for messages without one. Returns `None` if the
     /// source has no such transform.
-    pub(super) fn unreadable(&mut self) -> Option<DestId> {
-        self.router.unreadable(&mut self.destinations)
+    pub(super) fn destination_for_unreadable(&mut self) -> Option<DestId> {
+        self.router.destination_for_unreadable(&mut self.destinations)
     }
 
     /// The partition for a message without a key.
@@ -168,7 +168,7 @@ impl Producer {
     /// source of an error.
     #[inline(always)] // per row, like `Groups::add`
     pub fn add<E>(&mut self, label: Label, body: impl Body<E>) -> Result<Written, E> {
-        match self.groups.add(label, self.destinations.at(label.dest).most_record, body) {
+        match self.open_batch.add(label, self.destinations.at(label.dest).most_record, body) {
             Ok(()) => Ok(Written::Added),
             Err(LeftOut::TooLarge(size)) => Ok(self.refuse(label.dest, label.choice, size)),
             Err(LeftOut::Declined(why)) => Err(why),
@@ -185,12 +185,13 @@ impl Producer {
         // Status shows the first row that is held for this destination together with the latest
         // error. If a row is held already, keep the error that belongs to it.
         if entry.kept.is_empty() {
-            entry.set_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
+            entry
+                .set_last_error(&format!("a message of {size} bytes, a frame takes {most_record}"));
         }
         match disposition(&self.plan.routing.admission, Reason::TooLarge) {
             Disposition::Drop => Written::Dropped,
             Disposition::Keep => {
-                self.groups.stone(dest, choice, Reason::TooLarge);
+                self.open_batch.stone(dest, choice, Reason::TooLarge);
                 Written::Held(dest)
             }
             Disposition::DeadLetter => match self.router.dead_letter() {
@@ -202,7 +203,7 @@ impl Producer {
 
     /// Counts a message that is too large to be routed. Returns the policy for it, with the
     /// destination of its dead letter if it gets one.
-    pub(crate) fn refuse_unrouted(&mut self) -> (Disposition, Option<DestId>) {
+    pub(crate) fn refuse_oversized_unrouted(&mut self) -> (Disposition, Option<DestId>) {
         self.router.reject(Reason::TooLarge);
         let disposition = disposition(&self.plan.routing.admission, Reason::TooLarge);
         (disposition, self.router.dead_letter().filter(|_| disposition == Disposition::DeadLetter))
@@ -210,44 +211,44 @@ impl Producer {
 
     /// The number of messages in the open batch.
     pub fn open_messages(&self) -> u64 {
-        self.groups.messages()
+        self.open_batch.messages()
     }
 
     /// The size of the open batch, in bytes.
     #[inline]
     pub fn open_bytes(&self) -> usize {
-        self.groups.bytes()
+        self.open_batch.bytes()
     }
 
     /// Whether the open batch has reached `max_batch_bytes` and should be closed.
     pub fn is_full(&self) -> bool {
-        self.groups.is_full()
+        self.open_batch.is_full()
     }
 
     /// Closes the open batch, which may be empty, and queues its message groups. Returns its
     /// number, counted from 0.
     pub fn close(&mut self, now: Millis) -> u64 {
-        let groups = self.groups.close();
+        let groups = self.open_batch.close();
         let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
         touched.sort();
         touched.dedup();
         let batch = self.queues.submit(now, &self.destinations, groups);
         for dest in touched {
-            self.destinations.mark_used(dest);
+            self.destinations.count_toward_limit(dest);
             let entry = self.destinations.at_mut(dest);
             entry.turn = entry.turn.wrapping_add(1);
             if entry.is_live() && entry.facts.is_none() {
-                self.lookups.request(dest);
+                self.topic_lookups.schedule_lookup(dest);
             }
         }
-        self.apply_changes(now);
-        self.settle_outside(now);
+        self.apply_partition_count_changes(now);
+        self.handle_out_of_range_messages(now);
         batch
     }
 
     /// Schedules the periodic lookups of the known topics.
     pub(crate) fn handle_timeout(&mut self, now: Millis) {
-        self.lookups.refresh.handle_timeout(now, &self.destinations);
+        self.topic_lookups.periodic_refresh.handle_timeout(now, &self.destinations);
     }
 
     /// Handles an outage of the destination cluster. The outage explains the lost connections, so
@@ -264,30 +265,37 @@ impl Producer {
     }
 
     /// The queue of the partition that is being polled to check for lost messages, if any.
-    pub(crate) fn polled_queue(&self) -> Option<QueueId> {
-        self.lookups.refresh.checked_queue()
+    pub(crate) fn queue_under_tail_check(&self) -> Option<QueueId> {
+        self.topic_lookups.periodic_refresh.queue_under_tail_check()
     }
 
     /// Describes, for status, the reduced size limit of sends, if the destination has closed
     /// connections on larger ones.
-    pub(crate) fn send_limit(&self, now: Millis) -> Option<String> {
-        self.queues.send_limit().detail(now)
+    pub(crate) fn describe_send_limit(&self, now: Millis) -> Option<String> {
+        self.queues.send_size_limit().detail(now)
     }
 
     /// Describes, for status, a message that cannot be delivered because the destination closes the
     /// connection whenever it is sent.
-    pub(crate) fn refused_message(&self) -> Option<String> {
-        self.queues.refused_message(&self.destinations)
+    pub(crate) fn describe_refused_message(&self) -> Option<String> {
+        self.queues.describe_refused_message(&self.destinations)
     }
 
     /// The next request that is due. Call this only when a connection is available.
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
-        self.settle_outside(now);
-        let Producer { lookups, destinations, queues, log, exactly_once, .. } = self;
-        let cx = &mut LookupCtx { now, destinations, queues, log };
+        self.handle_out_of_range_messages(now);
+        let Producer {
+            topic_lookups: lookups,
+            destinations,
+            queues,
+            notice_log: log,
+            exactly_once,
+            ..
+        } = self;
+        let cx = &mut LookupCtx { now, destinations, queues, notice_log: log };
         lookups.poll_request(cx).or_else(|| match exactly_once {
-            Some(exactly_once) => exactly_once.poll_request(cx, &mut lookups.refresh),
-            None => Some(ProducerRequest::of_send(
+            Some(exactly_once) => exactly_once.poll_request(cx, &mut lookups.periodic_refresh),
+            None => Some(ProducerRequest::from_send(
                 cx.queues.next(now, cx.destinations)?,
                 cx.destinations,
             )),
@@ -302,9 +310,18 @@ impl Producer {
         answer: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) {
-        let Producer { lookups, destinations, queues, log, exactly_once, .. } = self;
-        let (cx, tokens) =
-            (&mut LookupCtx { now, destinations, queues, log }, &mut lookups.refresh);
+        let Producer {
+            topic_lookups: lookups,
+            destinations,
+            queues,
+            notice_log: log,
+            exactly_once,
+            ..
+        } = self;
+        let (cx, tokens) = (
+            &mut LookupCtx { now, destinations, queues, notice_log: log },
+            &mut lookups.periodic_refresh,
+        );
         if exactly_once
             .as_mut()
             .is_some_and(|exactly_once| exactly_once.handle_reply(cx, tokens, token, &answer))
@@ -313,13 +330,13 @@ impl Producer {
         }
         match token {
             Token::Ensure(dest) => {
-                let (lookups, mut cx) = self.lookups(now);
+                let (lookups, mut cx) = self.topic_lookups(now);
                 if lookups.handle_reply(&mut cx, dest, answer, rng) {
-                    self.groups.split(dest);
-                    self.settle_outside(now);
-                    reset_idle_breaker(&mut self.destinations, &self.queues, dest);
+                    self.open_batch.split(dest);
+                    self.handle_out_of_range_messages(now);
+                    close_breaker_if_idle(&mut self.destinations, &self.queues, dest);
                 }
-                self.apply_changes(now);
+                self.apply_partition_count_changes(now);
             }
             Token::Send(queue) => match confirmed_offset(answer) {
                 Ok(offset) => self.handle_ack(now, queue, offset),
@@ -335,7 +352,7 @@ impl Producer {
     }
 
     /// The batch number below which all messages for this destination are delivered.
-    pub(crate) fn delivered_below(&self, dest: DestId) -> u64 {
+    pub(crate) fn first_undelivered_batch(&self, dest: DestId) -> u64 {
         self.queues.delivered_below(dest)
     }
 
@@ -370,18 +387,18 @@ impl Producer {
 
     /// Bytes held by the open batch, the queues and the outstanding sends.
     pub fn bytes(&self) -> usize {
-        self.groups.room() + self.queues.bytes()
+        self.open_batch.room() + self.queues.bytes()
     }
 
     /// The bytes of all messages that are not acked yet.
     pub fn pending_bytes(&self) -> usize {
-        self.groups.bytes() + self.queues.bytes()
+        self.open_batch.bytes() + self.queues.bytes()
     }
 
     /// Keeps the description of a row in the open batch that is held for an operator, so that
     /// status can name it. Only the first such row of each batch and destination is kept.
     pub fn name_kept(&mut self, dest: DestId, row: impl FnOnce() -> String) {
-        self.forget_held_rows(dest);
+        self.forget_released_rows(dest);
         let (batch, kept) = (self.queues.batches(), &mut self.destinations.at_mut(dest).kept);
         if kept.back().is_none_or(|(last, _)| *last != batch) {
             kept.push_back((batch, row().into()));
@@ -389,7 +406,7 @@ impl Producer {
     }
 
     /// Forgets the descriptions of rows that are no longer held.
-    fn forget_held_rows(&mut self, dest: DestId) {
+    fn forget_released_rows(&mut self, dest: DestId) {
         let complete = self.queues.complete();
         let kept = &mut self.destinations.at_mut(dest).kept;
         while kept.pop_front_if(|(batch, _)| *batch < complete).is_some() {}
@@ -397,7 +414,7 @@ impl Producer {
 
     /// Releases spare buffers.
     pub fn trim(&mut self) {
-        self.groups.trim();
+        self.open_batch.trim();
     }
 
     /// The number of batches with a send outstanding.
@@ -405,32 +422,32 @@ impl Producer {
         self.queues.in_flight()
     }
 
-    pub(crate) fn set_bounds(&mut self, bounds: SendBounds) {
-        self.queues.bounds = bounds;
+    pub(crate) fn set_send_bounds(&mut self, bounds: SendBounds) {
+        self.queues.send_bounds = bounds;
     }
 
     /// The number of queues that could send now, counted up to `most`.
-    pub(crate) fn ready_queues(&self, most: usize) -> usize {
-        self.queues.ready_queues(most)
+    pub(crate) fn ready_queue_count(&self, most: usize) -> usize {
+        self.queues.ready_queue_count(most)
     }
 
     /// The send window: how many batches may have a send outstanding at once.
-    pub(crate) fn window(&self) -> usize {
-        self.plan.max_in_flight_batches as usize * self.queues.bounds.window_factor
+    pub(crate) fn send_window_batches(&self) -> usize {
+        self.plan.max_in_flight_batches as usize * self.queues.send_bounds.send_window_multiplier
     }
 
-    pub(crate) fn is_window_full(&self) -> bool {
-        self.in_flight() >= self.window()
+    pub(crate) fn is_send_window_full(&self) -> bool {
+        self.in_flight() >= self.send_window_batches()
     }
 
     /// The number of sends and topic lookups that await a reply.
     pub fn outstanding(&self) -> usize {
-        self.queues.outstanding() + self.lookups.outstanding()
+        self.queues.outstanding() + self.topic_lookups.outstanding_count()
     }
 
     /// Whether the producer holds no message, open or queued.
     pub fn is_empty(&self) -> bool {
-        self.queues.is_empty() && self.groups.is_empty()
+        self.queues.is_empty() && self.open_batch.is_empty()
     }
 
     /// Whether some healthy destination has nothing to send, so that new rows could still be
@@ -449,7 +466,8 @@ impl Producer {
 
     /// The time at which a retry delay ends, and [`Producer::next`] should be called again.
     pub fn wake_at(&self) -> Option<Millis> {
-        let lookups = self.lookups.next_timeout(&self.destinations, self.queues.is_draining());
+        let lookups =
+            self.topic_lookups.next_timeout(&self.destinations, self.queues.is_draining());
         lookups.into_iter().chain(self.queues.wake_at()).min()
     }
 
@@ -469,8 +487,8 @@ impl Producer {
     pub fn abandon(&mut self, now: Millis, through: u64) {
         self.queues.abandon(now, &self.destinations, through);
         for dest in self.destinations.all().map(|(dest, _)| dest).collect::<Vec<_>>() {
-            reset_idle_breaker(&mut self.destinations, &self.queues, dest);
-            self.forget_held_rows(dest);
+            close_breaker_if_idle(&mut self.destinations, &self.queues, dest);
+            self.forget_released_rows(dest);
         }
     }
 
@@ -482,19 +500,19 @@ impl Producer {
         now: Millis,
         saved: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
-        let (lookups, mut cx) = self.lookups(now);
-        lookups.compare(&mut cx, saved)
+        let (lookups, mut cx) = self.topic_lookups(now);
+        lookups.detect_recreated_topics(&mut cx, saved)
     }
 
     /// Whether the latest request for this destination creates its stream.
-    pub(crate) fn creates_stream(&self, dest: DestId) -> bool {
+    pub(crate) fn is_creating_stream(&self, dest: DestId) -> bool {
         self.destinations.at(dest).ensure.creates_stream()
     }
 
     /// The state of every destination.
     pub fn destinations(&self) -> Vec<DestinationSnapshot> {
-        DestinationView::all(&self.destinations, &self.queues)
-            .map(DestinationView::snapshot)
+        DestinationView::for_all_destinations(&self.destinations, &self.queues)
+            .map(DestinationView::status_report)
             .collect()
     }
 
@@ -506,7 +524,7 @@ impl Producer {
             destinations: self.destinations.live(),
             circuits_open: records().map(|entry| u32::from(entry.breaker.is_open())).sum(),
             rejected: *self.router.counters(),
-            created: self.lookups.creation_latency().clone(),
+            created: self.topic_lookups.topic_creation_latency().clone(),
             lost_tails: records().map(|entry| entry.counters.lost_tails).sum(),
         }
     }
@@ -515,18 +533,20 @@ impl Producer {
     /// loss of acked messages is included for the duration of `degraded_after`.
     pub fn troubles(&self, now: Millis) -> Vec<DestinationError> {
         let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
-        for view in DestinationView::all(&self.destinations, &self.queues) {
-            let lost_at = self.log.lost_tail_at(view.dest);
+        for view in DestinationView::for_all_destinations(&self.destinations, &self.queues) {
+            let lost_at = self.notice_log.last_message_loss_at(view.dest);
             let lost = lost_at.is_some_and(|at| now.since(at) < self.plan.degraded_after);
-            let Some(error) = view.error(lost) else { continue };
+            let Some(error) = view.problem_for_status(lost) else { continue };
             errors.insert(if pinned == Some(view.dest) { 0 } else { errors.len() }, error);
         }
         errors
     }
 
     /// Whether the latest error of `topic` means that the Iggy user lacks a permission.
-    pub(crate) fn is_denied(&self, topic: &TopicName) -> bool {
-        self.destinations.all().any(|(_, entry)| entry.is_denied() && entry.topic == *topic)
+    pub(crate) fn is_permission_denied(&self, topic: &TopicName) -> bool {
+        self.destinations
+            .all()
+            .any(|(_, entry)| entry.is_permission_denied() && entry.topic == *topic)
     }
 
     /// The destination that the oldest incomplete batch waits for.
@@ -536,12 +556,12 @@ impl Producer {
 
     /// Logs a warning for the operator, unless the same text was logged before.
     pub fn tell(&mut self, text: String) {
-        self.log.remark_once(text);
+        self.notice_log.log_remark_once(text);
     }
 
     /// The notices logged since the last call.
     pub fn take_notices(&mut self) -> Vec<Notice> {
-        self.log.take()
+        self.notice_log.take_pending()
     }
 
     fn handle_ack(&mut self, now: Millis, queue: QueueId, offset: u64) {
@@ -564,18 +584,22 @@ impl Producer {
             let lost = expected.saturating_sub(confirmed).max(1);
             self.outcomes
                 .record((MessageOutcome::Lost, "destination_lost_tail"), lost, || text.clone());
-            self.log.lost_tail(now, acked.dest, entry, text);
+            self.notice_log.record_message_loss(now, acked.dest, entry, text);
         }
-        self.lookups.refresh.schedule_check(self.queues.take_jump());
+        self.topic_lookups.periodic_refresh.schedule_tail_check(self.queues.take_offset_jump());
         if acked.closed {
             let topic = &self.destinations.at(acked.dest).topic;
-            self.log.push(Notice::Done(format!("{topic} takes messages again")));
+            self.notice_log.push(Notice::Done(format!("{topic} takes messages again")));
         }
-        if let Some((is_warning, text)) = self.queues.take_limit_notice() {
-            self.log.push(if is_warning { Notice::Remark(text) } else { Notice::Done(text) });
+        if let Some((is_warning, text)) = self.queues.take_send_limit_log_line() {
+            self.notice_log.push(if is_warning {
+                Notice::Remark(text)
+            } else {
+                Notice::Done(text)
+            });
         }
         if let Some(buffer) = acked.buffer {
-            self.groups.recycle(buffer);
+            self.open_batch.recycle(buffer);
         }
     }
 
@@ -599,32 +623,36 @@ impl Producer {
         }
         if failure.again() == Again::Looked {
             entry.facts = None;
-            self.groups.split(dest);
-            self.lookups.request(dest);
+            self.open_batch.split(dest);
+            self.topic_lookups.schedule_lookup(dest);
             self.queues.refresh(now, &self.destinations, dest);
         }
         if opened {
-            self.log.breaker_opened(&self.destinations.at(dest).topic, &self.plan, failure);
+            self.notice_log.log_breaker_opened(
+                &self.destinations.at(dest).topic,
+                &self.plan,
+                failure,
+            );
         }
         self.queues.refresh(now, &self.destinations, dest);
-        reset_idle_breaker(&mut self.destinations, &self.queues, dest);
+        close_breaker_if_idle(&mut self.destinations, &self.queues, dest);
     }
 
-    fn settle_outside(&mut self, now: Millis) {
-        refused::settle_outside(self, now);
+    fn handle_out_of_range_messages(&mut self, now: Millis) {
+        refused::handle_out_of_range_messages(self, now);
     }
 
     /// Adopts changed partition counts. It does so only while the open batch is empty, so that no
     /// batch is partitioned by two different counts.
-    fn apply_changes(&mut self, now: Millis) {
-        if self.lookups.refresh.has_changes() && self.groups.is_empty() {
-            let (lookups, mut cx) = self.lookups(now);
-            lookups.apply_changes(&mut cx);
+    fn apply_partition_count_changes(&mut self, now: Millis) {
+        if self.topic_lookups.periodic_refresh.has_resized_topics() && self.open_batch.is_empty() {
+            let (lookups, mut cx) = self.topic_lookups(now);
+            lookups.apply_partition_count_changes(&mut cx);
         }
     }
 
-    fn lookups(&mut self, now: Millis) -> (&mut TopicLookups, LookupCtx<'_>) {
-        let Producer { lookups, destinations, queues, log, .. } = self;
-        (lookups, LookupCtx { now, destinations, queues, log })
+    fn topic_lookups(&mut self, now: Millis) -> (&mut TopicLookups, LookupCtx<'_>) {
+        let Producer { topic_lookups: lookups, destinations, queues, notice_log: log, .. } = self;
+        (lookups, LookupCtx { now, destinations, queues, notice_log: log })
     }
 }

@@ -9,7 +9,7 @@ use crate::fanout::destinations::{DestId, Destination};
 use crate::time::Millis;
 
 /// After this many distinct remarks, further ones are dropped.
-const MAX_REMARKS: usize = 4096;
+const MAX_DISTINCT_REMARKS: usize = 4096;
 
 /// A line for the daemon's log, with its severity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,40 +24,53 @@ pub enum Notice {
 
 #[derive(Debug, Default)]
 pub(super) struct NoticeLog {
-    pending: Vec<Notice>,
-    remarks: BTreeSet<String>,
-    lost_tails: BTreeMap<DestId, Millis>,
+    pending_notices: Vec<Notice>,
+    logged_remarks: BTreeSet<String>,
+    message_loss_times: BTreeMap<DestId, Millis>,
 }
 
 impl NoticeLog {
     pub fn push(&mut self, notice: Notice) {
-        self.pending.push(notice);
+        self.pending_notices.push(notice);
     }
 
-    pub fn take(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.pending)
+    pub fn take_pending(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.pending_notices)
     }
 
-    pub fn remark_once(&mut self, text: String) {
-        if self.remarks.len() < MAX_REMARKS && self.remarks.insert(text.clone()) {
+    pub fn log_remark_once(&mut self, text: String) {
+        if self.logged_remarks.len() < MAX_DISTINCT_REMARKS
+            && self.logged_remarks.insert(text.clone())
+        {
             self.push(Notice::Remark(text));
         }
     }
 
-    pub fn breaker_opened(&mut self, topic: &TopicName, plan: &DeliveryPlan, why: impl Display) {
+    pub fn log_breaker_opened(
+        &mut self,
+        topic: &TopicName,
+        plan: &DeliveryPlan,
+        why: impl Display,
+    ) {
         let cool_down = plan.routing.breaker.cool_down;
         self.push(Notice::Unusual(format!("{topic} is left alone for {cool_down:?}: {why}")));
     }
 
     /// Counts and logs that a destination has lost messages that it had acked.
-    pub fn lost_tail(&mut self, now: Millis, dest: DestId, entry: &mut Destination, text: String) {
+    pub fn record_message_loss(
+        &mut self,
+        now: Millis,
+        dest: DestId,
+        entry: &mut Destination,
+        text: String,
+    ) {
         entry.counters.lost_tails += 1;
-        entry.set_error(&text);
-        self.lost_tails.insert(dest, now);
+        entry.set_last_error(&text);
+        self.message_loss_times.insert(dest, now);
         self.push(Notice::Unusual(text));
     }
 
-    pub fn lost_tail_at(&self, dest: DestId) -> Option<Millis> {
-        self.lost_tails.get(&dest).copied()
+    pub fn last_message_loss_at(&self, dest: DestId) -> Option<Millis> {
+        self.message_loss_times.get(&dest).copied()
     }
 }

@@ -28,7 +28,7 @@ pub struct ProducerRequest {
 }
 
 impl ProducerRequest {
-    pub(super) fn of_send(send: Send, destinations: &Destinations) -> ProducerRequest {
+    pub(super) fn from_send(send: Send, destinations: &Destinations) -> ProducerRequest {
         let TopicName { stream, topic } = destinations.at(send.dest).topic.clone();
         let (to, record) = (SendTo::Partition(send.partition), send.relay);
         let request = Request::Send { stream, topic, to, record };

@@ -99,7 +99,7 @@ pub(super) struct DestinationView<'a> {
 }
 
 impl<'a> DestinationView<'a> {
-    pub fn all(
+    pub fn for_all_destinations(
         destinations: &'a Destinations,
         queues: &'a PartitionQueues,
     ) -> impl Iterator<Item = Self> {
@@ -111,12 +111,12 @@ impl<'a> DestinationView<'a> {
         })
     }
 
-    pub fn snapshot(self) -> DestinationSnapshot {
+    pub fn status_report(self) -> DestinationSnapshot {
         let entry = self.entry;
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
         let usual = match entry.standing {
             Standing::Refused(reason) => reason.as_str(),
-            Standing::Nowhere => self.destinations.why_nowhere(self.dest),
+            Standing::Nowhere => self.destinations.placeholder_hold_reason(self.dest),
             Standing::Live if entry.facts.is_some() => "ready",
             Standing::Live => "preparing",
         };
@@ -130,13 +130,13 @@ impl<'a> DestinationView<'a> {
             held_groups,
             held_bytes,
             counters: entry.counters,
-            last_error: self.last_error(),
+            last_error: self.last_error_with_held_row(),
             not_durable: entry.facts.as_ref().and_then(|facts| facts.not_durable.clone()),
         }
     }
 
     /// The latest error, followed by the first row that waits for an operator's decision.
-    pub fn last_error(&self) -> Option<Arc<str>> {
+    pub fn last_error_with_held_row(&self) -> Option<Arc<str>> {
         let (entry, complete) = (self.entry, self.queues.complete());
         let Some((_, row)) = entry.kept.iter().find(|(batch, _)| *batch >= complete) else {
             return entry.last_error.clone();
@@ -147,9 +147,9 @@ impl<'a> DestinationView<'a> {
 
     /// The problem to report for this destination: a recent loss of acked messages, or else the
     /// reason why its messages are held.
-    pub fn error(&self, has_lost_tail: bool) -> Option<DestinationError> {
+    pub fn problem_for_status(&self, has_lost_tail: bool) -> Option<DestinationError> {
         let reason = if has_lost_tail { "destination_lost_tail" } else { self.hold_reason()? };
-        let detail = self.last_error().as_deref().unwrap_or_default().to_owned();
+        let detail = self.last_error_with_held_row().as_deref().unwrap_or_default().to_owned();
         Some(DestinationError { reason, topic: self.entry.topic.clone(), detail })
     }
 
@@ -158,7 +158,9 @@ impl<'a> DestinationView<'a> {
         let (entry, waits) = (self.entry, self.queues.waits_for(self.dest));
         match entry.standing {
             Standing::Refused(reason) => waits.then_some(reason.as_str()),
-            Standing::Nowhere => waits.then_some(self.destinations.why_nowhere(self.dest)),
+            Standing::Nowhere => {
+                waits.then_some(self.destinations.placeholder_hold_reason(self.dest))
+            }
             Standing::Live if entry.breaker.is_open() => Some(Reason::CircuitOpen.as_str()),
             Standing::Live => {
                 if let Some(reason) = self.queues.stuck(self.destinations, self.dest) {
@@ -168,7 +170,7 @@ impl<'a> DestinationView<'a> {
                     return waits.then_some("not_durable");
                 }
                 let failing = entry.facts.is_none() && entry.last_error.is_some()
-                    || entry.is_held && entry.is_denied();
+                    || entry.is_held_by_exactly_once && entry.is_permission_denied();
                 (waits && failing).then_some("waiting_destination")
             }
         }

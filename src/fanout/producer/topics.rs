@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::refresh::TopicRefresh;
 use super::{Latency, Notice, NoticeLog, ProducerRequest, Token};
 use crate::batch::TopicName;
-use crate::commit::policy::{doubled, jittered};
+use crate::commit::policy::{exponential_delay, shorten_by_jitter};
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
@@ -19,29 +19,29 @@ use crate::iggy_wire::Reply;
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
-const MAX_DOUBLINGS: u32 = 16;
+const MAX_BACKOFF_DOUBLINGS: u32 = 16;
 /// The longest delay before a lookup is retried, if it failed for a reason such as a lost
 /// connection that says nothing about the topic.
-const MAX_TRANSIENT_PAUSE: Duration = Duration::from_secs(1);
+const MAX_TRANSIENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct TopicLookups {
     plan: Arc<DeliveryPlan>,
-    pending: BTreeMap<DestId, PendingLookup>,
+    pending_lookups: BTreeMap<DestId, PendingLookup>,
     /// The topic options that the server supports, once queried.
-    catalogue: Option<BTreeSet<String>>,
+    supported_topic_options: Option<BTreeSet<String>>,
     /// The deadline for the lookups at the feed's start, or `None` once they are over.
     startup_lookups_until: Option<Millis>,
-    creation_latency: Latency,
+    topic_creation_latency: Latency,
     /// The topics whose creation time has not been compared with the state file yet, each with
     /// whether this is its first lookup.
-    uncompared_topics: Vec<(DestId, bool)>,
-    pub refresh: TopicRefresh,
+    unchecked_creation_times: Vec<(DestId, bool)>,
+    pub periodic_refresh: TopicRefresh,
 }
 
 #[derive(Debug, Default)]
 struct PendingLookup {
-    not_before: Millis,
+    retry_not_before: Millis,
     failures: u32,
     is_outstanding: bool,
 }
@@ -51,7 +51,7 @@ pub(super) struct LookupCtx<'a> {
     pub now: Millis,
     pub destinations: &'a mut Destinations,
     pub queues: &'a mut PartitionQueues,
-    pub log: &'a mut NoticeLog,
+    pub notice_log: &'a mut NoticeLog,
 }
 
 impl TopicLookups {
@@ -61,51 +61,51 @@ impl TopicLookups {
         let refresh = TopicRefresh::default();
         TopicLookups {
             plan,
-            pending,
-            catalogue,
+            pending_lookups: pending,
+            supported_topic_options: catalogue,
             startup_lookups_until,
-            creation_latency,
-            uncompared_topics,
-            refresh,
+            topic_creation_latency: creation_latency,
+            unchecked_creation_times: uncompared_topics,
+            periodic_refresh: refresh,
         }
     }
 
-    pub fn start(&mut self, now: Millis, destinations: &Destinations) {
+    pub fn start_configured_lookups(&mut self, now: Millis, destinations: &Destinations) {
         self.startup_lookups_until = Some(now + self.plan.routing.startup_prewarm_deadline);
         for name in self.plan.literals() {
             if let Some(dest) = destinations.find(name.stream.as_bytes(), name.topic.as_bytes()) {
-                self.request(dest);
+                self.schedule_lookup(dest);
             }
         }
     }
 
-    pub fn request(&mut self, dest: DestId) {
-        self.pending.entry(dest).or_default();
+    pub fn schedule_lookup(&mut self, dest: DestId) {
+        self.pending_lookups.entry(dest).or_default();
     }
 
-    pub fn outstanding(&self) -> usize {
-        self.pending.values().filter(|lookup| lookup.is_outstanding).count()
+    pub fn outstanding_count(&self) -> usize {
+        self.pending_lookups.values().filter(|lookup| lookup.is_outstanding).count()
     }
 
-    pub fn creation_latency(&self) -> &Latency {
-        &self.creation_latency
+    pub fn topic_creation_latency(&self) -> &Latency {
+        &self.topic_creation_latency
     }
 
     /// Returns whether the topic lookups at the feed's start have finished or timed out. At the
     /// timeout, it logs each topic that is not ready.
-    pub fn is_warm(&mut self, cx: &mut LookupCtx<'_>) -> bool {
+    pub fn poll_startup_lookups_done(&mut self, cx: &mut LookupCtx<'_>) -> bool {
         if self
             .startup_lookups_until
-            .take_if(|until| self.pending.is_empty() || cx.now >= *until)
+            .take_if(|until| self.pending_lookups.is_empty() || cx.now >= *until)
             .is_some()
         {
-            self.pending.retain(|&dest, lookup| {
+            self.pending_lookups.retain(|&dest, lookup| {
                 let entry = cx.destinations.at(dest);
                 let why = entry.last_error.as_deref().unwrap_or("no answer yet");
                 let text = format!("{} was not ready in time: {why}", entry.topic);
-                cx.log.push(Notice::Unusual(text));
+                cx.notice_log.push(Notice::Unusual(text));
                 if !lookup.is_outstanding {
-                    reset_idle_breaker(cx.destinations, cx.queues, dest);
+                    close_breaker_if_idle(cx.destinations, cx.queues, dest);
                 }
                 lookup.is_outstanding || cx.queues.waits_for(dest)
             });
@@ -114,35 +114,40 @@ impl TopicLookups {
     }
 
     pub fn next_timeout(&self, destinations: &Destinations, is_draining: bool) -> Option<Millis> {
-        let idle = self.pending.iter().filter(|(dest, lookup)| {
-            !lookup.is_outstanding && !is_draining && !self.refresh.is_outstanding(**dest)
+        let idle = self.pending_lookups.iter().filter(|(dest, lookup)| {
+            !lookup.is_outstanding
+                && !is_draining
+                && !self.periodic_refresh.has_outstanding_request(**dest)
         });
         let due = idle.map(|(dest, lookup)| {
-            match destinations.at(*dest).breaker.permit(lookup.not_before) {
+            match destinations.at(*dest).breaker.permit(lookup.retry_not_before) {
                 Permit::At(until) => until,
-                _ => lookup.not_before,
+                _ => lookup.retry_not_before,
             }
         });
         due.chain(self.startup_lookups_until)
-            .chain(self.refresh.next_timeout().filter(|_| !is_draining))
+            .chain(self.periodic_refresh.next_timeout().filter(|_| !is_draining))
             .min()
     }
 
     pub fn poll_request(&mut self, cx: &mut LookupCtx<'_>) -> Option<ProducerRequest> {
         if !cx.queues.is_draining()
-            && let Some(request) = self.refresh.poll_request(cx.destinations)
+            && let Some(request) = self.periodic_refresh.poll_request(cx.destinations)
         {
             return Some(request);
         }
-        if self.outstanding() >= self.plan.routing.admission.max_concurrent_destinations as usize {
+        if self.outstanding_count()
+            >= self.plan.routing.admission.max_concurrent_destinations as usize
+        {
             return None;
         }
         let now = cx.now;
-        let (&dest, lookup) = self.pending.iter_mut().find(|(dest, lookup)| {
+        let (&dest, lookup) = self.pending_lookups.iter_mut().find(|(dest, lookup)| {
             let is_needed = !cx.queues.is_draining()
                 || lookup.failures == 0 && cx.queues.drain_needs(now, **dest);
-            let is_free = !lookup.is_outstanding && !self.refresh.is_outstanding(**dest);
-            let is_due = is_free && lookup.not_before <= now;
+            let is_free =
+                !lookup.is_outstanding && !self.periodic_refresh.has_outstanding_request(**dest);
+            let is_due = is_free && lookup.retry_not_before <= now;
             let permit = cx.destinations.at(**dest).breaker.permit(now);
             is_needed && is_due && matches!(permit, Permit::Yes | Permit::Probe)
         })?;
@@ -163,11 +168,11 @@ impl TopicLookups {
         reply: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) -> bool {
-        if self.refresh.is_outstanding(dest) {
-            self.refresh.handle_reply(cx, dest, reply);
+        if self.periodic_refresh.has_outstanding_request(dest) {
+            self.periodic_refresh.handle_reply(cx, dest, reply);
             return false;
         }
-        match self.pending.get_mut(&dest) {
+        match self.pending_lookups.get_mut(&dest) {
             Some(lookup) if lookup.is_outstanding => lookup.is_outstanding = false,
             _ => return false,
         }
@@ -182,25 +187,25 @@ impl TopicLookups {
             Outcome::Catalogue(known) => {
                 let defaults = &self.plan.routing.topic_defaults;
                 for text in topic_options_with(defaults, self.plan.segment_size, &known).1 {
-                    cx.log.remark_once(format!("topics are made without {text}"));
+                    cx.notice_log.log_remark_once(format!("topics are made without {text}"));
                 }
-                self.catalogue = Some(known);
+                self.supported_topic_options = Some(known);
             }
             Outcome::Ready(facts, took) => {
                 if let Some(took) = took {
-                    self.creation_latency.add(took);
+                    self.topic_creation_latency.add(took);
                     let (topic, partitions) = (&entry.topic, facts.partitions);
                     let text = format!("made topic {topic} with {partitions} partitions");
-                    cx.log.push(Notice::Done(text));
+                    cx.notice_log.push(Notice::Done(text));
                 }
-                return self.handle_found(cx, dest, facts);
+                return self.handle_topic_found(cx, dest, facts);
             }
             Outcome::Failed { why, .. } => {
                 if opened {
-                    cx.log.breaker_opened(&entry.topic, &self.plan, &why);
+                    cx.notice_log.log_breaker_opened(&entry.topic, &self.plan, &why);
                 }
                 entry.count_failure(&why, entry.ensure.was_denied());
-                self.back_off(cx, dest, counts, rng);
+                self.schedule_lookup_retry(cx, dest, counts, rng);
             }
         }
         false
@@ -209,35 +214,36 @@ impl TopicLookups {
     /// Adopts the partition counts that the periodic lookups have found. If a topic still has
     /// queued messages that were partitioned before its previous change, the new count waits for
     /// the next lookup.
-    pub fn apply_changes(&mut self, cx: &mut LookupCtx<'_>) {
-        for (dest, facts) in self.refresh.take_changes() {
-            if !cx.queues.is_placed(dest) {
+    pub fn apply_partition_count_changes(&mut self, cx: &mut LookupCtx<'_>) {
+        for (dest, facts) in self.periodic_refresh.take_resized_topics() {
+            if !cx.queues.uses_current_partition_count(dest) {
                 continue;
             }
             let entry = cx.destinations.at_mut(dest);
             let Some(before) = entry.facts.take() else { continue };
             let (topic, before, now) = (&entry.topic, before.partitions, facts.partitions);
-            cx.log.push(Notice::Done(format!("{topic} has {now} partitions now, it had {before}")));
-            self.handle_found(cx, dest, facts);
+            cx.notice_log
+                .push(Notice::Done(format!("{topic} has {now} partitions now, it had {before}")));
+            self.handle_topic_found(cx, dest, facts);
         }
     }
 
     /// Detects topics that were recreated while the daemon was stopped, by comparing each topic's
     /// creation time with the one that `saved` returns from the state file. Returns whether any
     /// differed, so that a save is needed.
-    pub fn compare(
+    pub fn detect_recreated_topics(
         &mut self,
         cx: &mut LookupCtx<'_>,
         mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
         let mut has_changed = false;
-        for (dest, is_first) in self.uncompared_topics.drain(..) {
+        for (dest, is_first) in self.unchecked_creation_times.drain(..) {
             let entry = cx.destinations.at(dest);
             let Some(created_at) = entry.created_at else { continue };
             let before = saved(&entry.topic, created_at);
             has_changed |= before != Some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
-                handle_recreated(cx, dest);
+                handle_recreated_topic(cx, dest);
             }
         }
         has_changed
@@ -245,52 +251,57 @@ impl TopicLookups {
 
     /// Schedules the retry of a failed lookup. Once the feed's start is over, a lookup is retried
     /// only while a message waits for it.
-    fn back_off(
+    fn schedule_lookup_retry(
         &mut self,
         cx: &mut LookupCtx<'_>,
         dest: DestId,
         counts: bool,
         rng: &mut fastrand::Rng,
     ) {
-        let lookup = self.pending.entry(dest).or_default();
-        let times = lookup.failures.min(MAX_DOUBLINGS);
-        let wait = doubled(self.plan.retry_interval, self.plan.max_retry_interval, times);
-        let wait = if counts { wait } else { wait.min(MAX_TRANSIENT_PAUSE) };
+        let lookup = self.pending_lookups.entry(dest).or_default();
+        let times = lookup.failures.min(MAX_BACKOFF_DOUBLINGS);
+        let wait = exponential_delay(self.plan.retry_interval, self.plan.max_retry_interval, times);
+        let wait = if counts { wait } else { wait.min(MAX_TRANSIENT_RETRY_DELAY) };
         lookup.failures = lookup.failures.saturating_add(1);
-        lookup.not_before = cx.now + jittered(wait, rng);
+        lookup.retry_not_before = cx.now + shorten_by_jitter(wait, rng);
         cx.queues.refresh(cx.now, cx.destinations, dest);
         if self.startup_lookups_until.is_none() && !cx.queues.waits_for(dest) {
-            self.pending.remove(&dest);
-            reset_idle_breaker(cx.destinations, cx.queues, dest);
+            self.pending_lookups.remove(&dest);
+            close_breaker_if_idle(cx.destinations, cx.queues, dest);
         }
     }
 
     /// Records a topic that a lookup has found, and releases its waiting message groups. Returns
     /// false if `require_durable` refuses the topic.
-    fn handle_found(&mut self, cx: &mut LookupCtx<'_>, dest: DestId, facts: TopicFacts) -> bool {
+    fn handle_topic_found(
+        &mut self,
+        cx: &mut LookupCtx<'_>,
+        dest: DestId,
+        facts: TopicFacts,
+    ) -> bool {
         let before = cx.destinations.at_mut(dest).created_at.replace(facts.created_at);
         if before != Some(facts.created_at) {
-            self.uncompared_topics.push((dest, before.is_none()));
+            self.unchecked_creation_times.push((dest, before.is_none()));
             if before.is_some() {
-                self.refresh.forget_checks(dest);
-                handle_recreated(cx, dest);
+                self.periodic_refresh.cancel_tail_checks(dest);
+                handle_recreated_topic(cx, dest);
             }
         }
         let (entry, require) = (cx.destinations.at_mut(dest), self.plan.require_durable);
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
             let text = format!("topic {} is not durable: {why}", entry.topic);
-            cx.log.remark_once(text.clone());
+            cx.notice_log.log_remark_once(text.clone());
             if require == RequireDurable::Refuse {
-                entry.set_error(&text);
+                entry.set_last_error(&text);
                 entry.is_volatile = true;
-                let lookup = self.pending.entry(dest).or_default();
-                lookup.not_before = cx.now + self.plan.max_retry_interval;
+                let lookup = self.pending_lookups.entry(dest).or_default();
+                lookup.retry_not_before = cx.now + self.plan.max_retry_interval;
                 return false;
             }
         }
         entry.facts = Some(facts);
         entry.is_volatile = false;
-        self.pending.remove(&dest);
+        self.pending_lookups.remove(&dest);
         cx.queues.resolved(cx.now, cx.destinations, dest);
         let entry = cx.destinations.at_mut(dest);
         entry.turn = entry.turn.wrapping_add(1);
@@ -299,20 +310,20 @@ impl TopicLookups {
 
     fn topic_spec<'a>(&'a self, topic: &'a TopicName) -> TopicSpec<'a> {
         let (defaults, auto_create) = (&self.plan.routing.topic_defaults, self.plan.auto_create);
-        TopicSpec { topic, defaults, auto_create, catalogue: self.catalogue.as_ref() }
+        TopicSpec { topic, defaults, auto_create, catalogue: self.supported_topic_options.as_ref() }
     }
 }
 
-fn handle_recreated(cx: &mut LookupCtx<'_>, dest: DestId) {
+fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId) {
     let entry = cx.destinations.at_mut(dest);
     let text = format!("topic {} was recreated: the messages it had acked are gone", entry.topic);
-    cx.log.lost_tail(cx.now, dest, entry, text);
+    cx.notice_log.record_message_loss(cx.now, dest, entry, text);
     cx.queues.forget_offsets(dest);
 }
 
 /// Closes the circuit breaker of a destination that has no waiting message. Only a successful send
 /// would close it otherwise, and there is nothing to send.
-pub(super) fn reset_idle_breaker(
+pub(super) fn close_breaker_if_idle(
     destinations: &mut Destinations,
     queues: &PartitionQueues,
     dest: DestId,

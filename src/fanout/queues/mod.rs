@@ -27,8 +27,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use self::pending_batches::PendingBatches;
-use self::place::{GroupPlacer, PlaceCtx};
-use self::queue::{LastAck, MergedRecord, PartitionQueue, QueuedGroup};
+use self::place::{PartitionAssignCtx, PartitionAssigner};
+use self::queue::{LastAck, MergedRecord, PartitionQueue, QueuedMessageGroup};
 use self::scheduler::QueueScheduler;
 use super::admission::Reason;
 use super::destinations::{DestId, Destinations};
@@ -91,15 +91,15 @@ pub struct Acked {
 /// A partition's offsets jumped ahead after a lost connection. A server does that after a crash, in
 /// which it may have lost acked messages.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DestinationJump {
+pub(crate) struct DestinationOffsetJump {
     pub queue: QueueId,
     pub dest: DestId,
     pub partition: u32,
     /// The offset of the last message that was acked before the jump.
-    pub last_acked: u64,
+    pub last_acked_offset: u64,
     pub acked_at: Millis,
     /// The first offset that was confirmed after the jump.
-    pub next: u64,
+    pub offset_after_jump: u64,
 }
 
 /// A message that was taken out of its message group because its partition id is out of range.
@@ -110,34 +110,34 @@ pub struct Outside {
     /// A record that contains only this message.
     pub message: BatchBuilder,
     /// The sequence number of the message group that the message came from.
-    sequence: u64,
+    message_group_sequence: u64,
     /// The number of the message's batch.
-    batch: u64,
+    batch_number: u64,
 }
 
 /// All partition queues of one feed.
 #[derive(Debug)]
 pub struct PartitionQueues {
     options: QueueOptions,
-    pub(crate) bounds: SendBounds,
-    placer: GroupPlacer,
+    pub(crate) send_bounds: SendBounds,
+    partition_assigner: PartitionAssigner,
     scheduler: QueueScheduler,
     pending_batches: PendingBatches,
-    next_batch: u64,
-    last_sequence: u64,
+    next_batch_number: u64,
+    last_message_group_sequence: u64,
     outstanding: usize,
     /// The number of outstanding sends to destinations that failed recently.
-    suspect_sends: usize,
+    sends_to_failing_destinations: usize,
     /// The number of the first batch such that no part of it, or of any later batch, has been sent
     /// yet.
-    first_unsent: u64,
-    drain_until: Option<Millis>,
-    limit: SendLimit,
+    first_unsent_batch: u64,
+    drain_deadline: Option<Millis>,
+    send_size_limit: SendLimit,
     /// A log line that says that the size limit of sends has changed, and whether it is a warning.
-    limit_notice: Option<(bool, String)>,
-    disconnects: u64,
+    send_limit_log_line: Option<(bool, String)>,
+    disconnect_count: u64,
     /// The jump in offsets that the latest ack revealed, until the producer takes it.
-    jump: Option<DestinationJump>,
+    unreported_offset_jump: Option<DestinationOffsetJump>,
 }
 
 impl PartitionQueues {
@@ -146,32 +146,40 @@ impl PartitionQueues {
         let merged = options.most_together;
         PartitionQueues {
             options,
-            bounds: SendBounds { merged, split: usize::MAX, window_factor: 1 },
-            placer: GroupPlacer::default(),
+            send_bounds: SendBounds {
+                max_merged_bytes: merged,
+                split_above_bytes: usize::MAX,
+                send_window_multiplier: 1,
+            },
+            partition_assigner: PartitionAssigner::default(),
             scheduler: QueueScheduler::new(options.by_id, options.concurrent == 1),
             pending_batches: PendingBatches::default(),
-            next_batch: 0,
-            last_sequence: 0,
+            next_batch_number: 0,
+            last_message_group_sequence: 0,
             outstanding: 0,
-            suspect_sends: 0,
-            first_unsent: 0,
-            drain_until: None,
-            limit: SendLimit::default(),
-            limit_notice: None,
-            disconnects: 0,
-            jump: None,
+            sends_to_failing_destinations: 0,
+            first_unsent_batch: 0,
+            drain_deadline: None,
+            send_size_limit: SendLimit::default(),
+            send_limit_log_line: None,
+            disconnect_count: 0,
+            unreported_offset_jump: None,
         }
     }
 
     /// Queues the message groups of a closed batch. Returns the batch's number, counted from 0.
     pub fn submit(&mut self, now: Millis, destinations: &Destinations, groups: Vec<Group>) -> u64 {
-        let batch = self.next_batch;
-        self.next_batch += 1;
+        let batch = self.next_batch_number;
+        self.next_batch_number += 1;
         for Group { dest, target, content } in groups {
-            self.last_sequence += 1;
-            let item = QueuedGroup { sequence: self.last_sequence, batch, content };
-            let (placer, mut cx) = self.placer(now, destinations, dest);
-            placer.add(&mut cx, item, target);
+            self.last_message_group_sequence += 1;
+            let item = QueuedMessageGroup {
+                sequence_in_feed: self.last_message_group_sequence,
+                batch_number: batch,
+                content,
+            };
+            let (placer, mut cx) = self.partition_assigner(now, destinations, dest);
+            placer.assign_or_hold(&mut cx, item, target);
         }
         batch
     }
@@ -184,9 +192,9 @@ impl PartitionQueues {
     /// Reschedules a destination's queues after its circuit breaker or its topic's metadata has
     /// changed.
     pub fn refresh(&mut self, now: Millis, destinations: &Destinations, dest: DestId) {
-        let (placer, mut cx) = self.placer(now, destinations, dest);
-        placer.place_waiting(&mut cx);
-        self.scheduler.schedule_dest(now, destinations, dest);
+        let (placer, mut cx) = self.partition_assigner(now, destinations, dest);
+        placer.assign_waiting(&mut cx);
+        self.scheduler.reschedule_destination(now, destinations, dest);
     }
 
     /// Starts the next send that is due, and returns it.
@@ -195,13 +203,16 @@ impl PartitionQueues {
         if self.outstanding >= self.options.concurrent {
             return None;
         }
-        let allows_suspect = self.suspect_sends < (self.options.concurrent / 2).max(1);
+        let allows_suspect =
+            self.sends_to_failing_destinations < (self.options.concurrent / 2).max(1);
         let below = self.first_blocked_batch(now);
-        let (sequence, id, _) = self.scheduler.ready().find(|(_, _, queue)| {
-            queue.next_batch().is_some_and(|batch| batch < below)
+        let (sequence, id, _) = self.scheduler.ready_queues().find(|(_, _, queue)| {
+            queue.oldest_batch_number().is_some_and(|batch| batch < below)
                 && (allows_suspect || !destinations.at(queue.dest).is_suspect())
         })?;
-        if self.is_ordered() && self.oldest().is_some_and(|(oldest, _)| oldest < sequence) {
+        if self.is_ordered()
+            && self.oldest_unacked_message_group().is_some_and(|(oldest, _)| oldest < sequence)
+        {
             return None;
         }
         self.begin_send(now, destinations, id, below)
@@ -218,36 +229,48 @@ impl PartitionQueues {
         let merged = self.end_send(id)?;
         let queue = self.scheduler.queue_mut(id)?;
         queue.reset_backoff();
-        let messages = u64::from(merged.relay.count());
+        let messages = u64::from(merged.encoded_record.count());
         let (dest, partition, disconnects) =
-            (queue.dest, queue.last_sent_partition, self.disconnects);
+            (queue.dest, queue.last_sent_partition, self.disconnect_count);
         let end = base_offset.saturating_add(messages);
-        let before = queue.last_ack.replace(LastAck { partition, end, at: now, disconnects });
+        let before = queue.last_ack.replace(LastAck {
+            partition,
+            end_offset: end,
+            acked_at: now,
+            disconnect_count_at_ack: disconnects,
+        });
         let before = before.filter(|last| last.partition == partition);
-        let lost_tail =
-            before.filter(|last| base_offset < last.end).map(|last| (last.end, base_offset));
+        let lost_tail = before
+            .filter(|last| base_offset < last.end_offset)
+            .map(|last| (last.end_offset, base_offset));
         // Only a jump after a lost connection suggests a crash. Otherwise another producer has
         // written the offsets in between.
-        if let Some(last) =
-            before.filter(|last| base_offset > last.end && last.disconnects < disconnects)
-        {
-            let (last_acked, acked_at, next) = (last.end - 1, last.at, base_offset);
-            self.jump =
-                Some(DestinationJump { queue: id, dest, partition, last_acked, acked_at, next });
+        if let Some(last) = before.filter(|last| {
+            base_offset > last.end_offset && last.disconnect_count_at_ack < disconnects
+        }) {
+            let (last_acked, acked_at, next) = (last.end_offset - 1, last.acked_at, base_offset);
+            self.unreported_offset_jump = Some(DestinationOffsetJump {
+                queue: id,
+                dest,
+                partition,
+                last_acked_offset: last_acked,
+                acked_at,
+                offset_after_jump: next,
+            });
         }
-        let frame = frame_len(destinations, dest, &merged);
-        queue.resets.handle_ack(frame);
-        if let Some(notice) = self.limit.handle_ack(frame) {
-            self.limit_notice = Some(notice);
+        let frame = send_request_len(destinations, dest, &merged);
+        queue.connection_resets.handle_ack(frame);
+        if let Some(notice) = self.send_size_limit.handle_ack(frame) {
+            self.send_limit_log_line = Some(notice);
         }
         let closed = destinations.at_mut(dest).breaker.succeeded();
-        self.pending_batches.release(merged.cost);
-        for batch in merged.batches {
-            self.pending_batches.finish(batch);
+        self.pending_batches.release_bytes(merged.memory_bytes);
+        for batch in merged.batch_numbers {
+            self.pending_batches.finish_one_part(batch);
         }
         self.refresh(now, destinations, dest);
-        let bytes = merged.relay.len() as u64;
-        let blob = merged.relay.into_blob();
+        let bytes = merged.encoded_record.len() as u64;
+        let blob = merged.encoded_record.into_blob();
         let buffer = blob.is_unique().then(|| Vec::from(blob));
         Some(Acked { dest, partition, messages, bytes, lost_tail, closed, buffer })
     }
@@ -267,33 +290,35 @@ impl PartitionQueues {
         let dest = queue.dest;
         let mut again = failure.again();
         if *failure == Failure::Lost {
-            let frame = frame_len(destinations, dest, &merged);
-            queue.resets.handle_reset(frame, merged.relay.count());
-            self.limit.handle_reset(now, frame, &queue.resets);
+            let frame = send_request_len(destinations, dest, &merged);
+            queue.connection_resets.handle_reset(frame, merged.encoded_record.count());
+            self.send_size_limit.handle_reset(now, frame, &queue.connection_resets);
             // If the server closes the connection on this message, retry slowly, because each
             // attempt also fails the other sends on that connection.
-            again = queue.resets.refused_message().map_or(again, |_| Again::Later);
+            again = queue.connection_resets.refused_message().map_or(again, |_| Again::Later);
         }
-        queue.back_off(now, again, &self.options, rng);
-        let released = queue.put_back(merged, |batch| self.pending_batches.contains(batch));
-        self.pending_batches.release(released);
+        queue.schedule_retry(now, again, &self.options, rng);
+        let released = queue.keep_for_retry(merged, |batch| self.pending_batches.contains(batch));
+        self.pending_batches.release_bytes(released);
         let opened = destinations.at_mut(dest).breaker.handle_failure(now, failure.counts());
         self.refresh(now, destinations, dest);
         Some((dest, opened))
     }
 
     /// The batch and the message count of each message group in a queue's outstanding send.
-    pub(crate) fn parts(&self, id: QueueId) -> Vec<(u64, u32)> {
-        let merged = self.scheduler.all()[id.0 as usize].merged.iter();
+    pub(crate) fn outstanding_batch_counts(&self, id: QueueId) -> Vec<(u64, u32)> {
+        let merged = self.scheduler.all_queues()[id.0 as usize].record_being_sent.iter();
         merged
-            .flat_map(|merged| merged.batches.iter().copied().zip(merged.counts.iter().copied()))
+            .flat_map(|merged| {
+                merged.batch_numbers.iter().copied().zip(merged.message_counts.iter().copied())
+            })
             .collect()
     }
 
     /// Puts a send that was prepared but not transmitted back into its queue. The messages whose
     /// flag in `is_delivered` is set are left out and count as delivered, because `exactly_once`
     /// has found them at the destination.
-    pub(crate) fn take_back(
+    pub(crate) fn requeue_undelivered(
         &mut self,
         now: Millis,
         destinations: &mut Destinations,
@@ -303,7 +328,7 @@ impl PartitionQueues {
         let merged = self.end_send(id);
         let (Some(merged), Some(queue)) = (merged, self.scheduler.queue_mut(id)) else { return };
         let dest = queue.dest;
-        split::requeue_without(
+        split::requeue_without_delivered(
             queue,
             &mut self.pending_batches,
             merged,
@@ -317,32 +342,32 @@ impl PartitionQueues {
     /// Handles an outage of the destination. The outage explains the lost connections, so they no
     /// longer count as evidence that the sends exceeded the server's frame limit.
     pub(crate) fn handle_outage(&mut self) {
-        self.limit.handle_outage();
-        self.scheduler.iter_mut().for_each(|queue| queue.resets = Resets::default());
+        self.send_size_limit.handle_outage();
+        self.scheduler.iter_mut().for_each(|queue| queue.connection_resets = Resets::default());
     }
 
     pub(crate) fn handle_disconnect(&mut self) {
-        self.disconnects += 1;
+        self.disconnect_count += 1;
     }
 
-    pub(crate) fn take_jump(&mut self) -> Option<DestinationJump> {
-        self.jump.take()
+    pub(crate) fn take_offset_jump(&mut self) -> Option<DestinationOffsetJump> {
+        self.unreported_offset_jump.take()
     }
 
-    pub(crate) fn send_limit(&self) -> &SendLimit {
-        &self.limit
+    pub(crate) fn send_size_limit(&self) -> &SendLimit {
+        &self.send_size_limit
     }
 
-    pub(crate) fn take_limit_notice(&mut self) -> Option<(bool, String)> {
-        self.limit_notice.take()
+    pub(crate) fn take_send_limit_log_line(&mut self) -> Option<(bool, String)> {
+        self.send_limit_log_line.take()
     }
 
     /// Describes, for status, a message that cannot be delivered because the destination closes the
     /// connection whenever it is sent.
-    pub(crate) fn refused_message(&self, destinations: &Destinations) -> Option<String> {
-        self.scheduler.all().iter().find_map(|queue| {
-            let frame = queue.resets.refused_message()?;
-            let id = queue.merged.as_ref()?.relay.first_id()?;
+    pub(crate) fn describe_refused_message(&self, destinations: &Destinations) -> Option<String> {
+        self.scheduler.all_queues().iter().find_map(|queue| {
+            let frame = queue.connection_resets.refused_message()?;
+            let id = queue.record_being_sent.as_ref()?.encoded_record.first_id()?;
             let (topic, partition) = (&destinations.at(queue.dest).topic, queue.partition);
             Some(format!(
                 "the destination closes the connection on the message with id {id} for partition \
@@ -353,20 +378,21 @@ impl PartitionQueues {
 
     /// Whether all queued message groups of a destination were assigned to partitions by the
     /// topic's current partition count.
-    pub(crate) fn is_placed(&self, dest: DestId) -> bool {
-        self.placer.of(dest).next().is_none() && !self.scheduler.resized.contains(&dest)
+    pub(crate) fn uses_current_partition_count(&self, dest: DestId) -> bool {
+        self.partition_assigner.unassigned_for(dest).next().is_none()
+            && !self.scheduler.resized_destinations.contains(&dest)
     }
 
     /// Takes the messages whose partition id is out of range. Each keeps its batch incomplete until
     /// it is passed to [`PartitionQueues::settle_outside`].
     pub fn take_outside(&mut self) -> Vec<Outside> {
-        std::mem::take(&mut self.placer.outside)
+        std::mem::take(&mut self.partition_assigner.out_of_range_messages)
     }
 
     /// The number of messages with an out-of-range partition id that were held in a queue since the
     /// last call.
     pub fn take_kept_outside(&mut self) -> usize {
-        std::mem::take(&mut self.placer.kept_outside)
+        std::mem::take(&mut self.partition_assigner.held_out_of_range_count)
     }
 
     /// Finishes a message from [`PartitionQueues::take_outside`]. It is dropped, or replaced by the
@@ -375,33 +401,45 @@ impl PartitionQueues {
         &mut self,
         now: Millis,
         destinations: &Destinations,
-        &Outside { sequence, batch, .. }: &Outside,
+        &Outside { message_group_sequence: sequence, batch_number: batch, .. }: &Outside,
         instead: Option<(DestId, BatchBuilder)>,
     ) {
         if let Some((dest, message)) = instead.filter(|_| self.pending_batches.contains(batch)) {
-            let item = QueuedGroup { sequence, batch, content: Content::Batch(message) };
-            let (placer, mut cx) = self.placer(now, destinations, dest);
-            placer.add(&mut cx, item, Target::Later(vec![PartitionRequest::Balanced]));
+            let item = QueuedMessageGroup {
+                sequence_in_feed: sequence,
+                batch_number: batch,
+                content: Content::Batch(message),
+            };
+            let (placer, mut cx) = self.partition_assigner(now, destinations, dest);
+            placer.assign_or_hold(&mut cx, item, Target::Later(vec![PartitionRequest::Balanced]));
         }
-        self.pending_batches.finish(batch);
+        self.pending_batches.finish_one_part(batch);
     }
 
     /// The number of the oldest incomplete batch. Every batch below it is completely delivered.
     pub fn complete(&self) -> u64 {
-        self.pending_batches.oldest().unwrap_or(self.next_batch)
+        self.pending_batches.oldest_batch_number().unwrap_or(self.next_batch_number)
     }
 
     /// The batch number below which all messages for this destination are delivered.
     pub fn delivered_below(&self, dest: DestId) -> u64 {
-        let queued = self.scheduler.of(dest).filter_map(PartitionQueue::next_batch);
-        let unplaced = self.placer.of(dest).next().map(|item| item.batch);
-        let outside = self.placer.outside.iter().map(|message| message.batch);
-        queued.chain(unplaced).chain(outside).fold(self.next_batch, u64::min)
+        let queued = self
+            .scheduler
+            .queues_of_destination(dest)
+            .filter_map(PartitionQueue::oldest_batch_number);
+        let unplaced =
+            self.partition_assigner.unassigned_for(dest).next().map(|item| item.batch_number);
+        let outside = self
+            .partition_assigner
+            .out_of_range_messages
+            .iter()
+            .map(|message| message.batch_number);
+        queued.chain(unplaced).chain(outside).fold(self.next_batch_number, u64::min)
     }
 
     /// The number of batches submitted, which is also the number of the next batch.
     pub fn batches(&self) -> u64 {
-        self.next_batch
+        self.next_batch_number
     }
 
     /// Whether any of these batches is incomplete.
@@ -411,20 +449,22 @@ impl PartitionQueues {
 
     /// The destination of the queue with this [`QueueId::number`].
     pub fn dest(&self, number: u32) -> Option<DestId> {
-        self.scheduler.all().get(number as usize).map(|queue| queue.dest)
+        self.scheduler.all_queues().get(number as usize).map(|queue| queue.dest)
     }
 
     /// The number of batches with a send outstanding.
     pub fn in_flight(&self) -> usize {
-        let sending = self.scheduler.all().iter().filter(|queue| queue.outstanding);
-        let batches = sending.flat_map(|queue| &queue.merged).flat_map(|merged| &merged.batches);
+        let sending = self.scheduler.all_queues().iter().filter(|queue| queue.has_outstanding_send);
+        let batches = sending
+            .flat_map(|queue| &queue.record_being_sent)
+            .flat_map(|merged| &merged.batch_numbers);
         batches.collect::<BTreeSet<_>>().len()
     }
 
     /// The number of queues that could send now, counted up to `most`.
-    pub(crate) fn ready_queues(&self, most: usize) -> usize {
+    pub(crate) fn ready_queue_count(&self, most: usize) -> usize {
         let free = self.options.concurrent.saturating_sub(self.outstanding);
-        self.scheduler.ready().take(most.min(free)).count()
+        self.scheduler.ready_queues().take(most.min(free)).count()
     }
 
     /// The number of outstanding sends.
@@ -434,12 +474,12 @@ impl PartitionQueues {
 
     /// The bytes that the queued and outstanding message groups occupy, including bookkeeping.
     pub fn bytes(&self) -> usize {
-        self.pending_batches.bytes()
+        self.pending_batches.charged_bytes()
     }
 
     /// Whether every submitted batch is complete.
     pub fn is_empty(&self) -> bool {
-        self.pending_batches.oldest().is_none()
+        self.pending_batches.oldest_batch_number().is_none()
     }
 
     /// The time at which a retry delay ends, and [`PartitionQueues::next`] should be called again.
@@ -449,76 +489,96 @@ impl PartitionQueues {
 
     /// Whether a message group of this destination waits to be sent or is outstanding.
     pub fn waits_for(&self, dest: DestId) -> bool {
-        self.placer.of(dest).next().is_some()
-            || self.scheduler.of(dest).any(PartitionQueue::is_active)
+        self.partition_assigner.unassigned_for(dest).next().is_some()
+            || self
+                .scheduler
+                .queues_of_destination(dest)
+                .any(PartitionQueue::is_sending_or_sendable)
     }
 
     /// Whether a send to this destination is outstanding, or queued for a partition that exists.
     pub fn owes(&self, destinations: &Destinations, dest: DestId) -> bool {
         let count = destinations.at(dest).partitions().unwrap_or(0);
-        self.scheduler.of(dest).any(|queue| {
-            let has_target = queue.target(count, self.options.by_id).is_some();
-            queue.outstanding || queue.next_sequence().is_some() && has_target
+        self.scheduler.queues_of_destination(dest).any(|queue| {
+            let has_target = queue.target_partition(count, self.options.by_id).is_some();
+            queue.has_outstanding_send || queue.next_sendable_sequence().is_some() && has_target
         })
     }
 
     /// The number of message groups queued or outstanding for a destination, and their bytes.
     pub fn held_for(&self, dest: DestId) -> (u64, u64) {
-        let queued = self.scheduler.of(dest).flat_map(|queue| {
+        let queued = self.scheduler.queues_of_destination(dest).flat_map(|queue| {
             queue
-                .merged
+                .record_being_sent
                 .iter()
-                .map(|merged| merged.cost)
-                .chain(queue.items.iter().map(QueuedGroup::cost))
+                .map(|merged| merged.memory_bytes)
+                .chain(queue.message_groups.iter().map(QueuedMessageGroup::memory_bytes))
         });
-        let costs = self.placer.of(dest).map(QueuedGroup::cost).chain(queued);
+        let costs = self
+            .partition_assigner
+            .unassigned_for(dest)
+            .map(QueuedMessageGroup::memory_bytes)
+            .chain(queued);
         costs.fold((0, 0), |(groups, bytes), cost| (groups + 1, bytes + cost as u64))
     }
 
     /// A destination that the oldest batch waits for. The choice among several is deterministic.
     pub fn pinned_by(&self) -> Option<DestId> {
-        let batch = self.pending_batches.oldest()?;
+        let batch = self.pending_batches.oldest_batch_number()?;
         if self.is_ordered() {
-            return self.oldest().map(|(_, dest)| dest);
+            return self.oldest_unacked_message_group().map(|(_, dest)| dest);
         }
         let holds = |queue: &&PartitionQueue| {
-            queue.merged.as_ref().is_some_and(|merged| merged.batches.contains(&batch))
-                || queue.items.iter().any(|item| item.batch == batch)
+            queue
+                .record_being_sent
+                .as_ref()
+                .is_some_and(|merged| merged.batch_numbers.contains(&batch))
+                || queue.message_groups.iter().any(|item| item.batch_number == batch)
         };
-        let unplaced = self.placer.heads().filter(|(_, item)| item.batch == batch);
+        let unplaced = self
+            .partition_assigner
+            .oldest_per_destination()
+            .filter(|(_, item)| item.batch_number == batch);
         let unplaced = unplaced.map(|(dest, _)| dest).min();
-        unplaced.or_else(|| Some(self.scheduler.all().iter().find(holds)?.dest))
+        unplaced.or_else(|| Some(self.scheduler.all_queues().iter().find(holds)?.dest))
     }
 
     /// Why a queue of this destination is blocked, if no retry can unblock it.
     pub fn stuck(&self, destinations: &Destinations, dest: DestId) -> Option<Reason> {
         let count = destinations.at(dest).partitions().unwrap_or(NOWHERE);
-        self.scheduler.of(dest).find_map(|queue| match queue.head()? {
-            Content::Stone(reason) => Some(*reason),
-            Content::Batch(_) if queue.target(count, self.options.by_id).is_some() => None,
-            Content::Batch(_) => Some(Reason::PartitionIdOutOfRange),
+        self.scheduler.queues_of_destination(dest).find_map(|queue| {
+            match queue.first_queued_content()? {
+                Content::Stone(reason) => Some(*reason),
+                Content::Batch(_)
+                    if queue.target_partition(count, self.options.by_id).is_some() =>
+                {
+                    None
+                }
+                Content::Batch(_) => Some(Reason::PartitionIdOutOfRange),
+            }
         })
     }
 
     /// Gives up delivering every batch up to and including the number `through`. A send that is
     /// already outstanding may still reach the destination.
     pub fn abandon(&mut self, now: Millis, destinations: &Destinations, through: u64) {
-        self.pending_batches.abandon(through);
+        self.pending_batches.abandon_through(through);
         let mut released = 0;
-        let mut keep = |item: &QueuedGroup| {
-            released += if item.batch > through { 0 } else { item.cost() };
-            item.batch > through
+        let mut keep = |item: &QueuedMessageGroup| {
+            released += if item.batch_number > through { 0 } else { item.memory_bytes() };
+            item.batch_number > through
         };
-        self.placer.retain(&mut keep);
+        self.partition_assigner.retain(&mut keep);
         for queue in self.scheduler.iter_mut() {
-            queue.items.retain(&mut keep);
-            if let Some(merged) = queue.merged.take_if(|_| !queue.outstanding) {
-                self.pending_batches.release(queue.put_back(merged, |batch| batch > through));
+            queue.message_groups.retain(&mut keep);
+            if let Some(merged) = queue.record_being_sent.take_if(|_| !queue.has_outstanding_send) {
+                self.pending_batches
+                    .release_bytes(queue.keep_for_retry(merged, |batch| batch > through));
             }
         }
-        self.pending_batches.release(released);
-        self.scheduler.schedule_all(now, destinations);
-        for dest in self.scheduler.resized.clone() {
+        self.pending_batches.release_bytes(released);
+        self.scheduler.reschedule_all_queues(now, destinations);
+        for dest in self.scheduler.resized_destinations.clone() {
             self.refresh(now, destinations, dest);
         }
     }
@@ -543,59 +603,76 @@ impl PartitionQueues {
     /// be repeated at the next start. Partly sent batches are therefore finished. No other batch is
     /// begun, and no failed send is retried.
     pub fn drain(&mut self, until: Millis) {
-        self.drain_until.get_or_insert(until);
+        self.drain_deadline.get_or_insert(until);
     }
 
     /// Whether an orderly stop has begun.
     pub fn is_draining(&self) -> bool {
-        self.drain_until.is_some()
+        self.drain_deadline.is_some()
     }
 
     /// Whether part of an incomplete batch was sent, so that a restart would repeat messages.
     pub fn is_half_done(&self) -> bool {
-        self.complete() < self.first_unsent
+        self.complete() < self.first_unsent_batch
     }
 
     /// Whether an orderly stop still needs the lookup of this destination's topic, because a partly
     /// sent batch waits for it and there is time left.
     pub fn drain_needs(&self, now: Millis, dest: DestId) -> bool {
-        self.drain_until.is_some_and(|until| now < until)
-            && self.placer.of(dest).next().is_some_and(|first| first.batch < self.first_unsent)
+        self.drain_deadline.is_some_and(|until| now < until)
+            && self
+                .partition_assigner
+                .unassigned_for(dest)
+                .next()
+                .is_some_and(|first| first.batch_number < self.first_unsent_batch)
     }
 
     /// The lowest batch number that must not be sent. During an orderly stop, that is the first
     /// batch that cannot be completed, because the next start would repeat anything sent from there
     /// on.
     fn first_blocked_batch(&self, now: Millis) -> u64 {
-        let Some(until) = self.drain_until else { return u64::MAX };
+        let Some(until) = self.drain_deadline else { return u64::MAX };
         if now >= until {
             return 0;
         }
-        let idle = self.scheduler.all().iter().filter(|queue| !queue.outstanding);
-        let stuck = idle.filter(|queue| queue.merged.is_some() || queue.ready.is_none());
-        let unplaced = self.placer.heads().map(|(_, item)| item.batch);
+        let idle = self.scheduler.all_queues().iter().filter(|queue| !queue.has_outstanding_send);
+        let stuck =
+            idle.filter(|queue| queue.record_being_sent.is_some() || queue.ready_set_key.is_none());
+        let unplaced =
+            self.partition_assigner.oldest_per_destination().map(|(_, item)| item.batch_number);
         stuck
-            .filter_map(PartitionQueue::next_batch)
+            .filter_map(PartitionQueue::oldest_batch_number)
             .chain(unplaced)
-            .fold(self.first_unsent, u64::min)
+            .fold(self.first_unsent_batch, u64::min)
     }
 
     /// The sequence number and destination of the oldest unacked message group, whether or not it
     /// can be sent.
-    fn oldest(&self) -> Option<(u64, DestId)> {
-        let unplaced = self.placer.heads().map(|(dest, item)| (item.sequence, dest));
-        let queues = self.scheduler.all().iter();
-        queues.filter_map(|queue| Some((queue.oldest()?, queue.dest))).chain(unplaced).min()
+    fn oldest_unacked_message_group(&self) -> Option<(u64, DestId)> {
+        let unplaced = self
+            .partition_assigner
+            .oldest_per_destination()
+            .map(|(dest, item)| (item.sequence_in_feed, dest));
+        let queues = self.scheduler.all_queues().iter();
+        queues
+            .filter_map(|queue| Some((queue.oldest_sequence()?, queue.dest)))
+            .chain(unplaced)
+            .min()
     }
 
-    fn placer<'a>(
+    fn partition_assigner<'a>(
         &'a mut self,
         now: Millis,
         destinations: &'a Destinations,
         dest: DestId,
-    ) -> (&'a mut GroupPlacer, PlaceCtx<'a>) {
-        let PartitionQueues { placer, options, scheduler, pending_batches, .. } = self;
-        (placer, PlaceCtx { now, dest, destinations, options, scheduler, pending_batches })
+    ) -> (&'a mut PartitionAssigner, PartitionAssignCtx<'a>) {
+        let PartitionQueues {
+            partition_assigner: placer, options, scheduler, pending_batches, ..
+        } = self;
+        (
+            placer,
+            PartitionAssignCtx { now, dest, destinations, options, scheduler, pending_batches },
+        )
     }
 
     fn begin_send(
@@ -608,42 +685,51 @@ impl PartitionQueues {
         let ordered = self.is_ordered();
         let queue = self.scheduler.queue_mut(id)?;
         let (dest, entry) = (queue.dest, destinations.at_mut(queue.dest));
-        let partition = queue.target(entry.partitions()?, self.options.by_id)?;
-        let most = entry.most_record - (MAX_REQUEST - self.limit.poll(now));
-        let most = if split::has_large_message(queue) { most } else { most.min(self.bounds.split) };
+        let partition = queue.target_partition(entry.partitions()?, self.options.by_id)?;
+        let most = entry.most_record - (MAX_REQUEST - self.send_size_limit.poll(now));
+        let most = if split::has_large_message(queue) {
+            most
+        } else {
+            most.min(self.send_bounds.split_above_bytes)
+        };
         if most < entry.most_record {
             split::split_head_to_fit(queue, &mut self.pending_batches, most);
         }
-        let merged = queue.next_record(self.bounds.merged.min(most), ordered, below)?;
-        self.first_unsent = merged.batches.iter().map(|n| n + 1).fold(self.first_unsent, u64::max);
-        let (relay, suspect) = (merged.relay.clone(), entry.is_suspect());
-        queue.outstanding = true;
-        queue.suspect = suspect;
+        let merged = queue.prepare_next_record(
+            self.send_bounds.max_merged_bytes.min(most),
+            ordered,
+            below,
+        )?;
+        self.first_unsent_batch =
+            merged.batch_numbers.iter().map(|n| n + 1).fold(self.first_unsent_batch, u64::max);
+        let (relay, suspect) = (merged.encoded_record.clone(), entry.is_suspect());
+        queue.has_outstanding_send = true;
+        queue.sent_to_failing_destination = suspect;
         queue.last_sent_partition = partition;
         self.outstanding += 1;
-        self.suspect_sends += usize::from(suspect);
-        let suspect = suspect || queue.resets.refused_message().is_some();
-        if entry.breaker.begin_request(now) || self.scheduler.resized.contains(&dest) {
+        self.sends_to_failing_destinations += usize::from(suspect);
+        let suspect = suspect || queue.connection_resets.refused_message().is_some();
+        if entry.breaker.begin_request(now) || self.scheduler.resized_destinations.contains(&dest) {
             self.refresh(now, destinations, dest);
         } else {
-            self.scheduler.schedule(now, destinations, id);
+            self.scheduler.reschedule_queue(now, destinations, id);
         }
         Some(Send { lane: id, dest, partition, relay, suspect })
     }
 
     /// Marks a queue's outstanding send as finished, successfully or not, and takes its record.
     fn end_send(&mut self, id: QueueId) -> Option<MergedRecord> {
-        let queue = self.scheduler.queue_mut(id).filter(|queue| queue.outstanding)?;
-        queue.outstanding = false;
+        let queue = self.scheduler.queue_mut(id).filter(|queue| queue.has_outstanding_send)?;
+        queue.has_outstanding_send = false;
         self.outstanding -= 1;
-        self.suspect_sends -= usize::from(queue.suspect);
-        queue.merged.take()
+        self.sends_to_failing_destinations -= usize::from(queue.sent_to_failing_destination);
+        queue.record_being_sent.take()
     }
 }
 
 /// The size of the frame that carries a record to this destination.
-fn frame_len(destinations: &Destinations, dest: DestId, merged: &MergedRecord) -> usize {
-    MAX_REQUEST - destinations.at(dest).most_record + merged.relay.len()
+fn send_request_len(destinations: &Destinations, dest: DestId, merged: &MergedRecord) -> usize {
+    MAX_REQUEST - destinations.at(dest).most_record + merged.encoded_record.len()
 }
 
 /// The limits and policies of the queues.
@@ -668,10 +754,10 @@ pub struct QueueOptions {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendBounds {
     /// Queued message groups are merged into one send of up to this many bytes.
-    pub merged: usize,
+    pub max_merged_bytes: usize,
     /// A message group of more than this many bytes is split into several sends.
-    pub split: usize,
+    pub split_above_bytes: usize,
     /// The factor by which `max_in_flight_batches` is multiplied, because one send can carry
     /// several batches.
-    pub window_factor: usize,
+    pub send_window_multiplier: usize,
 }

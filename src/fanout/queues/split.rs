@@ -2,7 +2,7 @@
 //! keep their messages' ids and order, and their batch is complete when all of them are acked.
 
 use super::pending_batches::PendingBatches;
-use super::queue::{MergedRecord, PartitionQueue, QueuedGroup};
+use super::queue::{MergedRecord, PartitionQueue, QueuedMessageGroup};
 use crate::fanout::breaker::Breaker;
 use crate::fanout::group::Content;
 use crate::fanout::send_limit::Resets;
@@ -13,14 +13,17 @@ use crate::time::Millis;
 
 /// A message group above this many bytes is taken to contain one very large message, because a
 /// batch of the default size is smaller.
-const LARGE_GROUP: usize = 4 << 20;
+const LARGE_MESSAGE_GROUP_BYTES: usize = 4 << 20;
 
-/// Whether the next record is a single message group above [`LARGE_GROUP`]. Splitting it would keep
-/// three copies of its large message in memory.
+/// Whether the next record is a single message group above [`LARGE_MESSAGE_GROUP_BYTES`]. Splitting
+/// it would keep three copies of its large message in memory.
 pub(super) fn has_large_message(queue: &PartitionQueue) -> bool {
-    match (&queue.merged, queue.head()) {
-        (Some(merged), _) => merged.batches.len() == 1 && merged.relay.len() > LARGE_GROUP,
-        (None, Some(Content::Batch(group))) => group.record_len() > LARGE_GROUP,
+    match (&queue.record_being_sent, queue.first_queued_content()) {
+        (Some(merged), _) => {
+            merged.batch_numbers.len() == 1
+                && merged.encoded_record.len() > LARGE_MESSAGE_GROUP_BYTES
+        }
+        (None, Some(Content::Batch(group))) => group.record_len() > LARGE_MESSAGE_GROUP_BYTES,
         (None, _) => false,
     }
 }
@@ -32,25 +35,43 @@ pub(super) fn split_head_to_fit(
     pending_batches: &mut PendingBatches,
     most: usize,
 ) {
-    let is_large = |merged: &&MergedRecord| merged.relay.len() > most && merged.relay.count() > 1;
-    if let Some(groups) =
-        queue.merged.as_ref().filter(is_large).and_then(|merged| unmerge(merged, &[]))
-        && let Some(merged) = queue.merged.take()
+    let is_large = |merged: &&MergedRecord| {
+        merged.encoded_record.len() > most && merged.encoded_record.count() > 1
+    };
+    if let Some(groups) = queue
+        .record_being_sent
+        .as_ref()
+        .filter(is_large)
+        .and_then(|merged| unmerge_into_message_groups(merged, &[]))
+        && let Some(merged) = queue.record_being_sent.take()
     {
-        replace(queue, pending_batches, groups, merged.cost, &merged.batches);
+        replace_head_with_parts(
+            queue,
+            pending_batches,
+            groups,
+            merged.memory_bytes,
+            &merged.batch_numbers,
+        );
     }
-    if queue.merged.is_none()
-        && let Some(parts) = queue.items.front().and_then(|item| split(item, most))
-        && let Some(whole) = queue.items.pop_front()
+    if queue.record_being_sent.is_none()
+        && let Some(parts) =
+            queue.message_groups.front().and_then(|item| split_message_group(item, most))
+        && let Some(whole) = queue.message_groups.pop_front()
     {
-        replace(queue, pending_batches, parts, whole.cost(), &[whole.batch]);
+        replace_head_with_parts(
+            queue,
+            pending_batches,
+            parts,
+            whole.memory_bytes(),
+            &[whole.batch_number],
+        );
     }
 }
 
 /// Returns a record that was not sent to its queue, without the messages whose flag in `omitted` is
 /// set. Those were found at the destination, which also counts as a success for its circuit
 /// breaker.
-pub(super) fn requeue_without(
+pub(super) fn requeue_without_delivered(
     queue: &mut PartitionQueue,
     pending_batches: &mut PendingBatches,
     merged: MergedRecord,
@@ -58,56 +79,70 @@ pub(super) fn requeue_without(
     now: Millis,
     breaker: &mut Breaker,
 ) {
-    let Some(groups) = omitted.contains(&true).then(|| unmerge(&merged, omitted)).flatten() else {
+    let Some(groups) =
+        omitted.contains(&true).then(|| unmerge_into_message_groups(&merged, omitted)).flatten()
+    else {
         breaker.undecided(now);
-        queue.merged = Some(merged);
+        queue.record_being_sent = Some(merged);
         return;
     };
     breaker.succeeded();
     queue.reset_backoff();
-    queue.resets = Resets::default();
-    replace(queue, pending_batches, groups, merged.cost, &merged.batches);
+    queue.connection_resets = Resets::default();
+    replace_head_with_parts(
+        queue,
+        pending_batches,
+        groups,
+        merged.memory_bytes,
+        &merged.batch_numbers,
+    );
 }
 
 /// Puts `parts` at the front of the queue. They replace message groups that belonged to `batches`
 /// and occupied `cost` bytes.
-fn replace(
+fn replace_head_with_parts(
     queue: &mut PartitionQueue,
     pending_batches: &mut PendingBatches,
-    parts: Vec<QueuedGroup>,
+    parts: Vec<QueuedMessageGroup>,
     cost: usize,
     batches: &[u64],
 ) {
     for part in parts.into_iter().rev() {
-        if pending_batches.contains(part.batch) {
-            pending_batches.add(&part);
-            queue.items.push_front(part);
+        if pending_batches.contains(part.batch_number) {
+            pending_batches.add_message_group(&part);
+            queue.message_groups.push_front(part);
         }
     }
-    pending_batches.release(cost);
-    batches.iter().for_each(|batch| pending_batches.finish(*batch));
+    pending_batches.release_bytes(cost);
+    batches.iter().for_each(|batch| pending_batches.finish_one_part(*batch));
 }
 
 /// Takes a merged record apart into its message groups, leaving out the messages whose flag in
 /// `omitted` is set.
-fn unmerge(merged: &MergedRecord, omitted: &[bool]) -> Option<Vec<QueuedGroup>> {
-    let records = scan(&merged.relay.stored(0, 0, 0), Verify::FramingOnly).ok()?;
+fn unmerge_into_message_groups(
+    merged: &MergedRecord,
+    omitted: &[bool],
+) -> Option<Vec<QueuedMessageGroup>> {
+    let records = scan(&merged.encoded_record.stored(0, 0, 0), Verify::FramingOnly).ok()?;
     let mut messages = records.iter().flat_map(Record::messages).enumerate();
     let mut groups = Vec::new();
-    for (&batch, &count) in merged.batches.iter().zip(&merged.counts) {
+    for (&batch, &count) in merged.batch_numbers.iter().zip(&merged.message_counts) {
         let (mut group, all) = (BatchBuilder::default(), messages.by_ref().take(count as usize));
         for (_, message) in all.filter(|(at, _)| omitted.get(*at) != Some(&true)) {
             let body = copy_of(message.payload, message.user_headers);
             group.add(message.id, message.origin_timestamp, usize::MAX, body).ok()?;
         }
-        groups.extend((!group.is_empty()).then(|| item(merged.sequence, batch, group)));
+        groups.extend(
+            (!group.is_empty())
+                .then(|| compacted_message_group(merged.first_sequence_in_feed, batch, group)),
+        );
     }
     Some(groups)
 }
 
 /// Splits a message group into parts of at most `most` bytes. Returns `None` if it is small enough
 /// or has only one message.
-fn split(whole: &QueuedGroup, most: usize) -> Option<Vec<QueuedGroup>> {
+fn split_message_group(whole: &QueuedMessageGroup, most: usize) -> Option<Vec<QueuedMessageGroup>> {
     let Content::Batch(group) = &whole.content else { return None };
     if group.record_len() <= most || group.count() == 1 {
         return None;
@@ -117,13 +152,21 @@ fn split(whole: &QueuedGroup, most: usize) -> Option<Vec<QueuedGroup>> {
         part.push(message);
         if part.record_len() > most && part.count() > 1 {
             let next = part.take_last();
-            parts.push(item(whole.sequence, whole.batch, std::mem::replace(&mut part, next)));
+            parts.push(compacted_message_group(
+                whole.sequence_in_feed,
+                whole.batch_number,
+                std::mem::replace(&mut part, next),
+            ));
         }
     }
-    parts.push(item(whole.sequence, whole.batch, part));
+    parts.push(compacted_message_group(whole.sequence_in_feed, whole.batch_number, part));
     Some(parts)
 }
 
-fn item(sequence: u64, batch: u64, group: BatchBuilder) -> QueuedGroup {
-    QueuedGroup { sequence, batch, content: Content::Batch(group.compact().0) }
+fn compacted_message_group(sequence: u64, batch: u64, group: BatchBuilder) -> QueuedMessageGroup {
+    QueuedMessageGroup {
+        sequence_in_feed: sequence,
+        batch_number: batch,
+        content: Content::Batch(group.compact().0),
+    }
 }

@@ -5,7 +5,7 @@ mod random;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::queue::SOON_LONGEST;
+use super::queue::MAX_QUICK_RETRY_DELAY;
 use super::*;
 use crate::config::BreakerPlan;
 use crate::fanout::admission::Disposition;
@@ -229,7 +229,7 @@ fn a_probe_that_is_not_accepted_waits_like_any_send() {
         let probe = world.sent().0;
         world.fail(probe, Failure::Refused(58));
         assert!(world.next().is_none(), "asked again at once");
-        world.wait(SOON_LONGEST);
+        world.wait(MAX_QUICK_RETRY_DELAY);
     }
 }
 

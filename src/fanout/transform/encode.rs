@@ -14,10 +14,10 @@ use super::scan::ScanError;
 use crate::config::{AvroType, PayloadEncoding};
 use crate::iggy_wire::frame::MAX_REQUEST;
 
-const STRING_VALUE: &str = "type.googleapis.com/google.protobuf.StringValue";
-const BYTES_VALUE: &str = "type.googleapis.com/google.protobuf.BytesValue";
+const STRING_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.StringValue";
+const BYTES_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.BytesValue";
 /// The keys of the fields `type_url` and `value` of `google.protobuf.Any`.
-const ANY_KEYS: [u8; 2] = [0x0a, 0x12];
+const PROTOBUF_ANY_FIELD_TAGS: [u8; 2] = [0x0a, 0x12];
 
 /// Names the innermost field whose value does not fit its Avro type. It holds the first bytes of
 /// the name, padded with zeros, and is all zeros if the payload itself does not fit.
@@ -25,7 +25,7 @@ const ANY_KEYS: [u8; 2] = [0x0a, 0x12];
 pub(crate) struct AvroMismatch([u8; 23]);
 
 impl AvroMismatch {
-    fn in_field(mut self, field: &str) -> AvroMismatch {
+    fn with_field_name_if_unset(mut self, field: &str) -> AvroMismatch {
         if self == AvroMismatch::default() {
             self.0.iter_mut().zip(field.bytes()).for_each(|(place, byte)| *place = byte);
         }
@@ -43,7 +43,7 @@ impl fmt::Display for AvroMismatch {
 }
 
 /// Writes the encoded payload into the empty `out`.
-pub(crate) fn encode(
+pub(crate) fn encode_payload(
     encoding: &PayloadEncoding,
     payload: &[u8],
     origin_us: u64,
@@ -54,7 +54,7 @@ pub(crate) fn encode(
         let parsed = serde_json::from_str::<&RawValue>(text()?);
         parsed
             .map(RawValue::get)
-            .map_err(|error| ScanError::Malformed(error_offset(payload, &error)))
+            .map_err(|error| ScanError::Malformed(json_error_byte_offset(payload, &error)))
     };
     match encoding {
         PayloadEncoding::Avro(root) => {
@@ -68,19 +68,19 @@ pub(crate) fn encode(
             }
         }
         PayloadEncoding::ProtoJson => {
-            write_protobuf_any(STRING_VALUE, compact(json()?)?.as_bytes(), out)
+            write_protobuf_any(STRING_VALUE_TYPE_URL, compact_json(json()?)?.as_bytes(), out)
         }
         PayloadEncoding::ProtoText => {
             let (text, millis) = (serde_json::Value::from(text()?), origin_us / 1000);
             let value = format!(r#"{{"text":{text},"timestamp":{millis},"encoding":"utf-8"}}"#);
-            write_protobuf_any(STRING_VALUE, value.as_bytes(), out);
+            write_protobuf_any(STRING_VALUE_TYPE_URL, value.as_bytes(), out);
         }
-        PayloadEncoding::ProtoBytes => write_protobuf_any(BYTES_VALUE, payload, out),
+        PayloadEncoding::ProtoBytes => write_protobuf_any(BYTES_VALUE_TYPE_URL, payload, out),
     }
     Ok(())
 }
 
-fn error_offset(json: &[u8], error: &serde_json::Error) -> usize {
+fn json_error_byte_offset(json: &[u8], error: &serde_json::Error) -> usize {
     let lines = json.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
     lines.map(<[u8]>::len).sum::<usize>() + error.column().saturating_sub(1)
 }
@@ -88,7 +88,7 @@ fn error_offset(json: &[u8], error: &serde_json::Error) -> usize {
 /// Writes a `google.protobuf.Any`. As in Iggy's connectors, `value` holds the raw bytes, and not
 /// the protobuf message that `type_url` names.
 fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
-    for (key, bytes) in ANY_KEYS.into_iter().zip([type_url.as_bytes(), value]) {
+    for (key, bytes) in PROTOBUF_ANY_FIELD_TAGS.into_iter().zip([type_url.as_bytes(), value]) {
         if !bytes.is_empty() {
             out.push(key);
             encode_varint(bytes.len() as u64, out);
@@ -99,7 +99,7 @@ fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
 
 /// Rewrites well-formed JSON as Iggy's connectors do: without white space, with the fewest escapes,
 /// and with the shortest digits of each float. A number that they could not parse stays as it is.
-fn compact(json: &str) -> Result<String, ScanError> {
+fn compact_json(json: &str) -> Result<String, ScanError> {
     let (mut out, mut rest) = (String::with_capacity(json.len()), json);
     while let Some(first) = rest.bytes().next() {
         let mut len = 1;
@@ -116,7 +116,7 @@ fn compact(json: &str) -> Result<String, ScanError> {
                 let float = number.parse::<f64>().ok().filter(|float| float.is_finite());
                 match float.filter(|_| number.contains(['.', 'e', 'E'])) {
                     Some(float) => out.push_str(ryu::Buffer::new().format_finite(float)),
-                    None => out.push_str(unsigned_zero(number)),
+                    None => out.push_str(normalize_negative_zero(number)),
                 }
             }
             _ if first.is_ascii_whitespace() => {}
@@ -128,46 +128,61 @@ fn compact(json: &str) -> Result<String, ScanError> {
 }
 
 /// Turns `-0` into `0`, because Iggy's connectors parse it as an integer.
-fn unsigned_zero(number: &str) -> &str {
+fn normalize_negative_zero(number: &str) -> &str {
     if number == "-0" { "0" } else { number }
 }
 
 /// Appends the Avro datum of one well-formed JSON value.
 fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), AvroMismatch> {
-    let float =
-        || or_mismatch(unsigned_zero(json).parse::<f64>().ok().filter(|float| float.is_finite()));
+    let float = || {
+        ok_or_avro_mismatch(
+            normalize_negative_zero(json).parse::<f64>().ok().filter(|float| float.is_finite()),
+        )
+    };
     match kind {
-        AvroType::Null => parse::<()>(json)?,
-        AvroType::Boolean => out.push(parse::<bool>(json)?.into()),
-        AvroType::Int => write_long(or_mismatch(json.parse::<i32>().ok())?.into(), out),
-        AvroType::Long => write_long(or_mismatch(json.parse().ok())?, out),
+        AvroType::Null => parse_json_or_mismatch::<()>(json)?,
+        AvroType::Boolean => out.push(parse_json_or_mismatch::<bool>(json)?.into()),
+        AvroType::Int => {
+            write_avro_long(ok_or_avro_mismatch(json.parse::<i32>().ok())?.into(), out)
+        }
+        AvroType::Long => write_avro_long(ok_or_avro_mismatch(json.parse().ok())?, out),
         AvroType::Float => out.extend((float()? as f32).to_le_bytes()),
         AvroType::Double => out.extend(float()?.to_le_bytes()),
-        AvroType::Bytes if json.starts_with('[') => bytes(&parse::<Vec<u8>>(json)?, out),
-        AvroType::Bytes | AvroType::String => bytes(parse::<String>(json)?.as_bytes(), out),
+        AvroType::Bytes if json.starts_with('[') => {
+            write_avro_bytes(&parse_json_or_mismatch::<Vec<u8>>(json)?, out)
+        }
+        AvroType::Bytes | AvroType::String => {
+            write_avro_bytes(parse_json_or_mismatch::<String>(json)?.as_bytes(), out)
+        }
         AvroType::Enum(symbols) => {
-            let symbol: String = parse(json)?;
-            write_long(or_mismatch(symbols.iter().position(|known| *known == symbol))? as i64, out);
+            let symbol: String = parse_json_or_mismatch(json)?;
+            write_avro_long(
+                ok_or_avro_mismatch(symbols.iter().position(|known| *known == symbol))? as i64,
+                out,
+            );
         }
         AvroType::Array(kind) => {
-            let items: Vec<&RawValue> = parse(json)?;
-            write_block(items.iter(), out, |item, out| write_avro(kind, item.get(), out))?;
+            let items: Vec<&RawValue> = parse_json_or_mismatch(json)?;
+            write_avro_block(items.iter(), out, |item, out| write_avro(kind, item.get(), out))?;
         }
-        AvroType::Map(kind) => write_block(members(json)?.iter(), out, |(key, value), out| {
-            bytes(key.as_bytes(), out);
-            write_avro(kind, value.get(), out)
-        })?,
+        AvroType::Map(kind) => {
+            write_avro_block(parse_object_members(json)?.iter(), out, |(key, value), out| {
+                write_avro_bytes(key.as_bytes(), out);
+                write_avro(kind, value.get(), out)
+            })?
+        }
         AvroType::Record(fields) => {
-            let members = members(json)?;
+            let members = parse_object_members(json)?;
             for (name, kind) in fields {
                 let value = members.get(name).map_or("null", |member| member.get());
-                write_avro(kind, value, out).map_err(|mismatch| mismatch.in_field(name))?;
+                write_avro(kind, value, out)
+                    .map_err(|mismatch| mismatch.with_field_name_if_unset(name))?;
             }
         }
         AvroType::Union(branches) => {
             let (start, mut innermost) = (out.len(), AvroMismatch::default());
             for (index, kind) in (0..).zip(branches) {
-                write_long(index, out);
+                write_avro_long(index, out);
                 match write_avro(kind, json, out) {
                     Ok(()) => return Ok(()),
                     Err(mismatch) if innermost == AvroMismatch::default() => innermost = mismatch,
@@ -182,39 +197,39 @@ fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), Avro
     Ok(())
 }
 
-fn or_mismatch<T>(value: Option<T>) -> Result<T, AvroMismatch> {
+fn ok_or_avro_mismatch<T>(value: Option<T>) -> Result<T, AvroMismatch> {
     value.ok_or_else(AvroMismatch::default)
 }
 
-fn parse<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, AvroMismatch> {
-    or_mismatch(serde_json::from_str(json).ok())
+fn parse_json_or_mismatch<'j, T: Deserialize<'j>>(json: &'j str) -> Result<T, AvroMismatch> {
+    ok_or_avro_mismatch(serde_json::from_str(json).ok())
 }
 
-fn members(json: &str) -> Result<BTreeMap<String, &RawValue>, AvroMismatch> {
-    parse(json)
+fn parse_object_members(json: &str) -> Result<BTreeMap<String, &RawValue>, AvroMismatch> {
+    parse_json_or_mismatch(json)
 }
 
 /// Writes the items of an Avro array or map as one block, followed by the empty block that ends it.
 /// It stops adding items once the datum is too long to send, because absent fields can make it far
 /// longer than the JSON.
-fn write_block<T>(
+fn write_avro_block<T>(
     mut items: impl ExactSizeIterator<Item = T>,
     out: &mut Vec<u8>,
     mut write: impl FnMut(T, &mut Vec<u8>) -> Result<(), AvroMismatch>,
 ) -> Result<(), AvroMismatch> {
     if items.len() > 0 {
-        write_long(items.len() as i64, out);
+        write_avro_long(items.len() as i64, out);
     }
     items.try_for_each(|item| if out.len() > MAX_REQUEST { Ok(()) } else { write(item, out) })?;
-    write_long(0, out);
+    write_avro_long(0, out);
     Ok(())
 }
 
-fn write_long(value: i64, out: &mut Vec<u8>) {
+fn write_avro_long(value: i64, out: &mut Vec<u8>) {
     encode_varint(((value << 1) ^ (value >> 63)) as u64, out);
 }
 
-fn bytes(value: &[u8], out: &mut Vec<u8>) {
-    write_long(value.len() as i64, out);
+fn write_avro_bytes(value: &[u8], out: &mut Vec<u8>) {
+    write_avro_long(value.len() as i64, out);
     out.extend_from_slice(value);
 }

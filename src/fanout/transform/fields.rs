@@ -5,10 +5,10 @@ use std::io::Write as _;
 use serde_json::Value;
 use twox_hash::XxHash3_128;
 
-use super::object::{JsonObject, ObjectBuffers, ValueChange};
+use super::object::{JsonObject, JsonObjectBuffers, ValueChange};
 use super::scan::{
-    JsonScanner, MAX_ARRAYS, MAX_GROWTH, Nesting, ScanError, is_json_in_string, type_of,
-    type_of_payload,
+    JsonDepthLimit, JsonScanner, MAX_NESTED_ARRAYS, MAX_PAYLOAD_GROWTH_BYTES, ScanError,
+    is_json_in_string, json_type_of, json_type_of_payload,
 };
 use crate::batch::Uuid;
 use crate::config::{
@@ -22,27 +22,27 @@ use crate::time::UnixMicros;
 pub(super) struct FieldEditor<'s> {
     pub scanner: &'s mut JsonScanner,
     /// Spare buffers. Each nested object takes one while it is edited.
-    pub buffers: &'s mut Vec<ObjectBuffers>,
+    pub spare_object_buffers: &'s mut Vec<JsonObjectBuffers>,
     /// The message's id and origin time.
-    pub identity: (u128, u64),
+    pub message_id_and_origin_us: (u128, u64),
     /// The size of the original payload, in bytes, against which growth is limited.
-    pub size: usize,
+    pub original_payload_len: usize,
 }
 
 impl FieldEditor<'_> {
-    pub fn edit(
+    pub fn edit_payload(
         &mut self,
         edit: &Edit,
         json: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<ValueChange, ScanError> {
-        let what = match (edit, type_of_payload(json)) {
+        let what = match (edit, json_type_of_payload(json)) {
             (Edit::Object(edit) | Edit::Objects(edit), JsonType::Object) => {
-                return self.object(edit, json, 0, out);
+                return self.edit_object(edit, json, 0, out);
             }
-            (Edit::Objects(edit), JsonType::Array) => return self.array(edit, json, 0, out),
+            (Edit::Objects(edit), JsonType::Array) => return self.edit_array(edit, json, 0, out),
             (Edit::Unwrap(path), JsonType::Object) => {
-                let inner = self.scanner.find(json, path, Nesting::Unlimited)?;
+                let inner = self.scanner.value_at_path(json, path, JsonDepthLimit::Unlimited)?;
                 out.extend_from_slice(inner.unwrap_or_default());
                 return Ok(if inner.is_some() { ValueChange::Replace } else { ValueChange::Keep });
             }
@@ -54,21 +54,21 @@ impl FieldEditor<'_> {
             (_, JsonType::Boolean) => Some("a boolean"),
             (_, JsonType::Number) => Some("a number"),
         };
-        self.scanner.find(json, &[], Nesting::Unlimited)?;
+        self.scanner.value_at_path(json, &[], JsonDepthLimit::Unlimited)?;
         what.map_or(Ok(ValueChange::Keep), |what| Err(ScanError::NoObject(what)))
     }
 
     /// Applies an edit to a nested value, which is known to be well-formed JSON.
-    fn value(
+    fn edit_nested_value(
         &mut self,
         edit: &ObjectEdit,
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
     ) -> Result<ValueChange, ScanError> {
-        let change = match type_of(json) {
-            JsonType::Object => self.object(edit, json, arrays, out),
-            JsonType::Array => self.array(edit, json, arrays, out),
+        let change = match json_type_of(json) {
+            JsonType::Object => self.edit_object(edit, json, arrays, out),
+            JsonType::Array => self.edit_array(edit, json, arrays, out),
             // The string contains JSON, which may include a field that must be deleted. Report it
             // instead of letting it pass.
             _ if is_json_in_string(json) && edit.filter.is_none() && !edit.assigns() => {
@@ -78,24 +78,26 @@ impl FieldEditor<'_> {
         };
         match change {
             Err(ScanError::Malformed(_)) => Err(ScanError::BadKey),
-            Ok(_) if out.len() > self.size + MAX_GROWTH => Err(ScanError::TooMuchGrowth),
+            Ok(_) if out.len() > self.original_payload_len + MAX_PAYLOAD_GROWTH_BYTES => {
+                Err(ScanError::TooMuchGrowth)
+            }
             other => other,
         }
     }
 
-    fn array(
+    fn edit_array(
         &mut self,
         edit: &ObjectEdit,
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
     ) -> Result<ValueChange, ScanError> {
-        if arrays == MAX_ARRAYS {
+        if arrays == MAX_NESTED_ARRAYS {
             return Err(ScanError::TooManyArrays);
         }
         let (start, mut whole) = (out.len(), Ok(ValueChange::Keep));
         out.push(b'[');
-        JsonScanner::default().elements(json, |element| {
+        JsonScanner::default().for_each_array_element(json, |element| {
             if whole.is_err() {
                 return;
             }
@@ -103,7 +105,7 @@ impl FieldEditor<'_> {
             if end > start + 1 {
                 out.push(b',');
             }
-            match self.value(edit, element, arrays + 1, out) {
+            match self.edit_nested_value(edit, element, arrays + 1, out) {
                 Ok(ValueChange::Keep) => out.extend_from_slice(element),
                 Ok(ValueChange::Remove) => {
                     out.truncate(end);
@@ -119,28 +121,28 @@ impl FieldEditor<'_> {
         whole
     }
 
-    fn object(
+    fn edit_object(
         &mut self,
         edit: &ObjectEdit,
         json: &[u8],
         arrays: usize,
         out: &mut Vec<u8>,
     ) -> Result<ValueChange, ScanError> {
-        let mut buffers = self.buffers.pop().unwrap_or_default();
+        let mut buffers = self.spare_object_buffers.pop().unwrap_or_default();
         let change = JsonObject::parse(json, self.scanner, &mut buffers).and_then(|object| {
             let Some(mut object) = object else { return Ok(ValueChange::Keep) };
-            self.members(edit, &mut object, arrays)?;
+            self.edit_members(edit, &mut object, arrays)?;
             if !object.is_edited() {
                 return Ok(ValueChange::Keep);
             }
             object.write(out);
             Ok(ValueChange::Replace)
         });
-        self.buffers.push(buffers);
+        self.spare_object_buffers.push(buffers);
         change
     }
 
-    fn members(
+    fn edit_members(
         &mut self,
         edit: &ObjectEdit,
         object: &mut JsonObject<'_>,
@@ -152,29 +154,30 @@ impl FieldEditor<'_> {
         {
             // Only the last of several fields with one name is tested. Removing it must not uncover
             // an earlier one.
-            object.remove_duplicates();
+            object.remove_duplicate_members();
         }
-        object.rewrite(|name, value, out| {
+        object.rewrite_members(|name, value, out| {
             if edit.deleted.iter().any(|deleted| deleted == name) {
                 return Ok(ValueChange::Remove);
             }
-            if filter.is_some_and(|filter| filter_keeps(filter, name, value, self.scanner)) {
+            if filter.is_some_and(|filter| filter_keeps_member(filter, name, value, self.scanner)) {
                 return Ok(ValueChange::Keep);
             }
             match edit.nested.iter().find(|nested| nested.key == name) {
-                Some(nested) => self.value(&nested.edit, value, arrays, out),
+                Some(nested) => self.edit_nested_value(&nested.edit, value, arrays, out),
                 None => Ok(change_of_unnamed_field(edit)),
             }
         })?;
         for nested in edit.nested.iter().filter(|nested| nested.edit.assigns()) {
             let mut parent = Vec::new();
-            if !object.contains(&nested.key)
-                && self.object(&nested.edit, b"{}", arrays, &mut parent)? == ValueChange::Replace
+            if !object.has_member(&nested.key)
+                && self.edit_object(&nested.edit, b"{}", arrays, &mut parent)?
+                    == ValueChange::Replace
             {
-                object.set(&nested.key, &nested.json_key, |out| out.append(&mut parent));
+                object.set_member(&nested.key, &nested.json_key, |out| out.append(&mut parent));
             }
         }
-        assign(object, &edit.assignments, self.identity);
+        apply_assignments(object, &edit.assignments, self.message_id_and_origin_us);
         Ok(())
     }
 }
@@ -186,10 +189,10 @@ fn change_of_unnamed_field(edit: &ObjectEdit) -> ValueChange {
 }
 
 /// Whether the edit may remove this column of a row, in any envelope.
-pub(super) fn removes(edit: &ObjectEdit, column: &str) -> bool {
+pub(super) fn may_remove_column(edit: &ObjectEdit, column: &str) -> bool {
     let keeps_column = |filter: &FieldFilter| {
         filter.keep_fields.iter().any(|kept| kept == "data" || kept == "after")
-            || filter_keeps(filter, column, b"null", &mut JsonScanner::default())
+            || filter_keeps_member(filter, column, b"null", &mut JsonScanner::default())
     };
     let levels = || edit.nested.iter().map(|nested| &nested.edit).chain([edit]);
     match edit.filter {
@@ -199,18 +202,20 @@ pub(super) fn removes(edit: &ObjectEdit, column: &str) -> bool {
 }
 
 /// Carries out the assignments in order, for the message with this id and origin time.
-fn assign(object: &mut JsonObject<'_>, fields: &[Assignment], identity: (u128, u64)) {
+fn apply_assignments(object: &mut JsonObject<'_>, fields: &[Assignment], identity: (u128, u64)) {
     let (id, origin_us) = identity;
     for Assignment { key, json_key, value, condition } in fields {
         let applies = match condition {
             FieldCondition::Always => true,
-            FieldCondition::KeyExists => object.contains(key),
-            FieldCondition::KeyNotExists => !object.contains(key),
+            FieldCondition::KeyExists => object.has_member(key),
+            FieldCondition::KeyNotExists => !object.has_member(key),
         };
         if applies {
-            object.set(key, json_key, |out| match value {
+            object.set_member(key, json_key, |out| match value {
                 FieldValue::Static(json) => out.extend_from_slice(json.as_bytes()),
-                FieldValue::Computed(computed) => compute(out, *computed, key, id, origin_us),
+                FieldValue::Computed(computed) => {
+                    write_computed_value(out, *computed, key, id, origin_us)
+                }
             });
         }
     }
@@ -218,7 +223,7 @@ fn assign(object: &mut JsonObject<'_>, fields: &[Assignment], identity: (u128, u
 
 /// Appends a computed value, such as a UUID or a time. It depends only on the message, so a replay
 /// gets the same value.
-fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, id: u128, micros: u64) {
+fn write_computed_value(out: &mut Vec<u8>, computed: Computed, key: &str, id: u128, micros: u64) {
     let random = || {
         let seed = XxHash3_128::oneshot(key.as_bytes()) as u64;
         XxHash3_128::oneshot_with_seed(seed, &id.to_le_bytes())
@@ -244,7 +249,12 @@ fn compute(out: &mut Vec<u8>, computed: Computed, key: &str, id: u128, micros: u
 }
 
 /// Whether the filter keeps this member of an object, with everything nested in it.
-fn filter_keeps(filter: &FieldFilter, name: &str, value: &[u8], scanner: &mut JsonScanner) -> bool {
+fn filter_keeps_member(
+    filter: &FieldFilter,
+    name: &str,
+    value: &[u8],
+    scanner: &mut JsonScanner,
+) -> bool {
     let matches = |pattern: &FieldPattern| {
         pattern.key.as_ref().is_none_or(|pattern| text_matches(pattern, name))
             && pattern.value.as_ref().is_none_or(|expected| value_matches(expected, value, scanner))
@@ -268,7 +278,7 @@ fn value_matches(pattern: &ValuePattern, value: &[u8], scanner: &mut JsonScanner
     let number = || str::from_utf8(value).ok()?.parse::<f64>().ok();
     match pattern {
         ValuePattern::Text(pattern) => {
-            scanner.with_string(value, |text| text_matches(pattern, text)) == Some(true)
+            scanner.with_unescaped_string(value, |text| text_matches(pattern, text)) == Some(true)
         }
         ValuePattern::Equals(expected) => {
             // Compare the types first, to avoid parsing a large value that cannot be equal.
@@ -280,13 +290,13 @@ fn value_matches(pattern: &ValuePattern, value: &[u8], scanner: &mut JsonScanner
                 Value::Array(_) => JsonType::Array,
                 Value::Object(_) => JsonType::Object,
             };
-            type_of(value) == expected_type
+            json_type_of(value) == expected_type
                 && serde_json::from_slice::<Value>(value).is_ok_and(|seen| seen == *expected)
         }
         ValuePattern::GreaterThan(bound) => number().is_some_and(|number| number > *bound),
         ValuePattern::LessThan(bound) => number().is_some_and(|number| number < *bound),
         ValuePattern::Between(low, high) => number().is_some_and(|n| (*low..=*high).contains(&n)),
-        ValuePattern::Is(expected) => type_of(value) == *expected,
-        ValuePattern::IsNotNull => type_of(value) != JsonType::Null,
+        ValuePattern::Is(expected) => json_type_of(value) == *expected,
+        ValuePattern::IsNotNull => json_type_of(value) != JsonType::Null,
     }
 }

@@ -21,14 +21,14 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-pub(super) use self::encode::encode;
+pub(super) use self::encode::encode_payload;
 use self::fields::FieldEditor;
-use self::object::{JsonObject, ObjectBuffers, ValueChange};
+use self::object::{JsonObject, JsonObjectBuffers, ValueChange};
 pub(crate) use self::prepared::TransformedMessage;
 pub(crate) use self::scan::ScanError;
-use self::scan::{JsonScanner, Nesting};
-use self::select::{MessageParts, Scalar};
-pub(crate) use self::split::max_messages;
+use self::scan::{JsonDepthLimit, JsonScanner};
+use self::select::{MessageParts, RoutingScalar};
+pub(crate) use self::split::max_messages_per_payload;
 use super::dead_letter::RouteOrigin;
 use super::partition;
 use super::route::BoundRoute;
@@ -36,18 +36,18 @@ use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, Edit, FieldTransform, Selector, Transform};
 
 /// The reason that status and dead letters give for a message that a transform refuses.
-pub(crate) const UNREADABLE: &str = "unreadable";
+pub(crate) const UNREADABLE_PAYLOAD_REASON: &str = "unreadable";
 /// A scratch buffer that has grown beyond this size is freed after use instead of being kept.
-const MAX_IDLE_BYTES: usize = 1 << 20;
+const MAX_REUSED_BUFFER_BYTES: usize = 1 << 20;
 
 /// The transforms of a source, with a route for each value in the mapping of its `route` transform.
 #[derive(Debug)]
 pub(crate) struct Transforms {
     plan: Arc<DeliveryPlan>,
-    mapped: HashMap<Box<[u8]>, BoundRoute>,
+    routes_by_value: HashMap<Box<[u8]>, BoundRoute>,
     /// The route of a message whose value is not in the mapping of the `route` transform, if there
     /// is a default destination.
-    unmapped: Option<BoundRoute>,
+    route_for_unmapped_value: Option<BoundRoute>,
     /// Whether a transform reads the headers, so that they must be encoded for every message.
     reads_headers: bool,
 }
@@ -56,13 +56,13 @@ pub(crate) struct Transforms {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransformOutcome<'a> {
     /// The `route` transform found this value in its mapping.
-    Mapped(&'a Scalar<'a>),
+    Mapped(&'a RoutingScalar<'a>),
     /// The mapping of the `route` transform lacks this value.
-    Unmapped(&'a Scalar<'a>),
+    Unmapped(&'a RoutingScalar<'a>),
     /// The value that the `route` transform reads is absent, null, an array or an object.
     NoValue,
     /// The partition key, if the message has one.
-    Key(Option<&'a Scalar<'a>>),
+    Key(Option<&'a RoutingScalar<'a>>),
     /// The payload has an array of this many elements.
     Split(usize),
     Rewritten,
@@ -72,68 +72,72 @@ pub(crate) enum TransformOutcome<'a> {
 
 /// The name of a transform that could not read a payload, and the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{transform} cannot read it: {cause}")]
-pub(crate) struct Unreadable {
-    pub transform: &'static str,
+#[error("{transform_name} cannot read it: {cause}")]
+pub(crate) struct UnreadablePayload {
+    pub transform_name: &'static str,
     pub cause: ScanError,
     /// Whether the transform is [`Transform::Encode`]. That runs after all edits, so the payload
     /// contains no field that was to be removed and may go into a dead letter.
-    pub is_encoding: bool,
+    pub is_from_encode_transform: bool,
 }
 
-impl Unreadable {
-    fn new(transform: &Transform, cause: ScanError) -> Unreadable {
+impl UnreadablePayload {
+    fn new(transform: &Transform, cause: ScanError) -> UnreadablePayload {
         let is_encoding = matches!(transform, Transform::Encode(_));
-        Unreadable { transform: transform.name(), cause, is_encoding }
+        UnreadablePayload {
+            transform_name: transform.name(),
+            cause,
+            is_from_encode_transform: is_encoding,
+        }
     }
 }
 
 /// What the transforms have decided about a message, apart from its payload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TransformDecisions<'t> {
-    route: Option<&'t BoundRoute>,
+    chosen_route: Option<&'t BoundRoute>,
     /// The hash of the partition key that a transform chose, in little-endian order.
-    key: Option<[u8; 4]>,
+    partition_key_hash: Option<[u8; 4]>,
     /// The first transform that could not read the payload and let it pass unchanged.
-    pub passed: Option<Unreadable>,
+    pub unreadable_but_passed: Option<UnreadablePayload>,
     /// The transform that could not read the payload and refused the message.
-    pub refused: Option<Unreadable>,
+    pub unreadable_and_refused: Option<UnreadablePayload>,
 }
 
 /// A message as it enters the transforms, or the remaining ones after a split.
 struct TransformInput<'a> {
     /// The payload as the source gave it. The transforms read it until one of them has written a
     /// new payload.
-    original: &'a [u8],
+    original_payload: &'a [u8],
     headers: &'a [u8],
     /// The message id, and its origin time in microseconds.
-    identity: (u128, u64),
+    message_id_and_origin_us: (u128, u64),
     /// The index of the first transform to apply.
-    first: usize,
+    first_transform_index: usize,
 }
 
 /// The numbers of messages that a transform could not read, and either let pass or refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnreadableCounts {
-    pub passed: u64,
-    pub refused: u64,
+    pub passed_unchanged: u64,
+    pub refused_messages: u64,
 }
 
 /// The buffers of the transforms, kept between messages so that a message allocates nothing.
 #[derive(Debug, Default)]
 pub(crate) struct TransformBuffers {
     scanner: JsonScanner,
-    objects: Vec<ObjectBuffers>,
+    spare_object_buffers: Vec<JsonObjectBuffers>,
     /// Empty payload buffers. A transform reads one and writes another, so two suffice.
-    spare: [Vec<u8>; 2],
+    spare_payload_buffers: [Vec<u8>; 2],
     /// An empty buffer for the headers that the transforms read.
-    headers: Vec<u8>,
-    pub unreadable: UnreadableCounts,
+    spare_header_buffer: Vec<u8>,
+    pub unreadable_counts: UnreadableCounts,
 }
 
 impl TransformBuffers {
-    fn take_buffer(&mut self) -> Vec<u8> {
-        let [first, second] = &mut self.spare;
+    fn take_payload_buffer(&mut self) -> Vec<u8> {
+        let [first, second] = &mut self.spare_payload_buffers;
         std::mem::take(if first.capacity() > 0 { first } else { second })
     }
 
@@ -141,32 +145,39 @@ impl TransformBuffers {
     /// first, the tenth, the hundredth and so on.
     #[inline]
     pub fn count_unreadable(&mut self, decisions: &TransformDecisions<'_>) -> Option<String> {
-        let (count, label, what, why) = match decisions.refused {
-            Some(why) => (&mut self.unreadable.refused, UNREADABLE, "refused a message", why),
+        let (count, label, what, why) = match decisions.unreadable_and_refused {
+            Some(why) => (
+                &mut self.unreadable_counts.refused_messages,
+                UNREADABLE_PAYLOAD_REASON,
+                "refused a message",
+                why,
+            ),
             None => {
-                let (why, what) = (decisions.passed?, "passed a message unchanged");
-                (&mut self.unreadable.passed, "unparsed_payload", what, why)
+                let (why, what) = (decisions.unreadable_but_passed?, "passed a message unchanged");
+                (&mut self.unreadable_counts.passed_unchanged, "unparsed_payload", what, why)
             }
         };
         *count += 1;
-        (10_u64.pow(count.ilog10()) == *count)
-            .then(|| format!("{label}: {} {what} ({count} so far): {}", why.transform, why.cause))
+        (10_u64.pow(count.ilog10()) == *count).then(|| {
+            format!("{label}: {} {what} ({count} so far): {}", why.transform_name, why.cause)
+        })
     }
 
     /// Frees the scanner's and the editor's buffers if a large payload has grown them beyond
-    /// [`MAX_IDLE_BYTES`].
-    fn trim(&mut self) {
-        let objects: usize = self.objects.iter().map(ObjectBuffers::capacity).sum();
-        if self.scanner.capacity() + objects > MAX_IDLE_BYTES {
+    /// [`MAX_REUSED_BUFFER_BYTES`].
+    fn free_oversized_buffers(&mut self) {
+        let objects: usize =
+            self.spare_object_buffers.iter().map(JsonObjectBuffers::capacity).sum();
+        if self.scanner.capacity() + objects > MAX_REUSED_BUFFER_BYTES {
             self.scanner = JsonScanner::default();
-            self.objects = Vec::new();
+            self.spare_object_buffers = Vec::new();
         }
     }
 
     /// Keeps a payload buffer for the next message.
-    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        let free = self.spare.iter_mut().find(|spare| spare.capacity() == 0);
-        if let Some(free) = free.filter(|_| buffer.capacity() <= MAX_IDLE_BYTES) {
+    pub fn recycle_payload_buffer(&mut self, mut buffer: Vec<u8>) {
+        let free = self.spare_payload_buffers.iter_mut().find(|spare| spare.capacity() == 0);
+        if let Some(free) = free.filter(|_| buffer.capacity() <= MAX_REUSED_BUFFER_BYTES) {
             buffer.clear();
             *free = buffer;
         }
@@ -183,7 +194,7 @@ impl Transforms {
         let mapping = plan.route().into_iter().flat_map(|route| &route.mapping);
         let mapped = mapping.map(|(value, to)| {
             let mut route = bind(Some(to));
-            route.origin = Some(Arc::new(RouteOrigin::Mapping(value.clone())));
+            route.dead_letter_origin = Some(Arc::new(RouteOrigin::Mapping(value.clone())));
             (value.as_bytes().into(), route)
         });
         let mapped = mapped.collect();
@@ -192,11 +203,16 @@ impl Transforms {
         let is_fixed = plan.route().is_some_and(|route| route.topic.is_none());
         let unmapped = plan.routing.default.as_ref().map(|to| bind(is_fixed.then_some(to)));
         let reads_headers = plan.splits() || plan.routing_headers().next().is_some();
-        Transforms { plan, mapped, unmapped, reads_headers }
+        Transforms {
+            plan,
+            routes_by_value: mapped,
+            route_for_unmapped_value: unmapped,
+            reads_headers,
+        }
     }
 
     /// Whether any transform may change or refuse a payload.
-    pub(super) fn edits(&self) -> bool {
+    pub(super) fn may_change_payload(&self) -> bool {
         let edits = |transform: &Transform| {
             !matches!(transform, Transform::Route(_) | Transform::PartitionKey(_))
         };
@@ -216,18 +232,21 @@ impl Transforms {
         scratch: &mut TransformBuffers,
         mut observe: impl FnMut(&Transform, TransformOutcome<'_>),
     ) -> Option<(Vec<Range<usize>>, usize)> {
-        for (index, transform) in self.plan.transforms.iter().enumerate().skip(input.first) {
-            let payload = rewritten.as_deref().unwrap_or(input.original);
-            let unreadable = |cause| Some(Unreadable::new(transform, cause));
+        let stamp = input.message_id_and_origin_us;
+        let transforms = self.plan.transforms.iter().enumerate();
+        for (index, transform) in transforms.skip(input.first_transform_index) {
+            let payload = rewritten.as_deref().unwrap_or(input.original_payload);
+            let unreadable = |cause| Some(UnreadablePayload::new(transform, cause));
             let mut observe = |outcome: TransformOutcome<'_>| observe(transform, outcome);
             match transform {
                 Transform::Route(_) | Transform::PartitionKey(_) => {
-                    let parts = self.parts(payload, input.headers);
-                    self.apply_route(transform, parts, decisions, &mut scratch.scanner, observe);
+                    let parts = self.message_parts(payload, input.headers);
+                    let scanner = &mut scratch.scanner;
+                    self.apply_route_transform(transform, parts, decisions, scanner, observe);
                 }
                 Transform::Split(path) => {
-                    let max = max_messages(input.headers.len());
-                    match split::elements(payload, path, max, &mut scratch.scanner) {
+                    let max = max_messages_per_payload(input.headers.len());
+                    match split::array_element_ranges(payload, path, max, &mut scratch.scanner) {
                         Ok(Some(elements)) => {
                             observe(TransformOutcome::Split(elements.len()));
                             return Some((elements, index + 1));
@@ -235,65 +254,80 @@ impl Transforms {
                         Ok(None) => observe(TransformOutcome::Unchanged),
                         Err(cause) => {
                             observe(TransformOutcome::Unreadable(cause));
-                            decisions.refused = refusal(&self.plan, transform, cause);
-                            decisions.passed = decisions.passed.or(unreadable(cause));
+                            self.note_unreadable(decisions, transform, cause);
                         }
                     }
                 }
-                Transform::Fields(fields) => match edit(fields, payload, input.identity, scratch) {
-                    Ok(Some(edited)) => {
-                        observe(TransformOutcome::Rewritten);
-                        scratch.recycle(rewritten.replace(edited).unwrap_or_default());
+                Transform::Fields(fields) => {
+                    match apply_field_transform(fields, payload, stamp, scratch) {
+                        Ok(Some(edited)) => {
+                            observe(TransformOutcome::Rewritten);
+                            scratch.recycle_payload_buffer(
+                                rewritten.replace(edited).unwrap_or_default(),
+                            );
+                        }
+                        Ok(None) => observe(TransformOutcome::Unchanged),
+                        Err(cause) => {
+                            observe(TransformOutcome::Unreadable(cause));
+                            self.note_unreadable(decisions, transform, cause);
+                        }
                     }
-                    Ok(None) => observe(TransformOutcome::Unchanged),
-                    Err(cause) => {
-                        observe(TransformOutcome::Unreadable(cause));
-                        decisions.refused = refusal(&self.plan, transform, cause);
-                        decisions.passed = decisions.passed.or(unreadable(cause));
-                    }
-                },
+                }
                 Transform::Encode(encoding) => {
-                    let mut out = scratch.take_buffer();
-                    let result = encode(encoding, payload, input.identity.1, &mut out);
+                    let mut out = scratch.take_payload_buffer();
+                    let result = encode_payload(encoding, payload, stamp.1, &mut out);
                     observe(result.map_or_else(TransformOutcome::Unreadable, |()| {
                         TransformOutcome::Rewritten
                     }));
-                    decisions.refused = result.err().and_then(unreadable);
+                    decisions.unreadable_and_refused = result.err().and_then(unreadable);
                     let free = if result.is_ok() { rewritten.replace(out) } else { Some(out) };
-                    scratch.recycle(free.unwrap_or_default());
+                    scratch.recycle_payload_buffer(free.unwrap_or_default());
                 }
             }
-            if decisions.refused.is_some() {
+            if decisions.unreadable_and_refused.is_some() {
                 break;
             }
         }
         None
     }
 
+    /// Records that `transform` cannot read the payload, and whether the message is refused for it.
+    fn note_unreadable(
+        &self,
+        decisions: &mut TransformDecisions<'_>,
+        transform: &Transform,
+        cause: ScanError,
+    ) {
+        decisions.unreadable_and_refused = refusal_for_unreadable(&self.plan, transform, cause);
+        decisions.unreadable_but_passed.get_or_insert(UnreadablePayload::new(transform, cause));
+    }
+
     /// Whether a transform may remove this column of a row.
-    fn removes(&self, column: &str) -> bool {
+    fn may_remove_column(&self, column: &str) -> bool {
         self.plan.transforms.iter().any(|transform| {
             let Transform::Fields(FieldTransform { edit, .. }) = transform else { return false };
             matches!(edit, Edit::Object(object) | Edit::Objects(object)
-                if fields::removes(object, column))
+                if fields::may_remove_column(object, column))
         })
     }
 
-    fn parts<'a>(&self, payload: &'a [u8], headers: &'a [u8]) -> MessageParts<'a> {
-        MessageParts { payload, headers, has_forms: self.plan.has_forms }
+    fn message_parts<'a>(&self, payload: &'a [u8], headers: &'a [u8]) -> MessageParts<'a> {
+        MessageParts { payload, headers, may_be_web_form: self.plan.has_forms }
     }
 
     /// Describes the field or header that the `route` transform reads, with its value in this
     /// message, for an operator.
-    fn describe_field(&self, payload: &[u8], headers: &[u8]) -> Option<String> {
+    fn describe_routing_field(&self, payload: &[u8], headers: &[u8]) -> Option<String> {
         let selector = self.plan.route()?.topic.as_ref()?;
-        let value =
-            self.parts(payload, headers).select(selector, &mut JsonScanner::default()).ok()?;
+        let value = self
+            .message_parts(payload, headers)
+            .read_selected_value(selector, &mut JsonScanner::default())
+            .ok()?;
         Some(format!("{selector} = {}", value.map_or("NULL".to_owned(), |value| value.to_string())))
     }
 
     /// Applies a `route` transform, which chooses the destination, the partition key or both.
-    fn apply_route<'t>(
+    fn apply_route_transform<'t>(
         &'t self,
         transform: &Transform,
         parts: MessageParts<'_>,
@@ -302,11 +336,11 @@ impl Transforms {
         mut observe: impl FnMut(TransformOutcome<'_>),
     ) {
         let [topic, key] = transform.selectors();
-        let mut select = |selector: &Selector| parts.select(selector, scanner);
+        let mut select = |selector: &Selector| parts.read_selected_value(selector, scanner);
         match topic.map(&mut select) {
             Some(Ok(Some(value))) => {
-                let mapped = self.mapped.get(&*value.text);
-                decisions.route = mapped.or(self.unmapped.as_ref());
+                let mapped = self.routes_by_value.get(&*value.text);
+                decisions.chosen_route = mapped.or(self.route_for_unmapped_value.as_ref());
                 observe(mapped.map_or(TransformOutcome::Unmapped(&value), |_| {
                     TransformOutcome::Mapped(&value)
                 }));
@@ -314,13 +348,14 @@ impl Transforms {
             Some(Ok(None)) => observe(TransformOutcome::NoValue),
             Some(Err(cause)) => observe(TransformOutcome::Unreadable(cause)),
             None if matches!(transform, Transform::Route(_)) => {
-                decisions.route = self.unmapped.as_ref();
+                decisions.chosen_route = self.route_for_unmapped_value.as_ref();
             }
             None => {}
         }
         if let Some(key) = key {
             let value = select(key).unwrap_or_default();
-            decisions.key = value.as_ref().map(|value| partition::hash(&value.text).to_le_bytes());
+            decisions.partition_key_hash =
+                value.as_ref().map(|value| partition::hash(&value.text).to_le_bytes());
             observe(TransformOutcome::Key(value.as_ref()));
         }
     }
@@ -329,15 +364,15 @@ impl Transforms {
 /// Decides whether a payload that the transform `failed` cannot read is refused, and by which
 /// transform. After a failed split or unwrap, a later transform that removes fields would look for
 /// them in the wrong place, so its `on_unreadable` applies too.
-pub(super) fn refusal(
+pub(super) fn refusal_for_unreadable(
     plan: &DeliveryPlan,
     failed: &Transform,
     cause: ScanError,
-) -> Option<Unreadable> {
+) -> Option<UnreadablePayload> {
     let refuses =
         |transform: &Transform| matches!(transform, Transform::Fields(fields) if fields.refuses);
     if refuses(failed) || matches!(cause, ScanError::TooManyElements(_)) {
-        return Some(Unreadable::new(failed, cause));
+        return Some(UnreadablePayload::new(failed, cause));
     }
     // A source has at most one transform of each of these two kinds.
     let is_failed: fn(&Transform) -> bool = match failed {
@@ -347,7 +382,7 @@ pub(super) fn refusal(
     };
     let mut later = plan.transforms.iter().skip_while(|other| !is_failed(other));
     let removal = later.find(|&other| other.is_removal() && refuses(other))?;
-    Some(Unreadable::new(removal, cause))
+    Some(UnreadablePayload::new(removal, cause))
 }
 
 fn is_unwrap(transform: &Transform) -> bool {
@@ -355,28 +390,28 @@ fn is_unwrap(transform: &Transform) -> bool {
 }
 
 /// The text that the route transform reads in a message with this payload and these user headers.
-pub(super) fn selected_text(
+pub(super) fn routing_value_text(
     plan: &DeliveryPlan,
     selector: &Selector,
     payload: &[u8],
     headers: &[u8],
 ) -> Option<Vec<u8>> {
-    let parts = MessageParts { payload, headers, has_forms: plan.has_forms };
-    Some(parts.select(selector, &mut JsonScanner::default()).ok()??.text.into_owned())
+    let parts = MessageParts { payload, headers, may_be_web_form: plan.has_forms };
+    Some(parts.read_selected_value(selector, &mut JsonScanner::default()).ok()??.text.into_owned())
 }
 
 /// The JSON object `json` without white space between its members, and without those in `names`.
-pub(super) fn without_fields(json: &str, names: &[String]) -> String {
-    without_members(json, |name| names.iter().any(|other| other == name))
+pub(super) fn json_without_fields(json: &str, names: &[String]) -> String {
+    json_without_members(json, |name| names.iter().any(|other| other == name))
 }
 
-fn without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
+fn json_without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
     let (mut scanner, mut buffers, mut out) = Default::default();
     let Ok(Some(mut object)) = JsonObject::parse(json.as_bytes(), &mut scanner, &mut buffers)
     else {
         return json.to_owned();
     };
-    let _ = object.rewrite(|name, _, _| {
+    let _ = object.rewrite_members(|name, _, _| {
         Ok(if is_named(name) { ValueChange::Remove } else { ValueChange::Keep })
     });
     object.write(&mut out);
@@ -384,26 +419,34 @@ fn without_members(json: &str, is_named: impl Fn(&str) -> bool) -> String {
 }
 
 /// The text of the member `name` of the JSON object `json`, as it is written.
-pub(super) fn field_text<'j>(json: &'j str, name: &String) -> Option<&'j str> {
-    let found =
-        JsonScanner::default().find(json.as_bytes(), slice::from_ref(name), Nesting::Unlimited);
+pub(super) fn json_field_text<'j>(json: &'j str, name: &String) -> Option<&'j str> {
+    let found = JsonScanner::default().value_at_path(
+        json.as_bytes(),
+        slice::from_ref(name),
+        JsonDepthLimit::Unlimited,
+    );
     std::str::from_utf8(found.ok()??).ok()
 }
 
 /// Applies a field transform, and returns the new payload if it differs.
-fn edit(
+fn apply_field_transform(
     transform: &FieldTransform,
     payload: &[u8],
     identity: (u128, u64),
     scratch: &mut TransformBuffers,
 ) -> Result<Option<Vec<u8>>, ScanError> {
-    let mut out = scratch.take_buffer();
-    let TransformBuffers { scanner, objects: buffers, .. } = scratch;
-    let mut editor = FieldEditor { scanner, buffers, identity, size: payload.len() };
-    let change = editor.edit(&transform.edit, payload, &mut out);
+    let mut out = scratch.take_payload_buffer();
+    let TransformBuffers { scanner, spare_object_buffers: buffers, .. } = scratch;
+    let mut editor = FieldEditor {
+        scanner,
+        spare_object_buffers: buffers,
+        message_id_and_origin_us: identity,
+        original_payload_len: payload.len(),
+    };
+    let change = editor.edit_payload(&transform.edit, payload, &mut out);
     if change == Ok(ValueChange::Replace) {
         return Ok(Some(out));
     }
-    scratch.recycle(out);
+    scratch.recycle_payload_buffer(out);
     change.map(|_| None)
 }

@@ -13,22 +13,22 @@ use serde::de::IgnoredAny;
 use super::encode::AvroMismatch;
 use crate::config::JsonType;
 
-/// The deepest nesting of a field's value under [`Nesting::Limited`]. This is the fixed limit of
-/// the JSON parser, the crate `jiter`.
-pub(super) const MAX_DEPTH: usize = 200;
+/// The deepest nesting of a field's value under [`JsonDepthLimit::Limited`]. This is the fixed
+/// limit of the JSON parser, the crate `jiter`.
+pub(super) const MAX_JSON_DEPTH: usize = 200;
 /// The most nested arrays that the path of an edit may pass through. Each costs a level of
 /// recursion and another scan.
-pub(super) const MAX_ARRAYS: usize = 32;
+pub(super) const MAX_NESTED_ARRAYS: usize = 32;
 /// The most bytes that nested edits may add to a payload. An edit sets its value in every element
 /// of an array, so the growth has no other bound.
-pub(super) const MAX_GROWTH: usize = 16 << 20;
+pub(super) const MAX_PAYLOAD_GROWTH_BYTES: usize = 16 << 20;
 
 /// Why a transform cannot read a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ScanError {
     #[error("the payload is not JSON (at byte {0})")]
     Malformed(usize),
-    #[error("the payload has a value that is nested more than {MAX_DEPTH} levels deep")]
+    #[error("the payload has a value that is nested more than {MAX_JSON_DEPTH} levels deep")]
     TooDeep,
     #[error("the payload has text that is not Unicode")]
     NotText,
@@ -44,17 +44,17 @@ pub(crate) enum ScanError {
     Encoded,
     #[error("a key along a path is not Unicode text")]
     BadKey,
-    #[error("a path leads through more than {MAX_ARRAYS} arrays")]
+    #[error("a path leads through more than {MAX_NESTED_ARRAYS} arrays")]
     TooManyArrays,
-    #[error("the edits add more than {} MiB to the payload", MAX_GROWTH >> 20)]
+    #[error("the edits add more than {} MiB to the payload", MAX_PAYLOAD_GROWTH_BYTES >> 20)]
     TooMuchGrowth,
     #[error("it makes more than {0} messages")]
     TooManyElements(usize),
 }
 
-/// Whether a scan refuses a value that is nested deeper than [`MAX_DEPTH`].
+/// Whether a scan refuses a value that is nested deeper than [`MAX_JSON_DEPTH`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Nesting {
+pub(super) enum JsonDepthLimit {
     Limited,
     /// Any depth is accepted. Edits use this, so that a deep value in one field cannot prevent the
     /// removal of another field.
@@ -65,50 +65,50 @@ pub(super) enum Nesting {
 #[derive(Debug)]
 pub(super) struct JsonMember {
     /// The range of the unescaped name in the caller's buffer of names.
-    pub name: Range<usize>,
+    pub unescaped_name_range: Range<usize>,
     /// The range of the key as it is written in the JSON text, including its colon.
-    pub key: Range<usize>,
-    pub value: Range<usize>,
+    pub raw_key_range: Range<usize>,
+    pub value_range: Range<usize>,
 }
 
 /// A JSON scanner that keeps its buffer for unescaped strings between payloads.
 #[derive(Debug, Default)]
 pub(super) struct JsonScanner {
-    tape: Vec<u8>,
+    unescape_buffer: Vec<u8>,
 }
 
 impl JsonScanner {
     /// The JSON text of the value at `path`, which leads through objects only. The whole of `json`
     /// must be well-formed.
-    pub fn find<'j>(
+    pub fn value_at_path<'j>(
         &mut self,
         json: &'j [u8],
         path: &[String],
-        nesting: Nesting,
+        nesting: JsonDepthLimit,
     ) -> Result<Option<&'j [u8]>, ScanError> {
-        Ok(self.locate(json, path, nesting)?.map(|value| &json[value]))
+        Ok(self.range_at_path(json, path, nesting)?.map(|value| &json[value]))
     }
 
-    /// Like [`JsonScanner::find`], but returns the value's byte range in `json`.
-    pub fn locate(
+    /// Like [`JsonScanner::value_at_path`], but returns the value's byte range in `json`.
+    pub fn range_at_path(
         &mut self,
         json: &[u8],
         path: &[String],
-        nesting: Nesting,
+        nesting: JsonDepthLimit,
     ) -> Result<Option<Range<usize>>, ScanError> {
-        self.scan(json, nesting, |cursor| cursor.find(path))
+        self.scan_with_cursor(json, nesting, |cursor| cursor.range_at_path(path))
     }
 
     /// Calls `found` with the byte range of each element of the array `json`.
-    pub fn elements(
+    pub fn for_each_array_element(
         &mut self,
         json: &[u8],
         mut found: impl FnMut(Range<usize>),
     ) -> Result<(), ScanError> {
-        self.scan(json, Nesting::Unlimited, |cursor| {
+        self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
             let mut next = cursor.jiter.next_array()?;
             while next.is_some() {
-                found(cursor.skip()?);
+                found(cursor.skip_value()?);
                 next = cursor.jiter.array_step()?;
             }
             Ok(())
@@ -117,26 +117,30 @@ impl JsonScanner {
 
     /// Passes each member of an object to `found`, and appends its unescaped name to `names`.
     /// Returns whether `json` is an object.
-    pub fn members(
+    pub fn for_each_object_member(
         &mut self,
         json: &[u8],
         names: &mut String,
         mut found: impl FnMut(JsonMember),
     ) -> Result<bool, ScanError> {
-        self.scan(json, Nesting::Unlimited, |cursor| {
+        self.scan_with_cursor(json, JsonDepthLimit::Unlimited, |cursor| {
             if cursor.jiter.peek()? != Peek::Object {
-                return cursor.skip().map(|_| false);
+                return cursor.skip_value().map(|_| false);
             }
-            let mut end = cursor.position();
+            let mut end = cursor.byte_offset();
             let mut next = cursor.jiter.known_object()?;
             while let Some(key) = next {
                 let name = names.len()..names.len() + key.len();
                 names.push_str(key);
-                let value = cursor.skip()?;
+                let value = cursor.skip_value()?;
                 let separator = json[end..].iter().take_while(|byte| **byte != b'"').count();
                 let key = end + separator..value.start;
                 end = value.end;
-                found(JsonMember { name, key, value });
+                found(JsonMember {
+                    unescaped_name_range: name,
+                    raw_key_range: key,
+                    value_range: value,
+                });
                 next = cursor.jiter.next_key()?;
             }
             Ok(true)
@@ -144,29 +148,41 @@ impl JsonScanner {
     }
 
     /// Calls `read` with the unescaped text of `value`, if that is a JSON string of Unicode text.
-    pub fn with_string<T>(&mut self, value: &[u8], read: impl FnOnce(&str) -> T) -> Option<T> {
-        self.scan(value, Nesting::Limited, |cursor| cursor.jiter.next_str().map(read)).ok()
+    pub fn with_unescaped_string<T>(
+        &mut self,
+        value: &[u8],
+        read: impl FnOnce(&str) -> T,
+    ) -> Option<T> {
+        self.scan_with_cursor(value, JsonDepthLimit::Limited, |cursor| {
+            cursor.jiter.next_str().map(read)
+        })
+        .ok()
     }
 
     /// The capacity of the buffer for unescaped strings, in bytes.
     pub fn capacity(&self) -> usize {
-        self.tape.capacity()
+        self.unescape_buffer.capacity()
     }
 
-    fn scan<'j, T>(
+    fn scan_with_cursor<'j, T>(
         &mut self,
         json: &'j [u8],
-        nesting: Nesting,
+        nesting: JsonDepthLimit,
         read: impl FnOnce(&mut JsonCursor<'j>) -> Result<T, JiterError>,
     ) -> Result<T, ScanError> {
         let text = without_byte_order_mark(json);
-        let jiter = Jiter::with_tape(text, take(&mut self.tape));
-        let mut cursor = JsonCursor { json, offset: json.len() - text.len(), jiter, nesting };
+        let jiter = Jiter::with_tape(text, take(&mut self.unescape_buffer));
+        let mut cursor = JsonCursor {
+            json,
+            parser_start_offset: json.len() - text.len(),
+            jiter,
+            depth_limit: nesting,
+        };
         let result = read(&mut cursor).and_then(|found| cursor.jiter.finish().map(|()| found));
-        self.tape = cursor.jiter.into_tape();
-        result.map_err(|error| match is_too_deep(&error) && nesting == Nesting::Limited {
+        self.unescape_buffer = cursor.jiter.into_tape();
+        result.map_err(|error| match is_too_deep(&error) && nesting == JsonDepthLimit::Limited {
             true => ScanError::TooDeep,
-            false => ScanError::Malformed(cursor.offset + error.index),
+            false => ScanError::Malformed(cursor.parser_start_offset + error.index),
         })
     }
 }
@@ -175,30 +191,30 @@ impl JsonScanner {
 struct JsonCursor<'j> {
     json: &'j [u8],
     /// Where the input of `jiter` begins in `json`.
-    offset: usize,
+    parser_start_offset: usize,
     jiter: Jiter<'j>,
-    nesting: Nesting,
+    depth_limit: JsonDepthLimit,
 }
 
 impl JsonCursor<'_> {
-    fn position(&self) -> usize {
-        self.offset + self.jiter.current_index()
+    fn byte_offset(&self) -> usize {
+        self.parser_start_offset + self.jiter.current_index()
     }
 
     /// Consumes one value, and returns the range of what it has at `path`. The recursion is bounded
     /// by the length of `path`, however deep the payload is.
-    fn find(&mut self, path: &[String]) -> Result<Option<Range<usize>>, JiterError> {
-        let Some((name, rest)) = path.split_first() else { return self.skip().map(Some) };
+    fn range_at_path(&mut self, path: &[String]) -> Result<Option<Range<usize>>, JiterError> {
+        let Some((name, rest)) = path.split_first() else { return self.skip_value().map(Some) };
         if self.jiter.peek()? != Peek::Object {
-            return self.skip().map(|_| None);
+            return self.skip_value().map(|_| None);
         }
         let mut found = None;
         let mut next = self.jiter.known_object()?;
         while let Some(key) = next {
             if key == name {
-                found = self.find(rest)?;
+                found = self.range_at_path(rest)?;
             } else {
-                self.skip()?;
+                self.skip_value()?;
             }
             next = self.jiter.next_key()?;
         }
@@ -207,25 +223,25 @@ impl JsonCursor<'_> {
 
     /// Consumes one value and returns its byte range.
     #[inline]
-    fn skip(&mut self) -> Result<Range<usize>, JiterError> {
+    fn skip_value(&mut self) -> Result<Range<usize>, JiterError> {
         let peek = self.jiter.peek()?;
-        let start = self.position();
-        self.jiter.known_skip(peek).or_else(|error| self.skip_refused(start, error))?;
-        Ok(start..self.position())
+        let start = self.byte_offset();
+        self.jiter.known_skip(peek).or_else(|error| self.skip_value_with_serde(start, error))?;
+        Ok(start..self.byte_offset())
     }
 
     /// Skips a value that jiter has refused, using serde_json, which does not recurse either. jiter
     /// refuses some well-formed values that a Postgres row can contain: deep ones, numbers of
     /// thousands of digits, and lone surrogates.
     #[cold]
-    fn skip_refused(&mut self, start: usize, error: JiterError) -> Result<(), JiterError> {
-        if is_too_deep(&error) && self.nesting == Nesting::Limited {
+    fn skip_value_with_serde(&mut self, start: usize, error: JiterError) -> Result<(), JiterError> {
+        if is_too_deep(&error) && self.depth_limit == JsonDepthLimit::Limited {
             return Err(error);
         }
         let mut values = serde_json::Deserializer::from_slice(&self.json[start..]).into_iter();
         let Some(Ok(IgnoredAny)) = values.next() else { return Err(error) };
-        self.offset = start + values.byte_offset();
-        self.jiter = Jiter::new(&self.json[self.offset..]);
+        self.parser_start_offset = start + values.byte_offset();
+        self.jiter = Jiter::new(&self.json[self.parser_start_offset..]);
         Ok(())
     }
 }
@@ -239,8 +255,8 @@ fn without_byte_order_mark(json: &[u8]) -> &[u8] {
 }
 
 /// The type of a whole payload, if it is well-formed.
-pub(super) fn type_of_payload(json: &[u8]) -> JsonType {
-    type_of(without_byte_order_mark(json).trim_ascii_start())
+pub(super) fn json_type_of_payload(json: &[u8]) -> JsonType {
+    json_type_of(without_byte_order_mark(json).trim_ascii_start())
 }
 
 /// Whether a value is a string that begins like a JSON object, or like an array of objects.
@@ -251,7 +267,7 @@ pub(super) fn is_json_in_string(value: &[u8]) -> bool {
 }
 
 /// The type of a well-formed value.
-pub(super) fn type_of(value: &[u8]) -> JsonType {
+pub(super) fn json_type_of(value: &[u8]) -> JsonType {
     match value.first() {
         Some(b'"') => JsonType::String,
         Some(b'{') => JsonType::Object,

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use fastrand::Rng;
 use serde_json::{Value, json};
 
-use super::scan::MAX_DEPTH;
+use super::scan::MAX_JSON_DEPTH;
 use super::*;
 use crate::config::{Config, SystemSecrets};
 use crate::fanout::admission::Reason;
@@ -83,10 +83,10 @@ impl Rig {
     fn send(&mut self, message: Bytes<'_>) -> (String, Vec<u8>) {
         let Rig { producer, route } = self;
         let Ok(mut prepared) =
-            TransformedMessage::new(route, message, &mut producer.scratch, |_, _| {});
-        let (route, mut payload) = (prepared.route, Vec::new());
+            TransformedMessage::new(route, message, &mut producer.transform_buffers, |_, _| {});
+        let (route, mut payload) = (prepared.route_after_transforms, Vec::new());
         (&mut prepared).write_payload(&mut payload, &[]).unwrap();
-        prepared.recycle(&mut producer.scratch);
+        prepared.recycle_buffers(&mut producer.transform_buffers);
         let topic = match producer.route(route, &message) {
             Routed::Destination(dest, _) => {
                 producer.destinations()[dest.index()].topic.topic.to_string()
@@ -161,10 +161,10 @@ fn without_a_policy_the_default_takes_the_unmatched_and_without_a_default_they_w
 fn route_refuses_nesting_beyond_the_limit_and_an_edit_does_not() {
     let (mut route, mut delete) = (Rig::new(ROUTE), Rig::new("delete_fields.fields = [\"e\"]"));
     for (open, close) in [("[", "]"), ("{\"k\":", "}")] {
-        for depth in [MAX_DEPTH, MAX_DEPTH + 1, 1_000_000] {
+        for depth in [MAX_JSON_DEPTH, MAX_JSON_DEPTH + 1, 1_000_000] {
             let value = format!("{}1{}", open.repeat(depth), close.repeat(depth));
             let payload = format!(r#"{{"e":{{"type":"a"}},"x":{value}}}"#);
-            let is_read = depth <= MAX_DEPTH;
+            let is_read = depth <= MAX_JSON_DEPTH;
             assert_eq!(route.topic(&payload), if is_read { "A" } else { "held" });
             assert_eq!(delete.edit(&payload), format!(r#"{{"x":{value}}}"#));
         }
@@ -304,7 +304,7 @@ fn a_message_too_large_to_route_follows_the_admission_policy() {
             ));
             let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
             let Ok(()) = batch.append(&rig.route, Bytes(1, b"huge"));
-            batch.refuse(&rig.route, Bytes(2, b""), 1 << 30);
+            batch.refuse_oversized(&rig.route, Bytes(2, b""), 1 << 30);
             assert_eq!(rig.producer.counters().rejected.rejected[Reason::TooLarge.index()], 2);
             assert_eq!(rig.unmatched(), [0; 3]);
             if held == 0 {
@@ -323,9 +323,9 @@ fn a_list_is_admitted_and_written_as_its_messages_would_be_one_by_one() {
         let [mut all, mut each] = [(); 2].map(|()| Rig::new(&format!("{ROUTE}{edit}")));
         let mut batch = BatchWriter::new(&mut all.producer, usize::MAX, false);
         let with_text = list.into_iter().chain([Bytes(6, b"text")]);
-        let refusal = batch.admit_all(&all.route, with_text).err().unwrap();
-        assert_eq!((refusal.index, refusal.reason), (2, None));
-        let admitted = batch.admit_all(&all.route, list.into_iter()).unwrap();
+        let refusal = batch.admit_all_or_none(&all.route, with_text).err().unwrap();
+        assert_eq!((refusal.refused_message_index, refusal.reason), (2, None));
+        let admitted = batch.admit_all_or_none(&all.route, list.into_iter()).unwrap();
         assert_eq!(admitted.destinations().len(), 2);
         let Ok(()) = batch.append_admitted(&all.route, list.into_iter(), admitted);
         let mut batch = BatchWriter::new(&mut each.producer, usize::MAX, false);
@@ -484,7 +484,7 @@ fn the_elements_of_another_array_have_other_positions() {
         let message = Bytes(2, br#"{"x":[1,1],"y":[2,1]}"#);
         let Ok(mut it) = TransformedMessage::new(&rig.route, message, &mut scratch, |_, _| {});
         let first = SourceMessage::position(&mut &mut it);
-        assert!(it.next_element(&mut scratch, |_, _| {}));
+        assert!(it.advance_to_next_element(&mut scratch, |_, _| {}));
         (first, SourceMessage::position(&mut &mut it))
     };
     let (x, y) = (positions("x"), positions("y"));

@@ -3,7 +3,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{FirstRecord, LastRecord, Run, SMALL_RECORD};
+use super::{Run, SMALL_RECORD, TrailingRecord, UnsentRecord};
 use crate::iggy_wire::blob::BATCH_HEADER_LEN;
 use crate::iggy_wire::check::{CheckedRecord, RecordChecker};
 use crate::iggy_wire::checksum::Lanes;
@@ -67,9 +67,9 @@ pub(crate) struct Scan {
     index: RunIndex,
     /// The index in [`RunIndex::lanes`] at which the entries of the next record will begin.
     lanes_at: usize,
-    first: Option<FirstRecord>,
-    last: Option<LastRecord>,
-    second_last: Option<LastRecord>,
+    first: Option<UnsentRecord>,
+    last: Option<TrailingRecord>,
+    second_last: Option<TrailingRecord>,
     /// The offset after the last indexed record. `end` is the position in the reply at which that
     /// record ends.
     next_offset: u64,
@@ -128,7 +128,7 @@ impl Scan {
         let entry =
             RecordEntry { origin_timestamp, count, max_timestamp_delta, len: short_len, lanes_at };
         match self.first {
-            None => self.first = Some(FirstRecord::new(first_offset, entry, 0)),
+            None => self.first = Some(UnsentRecord::new(first_offset, entry, 0)),
             Some(_) => self.index.later.push(entry),
         }
         let frame = len - record.last;
@@ -144,8 +144,13 @@ impl Scan {
         }
         let count = record.first_delta.saturating_add(count);
         let len = BATCH_HEADER_LEN + len;
-        self.second_last =
-            self.last.replace(LastRecord { first_offset, count, origin_timestamp, len, frame });
+        self.second_last = self.last.replace(TrailingRecord {
+            first_offset,
+            message_count: count,
+            origin_timestamp,
+            len_with_header: len,
+            last_frame_len: frame,
+        });
         self.next_offset = record.next_offset();
         self.end = record.frames.end;
     }
@@ -185,7 +190,14 @@ impl Polled {
             records.try_into_mut().unwrap_or_else(|shared| BytesMut::from(shared.as_ref()));
         bytes.truncate(end);
         bytes.advance(BATCH_HEADER_LEN);
-        Ok(Some(Run { bytes, front, index, next_offset, last, second_last }))
+        Ok(Some(Run {
+            unsent_bytes: bytes,
+            first_record: front,
+            record_index: index,
+            next_offset,
+            last_record: last,
+            second_last_record: second_last,
+        }))
     }
 }
 
@@ -248,7 +260,7 @@ mod tests {
             let scanned = Box::new(scan_in_pieces(&polled.records, &mut rng).unwrap());
             let frames = polled.records[BATCH_HEADER_LEN..].as_ptr();
             let run = polled.take_scanned(Verify::Full, Some(scanned)).unwrap().unwrap();
-            assert_eq!(run.bytes.as_ptr(), frames, "the reply is not copied");
+            assert_eq!(run.unsent_bytes.as_ptr(), frames, "the reply is not copied");
             assert_eq!(sent(run, offset, most), whole, "seed {seed}");
             assert_eq!(unverified, whole, "seed {seed}");
             let count = |batch| record::scan(batch, Verify::Full).unwrap()[0].count();

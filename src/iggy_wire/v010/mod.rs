@@ -14,7 +14,8 @@ pub(crate) use self::request::{BindSecret, Fetch, PollLimits};
 use super::command::{Reply, Request};
 use super::decode::{self, Expect, outcome};
 use super::encode::{
-    self, Credentials, Draft, Envelope, Outgoing, POLL_CONSUMER_ID, SDK_NAME, head,
+    self, Credentials, Envelope, Outgoing, POLL_CONSUMER_ID, SDK_NAME, UnfinishedRequest,
+    buffer_with_blank_header,
 };
 use super::error::{ServerError, WireError};
 use super::frame::{HEADER_LEN, OP_NON_REPLICATED, OP_REGISTER, ReplyHeader};
@@ -68,10 +69,10 @@ pub(crate) fn encode(
     stamps: Stamps,
     limits: PollLimits,
 ) -> Result<Outgoing, WireError> {
-    let mut draft = encode::draft(request)?;
+    let mut draft = encode::encode_request_body(request)?;
     if matches!(request, Request::Poll { .. }) {
-        draft.code = request::POLL_CODE;
-        request::put_poll_limits(&mut draft.head, &limits);
+        draft.command_code = request::POLL_CODE;
+        request::put_poll_limits(&mut draft.header_and_body, &limits);
     }
     seal(draft, stamps)
 }
@@ -88,7 +89,7 @@ pub(crate) fn encode_login(
         Credentials::Token(token) => (None, token),
     };
     request::put_login(&mut head, secret, user, password.expose())?;
-    seal(Draft::new(OP_REGISTER, 0, head), stamps).map(Outgoing::wiped)
+    seal(UnfinishedRequest::new(OP_REGISTER, 0, head), stamps).map(Outgoing::zeroed_on_drop)
 }
 
 /// Encodes a bind, which adds a socket to an existing session. Its buffer is overwritten with zeros
@@ -100,12 +101,12 @@ pub(crate) fn encode_bind(
 ) -> Result<Outgoing, WireError> {
     let mut head = handshake_head()?;
     request::put_bind(&mut head, secret, (envelope.client, envelope.session), watermark);
-    seal_read(request::BIND_CODE, head, envelope.into()).map(Outgoing::wiped)
+    seal_read(request::BIND_CODE, head, envelope.into()).map(Outgoing::zeroed_on_drop)
 }
 
 /// The frame that ends a session, on all its connections.
 pub(crate) fn encode_logout(stamps: Stamps) -> Result<Outgoing, WireError> {
-    seal(encode::draft(&Request::Logout)?, stamps)
+    seal(encode::encode_request_body(&Request::Logout)?, stamps)
 }
 
 /// The frame that asks for a partition's [`Route`].
@@ -114,7 +115,7 @@ pub(crate) fn encode_route(
     partition: u32,
     envelope: Envelope,
 ) -> Result<Outgoing, WireError> {
-    let mut head = head(0);
+    let mut head = buffer_with_blank_header(0);
     request::put_route(&mut head, stream, topic, partition)?;
     seal_read(request::ROUTE_CODE, head, envelope.into())
 }
@@ -122,14 +123,14 @@ pub(crate) fn encode_route(
 /// Encodes a fetch, whose reply [`reply::sections`] decodes. Each target names the incarnation of
 /// its partition, so the header names none.
 pub(crate) fn encode_fetch(fetch: &Fetch, stamps: Stamps) -> Result<Outgoing, WireError> {
-    let mut head = head(0);
+    let mut head = buffer_with_blank_header(0);
     request::put_fetch(&mut head, POLL_CONSUMER_ID, fetch)?;
     seal_read(request::FETCH_CODE, head, stamps)
 }
 
 /// The frame that cancels the waiting poll or fetch with this number. It has no reply.
 pub(crate) fn encode_cancel(envelope: Envelope) -> Result<Outgoing, WireError> {
-    seal_read(request::CANCEL_CODE, head(0), envelope.into())
+    seal_read(request::CANCEL_CODE, buffer_with_blank_header(0), envelope.into())
 }
 
 /// Like [`decode::decode`], for a request that was sent with `context`.
@@ -171,18 +172,18 @@ pub(crate) fn roster(payload: &[u8]) -> Result<Vec<Replica>, WireError> {
 }
 
 fn handshake_head() -> Result<BytesMut, WireError> {
-    let mut head = head(HANDSHAKE_ROOM);
+    let mut head = buffer_with_blank_header(HANDSHAKE_ROOM);
     request::put_prefix(&mut head, SDK_NAME, env!("CARGO_PKG_VERSION"))?;
     Ok(head)
 }
 
 fn seal_read(code: u32, head: BytesMut, stamps: Stamps) -> Result<Outgoing, WireError> {
-    seal(Draft::new(OP_NON_REPLICATED, code, head), stamps)
+    seal(UnfinishedRequest::new(OP_NON_REPLICATED, code, head), stamps)
 }
 
-pub(super) fn seal(mut draft: Draft, stamps: Stamps) -> Result<Outgoing, WireError> {
-    if let Some(header) = draft.head.first_chunk_mut::<HEADER_LEN>() {
+pub(super) fn seal(mut draft: UnfinishedRequest, stamps: Stamps) -> Result<Outgoing, WireError> {
+    if let Some(header) = draft.header_and_body.first_chunk_mut::<HEADER_LEN>() {
         stamps.context.write(header);
     }
-    draft.seal(stamps.envelope, stamps.stamp)
+    draft.finish_header(stamps.envelope, stamps.stamp)
 }

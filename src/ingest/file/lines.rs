@@ -221,7 +221,8 @@ impl Output<'_, '_> {
     fn refuse(&mut self, file: &Stamp<'_>, offset: u64, size: u64) -> Option<u64> {
         let line = Line { file, offset, bytes: &[] };
         let len = usize::try_from(size).unwrap_or(usize::MAX);
-        (self.batch.refuse_unrouted(self.route, line, len) == Disposition::Keep).then_some(size)
+        (self.batch.refuse_oversized_unrouted(self.route, line, len) == Disposition::Keep)
+            .then_some(size)
     }
 
     /// Takes the record of a container's log that follows the bytes `before`. Anything else is sent

@@ -305,7 +305,7 @@ impl Source for Files {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        (self.route, self.scan_at) = (Some(cx.batch.bind_fixed()), cx.now.mono);
+        (self.route, self.scan_at) = (Some(cx.batch.bind_tableless_route()), cx.now.mono);
         self.is_scanning = true;
         self.proceed(cx);
         Ok(())
@@ -336,7 +336,7 @@ impl Source for Files {
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        if self.route.is_none() || cx.batch.is_blocked() {
+        if self.route.is_none() || cx.batch.must_wait_for_acks() {
             return Ok(Polled::Idle);
         }
         self.flush_partials(cx);
@@ -433,7 +433,9 @@ impl Source for Files {
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some(done) = self.acked.pop_front_if(|it| it.batch < durable.below()) {
+        while let Some(done) =
+            self.acked.pop_front_if(|it| it.batch < durable.covers_batches_below())
+        {
             let entry = self.registry.entries.entry(done.serial);
             entry.and_modify(|it| it.durable = done.position.offset);
         }

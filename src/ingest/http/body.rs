@@ -7,7 +7,7 @@ use twox_hash::XxHash3_128;
 
 use super::{HttpReply, Submission};
 use crate::fanout::route::Columns;
-use crate::fanout::transform::max_messages;
+use crate::fanout::transform::max_messages_per_payload;
 use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::assemble::LeftOut;
 use crate::time::UnixMicros;
@@ -30,7 +30,7 @@ impl<'a> Messages<'a> {
         now: UnixMicros,
         rng: &mut fastrand::Rng,
     ) -> Result<Messages<'a>, HttpReply> {
-        let max = max_messages(submission.headers.len());
+        let max = max_messages_per_payload(submission.headers.len());
         match payloads(submission).count() {
             0 => return Err(HttpReply::Empty),
             count if count > max => {

@@ -36,8 +36,8 @@ use crate::config::http::HttpPlan;
 use crate::config::http::endpoints::EndpointPlan;
 use crate::fanout::admission::Reason;
 use crate::fanout::route::BoundRoute;
-use crate::fanout::transform::{ScanError, Unreadable, max_messages};
-use crate::fanout::writer::ListRefusal;
+use crate::fanout::transform::{ScanError, UnreadablePayload, max_messages_per_payload};
+use crate::fanout::writer::MessageListRefusal;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
@@ -199,12 +199,13 @@ impl Http {
             Ok(messages) => messages,
             Err(reply) => return self.finish(cx, id, reply),
         };
-        let admitted = match cx.batch.admit_all(route, messages.iter()) {
+        let admitted = match cx.batch.admit_all_or_none(route, messages.iter()) {
             Ok(admitted) => admitted,
             Err(refusal) => return self.finish(cx, id, refused(&refusal, submission.is_lines)),
         };
-        let max = max_messages(submission.headers.len());
-        let Some(count) = u32::try_from(admitted.messages()).ok().filter(|it| *it as usize <= max)
+        let max = max_messages_per_payload(submission.headers.len());
+        let Some(count) =
+            u32::try_from(admitted.message_count()).ok().filter(|it| *it as usize <= max)
         else {
             return self.finish(cx, id, too_many(max));
         };
@@ -225,7 +226,7 @@ impl Http {
         let (producer, reservations) = (batch.producer(), self.reserved.len());
         let has_recovered = self.acks.advance(
             now.mono,
-            |dest| producer.delivered_below(dest),
+            |dest| producer.first_undelivered_batch(dest),
             |id, messages| {
                 if reservations > 0 {
                     self.reserved.remove(&id);
@@ -262,7 +263,7 @@ impl Source for Http {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        (self.route, self.stopped) = (Some(cx.batch.bind_fixed()), None);
+        (self.route, self.stopped) = (Some(cx.batch.bind_tableless_route()), None);
         self.announce(cx);
         self.report_health(cx);
         cx.request(Action::Report(reason::RUNNING, String::new()));
@@ -295,7 +296,7 @@ impl Source for Http {
         let (waiting, now) = (self.submitted.len(), cx.now.mono);
         // Full buffers are a reason to wait only while an ack can be expected to make room. They
         // may be full of the very requests that wait here.
-        let is_blocked = cx.batch.is_blocked() && self.acks.all_stalled_at(now).is_some();
+        let is_blocked = cx.batch.must_wait_for_acks() && self.acks.all_stalled_at(now).is_some();
         while let Some(request) = self.submitted.pop_front_if(|_| !is_blocked) {
             self.append(cx, &route, request);
             if cx.batch.should_yield() {
@@ -383,20 +384,26 @@ fn too_many(max: usize) -> HttpReply {
 }
 
 /// A full table of destinations and an open circuit are the operator's problem, not the sender's.
-fn refused(refusal: &ListRefusal, is_lines: bool) -> HttpReply {
-    let subject = match is_lines || refusal.index > 0 {
-        true => format!("message {} of the body", refusal.index + 1),
+fn refused(refusal: &MessageListRefusal, is_lines: bool) -> HttpReply {
+    let subject = match is_lines || refusal.refused_message_index > 0 {
+        true => format!("message {} of the body", refusal.refused_message_index + 1),
         false => "the message".to_owned(),
     };
     match refusal.unreadable {
-        Some(Unreadable { cause: ScanError::TooManyElements(max), .. }) => return too_many(max),
+        Some(UnreadablePayload { cause: ScanError::TooManyElements(max), .. }) => {
+            return too_many(max);
+        }
         Some(why) => return HttpReply::Refused(format!("{subject} is refused, because {why}")),
         None => {}
     }
     let Some(reason) = refusal.reason else {
         let text = "it is not JSON, lacks the routing field or header, or has a value that is not \
                     mapped";
-        let field = refusal.field.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+        let field = refusal
+            .routing_field_description
+            .as_ref()
+            .map(|it| format!(" ({it})"))
+            .unwrap_or_default();
         return HttpReply::Refused(format!("{subject} has no destination: {text}{field}"));
     };
     let why = match reason {
@@ -408,7 +415,8 @@ fn refused(refusal: &ListRefusal, is_lines: bool) -> HttpReply {
         Reason::PartitionIdOutOfRange => "its topic has no such partition",
         Reason::TooLarge => "the message is too large for Iggy",
     };
-    let field = refusal.field.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
+    let field =
+        refusal.routing_field_description.as_ref().map(|it| format!(", {it}")).unwrap_or_default();
     let code = reason.as_str();
     let text = format!("the destination of {subject} is not admitted: {why} ({code}){field}");
     match reason {

@@ -192,8 +192,8 @@ impl Source for RoutedMirror {
         self.drop_input();
         self.upstream = UpstreamSession::new(self.plan.clone(), &mut self.position);
         let routes = self.plan.topics.iter().map(|topic| match self.plan.keeps_topics {
-            true => cx.batch.bind_own(&topic.downstream, None),
-            false => cx.batch.bind_fixed(),
+            true => cx.batch.bind_to_named_destination(&topic.downstream, None),
+            false => cx.batch.bind_tableless_route(),
         });
         self.routes = Some(routes.collect());
         if self.starts == Starts::Saving {
@@ -229,7 +229,7 @@ impl Source for RoutedMirror {
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         self.proceed(cx);
         let (Some(routes), RequestStage::Received(page), false) =
-            (&self.routes, &mut self.stage, cx.batch.is_blocked())
+            (&self.routes, &mut self.stage, cx.batch.must_wait_for_acks())
         else {
             return Ok(Polled::Idle);
         };
@@ -325,7 +325,9 @@ impl Source for RoutedMirror {
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some((_, shown)) = self.unsaved.pop_front_if(|(id, _)| *id < durable.below()) {
+        while let Some((_, shown)) =
+            self.unsaved.pop_front_if(|(id, _)| *id < durable.covers_batches_below())
+        {
             self.durable = shown;
         }
         cx.request(Action::Committed(Ok(())));

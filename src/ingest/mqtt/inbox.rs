@@ -69,9 +69,11 @@ impl Inbox {
 
     pub fn start(&mut self, cx: &mut SourceCtx<'_>) {
         let all = self.plan.subscriptions.iter().enumerate();
-        let bound = all.filter_map(|(at, it)| Some((at, cx.batch.bind_own(it.to.as_ref()?, None))));
+        let bound = all.filter_map(|(at, it)| {
+            Some((at, cx.batch.bind_to_named_destination(it.to.as_ref()?, None)))
+        });
         self.routes = bound.collect();
-        self.fallback = Some(cx.batch.bind_fixed());
+        self.fallback = Some(cx.batch.bind_tableless_route());
         // Iggy replaces the id 0, which this range never reaches.
         self.last_id = cx.rng.u128(..u128::MAX - u128::from(u64::MAX));
     }
@@ -93,7 +95,7 @@ impl Inbox {
     /// A broker sends only so many messages without an acknowledgement, so no batch lingers.
     /// Batches that queue up behind a send are merged into the next one.
     pub fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        if self.waiting.is_empty() || cx.batch.is_blocked() {
+        if self.waiting.is_empty() || cx.batch.must_wait_for_acks() {
             return Ok(Polled::Idle);
         }
         while let Some(publish) = self.waiting.pop_front() {
@@ -134,7 +136,7 @@ impl Inbox {
                 let (name, limit) = (name(), plan.max_packet_bytes);
                 let seen =
                     format!("too_large: {name} has {size} bytes, and max_packet_bytes is {limit}");
-                if cx.batch.refuse_unrouted(route, message, *size) == Disposition::Keep {
+                if cx.batch.refuse_oversized_unrouted(route, message, *size) == Disposition::Keep {
                     return Err(SourceError::BadMessage(reason::PACKET_TOO_LARGE, seen));
                 }
                 seen

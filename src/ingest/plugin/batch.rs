@@ -65,14 +65,15 @@ impl Batch {
 
     /// Appends messages until the feed says to yield.
     pub fn append(&mut self, cx: &mut SourceCtx<'_>) {
-        let (usual, at) = (cx.batch.bind_fixed(), cx.now.wall.0);
+        let (usual, at) = (cx.batch.bind_tableless_route(), cx.now.wall.0);
         for _ in 0..MAX_STEP {
             let Some(message) = self.messages.pop_front() else { return };
             self.held -= size(&message);
             let key = message.destination.as_ref().and_then(|to| key_of(&to.partitioning));
             let own = message.destination.as_ref().map(|to| {
                 let name = TopicName::new(&to.stream, &to.topic);
-                cx.batch.bind_own(&name, key.as_ref().map(|(encoding, _)| *encoding))
+                cx.batch
+                    .bind_to_named_destination(&name, key.as_ref().map(|(encoding, _)| *encoding))
             });
             let number = self.end.messages - self.messages.len() as u64 - 1;
             let place = (self.end.seed.unwrap_or(0), number);

@@ -354,7 +354,7 @@ impl Source for Plugin {
             }
             return Ok(Polled::Idle);
         }
-        if cx.batch.is_blocked() && !batch.awaits_seal() {
+        if cx.batch.must_wait_for_acks() && !batch.awaits_seal() {
             return Ok(Polled::Idle);
         }
         batch.append(cx);
@@ -405,7 +405,7 @@ impl Source for Plugin {
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
         let last = self.batch.as_ref().filter(|batch| batch.is_acked).and_then(|batch| batch.last);
-        if last.is_none_or(|last| last >= durable.below()) {
+        if last.is_none_or(|last| last >= durable.covers_batches_below()) {
             cx.request(Action::Committed(Ok(())));
             return;
         }

@@ -226,7 +226,7 @@ impl Source for Poller {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        self.route = Some(cx.batch.bind_fixed());
+        self.route = Some(cx.batch.bind_tableless_route());
         self.proceed(cx.now.mono);
         Ok(())
     }
@@ -250,7 +250,7 @@ impl Source for Poller {
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         self.proceed(cx.now.mono);
         let (Some(route), Stage::Received(page, _), false) =
-            (&self.route, &mut self.stage, cx.batch.is_blocked())
+            (&self.route, &mut self.stage, cx.batch.must_wait_for_acks())
         else {
             return Ok(Polled::Idle);
         };
@@ -337,7 +337,9 @@ impl Source for Poller {
     }
 
     fn commit(&mut self, cx: &mut SourceCtx<'_>, durable: Durable) {
-        while let Some((_, newest)) = self.unsaved.pop_front_if(|(id, _)| *id < durable.below()) {
+        while let Some((_, newest)) =
+            self.unsaved.pop_front_if(|(id, _)| *id < durable.covers_batches_below())
+        {
             self.durable = newest;
         }
         cx.request(Action::Committed(Ok(())));

@@ -23,9 +23,9 @@ mod tests;
 use std::borrow::Cow;
 
 use self::column::min_column_payload_len;
-pub(crate) use self::column::put_bytea;
-pub(crate) use self::debezium::Debezium;
-pub(crate) use self::iggy::IggyRows;
+pub(crate) use self::column::write_decoded_bytea;
+pub(crate) use self::debezium::DebeziumEventWriter;
+pub(crate) use self::iggy::IggyConnectorFormat;
 use super::relation::RelationColumn;
 use super::row::{Op, Row, TxHead};
 use crate::config::EnvelopePlan;
@@ -40,10 +40,10 @@ use crate::pg_wire::value::{
 use crate::time::civil_from_days;
 
 /// Iggy's codes for the types of header values.
-const KIND_STRING: u8 = 2;
-pub(crate) const KIND_UINT64: u8 = 12;
+const HEADER_KIND_STRING: u8 = 2;
+pub(crate) const HEADER_KIND_UINT64: u8 = 12;
 /// The most bytes of key values that are quoted in logs, status and dead letters.
-const MAX_KEY_BYTES: usize = 4096;
+const MAX_QUOTED_KEY_BYTES: usize = 4096;
 
 /// The options for a message's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,11 +60,11 @@ pub struct EnvelopeOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     options: EnvelopeOptions,
-    values: ValueOptions,
-    shared: SharedRowParts,
-    writer: PayloadWriter,
-    iggy: Option<IggyRows>,
-    pub(crate) debezium: Option<Box<Debezium>>,
+    json_value_options: ValueOptions,
+    shared_row_parts: SharedRowParts,
+    payload_writer: PayloadWriter,
+    iggy_connector_format: Option<IggyConnectorFormat>,
+    pub(crate) debezium: Option<Box<DebeziumEventWriter>>,
 }
 
 /// Selects the function that writes a payload. It is decided once, so that each row tests only one
@@ -80,13 +80,13 @@ enum PayloadWriter {
 /// once and copied into each message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct SharedRowParts {
-    written_for: Option<(TxHead, u32, Op)>,
+    cached_for_tx_table_op: Option<(TxHead, u32, Op)>,
     /// Whether the rows were read by a query, as in a snapshot, and not from the WAL.
-    is_select: bool,
+    is_from_query: bool,
     /// The start of a `record` payload, up to and including the key `data`.
-    head: Vec<u8>,
+    payload_prefix: Vec<u8>,
     /// The encoded user headers.
-    headers: Vec<u8>,
+    encoded_headers: Vec<u8>,
 }
 
 /// The result of rendering a row.
@@ -112,7 +112,7 @@ impl Rendered {
     /// Converts the result of rendering into the type that `BatchWriter` expects: the number of
     /// malformed values, or the reason why the row is left out.
     #[inline(always)]
-    pub(crate) fn into_payload(
+    pub(crate) fn into_batch_writer_result(
         rendered: Result<Rendered, EnvelopeError>,
     ) -> Result<u32, LeftOut<Result<NoPayload, EnvelopeError>>> {
         match rendered {
@@ -198,22 +198,26 @@ impl Envelope {
         };
         Envelope {
             options,
-            values,
-            shared: SharedRowParts::default(),
-            writer,
-            iggy: None,
+            json_value_options: values,
+            shared_row_parts: SharedRowParts::default(),
+            payload_writer: writer,
+            iggy_connector_format: None,
             debezium: None,
         }
     }
 
     /// Uses the format of Iggy's own Postgres connector, if `iggy` is given.
-    pub(crate) fn with_iggy(self, iggy: Option<IggyRows>) -> Envelope {
-        let writer = if iggy.is_some() { PayloadWriter::Other } else { self.writer };
-        Envelope { writer, iggy, ..self }
+    pub(crate) fn with_iggy_connector_format(self, iggy: Option<IggyConnectorFormat>) -> Envelope {
+        let writer = if iggy.is_some() { PayloadWriter::Other } else { self.payload_writer };
+        Envelope { payload_writer: writer, iggy_connector_format: iggy, ..self }
     }
 
-    pub(crate) fn with_debezium(self, debezium: Debezium) -> Envelope {
-        Envelope { writer: PayloadWriter::Other, debezium: Some(Box::new(debezium)), ..self }
+    pub(crate) fn with_debezium(self, debezium: DebeziumEventWriter) -> Envelope {
+        Envelope {
+            payload_writer: PayloadWriter::Other,
+            debezium: Some(Box::new(debezium)),
+            ..self
+        }
     }
 
     /// Appends the payload of a row, without the columns at the ascending indexes in `strip`. After
@@ -225,18 +229,18 @@ impl Envelope {
         row: &Row<'_, '_>,
         strip: &[usize],
     ) -> Result<Rendered, EnvelopeError> {
-        if let Some(least) = self.too_large(out, row, strip) {
+        if let Some(least) = self.check_size_and_reserve(out, row, strip) {
             return Ok(Rendered::TooLarge { least });
         }
         self.update_shared_parts(row);
-        let odd_values = match self.writer {
-            PayloadWriter::Record => self.write_record(out, row, strip),
-            PayloadWriter::Flat => self.write_flat(out, row, strip),
+        let odd_values = match self.payload_writer {
+            PayloadWriter::Record => self.write_record_payload(out, row, strip),
+            PayloadWriter::Flat => self.write_flat_payload(out, row, strip),
             PayloadWriter::Other => {
                 if let EnvelopePlan::Column { column, format } = &self.options.form {
-                    return self.column(out, row, column, *format);
+                    return self.write_column_payload(out, row, column, *format);
                 }
-                self.debezium_or_iggy_record(out, row, strip)
+                self.write_debezium_or_iggy(out, row, strip)
             }
         };
         Ok(Rendered::Payload { odd_values })
@@ -255,9 +259,15 @@ impl Envelope {
         };
         let tuple = row.new.or(row.old.map(|(_, old)| old));
         let mut out = Vec::new();
-        match tuple.filter(|tuple| (1..=MAX_KEY_BYTES).contains(&size(tuple))) {
+        match tuple.filter(|tuple| (1..=MAX_QUOTED_KEY_BYTES).contains(&size(tuple))) {
             Some(tuple) => {
-                _ = self.write_object(&mut out, row, tuple, RowImage::Old(OldKind::Key), &[])
+                _ = self.write_row_as_json_object(
+                    &mut out,
+                    row,
+                    tuple,
+                    RowImage::Old(OldKind::Key),
+                    &[],
+                )
             }
             None => out.extend_from_slice(b"null"),
         }
@@ -268,14 +278,14 @@ impl Envelope {
     #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         self.update_shared_parts(row);
-        self.headers_of_rendered(out);
+        self.append_cached_headers(out);
     }
 
     /// Appends the user headers of the row whose payload [`Envelope::render`] has just written.
     /// That call has already cached the row's headers, so they are only copied.
     #[inline(always)]
-    pub(crate) fn headers_of_rendered(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.shared.headers);
+    pub(crate) fn append_cached_headers(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.shared_row_parts.encoded_headers);
     }
 
     /// Rewrites the cached payload prefix and headers ([`SharedRowParts`]) if this row has another
@@ -283,95 +293,107 @@ impl Envelope {
     #[inline(always)]
     fn update_shared_parts(&mut self, row: &Row<'_, '_>) {
         let written_for = Some((row.tx, row.relation.version, row.op));
-        if self.shared.written_for != written_for {
+        if self.shared_row_parts.cached_for_tx_table_op != written_for {
             self.write_shared_parts(row);
         }
     }
 
     #[inline(never)]
     fn write_shared_parts(&mut self, row: &Row<'_, '_>) {
-        if row.is_of_snapshot() {
-            return self.begin_select(row);
+        if row.is_from_table_snapshot() {
+            return self.prepare_for_queried_rows(row);
         }
-        let headers = &mut self.shared.headers;
+        let headers = &mut self.shared_row_parts.encoded_headers;
         headers.clear();
         let mut text = [0; 17];
-        encode_typed(headers, "lsn", KIND_STRING, lsn_text(row.tx.final_lsn, &mut text));
-        encode_typed(headers, "xid", KIND_UINT64, &u64::from(row.tx.xid).to_le_bytes());
+        encode_typed(headers, "lsn", HEADER_KIND_STRING, format_lsn(row.tx.final_lsn, &mut text));
+        encode_typed(headers, "xid", HEADER_KIND_UINT64, &u64::from(row.tx.xid).to_le_bytes());
         let commit_ts = u64::try_from(row.tx.commit_time_us).unwrap_or(0);
-        encode_typed(headers, "commit_ts", KIND_UINT64, &commit_ts.to_le_bytes());
+        encode_typed(headers, "commit_ts", HEADER_KIND_UINT64, &commit_ts.to_le_bytes());
         self.finish_shared_parts(row, row.op.as_str(), row.op.letter());
     }
 
     /// Caches the payload prefix and the headers for rows that a query has read, which have the
     /// relation and time of `row`. Their operation is SELECT, and their headers name no
     /// transaction.
-    pub(crate) fn begin_select(&mut self, row: &Row<'_, '_>) {
-        self.shared.headers.clear();
+    pub(crate) fn prepare_for_queried_rows(&mut self, row: &Row<'_, '_>) {
+        self.shared_row_parts.encoded_headers.clear();
         self.finish_shared_parts(row, "SELECT", "S");
     }
 
     #[inline(always)]
     fn finish_shared_parts(&mut self, row: &Row<'_, '_>, operation: &str, letter: &str) {
-        let SharedRowParts { written_for, is_select, head, headers } = &mut self.shared;
+        let SharedRowParts {
+            cached_for_tx_table_op: written_for,
+            is_from_query: is_select,
+            payload_prefix: head,
+            encoded_headers: headers,
+        } = &mut self.shared_row_parts;
         *written_for = Some((row.tx, row.relation.version, row.op));
         *is_select = letter == "S";
-        encode_typed(headers, "table", KIND_STRING, row.relation.table.as_bytes());
-        encode_typed(headers, "op", KIND_STRING, letter.as_bytes());
+        encode_typed(headers, "table", HEADER_KIND_STRING, row.relation.table.as_bytes());
+        encode_typed(headers, "op", HEADER_KIND_STRING, letter.as_bytes());
         head.clear();
         head.push(b'{');
-        if self.options.include_metadata || self.iggy.is_some() {
+        if self.options.include_metadata || self.iggy_connector_format.is_some() {
             head.extend_from_slice(b"\"table_name\":");
-            match &self.iggy {
+            match &self.iggy_connector_format {
                 None => head.extend_from_slice(&row.relation.table_json),
-                Some(rows) => rows.put_table(head, row),
+                Some(rows) => rows.write_table_name(head, row),
             }
             head.extend_from_slice(b",\"operation_type\":\"");
             head.extend_from_slice(operation.as_bytes());
             head.extend_from_slice(b"\",\"timestamp\":\"");
-            put_timestamp(head, row.tx.commit_time_us);
+            write_rfc3339_timestamp(head, row.tx.commit_time_us);
             head.extend_from_slice(b"\",");
         }
         head.extend_from_slice(b"\"data\":");
     }
 
     #[inline(always)]
-    fn write_record(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
-        out.extend_from_slice(&self.shared.head);
-        let mut written = ObjectSummary::default();
+    fn write_record_payload(
+        &mut self,
+        out: &mut Vec<u8>,
+        row: &Row<'_, '_>,
+        strip: &[usize],
+    ) -> u32 {
+        out.extend_from_slice(&self.shared_row_parts.payload_prefix);
+        let mut written = WrittenRowSummary::default();
         match row.new {
-            Some(new) => written = self.write_object(out, row, new, RowImage::New, strip),
+            Some(new) => {
+                written = self.write_row_as_json_object(out, row, new, RowImage::New, strip)
+            }
             None => out.extend_from_slice(b"null"),
         }
         match row.old {
             Some((kind, old)) => {
                 out.extend_from_slice(b",\"old_data\":");
-                written.malformed_values += self.write_old_data(out, row, kind, old, strip);
+                written.malformed_value_count += self.write_old_data(out, row, kind, old, strip);
             }
             None => out.extend_from_slice(b",\"old_data\":null"),
         }
-        if written.unchanged {
+        if written.omits_unchanged_toast {
             out.extend_from_slice(b",\"unchanged\":");
             write_unchanged_names(out, row, strip);
         }
         out.push(b'}');
-        written.malformed_values
+        written.malformed_value_count
     }
 
     /// Appends the payload in the format of Debezium or of Iggy's connector. Returns the number of
     /// malformed values.
     #[inline(never)]
-    fn debezium_or_iggy_record(
+    fn write_debezium_or_iggy(
         &mut self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
         strip: &[usize],
     ) -> u32 {
         let Some(debezium) = &self.debezium else {
-            self.iggy_record(out, row, strip);
+            self.write_iggy_payload(out, row, strip);
             return 0;
         };
-        debezium.row(out, row, strip, self.shared.is_select)
+        debezium.write_row_event(out, row, strip, self.shared_row_parts.is_from_query)
     }
 
     /// Appends the old row. `strip` lists the routing columns that are omitted because the
@@ -392,17 +414,20 @@ impl Envelope {
             true => strip.into(),
             false => strip.iter().copied().filter(is_same).collect(),
         };
-        self.write_object(out, row, old, RowImage::Old(kind), &strip).malformed_values
+        self.write_row_as_json_object(out, row, old, RowImage::Old(kind), &strip)
+            .malformed_value_count
     }
 
     #[inline(never)]
-    fn write_flat(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
+    fn write_flat_payload(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> u32 {
         match (row.new, row.old) {
             (Some(new), _) => {
-                self.write_object(out, row, new, RowImage::New, strip).malformed_values
+                self.write_row_as_json_object(out, row, new, RowImage::New, strip)
+                    .malformed_value_count
             }
             (None, Some((kind, old))) => {
-                self.write_object(out, row, old, RowImage::Old(kind), strip).malformed_values
+                self.write_row_as_json_object(out, row, old, RowImage::Old(kind), strip)
+                    .malformed_value_count
             }
             (None, None) => {
                 out.extend_from_slice(b"{}");
@@ -412,23 +437,26 @@ impl Envelope {
     }
 
     #[inline(always)]
-    fn write_object(
+    fn write_row_as_json_object(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
         tuple: Tuple<'_>,
         image: RowImage,
         strip: &[usize],
-    ) -> ObjectSummary {
+    ) -> WrittenRowSummary {
         let (start, mut values) = (out.len(), tuple.iter());
         let columns = &*row.relation.columns;
-        let next =
-            self.write_plain_members(out, fast_path_columns(columns, 0, image, strip), &mut values);
+        let next = self.write_columns_fast_path(
+            out,
+            fast_path_columns(columns, 0, image, strip),
+            &mut values,
+        );
         let written = match next < columns.len() {
-            true => self.write_any_members(out, row, next, values, image, strip),
-            false => ObjectSummary::default(),
+            true => self.write_columns_slow_path(out, row, next, values, image, strip),
+            false => WrittenRowSummary::default(),
         };
-        open_bracket(out, start, b'{');
+        replace_comma_with_bracket(out, start, b'{');
         out.push(b'}');
         written
     }
@@ -437,7 +465,7 @@ impl Envelope {
     /// handles the omitted routing columns in `strip`, unchanged TOAST values, and binary or
     /// malformed values.
     #[inline(never)]
-    fn write_any_members(
+    fn write_columns_slow_path(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
@@ -445,8 +473,8 @@ impl Envelope {
         mut values: TupleColumns<'_>,
         image: RowImage,
         mut strip: &[usize],
-    ) -> ObjectSummary {
-        let (columns, mut written) = (&*row.relation.columns, ObjectSummary::default());
+    ) -> WrittenRowSummary {
+        let (columns, mut written) = (&*row.relation.columns, WrittenRowSummary::default());
         while let (index, Some(column)) = (next, columns.get(next)) {
             let value = match (values.next(), strip) {
                 (_, [stripped, behind @ ..]) if *stripped == index => {
@@ -456,16 +484,16 @@ impl Envelope {
                 _ if image == RowImage::Old(OldKind::Key) && !column.key => None,
                 (Some(Column::Unchanged), _) if image == RowImage::New => {
                     let old = row.unchanged_value(index);
-                    written.unchanged |= old.is_none();
+                    written.omits_unchanged_toast |= old.is_none();
                     old
                 }
                 (value, _) => value.filter(|value| *value != Column::Unchanged),
             };
             if let Some(value) = value {
                 column.put_key(out);
-                written.malformed_values += self.write_value(out, column, value);
+                written.malformed_value_count += self.write_json_value(out, column, value);
             }
-            next += 1 + self.write_plain_members(
+            next += 1 + self.write_columns_fast_path(
                 out,
                 fast_path_columns(columns, next + 1, image, strip),
                 &mut values,
@@ -477,7 +505,7 @@ impl Envelope {
     /// The fast path: appends columns as JSON members while their values are NULL or valid text.
     /// Returns how many it appended.
     #[inline(never)] // As a separate function, the loop keeps all its variables in registers.
-    fn write_plain_members(
+    fn write_columns_fast_path(
         &self,
         out: &mut Vec<u8>,
         columns: &[RelationColumn],
@@ -492,7 +520,7 @@ impl Envelope {
                         && here
                             .peek()
                             .is_some_and(|block| column.put_short(out, block, text.len()))
-                        || self.write_text_member(out, column, text) => {}
+                        || self.try_write_text_column(out, column, text) => {}
                 Some(Column::Null) => {
                     column.put_key(out);
                     out.extend_from_slice(b"null");
@@ -510,25 +538,37 @@ impl Envelope {
     /// Appends a column's name and value as a JSON member. If the value does not match its type's
     /// format, it appends nothing and returns false.
     #[inline(never)]
-    fn write_text_member(&self, out: &mut Vec<u8>, column: &RelationColumn, text: &[u8]) -> bool {
+    fn try_write_text_column(
+        &self,
+        out: &mut Vec<u8>,
+        column: &RelationColumn,
+        text: &[u8],
+    ) -> bool {
         let start = out.len();
         column.put_key(out);
-        json_from_text(out, column.form, text, self.values).map_err(|_| out.truncate(start)).is_ok()
+        json_from_text(out, column.form, text, self.json_value_options)
+            .map_err(|_| out.truncate(start))
+            .is_ok()
     }
 
     /// Appends a value as JSON. One that does not match its type's format is written as a string.
     /// Returns 1 in that case, and otherwise 0.
     #[inline(never)]
-    fn write_value(&self, out: &mut Vec<u8>, column: &RelationColumn, value: Column<'_>) -> u32 {
+    fn write_json_value(
+        &self,
+        out: &mut Vec<u8>,
+        column: &RelationColumn,
+        value: Column<'_>,
+    ) -> u32 {
         match value {
             Column::Text(text) => {
-                if json_from_text(out, column.form, text, self.values).is_err() {
+                if json_from_text(out, column.form, text, self.json_value_options).is_err() {
                     json_string(out, text);
                     return 1;
                 }
             }
             Column::Binary(bytes) => {
-                if json_from_binary(out, column.type_oid, bytes, self.values).is_err() {
+                if json_from_binary(out, column.type_oid, bytes, self.json_value_options).is_err() {
                     json_opaque(out, bytes);
                     return 1;
                 }
@@ -547,10 +587,10 @@ enum RowImage {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct ObjectSummary {
-    malformed_values: u32,
+struct WrittenRowSummary {
+    malformed_value_count: u32,
     /// Whether an unchanged TOAST value was left out.
-    unchanged: bool,
+    omits_unchanged_toast: bool,
 }
 
 /// The columns that the fast path may write: those from index `next` up to the first that may have
@@ -577,14 +617,14 @@ fn write_unchanged_names(out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) 
         }
         out.extend_from_slice(column.json_key.strip_suffix(b":").unwrap_or_default());
     }
-    open_bracket(out, start, b'[');
+    replace_comma_with_bracket(out, start, b'[');
     out.push(b']');
 }
 
 /// Opens a JSON object or array that was written from `start` on. Each member is written with a
 /// leading comma, so the first comma is replaced by `bracket`.
 #[inline]
-fn open_bracket(out: &mut Vec<u8>, start: usize, bracket: u8) {
+fn replace_comma_with_bracket(out: &mut Vec<u8>, start: usize, bracket: u8) {
     match out.get_mut(start) {
         Some(comma) => *comma = bracket,
         None => out.push(bracket),
@@ -593,25 +633,25 @@ fn open_bracket(out: &mut Vec<u8>, start: usize, bracket: u8) {
 
 /// Appends a time as RFC 3339 in UTC. `micros` counts from the Unix epoch, and is clamped to the
 /// years 1970 to 9999.
-fn put_timestamp(out: &mut Vec<u8>, micros: i64) {
+fn write_rfc3339_timestamp(out: &mut Vec<u8>, micros: i64) {
     const LAST: u64 = 253_402_300_799_999_999;
     let micros = u64::try_from(micros).unwrap_or(0).min(LAST);
     let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
     let (days, of_day) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil_from_days(days.cast_signed());
     let mut text = *b"0000-00-00T00:00:00.000000Z";
-    put_digits(&mut text[0..4], year.cast_unsigned());
-    put_digits(&mut text[5..7], month);
-    put_digits(&mut text[8..10], day);
-    put_digits(&mut text[11..13], of_day / 3_600);
-    put_digits(&mut text[14..16], of_day / 60 % 60);
-    put_digits(&mut text[17..19], of_day % 60);
-    put_digits(&mut text[20..26], fraction);
+    write_padded_decimal(&mut text[0..4], year.cast_unsigned());
+    write_padded_decimal(&mut text[5..7], month);
+    write_padded_decimal(&mut text[8..10], day);
+    write_padded_decimal(&mut text[11..13], of_day / 3_600);
+    write_padded_decimal(&mut text[14..16], of_day / 60 % 60);
+    write_padded_decimal(&mut text[17..19], of_day % 60);
+    write_padded_decimal(&mut text[20..26], fraction);
     out.extend_from_slice(&text);
 }
 
 /// Fills `place` with the decimal digits of `number`, padded with leading zeros.
-fn put_digits(place: &mut [u8], mut number: u64) {
+fn write_padded_decimal(place: &mut [u8], mut number: u64) {
     for digit in place.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
@@ -620,16 +660,16 @@ fn put_digits(place: &mut [u8], mut number: u64) {
 
 /// Formats an LSN as in `16/B374D848`. It avoids `std::fmt`, which is slow for something done in
 /// every transaction.
-fn lsn_text(lsn: Lsn, room: &mut [u8; 17]) -> &[u8] {
-    let slash = put_hex(room, 17, lsn.0 & 0xffff_ffff) - 1;
+fn format_lsn(lsn: Lsn, room: &mut [u8; 17]) -> &[u8] {
+    let slash = write_hex_backwards(room, 17, lsn.0 & 0xffff_ffff) - 1;
     room[slash] = b'/';
-    let start = put_hex(room, slash, lsn.0 >> 32);
+    let start = write_hex_backwards(room, slash, lsn.0 >> 32);
     &room[start..]
 }
 
 /// Writes `number` in hexadecimal so that it ends just before the index `end`. Returns the index of
 /// its first digit.
-fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
+fn write_hex_backwards(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
     let mut at = end;
     loop {
         at -= 1;
@@ -643,10 +683,10 @@ fn put_hex(room: &mut [u8; 17], end: usize, mut number: u64) -> usize {
 
 /// A row of fewer bytes than this always fits an Iggy request as JSON, unless its table has types
 /// whose JSON can be far longer than the server's text.
-const LARGE: usize = 4 << 20;
+const LARGE_ROW_BYTES: usize = 4 << 20;
 /// A row of fewer bytes than this always fits an Iggy request, even if its table has types whose
 /// JSON can be far longer than the server's text.
-const LARGE_IF_EXPANDING: usize = 4 << 10;
+const LARGE_EXPANDING_ROW_BYTES: usize = 4 << 10;
 
 /// Computes a lower bound on a large row's payload before it is written. Control characters grow
 /// sixfold as JSON, and a payload that exceeds Iggy's request size limit must not be built.
@@ -655,19 +695,24 @@ impl Envelope {
     /// Otherwise it reserves room in `out` for a large row, so that the buffer need not grow by
     /// doubling.
     #[inline]
-    fn too_large(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) -> Option<usize> {
+    fn check_size_and_reserve(
+        &self,
+        out: &mut Vec<u8>,
+        row: &Row<'_, '_>,
+        strip: &[usize],
+    ) -> Option<usize> {
         let wire = |tuple: Option<Tuple<'_>>| tuple.map_or(0, |tuple| tuple.wire().len());
         let old = row.old.map(|(_, old)| old);
         let bytes = wire(row.new) + wire(old);
-        if bytes < LARGE_IF_EXPANDING || bytes < LARGE && !row.relation.swells {
+        if bytes < LARGE_EXPANDING_ROW_BYTES || bytes < LARGE_ROW_BYTES && !row.relation.swells {
             return None;
         }
         let least = self.min_payload_len(row, strip);
         if least > MAX_REQUEST {
             return Some(least);
         }
-        if least >= LARGE {
-            out.reserve_exact(least + LARGE);
+        if least >= LARGE_ROW_BYTES {
+            out.reserve_exact(least + LARGE_ROW_BYTES);
         }
         None
     }
@@ -675,7 +720,7 @@ impl Envelope {
     /// A lower bound on the payload's size, counting only the columns that are sent.
     #[cold]
     fn min_payload_len(&self, row: &Row<'_, '_>, strip: &[usize]) -> usize {
-        let len = |tuple| min_object_len(row, tuple, strip);
+        let len = |tuple| min_json_object_len(row, tuple, strip);
         let old = row.old.map(|(_, old)| old);
         match &self.options.form {
             EnvelopePlan::Record => row.new.map_or(0, len) + old.map_or(0, len),
@@ -685,7 +730,7 @@ impl Envelope {
     }
 }
 
-fn min_object_len<'a>(row: &Row<'_, 'a>, tuple: Tuple<'a>, strip: &[usize]) -> usize {
+fn min_json_object_len<'a>(row: &Row<'_, 'a>, tuple: Tuple<'a>, strip: &[usize]) -> usize {
     let columns = tuple.iter().zip(&row.relation.columns).enumerate();
     let kept = columns.filter(|(index, _)| !strip.contains(index));
     let sent = |index, value| match value {

@@ -2,7 +2,7 @@
 //! a user would expect as a name. For example, `char(n)` loses its padding, and a JSON string loses
 //! its quotes.
 
-use super::envelope::put_bytea;
+use super::envelope::write_decoded_bytea;
 use crate::fanout::admission;
 use crate::fanout::naming::{NameConversion, of_boolean};
 use crate::pg_wire::oid;
@@ -34,7 +34,7 @@ fn of_json(text: &[u8]) -> Option<Vec<u8>> {
 /// The bytes if they are a valid name that no other value has as its hexadecimal form.
 fn of_bytes(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    let is_name = put_bytea(&mut bytes, text).is_ok()
+    let is_name = write_decoded_bytea(&mut bytes, text).is_ok()
         && admission::name(&bytes).is_some_and(|name| !name.starts_with("\\x"));
     Some(if is_name { bytes } else { text.to_vec() })
 }

@@ -88,7 +88,7 @@ pub struct Row<'s, 'a> {
 impl<'a> Row<'_, 'a> {
     /// Whether a table snapshot read the row. Its `tx` then holds the LSN and the time of the
     /// snapshot watermark, which marks the row's chunk in the WAL.
-    pub(crate) fn is_of_snapshot(&self) -> bool {
+    pub(crate) fn is_from_table_snapshot(&self) -> bool {
         self.ordinal & crate::ingest::postgres_cdc::snapshot::ORDINAL_FLAG != 0
     }
 

@@ -27,7 +27,7 @@ use crate::config::{Decoder, Operations, Tables};
 use crate::ingest::postgres::relation::{Domain, Relations};
 use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 use crate::ingest::{Mode, Source};
-use crate::pg_wire::pgoutput::{self, LogicalHead, Message, OldKind, RelationIds, Tuple};
+use crate::pg_wire::pgoutput::{self, LogicalMessageHeader, Message, OldKind, RelationIds, Tuple};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{self, Replication};
 use crate::pg_wire::{Lsn, test_decoding};
@@ -66,14 +66,14 @@ pub struct StreamOptions {
 #[derive(Debug)]
 pub struct Stream {
     options: StreamOptions,
-    position: Position,
+    start_position: Position,
     relations: Relations,
-    spool: Spool,
-    lines: Lines,
+    uncommitted_changes: Spool,
+    test_decoding_parser: Lines,
     phase: StreamPhase,
-    replay: Option<Replay>,
+    buffered_commit_reader: Option<Replay>,
     /// The tables of a TRUNCATE whose events have not been returned yet, in reverse order.
-    truncated: Vec<u32>,
+    pending_truncated_tables: Vec<u32>,
     counters: StreamCounters,
     commit_time_us: Option<i64>,
 }
@@ -84,7 +84,7 @@ enum StreamPhase {
     BetweenTransactions,
     /// A committed transaction is arriving, or is being read back from the buffer in which it
     /// waited for its commit.
-    Transaction(OpenTx),
+    Transaction(OpenTransaction),
     /// A streamed block of an uncommitted transaction is arriving.
     StreamedBlock { xid: u32 },
     /// test_decoding's lines are arriving for a transaction whose commit LSN is not known yet.
@@ -92,35 +92,35 @@ enum StreamPhase {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct OpenTx {
-    head: TxHead,
-    end_lsn: Lsn,
+struct OpenTransaction {
+    header: TxHead,
+    commit_end_lsn: Lsn,
     /// Whether the whole transaction was already delivered.
-    is_delivered: bool,
+    is_fully_delivered: bool,
     /// The number of this transaction's rows and logical messages that were delivered before a
     /// restart. A row whose ordinal is below it is skipped. Logical messages have no ordinal, so
     /// each one that is skipped decreases this number instead.
-    already_delivered: u64,
+    delivered_before_restart: u64,
     /// The ordinal of the next row in the transaction, counted from 0.
-    ordinal: u64,
+    next_row_ordinal: u64,
     /// The number of logical messages with a configured prefix that the transaction has had so far.
-    messages: u64,
+    logical_message_count: u64,
 }
 
 impl Stream {
     /// Creates the state for a connection that starts at `position`.
     pub fn new(options: StreamOptions, position: Position) -> Stream {
         let mut relations = Relations::new(options.tables.clone(), options.snake_case_columns);
-        relations.restart(described(options.decoder, &options.facts));
+        relations.restart(definitions_matchable_by_oid(options.decoder, &options.facts));
         Stream {
             relations,
-            spool: Spool::new(options.spool_memory),
-            lines: Lines::new(&options.facts),
+            uncommitted_changes: Spool::new(options.spool_memory),
+            test_decoding_parser: Lines::new(&options.facts),
             options,
-            position,
+            start_position: position,
             phase: StreamPhase::BetweenTransactions,
-            replay: None,
-            truncated: Vec::new(),
+            buffered_commit_reader: None,
+            pending_truncated_tables: Vec::new(),
             counters: StreamCounters::default(),
             commit_time_us: None,
         }
@@ -135,18 +135,18 @@ impl Stream {
         binary: bool,
         facts: Vec<TableFact>,
     ) -> Vec<u32> {
-        let mut files = self.spool.clear();
-        if let Some(replay) = self.replay.take().filter(Replay::has_file) {
+        let mut files = self.uncommitted_changes.clear();
+        if let Some(replay) = self.buffered_commit_reader.take().filter(Replay::has_file) {
             files.push(replay.xid());
         }
-        self.relations.restart(described(self.options.decoder, &facts));
+        self.relations.restart(definitions_matchable_by_oid(self.options.decoder, &facts));
         self.options.facts = facts;
-        self.lines = Lines::new(&self.options.facts);
+        self.test_decoding_parser = Lines::new(&self.options.facts);
         self.options.config_hash = config_hash;
         self.options.binary = binary;
-        self.position = position;
+        self.start_position = position;
         self.phase = StreamPhase::BetweenTransactions;
-        self.truncated.clear();
+        self.pending_truncated_tables.clear();
         files
     }
 
@@ -159,13 +159,13 @@ impl Stream {
 
     /// Sets the domain types that set-up found, because test_decoding sends only their names. Call
     /// it for each connection.
-    pub(crate) fn learn_domains(&mut self, domains: &[Domain]) {
+    pub(crate) fn record_domain_types(&mut self, domains: &[Domain]) {
         self.relations.learn_domains(domains);
     }
 
     /// The OID of the table in the latest Relation message, until the caller takes it.
     #[inline]
-    pub(crate) fn described(&mut self) -> &mut Option<u32> {
+    pub(crate) fn last_described_table_oid(&mut self) -> &mut Option<u32> {
         &mut self.relations.described
     }
 
@@ -174,7 +174,7 @@ impl Stream {
     pub(crate) fn lsn_after_open_transaction(&self) -> Option<Lsn> {
         let StreamPhase::Transaction(tx) = &self.phase else { return None };
         let is_start_of_commit = self.options.decoder == Decoder::PgOutput;
-        Some(Lsn(tx.head.final_lsn.0.saturating_add(u64::from(is_start_of_commit))))
+        Some(Lsn(tx.header.final_lsn.0.saturating_add(u64::from(is_start_of_commit))))
     }
 
     /// Whether the stream is between transactions, which is the only time at which a keepalive may
@@ -186,7 +186,7 @@ impl Stream {
     /// Whether [`Stream::more`] has further items, which must be taken before the next message.
     #[inline]
     pub fn has_more(&self) -> bool {
-        self.replay.is_some() || !self.truncated.is_empty()
+        self.buffered_commit_reader.is_some() || !self.pending_truncated_tables.is_empty()
     }
 
     /// The stream's counters, summed over all of its connections.
@@ -203,13 +203,15 @@ impl Stream {
     /// The bytes of uncommitted transactions that are in memory, and the number of those
     /// transactions.
     pub fn spooled(&self) -> (usize, usize) {
-        (self.spool.in_memory(), self.spool.len())
+        (self.uncommitted_changes.in_memory(), self.uncommitted_changes.len())
     }
 
     /// The bytes in memory of the committed transaction that is being read back from its buffer,
     /// and how many of them are not decoded yet.
     pub fn returning(&self) -> (usize, usize) {
-        self.replay.as_ref().map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
+        self.buffered_commit_reader
+            .as_ref()
+            .map_or((0, 0), |replay| (replay.in_memory(), replay.left()))
     }
 
     /// The fast path for an insert into a captured table, the most common message. For anything
@@ -221,13 +223,13 @@ impl Stream {
         let (relation, new) = pgoutput::plain_insert(replication::change(body)?)?;
         let relation = self.relations.get(relation)?;
         let is_wanted = self.options.operations.insert && relation.captured;
-        let is_done = tx.is_delivered || tx.ordinal < tx.already_delivered;
+        let is_done = tx.is_fully_delivered || tx.next_row_ordinal < tx.delivered_before_restart;
         if has_more || !is_wanted || is_done || new.len() != relation.columns.len() {
             return None;
         }
-        let ordinal = tx.ordinal;
-        tx.ordinal += 1;
-        Some(Row { relation, op: Op::Insert, new: Some(new), old: None, tx: tx.head, ordinal })
+        let ordinal = tx.next_row_ordinal;
+        tx.next_row_ordinal += 1;
+        Some(Row { relation, op: Op::Insert, new: Some(new), old: None, tx: tx.header, ordinal })
     }
 
     /// Decodes one CopyData message of the server. Afterwards, call [`Stream::more`] as long as
@@ -239,11 +241,11 @@ impl Stream {
                 Ok(Item::Keepalive { wal_end, reply_requested })
             }
             Replication::Data { .. } if self.has_more() => {
-                Err(self.out_of_order("a message", "the rest of the previous message"))
+                Err(self.out_of_order_error("a message", "the rest of the previous message"))
             }
             Replication::Data { start, data, .. } => match self.options.decoder {
                 Decoder::PgOutput => self.decode_pgoutput(start, data),
-                Decoder::TestDecoding => self.decode_line(start, data),
+                Decoder::TestDecoding => self.handle_test_decoding_line(start, data),
             },
         }
     }
@@ -253,18 +255,18 @@ impl Stream {
     /// [`Stream::more`], which would otherwise return rolled-back rows.
     pub fn question(&self) -> Option<String> {
         let StreamPhase::Transaction(tx) = &self.phase else { return None };
-        self.replay.as_ref()?.question(tx.head.final_lsn)
+        self.buffered_commit_reader.as_ref()?.question(tx.header.final_lsn)
     }
 
     /// Takes the result of the query from [`Stream::question`].
     pub fn answer(&mut self, answer: &[Rows]) -> Result<(), StreamError> {
-        let Some(replay) = &mut self.replay else { return Ok(()) };
+        let Some(replay) = &mut self.buffered_commit_reader else { return Ok(()) };
         let xid = replay.xid();
         let subxid = |row: &Vec<Option<String>>| row.first()?.as_ref()?.parse().ok();
         let aborted = answer.first().and_then(|rows| rows.rows.iter().map(subxid).collect());
         match aborted.filter(|aborted: &Vec<u32>| !aborted.contains(&xid)) {
             Some(aborted) => Ok(replay.answer(&aborted)?),
-            None => Err(self.out_of_order(
+            None => Err(self.out_of_order_error(
                 "a list of aborted subtransactions",
                 "a list from the server that sends the stream",
             )),
@@ -274,23 +276,23 @@ impl Stream {
     /// The next item of a TRUNCATE of several tables, or of a transaction that was buffered until
     /// its commit. Returns `None` after the last one.
     pub fn more(&mut self) -> Result<Option<Item<'_, '_>>, StreamError> {
-        if let Some(relation) = self.truncated.pop() {
-            let number = self.next_ordinal()?;
-            return self.row(number, relation, Op::Truncate, None, None).map(Some);
+        if let Some(relation) = self.pending_truncated_tables.pop() {
+            let number = self.assign_row_ordinal()?;
+            return self.filter_and_build_row(number, relation, Op::Truncate, None, None).map(Some);
         }
-        let Some(replay) = &mut self.replay else { return Ok(None) };
+        let Some(replay) = &mut self.buffered_commit_reader else { return Ok(None) };
         let step = replay.step()?;
         if !matches!(step, ReplayStep::Message(_)) {
-            self.lines.release();
+            self.test_decoding_parser.release();
         }
         match step {
             ReplayStep::Read(read) => Ok(Some(Item::Spill(read))),
             ReplayStep::Message(range) => match self.options.decoder {
-                _ if replay.bytes().get(range.start) == Some(&OVERSIZED_MARK) => {
-                    self.replayed_head(range).map(Some)
+                _ if replay.bytes().get(range.start) == Some(&OVERSIZED_CHANGE_TAG) => {
+                    self.decode_buffered_oversized(range).map(Some)
                 }
-                Decoder::PgOutput => self.decode_replayed(range).map(Some),
-                Decoder::TestDecoding => self.replayed_line(range).map(Some),
+                Decoder::PgOutput => self.decode_buffered_message(range).map(Some),
+                Decoder::TestDecoding => self.decode_buffered_line(range).map(Some),
             },
             ReplayStep::End if replay.has_file() => {
                 let xid = replay.xid();
@@ -298,17 +300,19 @@ impl Stream {
                 Ok(Some(Item::Spill(Spill::Drop { xid })))
             }
             ReplayStep::End => {
-                self.replay = None;
-                self.commit().map(Some)
+                self.buffered_commit_reader = None;
+                self.end_transaction().map(Some)
             }
         }
     }
 
     /// Takes the bytes that a [`Spill::Read`] has read from a spill file.
     pub fn spilled(&mut self, bytes: &[u8]) -> Result<(), StreamError> {
-        match &mut self.replay {
+        match &mut self.buffered_commit_reader {
             Some(replay) => Ok(replay.chunk(bytes)?),
-            None => Err(self.out_of_order("a chunk of a spill file", "no transaction to replay")),
+            None => {
+                Err(self.out_of_order_error("a chunk of a spill file", "no transaction to replay"))
+            }
         }
     }
 
@@ -318,7 +322,7 @@ impl Stream {
         data: &'a [u8],
     ) -> Result<Item<'_, 'a>, StreamError> {
         if let StreamPhase::StreamedBlock { xid } = self.phase {
-            return self.spool_streamed_message(start, xid, data);
+            return self.buffer_streamed_message(start, xid, data);
         }
         // A logical message that arrives here is only counted. It is not decoded, because its
         // prefix need not be UTF-8.
@@ -326,24 +330,26 @@ impl Stream {
             self.counters.logical_messages += 1;
             return Ok(Item::Nothing);
         }
-        match decode(start, data, false)? {
+        match decode_pgoutput_message(start, data, false)? {
             Message::Insert { relation, new, .. } => {
-                let number = self.next_ordinal()?;
-                self.row(number, relation, Op::Insert, Some(new), None)
+                let number = self.assign_row_ordinal()?;
+                self.filter_and_build_row(number, relation, Op::Insert, Some(new), None)
             }
             Message::Update { relation, old, new, .. } => {
-                let number = self.next_ordinal()?;
-                self.row(number, relation, Op::Update, Some(new), old)
+                let number = self.assign_row_ordinal()?;
+                self.filter_and_build_row(number, relation, Op::Update, Some(new), old)
             }
             Message::Delete { relation, kind, old, .. } => {
-                let number = self.next_ordinal()?;
-                self.row(number, relation, Op::Delete, None, Some((kind, old)))
+                let number = self.assign_row_ordinal()?;
+                self.filter_and_build_row(number, relation, Op::Delete, None, Some((kind, old)))
             }
             Message::Begin { final_lsn, commit_time, xid } => {
                 let commit_time_us = commit_time.saturating_add(POSTGRES_EPOCH_US);
-                self.begin(TxHead { xid, final_lsn, commit_time_us }, Lsn::INVALID)
+                self.begin_transaction(TxHead { xid, final_lsn, commit_time_us }, Lsn::INVALID)
             }
-            Message::Commit { commit_lsn, end_lsn, .. } => self.commit_at(commit_lsn, end_lsn),
+            Message::Commit { commit_lsn, end_lsn, .. } => {
+                self.handle_commit_message(commit_lsn, end_lsn)
+            }
             other => self.handle_rare_message(start, other),
         }
     }
@@ -359,26 +365,26 @@ impl Stream {
             Message::Relation { relation, .. } => {
                 self.relations.learn(&relation, self.options.binary)?
             }
-            Message::Truncate { relations, .. } => self.truncate(relations)?,
+            Message::Truncate { relations, .. } => self.queue_truncated_tables(relations)?,
             Message::Type { id, namespace, name, .. } => {
                 self.relations.learn_type(id, namespace, name)?
             }
             Message::Origin { .. } => {}
             Message::StreamStart { xid, .. } => {
                 self.expect_between_transactions("a block of a streamed transaction")?;
-                self.spool.begin(xid)?;
+                self.uncommitted_changes.begin(xid)?;
                 self.phase = StreamPhase::StreamedBlock { xid };
                 self.commit_time_us = None;
             }
             Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
                 let commit_time_us = commit_time.saturating_add(POSTGRES_EPOCH_US);
                 let head = TxHead { xid, final_lsn: commit_lsn, commit_time_us };
-                self.begin(head, end_lsn)?;
-                self.replay = Some(self.spool.take(xid));
+                self.begin_transaction(head, end_lsn)?;
+                self.buffered_commit_reader = Some(self.uncommitted_changes.take(xid));
             }
             Message::StreamAbort { xid, subxid, .. } => {
                 self.expect_between_transactions("the abort of a transaction")?;
-                if let Some(drop) = self.spool.abort(xid, subxid)? {
+                if let Some(drop) = self.uncommitted_changes.abort(xid, subxid)? {
                     return Ok(Item::Spill(drop));
                 }
             }
@@ -389,14 +395,18 @@ impl Stream {
             | Message::StreamPrepare(prepared) => {
                 return Err(StreamError::TwoPhase { gid: prepared.gid.to_owned(), start });
             }
-            _ => return Err(self.out_of_order("a message", "a message type that is valid here")),
+            _ => {
+                return Err(
+                    self.out_of_order_error("a message", "a message type that is valid here")
+                );
+            }
         }
         Ok(Item::Nothing)
     }
 
     /// Buffers a message that arrives between Stream Start and Stream Stop. It is decoded only when
     /// its transaction commits.
-    fn spool_streamed_message<'a>(
+    fn buffer_streamed_message<'a>(
         &mut self,
         start: Lsn,
         xid: u32,
@@ -404,127 +414,155 @@ impl Stream {
     ) -> Result<Item<'_, 'a>, StreamError> {
         match data.first() {
             Some(b'I' | b'U' | b'D' | b'T' | b'R') => {
-                self.spool.meet(xid, data);
-                let append = self.spool.append(xid, data)?;
+                self.uncommitted_changes.meet(xid, data);
+                let append = self.uncommitted_changes.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
             }
             Some(b'E') => {
-                decode(start, data, true)?;
+                decode_pgoutput_message(start, data, true)?;
                 self.phase = StreamPhase::BetweenTransactions;
             }
             Some(b'M') => self.counters.logical_messages += 1,
-            Some(b'Y') => return self.handle_rare_message(start, decode(start, data, true)?),
+            Some(b'Y') => {
+                return self
+                    .handle_rare_message(start, decode_pgoutput_message(start, data, true)?);
+            }
             Some(b'O') => {}
-            _ => return Err(self.out_of_order("a message", "a change inside a streamed block")),
+            _ => {
+                return Err(
+                    self.out_of_order_error("a message", "a change inside a streamed block")
+                );
+            }
         }
         Ok(Item::Nothing)
     }
 
     /// Decodes a pgoutput message that was buffered until its transaction committed.
-    fn decode_replayed(&mut self, range: Range<usize>) -> Result<Item<'_, '_>, StreamError> {
+    fn decode_buffered_message(
+        &mut self,
+        range: Range<usize>,
+    ) -> Result<Item<'_, '_>, StreamError> {
         let StreamPhase::Transaction(tx) = &mut self.phase else { return Ok(Item::Nothing) };
-        let Some(replay) = &self.replay else { return Ok(Item::Nothing) };
+        let Some(replay) = &self.buffered_commit_reader else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
-        let (xid, relation, op, new, old) = match decode(tx.head.final_lsn, data, true)? {
-            Message::Insert { xid, relation, new } => (xid, relation, Op::Insert, Some(new), None),
-            Message::Update { xid, relation, old, new } => {
-                (xid, relation, Op::Update, Some(new), old)
-            }
-            Message::Delete { xid, relation, kind, old } => {
-                (xid, relation, Op::Delete, None, Some((kind, old)))
-            }
-            Message::Truncate { xid, relations, .. } => {
-                if !xid.is_some_and(|xid| replay.is_aborted(xid)) {
-                    self.truncated.extend(relations);
-                    self.truncated.reverse();
+        let (xid, relation, op, new, old) =
+            match decode_pgoutput_message(tx.header.final_lsn, data, true)? {
+                Message::Insert { xid, relation, new } => {
+                    (xid, relation, Op::Insert, Some(new), None)
                 }
-                return Ok(Item::Nothing);
-            }
-            // Apply a Relation message even from an aborted subtransaction, because the server does
-            // not send an unchanged description again.
-            Message::Relation { relation, .. } => {
-                self.relations.learn(&relation, self.options.binary)?;
-                return Ok(Item::Nothing);
-            }
-            _ => return Err(self.out_of_order("a message", "a change inside a streamed block")),
-        };
+                Message::Update { xid, relation, old, new } => {
+                    (xid, relation, Op::Update, Some(new), old)
+                }
+                Message::Delete { xid, relation, kind, old } => {
+                    (xid, relation, Op::Delete, None, Some((kind, old)))
+                }
+                Message::Truncate { xid, relations, .. } => {
+                    if !xid.is_some_and(|xid| replay.is_aborted(xid)) {
+                        self.pending_truncated_tables.extend(relations);
+                        self.pending_truncated_tables.reverse();
+                    }
+                    return Ok(Item::Nothing);
+                }
+                // Apply a Relation message even from an aborted subtransaction, because the server
+                // does not send an unchanged description again.
+                Message::Relation { relation, .. } => {
+                    self.relations.learn(&relation, self.options.binary)?;
+                    return Ok(Item::Nothing);
+                }
+                _ => {
+                    return Err(
+                        self.out_of_order_error("a message", "a change inside a streamed block")
+                    );
+                }
+            };
         if xid.is_some_and(|xid| replay.is_aborted(xid)) {
             return Ok(Item::Nothing);
         }
-        let number = tx.next(&mut self.counters);
+        let number = tx.assign_row_ordinal(&mut self.counters);
         let filter = RowFilter { options: &self.options, counters: &mut self.counters };
         filter.row(&self.relations, number, relation, op, new, old)
     }
 
-    fn begin<'a>(&mut self, head: TxHead, end_lsn: Lsn) -> Result<Item<'_, 'a>, StreamError> {
+    fn begin_transaction<'a>(
+        &mut self,
+        head: TxHead,
+        end_lsn: Lsn,
+    ) -> Result<Item<'_, 'a>, StreamError> {
         self.expect_between_transactions("the begin of a transaction")?;
         let is_delivered = match self.options.decoder {
-            Decoder::PgOutput => self.position.is_repeat(head.final_lsn),
+            Decoder::PgOutput => self.start_position.is_repeat(head.final_lsn),
             // With test_decoding, the final LSN is the end of the commit record and not its start.
-            Decoder::TestDecoding => head.final_lsn <= self.position.end_lsn,
+            Decoder::TestDecoding => head.final_lsn <= self.start_position.end_lsn,
         };
         self.commit_time_us = Some(head.commit_time_us);
         let hash = self.options.config_hash;
-        let already_delivered = self.position.rows_done(head.final_lsn, head.xid, hash);
-        let tx = OpenTx { head, end_lsn, is_delivered, already_delivered, ordinal: 0, messages: 0 };
+        let already_delivered = self.start_position.rows_done(head.final_lsn, head.xid, hash);
+        let tx = OpenTransaction {
+            header: head,
+            commit_end_lsn: end_lsn,
+            is_fully_delivered: is_delivered,
+            delivered_before_restart: already_delivered,
+            next_row_ordinal: 0,
+            logical_message_count: 0,
+        };
         self.phase = StreamPhase::Transaction(tx);
         Ok(Item::Nothing)
     }
 
-    fn commit_at<'a>(
+    fn handle_commit_message<'a>(
         &mut self,
         commit_lsn: Lsn,
         end_lsn: Lsn,
     ) -> Result<Item<'_, 'a>, StreamError> {
         let StreamPhase::Transaction(tx) = &mut self.phase else {
-            return Err(self.out_of_order("the end of a transaction", "its begin"));
+            return Err(self.out_of_order_error("the end of a transaction", "its begin"));
         };
-        if tx.head.final_lsn != commit_lsn {
-            let (begun, ended) = (tx.head.final_lsn, commit_lsn);
+        if tx.header.final_lsn != commit_lsn {
+            let (begun, ended) = (tx.header.final_lsn, commit_lsn);
             return Err(StreamError::OtherCommit { begun, ended });
         }
-        tx.end_lsn = end_lsn;
-        self.commit()
+        tx.commit_end_lsn = end_lsn;
+        self.end_transaction()
     }
 
-    fn commit<'a>(&mut self) -> Result<Item<'_, 'a>, StreamError> {
+    fn end_transaction<'a>(&mut self) -> Result<Item<'_, 'a>, StreamError> {
         let StreamPhase::Transaction(tx) = self.phase else {
-            return Err(self.out_of_order("the end of a transaction", "its begin"));
+            return Err(self.out_of_order_error("the end of a transaction", "its begin"));
         };
         self.phase = StreamPhase::BetweenTransactions;
-        if tx.is_delivered {
+        if tx.is_fully_delivered {
             self.counters.repeated_transactions += 1;
             return Ok(Item::Nothing);
         }
         self.counters.transactions += 1;
         Ok(Item::TransactionEnd {
-            end_lsn: tx.end_lsn,
-            final_lsn: tx.head.final_lsn,
-            commit_time_us: tx.head.commit_time_us,
+            end_lsn: tx.commit_end_lsn,
+            final_lsn: tx.header.final_lsn,
+            commit_time_us: tx.header.commit_time_us,
         })
     }
 
-    fn truncate(&mut self, relations: RelationIds<'_>) -> Result<(), StreamError> {
+    fn queue_truncated_tables(&mut self, relations: RelationIds<'_>) -> Result<(), StreamError> {
         if !matches!(self.phase, StreamPhase::Transaction(_)) {
-            return Err(self.out_of_order("a change", "the begin of its transaction"));
+            return Err(self.out_of_order_error("a change", "the begin of its transaction"));
         }
-        self.truncated.extend(relations);
-        self.truncated.reverse();
+        self.pending_truncated_tables.extend(relations);
+        self.pending_truncated_tables.reverse();
         Ok(())
     }
 
     /// Assigns the next ordinal in the transaction. Returns `None` if the row with that ordinal was
     /// already delivered.
     #[inline]
-    fn next_ordinal(&mut self) -> Result<Option<Numbered>, StreamError> {
+    fn assign_row_ordinal(&mut self) -> Result<Option<Numbered>, StreamError> {
         match &mut self.phase {
-            StreamPhase::Transaction(tx) => Ok(tx.next(&mut self.counters)),
-            _ => Err(self.out_of_order("a change", "the begin of its transaction")),
+            StreamPhase::Transaction(tx) => Ok(tx.assign_row_ordinal(&mut self.counters)),
+            _ => Err(self.out_of_order_error("a change", "the begin of its transaction")),
         }
     }
 
     #[inline(always)]
-    fn row<'a>(
+    fn filter_and_build_row<'a>(
         &mut self,
         number: Option<Numbered>,
         relation: u32,
@@ -539,12 +577,12 @@ impl Stream {
     fn expect_between_transactions(&self, seen: &'static str) -> Result<(), StreamError> {
         match self.phase {
             StreamPhase::BetweenTransactions => Ok(()),
-            _ => Err(self.out_of_order(seen, "the end of the transaction before it")),
+            _ => Err(self.out_of_order_error(seen, "the end of the transaction before it")),
         }
     }
 
     #[cold]
-    fn out_of_order(&self, seen: &'static str, expected: &'static str) -> StreamError {
+    fn out_of_order_error(&self, seen: &'static str, expected: &'static str) -> StreamError {
         let during = match self.phase {
             StreamPhase::BetweenTransactions => "between transactions",
             StreamPhase::Transaction(_) => "inside a transaction",
@@ -561,40 +599,44 @@ impl Source for Stream {
     }
 
     fn position(&self) -> u64 {
-        self.position.end_lsn.0
+        self.start_position.end_lsn.0
     }
 }
 
-impl OpenTx {
+impl OpenTransaction {
     #[inline]
-    fn next(&mut self, counters: &mut StreamCounters) -> Option<Numbered> {
-        let ordinal = self.ordinal;
-        self.ordinal += 1;
-        if self.is_delivered {
+    fn assign_row_ordinal(&mut self, counters: &mut StreamCounters) -> Option<Numbered> {
+        let ordinal = self.next_row_ordinal;
+        self.next_row_ordinal += 1;
+        if self.is_fully_delivered {
             return None;
         }
-        if ordinal < self.already_delivered {
+        if ordinal < self.delivered_before_restart {
             counters.repeated_rows += 1;
             return None;
         }
-        Some(Numbered { tx: self.head, ordinal })
+        Some(Numbered { tx: self.header, ordinal })
     }
 }
 
 #[inline(always)]
-fn decode(start: Lsn, data: &[u8], is_streamed: bool) -> Result<Message<'_>, StreamError> {
+fn decode_pgoutput_message(
+    start: Lsn,
+    data: &[u8],
+    is_streamed: bool,
+) -> Result<Message<'_>, StreamError> {
     pgoutput::decode(data, is_streamed).map_err(|error| StreamError::Decode { start, error })
 }
 
 /// The table definitions that can be matched to the stream's relations by OID. With test_decoding
 /// there are none, because its lines have no OIDs, and the relation ids are generated locally.
-fn described(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
+fn definitions_matchable_by_oid(decoder: Decoder, facts: &[TableFact]) -> &[TableFact] {
     if decoder == Decoder::PgOutput { facts } else { &[] }
 }
 
 /// Where in the replication stream an undelivered logical message lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LogicalPlace {
+pub(crate) enum LogicalMessageLocation {
     /// The message is in this transaction, after the row with this ordinal. `u64::MAX` means before
     /// the first row.
     After(TxHead, u64),
@@ -614,36 +656,47 @@ pub(crate) enum LogicalPlace {
 impl Stream {
     /// Locates a logical message with a configured prefix, which is not passed to
     /// [`Stream::message`]. Returns `None` if it was already delivered.
-    pub(crate) fn place(
+    pub(crate) fn locate_logical_message(
         &mut self,
-        head: &LogicalHead<'_>,
-    ) -> Result<Option<LogicalPlace>, StreamError> {
+        head: &LogicalMessageHeader<'_>,
+    ) -> Result<Option<LogicalMessageLocation>, StreamError> {
         match (&mut self.phase, head.is_transactional) {
             (StreamPhase::Transaction(tx), true) => {
-                tx.messages += 1;
-                if tx.ordinal < tx.already_delivered {
-                    tx.already_delivered -= 1;
+                tx.logical_message_count += 1;
+                if tx.next_row_ordinal < tx.delivered_before_restart {
+                    tx.delivered_before_restart -= 1;
                     return Ok(None);
                 }
-                Ok((!tx.is_delivered)
-                    .then_some(LogicalPlace::After(tx.head, tx.ordinal.wrapping_sub(1))))
+                Ok((!tx.is_fully_delivered).then_some(LogicalMessageLocation::After(
+                    tx.header,
+                    tx.next_row_ordinal.wrapping_sub(1),
+                )))
             }
-            (StreamPhase::BetweenTransactions, false) if head.lsn <= self.position.end_lsn => {
+            (StreamPhase::BetweenTransactions, false)
+                if head.lsn <= self.start_position.end_lsn =>
+            {
                 Ok(None)
             }
             (StreamPhase::BetweenTransactions, false) => {
                 self.commit_time_us = None;
-                Ok(Some(LogicalPlace::Alone))
+                Ok(Some(LogicalMessageLocation::Alone))
             }
-            _ => Err(self.out_of_order("a logical message", "a message type that is valid here")),
+            _ => {
+                Err(self
+                    .out_of_order_error("a logical message", "a message type that is valid here"))
+            }
         }
     }
 
     /// Converts a row's ordinal into its index among both the rows and the logical messages of its
     /// transaction, which is what a position counts.
-    pub(crate) fn index_with_messages(&self, head: TxHead, row: u64) -> Option<(TxHead, u64)> {
+    pub(crate) fn index_among_rows_and_messages(
+        &self,
+        head: TxHead,
+        row: u64,
+    ) -> Option<(TxHead, u64)> {
         let messages = match self.phase {
-            StreamPhase::Transaction(tx) if tx.head == head => tx.messages,
+            StreamPhase::Transaction(tx) if tx.header == head => tx.logical_message_count,
             _ => 0,
         };
         Some((head, (row.wrapping_add(1) + messages).checked_sub(1)?))
@@ -652,7 +705,7 @@ impl Stream {
 
 /// The byte that marks the first bytes of an oversized change in the buffer of uncommitted changes.
 /// No other buffered message starts with it.
-const OVERSIZED_MARK: u8 = b'!';
+const OVERSIZED_CHANGE_TAG: u8 = b'!';
 
 /// Handles changes that are too large for an Iggy message. Only their head, the first bytes, is
 /// read. It names the table and the operation, which is enough to count and filter them like any
@@ -673,39 +726,46 @@ impl Stream {
             }
             (_, _, StreamPhase::StreamedBlock { xid } | StreamPhase::Lines { xid }) => {
                 if self.options.decoder == Decoder::PgOutput {
-                    self.spool.meet(xid, data);
+                    self.uncommitted_changes.meet(xid, data);
                 }
-                let marked = [&[OVERSIZED_MARK][..], &size.to_le_bytes(), data].concat();
-                Ok(self.spool.append(xid, &marked)?.map_or(Item::Nothing, Item::Spill))
+                let marked = [&[OVERSIZED_CHANGE_TAG][..], &size.to_le_bytes(), data].concat();
+                Ok(self
+                    .uncommitted_changes
+                    .append(xid, &marked)?
+                    .map_or(Item::Nothing, Item::Spill))
             }
-            _ => self.handle_oversized_head(start, data, size),
+            _ => self.handle_oversized_change(start, data, size),
         }
     }
 
     /// Decodes the first bytes of an oversized change, which were buffered until its transaction
     /// committed.
-    fn replayed_head<'a>(&mut self, range: Range<usize>) -> Result<Item<'_, 'a>, StreamError> {
-        let marked = self.replay.as_ref().and_then(|replay| replay.bytes().get(range));
+    fn decode_buffered_oversized<'a>(
+        &mut self,
+        range: Range<usize>,
+    ) -> Result<Item<'_, 'a>, StreamError> {
+        let marked =
+            self.buffered_commit_reader.as_ref().and_then(|replay| replay.bytes().get(range));
         let marked = marked.unwrap_or_default().to_vec();
         match (self.phase, marked.split_first_chunk::<5>()) {
             (StreamPhase::Transaction(tx), Some(([_, size @ ..], head))) => {
-                self.handle_oversized_head(tx.head.final_lsn, head, u32::from_le_bytes(*size))
+                self.handle_oversized_change(tx.header.final_lsn, head, u32::from_le_bytes(*size))
             }
             _ => Err(self.not_a_change_error()),
         }
     }
 
-    fn handle_oversized_head<'a>(
+    fn handle_oversized_change<'a>(
         &mut self,
         start: Lsn,
         head: &[u8],
         size: u32,
     ) -> Result<Item<'_, 'a>, StreamError> {
-        let Some((relation, op)) = self.table_and_operation(start, head)? else {
+        let Some((relation, op)) = self.oversized_table_and_op(start, head)? else {
             return Ok(Item::Nothing);
         };
-        let number = self.next_ordinal()?;
-        Ok(match self.row(number, relation, op, None, None)? {
+        let number = self.assign_row_ordinal()?;
+        Ok(match self.filter_and_build_row(number, relation, op, None, None)? {
             Item::Row(row) => Item::TooLarge { row, size },
             nothing => nothing,
         })
@@ -713,7 +773,7 @@ impl Stream {
 
     /// The table's OID and the operation of an oversized change, or `None` if its subtransaction
     /// was aborted.
-    fn table_and_operation(
+    fn oversized_table_and_op(
         &mut self,
         start: Lsn,
         head: &[u8],
@@ -721,7 +781,7 @@ impl Stream {
         if self.options.decoder == Decoder::TestDecoding {
             let change = test_decoding::change_head(head);
             let change = change.map_err(|error| StreamError::Line { start, error })?;
-            let known = self.lines.learn(&mut self.relations, &change, start)?;
+            let known = self.test_decoding_parser.learn(&mut self.relations, &change, start)?;
             return Ok(Some((known.oid, known.op)));
         }
         let op = match head.first() {
@@ -730,7 +790,7 @@ impl Stream {
             Some(b'D') => Op::Delete,
             _ => return Err(self.not_a_change_error()),
         };
-        let replay = self.replay.as_ref();
+        let replay = self.buffered_commit_reader.as_ref();
         let read = pgoutput::change_head(head, replay.is_some());
         let (xid, relation) = read.map_err(|error| StreamError::Decode { start, error })?;
         let is_aborted = replay.zip(xid).is_some_and(|(replay, xid)| replay.is_aborted(xid));
@@ -738,7 +798,7 @@ impl Stream {
     }
 
     fn not_a_change_error(&self) -> StreamError {
-        self.out_of_order("a message too large to be read", "a changed row")
+        self.out_of_order_error("a message too large to be read", "a changed row")
     }
 }
 

@@ -165,13 +165,13 @@ impl Lines {
             return Err(StreamError::UnknownRelation { oid: known.oid, lsn: start });
         };
         if let Some(new) = change.new {
-            self.new.clear_for(new.text_len());
+            self.new.clear_and_reserve(new.text_len());
             for field in new.iter() {
                 field.value.add_to(&mut self.new).map_err(full)?;
             }
         }
         if let Some(old) = change.old {
-            self.old.clear_for(old.text_len() + table.columns.len());
+            self.old.clear_and_reserve(old.text_len() + table.columns.len());
             table.align(&old, &mut self.old).map_err(full)?;
         }
         let kind = if table.full { OldKind::Full } else { OldKind::Key };

@@ -13,9 +13,9 @@ use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
 use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres::columns::labels::ColumnLabels;
+use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
 use crate::ingest::postgres::envelope::{
-    Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
+    Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload, Rendered,
 };
 use crate::ingest::postgres::errors::unroutable;
 use crate::ingest::postgres::naming;
@@ -49,7 +49,7 @@ pub(super) struct PolledRowEncoder {
     pub route: BoundRoute,
     relation: Relation,
     /// `None` if no column becomes a header or the id.
-    labels: Option<ColumnLabels>,
+    labels: Option<HeaderAndIdColumns>,
     envelope: Envelope,
     /// For each column after the key, whether it is part of the message.
     is_kept: Vec<bool>,
@@ -80,18 +80,19 @@ impl PolledRowEncoder {
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let route = batch
-            .bind(&layout.listed.schema, &layout.listed.name, &columns)
+            .bind_table_route(&layout.listed.schema, &layout.listed.name, &columns)
             .map_err(|error| unroutable(&relation.schema, &relation.name, &error))?;
         // A RowDescription gives the type beneath a domain.
         let kept = fields.iter().zip(&is_kept).filter(|(_, is_kept)| **is_kept);
-        let route =
-            route.with_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
+        let route = route
+            .with_name_conversions(|index| naming::conversion(kept.clone().nth(index)?.0.type_oid));
         let mut names = plan.tables.iter().zip(&plan.written_tables);
         let written = names.find(|(table, _)| plan.has_iggy_envelope && **table == layout.listed);
         Ok(PolledRowEncoder {
             description: description.to_vec(),
             ids,
-            labels: Some(ColumnLabels::new(&plan.columns, &relation)).filter(|it| !it.is_empty()),
+            labels: Some(HeaderAndIdColumns::new(&plan.columns, &relation))
+                .filter(|it| !it.is_empty()),
             relation,
             route,
             envelope: Envelope::new(EnvelopeOptions {
@@ -99,7 +100,9 @@ impl PolledRowEncoder {
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
             })
-            .with_iggy(written.map(|(_, name)| IggyRows::Polled(name.clone()))),
+            .with_iggy_connector_format(
+                written.map(|(_, name)| IggyConnectorFormat::Polled(name.clone())),
+            ),
             is_kept,
             key_columns: layout.identity.key_columns.clone(),
             skipped,
@@ -114,7 +117,7 @@ impl PolledRowEncoder {
     /// The rows that follow were read at this time.
     pub fn begin_page(&mut self, UnixMicros(now): UnixMicros) {
         self.read_at.commit_time_us = now.cast_signed();
-        self.envelope.begin_select(&row(&self.relation, self.read_at));
+        self.envelope.prepare_for_queried_rows(&row(&self.relation, self.read_at));
     }
 
     /// Appends a row, unless its `payload_column` is empty or its destination is `deferred`.
@@ -149,7 +152,7 @@ impl PolledRowEncoder {
     pub fn take_values(&mut self, body: &[u8]) -> Result<Vec<u8>, SourceError> {
         let mut values = Values::new(body.get(2..).unwrap_or_default());
         values.by_ref().take(self.skipped).for_each(drop);
-        self.tuple.clear_for(values.wire_len() + self.is_kept.len());
+        self.tuple.clear_and_reserve(values.wire_len() + self.is_kept.len());
         self.build_tuple(values).inspect_err(|_| self.tuple.clear())?;
         self.has_values = true;
         Ok(body[..body.len() - values.wire_len()].to_vec())
@@ -228,8 +231,8 @@ fn write<M: SourceMessage>(
 ) -> Result<bool, M::Error> {
     match unread {
         None if deferred.is_empty() => batch.append(route, message)?,
-        None => return batch.append_unless(route, message, deferred),
-        Some(size) => batch.refuse(route, message, size as usize),
+        None => return batch.append_unless_deferred(route, message, deferred),
+        Some(size) => batch.refuse_oversized(route, message, size as usize),
     }
     Ok(true)
 }
@@ -239,11 +242,11 @@ fn write<M: SourceMessage>(
 fn write_labelled(
     batch: &mut BatchWriter<'_>,
     route: &BoundRoute,
-    (message, labels): (PolledRowMessage<'_>, &ColumnLabels),
+    (message, labels): (PolledRowMessage<'_>, &HeaderAndIdColumns),
     unread: Option<u32>,
     deferred: &BTreeSet<DestId>,
 ) -> Result<bool, Result<NoPayload, EnvelopeError>> {
-    let written = write(batch, route, labels.attach(message.row, message), unread, deferred);
+    let written = write(batch, route, labels.wrap_message(message.row, message), unread, deferred);
     labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
     written
 }
@@ -283,7 +286,8 @@ fn relation(
     Ok((relations.get(oid).expect("the relation was just defined").clone(), is_kept))
 }
 
-/// A row without values. The envelope writes it as SELECT after [`Envelope::begin_select`].
+/// A row without values. The envelope writes it as SELECT after
+/// [`Envelope::prepare_for_queried_rows`].
 fn row(relation: &Relation, tx: TxHead) -> Row<'_, 'static> {
     Row { relation, op: Op::Insert, new: None, old: None, tx, ordinal: 0 }
 }
@@ -333,7 +337,7 @@ impl SourceMessage for PolledRowMessage<'_> {
         out: &mut Vec<u8>,
         stripped: &[usize],
     ) -> Result<(), LeftOut<Self::Error>> {
-        Rendered::into_payload(self.envelope.render(out, self.row, stripped)).map(drop)
+        Rendered::into_batch_writer_result(self.envelope.render(out, self.row, stripped)).map(drop)
     }
 
     #[inline(always)]

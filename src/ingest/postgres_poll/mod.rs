@@ -331,10 +331,10 @@ impl PostgresPoll {
             return;
         }
         for table in &mut self.tables {
-            if table.take_acked(|dest| cx.batch.delivered_below(dest)) {
+            if table.take_acked(|dest| cx.batch.first_undelivered_batch(dest)) {
                 cx.request(Action::Save);
             }
-            table.unacked.defer_failing(|dest| cx.batch.is_failing(dest));
+            table.unacked.defer_failing(|dest| cx.batch.is_destination_failing(dest));
         }
     }
 
@@ -387,7 +387,7 @@ impl Source for PostgresPoll {
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         let Some(index) = self.paging() else { return Ok(Polled::Idle) };
-        let Some(mut chunk) = self.buffer.take(cx.batch.is_blocked()) else {
+        let Some(mut chunk) = self.buffer.take(cx.batch.must_wait_for_acks()) else {
             return Ok(Polled::Idle);
         };
         // A chunk above the size of a read is a single message.
@@ -417,10 +417,10 @@ impl Source for PostgresPoll {
     ) -> Result<(), SourceError> {
         match event {
             SourceEvent::Pg(conn, event) if conn == self.session.conn => {
-                self.handle_reading(cx, redact::event(&self.plan.columns, event))?;
+                self.handle_reading(cx, redact::redact_event(&self.plan.columns, event))?;
             }
             SourceEvent::Pg(_, event) => {
-                let event = redact::event(&self.plan.columns, event);
+                let event = redact::redact_event(&self.plan.columns, event);
                 self.committer.handle_event(cx, &mut self.tables, event);
             }
             SourceEvent::Credit { .. } if self.stall.awaits_credit => {

@@ -425,7 +425,7 @@ impl PolledTableState {
             }
         };
         encoder.begin_page(cx.now.wall);
-        self.unacked.may_defer = cx.batch.can_overtake(&encoder.route);
+        self.unacked.may_defer = cx.batch.can_overtake_other_topics(&encoder.route);
         Ok(())
     }
 
@@ -484,7 +484,7 @@ impl PolledTableState {
         if is_appended {
             (self.pass, self.has_sent) = (Some(self.pass.unwrap_or(0) + 1), true);
             if is_destructive {
-                let dest = batch.destination_since(before);
+                let dest = batch.last_destination_if_appended(before);
                 unacked.has_split_row |= batch.producer().open_messages() > before + 1;
                 unacked.push(dest, batch.producer().batches(), id, version);
             }

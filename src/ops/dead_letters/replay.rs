@@ -20,7 +20,7 @@ use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::admission::Reason;
 use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
-use crate::fanout::transform::UNREADABLE;
+use crate::fanout::transform::UNREADABLE_PAYLOAD_REASON;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};
@@ -132,7 +132,7 @@ impl LetterReplay<'_> {
             let payload = match encoded.get(&message.offset) {
                 Some(encoded) => encoded.payload.as_slice(),
                 None if letter.is_unencoded() => {
-                    *self.kept.entry(UNREADABLE.to_owned()).or_default() += 1;
+                    *self.kept.entry(UNREADABLE_PAYLOAD_REASON.to_owned()).or_default() += 1;
                     continue;
                 }
                 None => message.payload,
@@ -174,7 +174,7 @@ impl LetterReplay<'_> {
         }
         Ok(self.topics[&to].as_ref().map_err(String::clone).and_then(|facts| {
             // Letters without a key keep their order, because they share a partition.
-            match request.partition(facts.partitions, from) {
+            match request.resolve_partition(facts.partitions, from) {
                 partition if partition < facts.partitions => Ok((to.clone(), partition)),
                 _ => Err(Reason::PartitionIdOutOfRange.as_str().to_owned()),
             }

@@ -1,46 +1,46 @@
 //! Reads a logical message as far as its prefix. Any database role can choose the prefix, so it
 //! need not be valid UTF-8.
 
-use super::{DecodeError, Message, decode_error, flag, lsn};
+use super::{DecodeError, Message, decode_error, read_bool_byte, read_lsn};
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::lsn::Lsn;
 use crate::pg_wire::reader::{Reader, wide};
 
 /// The start of a message of `pg_logical_emit_message` outside a streamed block.
 #[derive(Clone, Copy)]
-pub(crate) struct LogicalHead<'a> {
+pub(crate) struct LogicalMessageHeader<'a> {
     pub is_transactional: bool,
     /// The end of the message's WAL record, which is also what `pg_logical_emit_message` returned.
     pub lsn: Lsn,
     pub prefix: &'a [u8],
-    data: &'a [u8],
-    rest: Reader<'a>,
+    message_bytes: &'a [u8],
+    reader_after_prefix: Reader<'a>,
 }
 
-impl<'a> LogicalHead<'a> {
+impl<'a> LogicalMessageHeader<'a> {
     /// Parses the start of `data`. Returns `None` if it is not a logical message, or ends before
     /// the prefix does.
-    pub fn read(data: &'a [u8]) -> Option<LogicalHead<'a>> {
+    pub fn read(data: &'a [u8]) -> Option<LogicalMessageHeader<'a>> {
         let mut rest = Reader::new(data);
         rest.u8("tag").ok().filter(|tag| *tag == b'M')?;
-        Some(LogicalHead {
-            is_transactional: flag(&mut rest, "message flags").ok()?,
-            lsn: lsn(&mut rest, "message's LSN").ok()?,
+        Some(LogicalMessageHeader {
+            is_transactional: read_bool_byte(&mut rest, "message flags").ok()?,
+            lsn: read_lsn(&mut rest, "message's LSN").ok()?,
             prefix: rest.cstr("message's prefix").ok()?,
-            data,
-            rest,
+            message_bytes: data,
+            reader_after_prefix: rest,
         })
     }
 
     /// The message's content. It fails if `data` did not hold the whole message.
     pub fn content(&self) -> Result<&'a [u8], DecodeError> {
-        let mut reader = self.rest;
+        let mut reader = self.reader_after_prefix;
         let mut read = || -> Result<&'a [u8], PgWireError> {
             let length = reader.u32("message's length")?;
             let content = reader.take(wide(length), "message's content")?;
             reader.end("message").map(|()| content)
         };
-        read().map_err(|problem| decode_error(self.data, reader, problem))
+        read().map_err(|problem| decode_error(self.message_bytes, reader, problem))
     }
 }
 
@@ -48,7 +48,7 @@ impl<'a> Message<'a> {
     /// For the fuzzer: the prefix and content of a logical message, as a capture reads them.
     #[doc(hidden)]
     pub fn logical_parts(data: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-        let head = LogicalHead::read(data)?;
+        let head = LogicalMessageHeader::read(data)?;
         Some((head.prefix, head.content().ok()?))
     }
 }
@@ -66,11 +66,11 @@ mod tests {
     #[test]
     fn a_prefix_is_bytes_and_a_head_needs_no_content() {
         let whole = message(b"\xff", b"\0hi");
-        let head = LogicalHead::read(&whole).unwrap();
+        let head = LogicalMessageHeader::read(&whole).unwrap();
         assert_eq!((head.is_transactional, head.lsn, head.prefix), (true, Lsn(7), &b"\xff"[..]));
         assert_eq!(head.content(), Ok(&b"\0hi"[..]));
-        assert!(LogicalHead::read(&whole[..12]).unwrap().content().is_err());
-        assert!(LogicalHead::read(&whole[..11]).is_none());
+        assert!(LogicalMessageHeader::read(&whole[..12]).unwrap().content().is_err());
+        assert!(LogicalMessageHeader::read(&whole[..11]).is_none());
     }
 
     #[test]
@@ -85,7 +85,7 @@ mod tests {
                 2 => data.insert(at, rng.u8(..128)),
                 _ => {}
             }
-            let read = LogicalHead::read(&data).and_then(|head| {
+            let read = LogicalMessageHeader::read(&data).and_then(|head| {
                 Some((head.is_transactional, head.lsn, head.prefix, head.content().ok()?))
             });
             let decoded = match decode(&data, false) {

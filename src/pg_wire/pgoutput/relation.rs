@@ -4,7 +4,7 @@
 use crate::pg_wire::error::PgWireError;
 use crate::pg_wire::reader::{Reader, wide};
 
-use super::unexpected_byte;
+use super::unexpected_byte_error;
 
 /// The description of a relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,12 +40,16 @@ impl<'a> RelationBody<'a> {
         let name = reader.text("relation's name")?;
         let identity = reader.u8("replica identity")?;
         if !matches!(identity, b'd' | b'n' | b'f' | b'i') {
-            return Err(unexpected_byte("replica identity", identity, "'d', 'n', 'f' or 'i'"));
+            return Err(unexpected_byte_error(
+                "replica identity",
+                identity,
+                "'d', 'n', 'f' or 'i'",
+            ));
         }
         let left = reader.u16("number of columns")?;
-        let columns = Columns { reader: *reader, left };
+        let columns = Columns { reader: *reader, remaining_columns: left };
         for _ in 0..left {
-            column(reader)?;
+            read_column_info(reader)?;
         }
         Ok(RelationBody { id, namespace, name, identity, columns })
     }
@@ -60,20 +64,20 @@ impl<'a> RelationBody<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Columns<'a> {
     reader: Reader<'a>,
-    left: u16,
+    remaining_columns: u16,
 }
 
 impl<'a> Iterator for Columns<'a> {
     type Item = ColumnInfo<'a>;
 
     fn next(&mut self) -> Option<ColumnInfo<'a>> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining_columns = self.remaining_columns.checked_sub(1)?;
         // The bytes were validated during decoding, so this cannot fail.
-        column(&mut self.reader).ok()
+        read_column_info(&mut self.reader).ok()
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = usize::from(self.left);
+        let left = usize::from(self.remaining_columns);
         (left, Some(left))
     }
 }
@@ -88,8 +92,8 @@ impl PartialEq for Columns<'_> {
 
 impl Eq for Columns<'_> {}
 
-fn column<'a>(reader: &mut Reader<'a>) -> Result<ColumnInfo<'a>, PgWireError> {
-    let key = super::flag(reader, "column flags")?;
+fn read_column_info<'a>(reader: &mut Reader<'a>) -> Result<ColumnInfo<'a>, PgWireError> {
+    let key = super::read_bool_byte(reader, "column flags")?;
     Ok(ColumnInfo {
         key,
         name: reader.text("column's name")?,
@@ -101,13 +105,13 @@ fn column<'a>(reader: &mut Reader<'a>) -> Result<ColumnInfo<'a>, PgWireError> {
 /// An iterator over relation OIDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RelationIds<'a> {
-    rest: &'a [u8],
+    unread_oid_bytes: &'a [u8],
 }
 
 impl<'a> RelationIds<'a> {
     pub(super) fn read(reader: &mut Reader<'a>, count: u32) -> Result<Self, PgWireError> {
         let rest = reader.take(wide(count).saturating_mul(4), "list of relations")?;
-        Ok(RelationIds { rest })
+        Ok(RelationIds { unread_oid_bytes: rest })
     }
 }
 
@@ -115,13 +119,13 @@ impl Iterator for RelationIds<'_> {
     type Item = u32;
 
     fn next(&mut self) -> Option<u32> {
-        let (id, rest) = self.rest.split_first_chunk()?;
-        self.rest = rest;
+        let (id, rest) = self.unread_oid_bytes.split_first_chunk()?;
+        self.unread_oid_bytes = rest;
         Some(u32::from_be_bytes(*id))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = self.rest.len() / 4;
+        let left = self.unread_oid_bytes.len() / 4;
         (left, Some(left))
     }
 }

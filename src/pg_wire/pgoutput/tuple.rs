@@ -14,7 +14,7 @@ use crate::pg_wire::reader::{Reader, wide};
 /// The size of the kind byte and the length field that precede a value.
 const VALUE_HEADER_LEN: usize = 5;
 /// The most capacity that a builder keeps between rows, in bytes.
-const MAX_KEPT_CAPACITY: usize = 1 << 20;
+const MAX_KEPT_BUFFER_BYTES: usize = 1 << 20;
 
 /// One value of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +32,8 @@ pub enum Column<'a> {
 /// A row in `pgoutput` format. It borrows its bytes, so it is cheap to copy.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuple<'a> {
-    count: u16,
-    columns: &'a [u8],
+    column_count: u16,
+    encoded_columns: &'a [u8],
 }
 
 impl<'a> Tuple<'a> {
@@ -45,9 +45,9 @@ impl<'a> Tuple<'a> {
         match skip_columns(count.into(), reader.rest()) {
             Some(after) => {
                 let length = reader.rest().len().saturating_sub(after.len());
-                Ok(Tuple { count, columns: reader.take(length, "columns")? })
+                Ok(Tuple { column_count: count, encoded_columns: reader.take(length, "columns")? })
             }
-            None => Tuple::read_slowly(reader, count),
+            None => Tuple::read_with_error_details(reader, count),
         }
     }
 
@@ -56,11 +56,16 @@ impl<'a> Tuple<'a> {
     pub(super) fn read_exact(bytes: &'a [u8]) -> Option<Tuple<'a>> {
         let (count, columns) = bytes.split_first_chunk()?;
         let count = u16::from_be_bytes(*count);
-        skip_columns(count.into(), columns)?.is_empty().then_some(Tuple { count, columns })
+        skip_columns(count.into(), columns)?
+            .is_empty()
+            .then_some(Tuple { column_count: count, encoded_columns: columns })
     }
 
     #[cold]
-    fn read_slowly(reader: &mut Reader<'a>, count: u16) -> Result<Tuple<'a>, PgWireError> {
+    fn read_with_error_details(
+        reader: &mut Reader<'a>,
+        count: u16,
+    ) -> Result<Tuple<'a>, PgWireError> {
         let columns = reader.rest();
         for _ in 0..count {
             match reader.u8("kind of column")? {
@@ -70,7 +75,7 @@ impl<'a> Tuple<'a> {
                 }
                 b'n' | b'u' => {}
                 kind => {
-                    return Err(super::unexpected_byte(
+                    return Err(super::unexpected_byte_error(
                         "kind of column",
                         kind,
                         "'n', 'u', 't' or 'b'",
@@ -80,23 +85,23 @@ impl<'a> Tuple<'a> {
         }
         let length = columns.len().saturating_sub(reader.rest().len());
         let columns = columns.get(..length).unwrap_or_default();
-        Ok(Tuple { count, columns })
+        Ok(Tuple { column_count: count, encoded_columns: columns })
     }
 
     /// Number of columns.
     pub fn len(&self) -> usize {
-        usize::from(self.count)
+        usize::from(self.column_count)
     }
 
     /// Whether the row has no columns.
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.column_count == 0
     }
 
     /// The row's values, in the order of the relation's columns.
     #[inline]
     pub fn iter(&self) -> TupleColumns<'a> {
-        TupleColumns { rest: self.columns }
+        TupleColumns { unread_column_bytes: self.encoded_columns }
     }
 
     /// The value at `index`, found by a linear scan.
@@ -109,13 +114,13 @@ impl<'a> Tuple<'a> {
     #[inline(always)]
     pub fn two_texts(&self, first: usize, last: usize) -> Option<[&'a [u8]; 2]> {
         let between = last.checked_sub(first)?.checked_sub(1)?;
-        let (one, rest) = split_text(skip_columns(first, self.columns)?)?;
-        Some([one, split_text(skip_columns(between, rest)?)?.0])
+        let (one, rest) = split_off_text_column(skip_columns(first, self.encoded_columns)?)?;
+        Some([one, split_off_text_column(skip_columns(between, rest)?)?.0])
     }
 
     /// The columns in wire format, without the leading count.
     pub fn wire(&self) -> &'a [u8] {
-        self.columns
+        self.encoded_columns
     }
 }
 
@@ -131,15 +136,15 @@ fn skip_columns(count: usize, mut rest: &[u8]) -> Option<&[u8]> {
 /// Skips one column; `None` if it is malformed.
 #[inline(always)]
 fn skip_column(columns: &[u8]) -> Option<&[u8]> {
-    match split_text(columns) {
+    match split_off_text_column(columns) {
         Some((_, after)) => Some(after),
-        None => split_non_text(columns).map(|(_, after)| after),
+        None => split_off_non_text_column(columns).map(|(_, after)| after),
     }
 }
 
 /// Splits off the first column if it is text, which is the common case.
 #[inline(always)]
-fn split_text(columns: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_off_text_column(columns: &[u8]) -> Option<(&[u8], &[u8])> {
     let ([b't', length @ ..], after) = columns.split_first_chunk::<VALUE_HEADER_LEN>()? else {
         return None;
     };
@@ -148,7 +153,7 @@ fn split_text(columns: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Splits off the first column if it is not text.
 #[inline(always)]
-fn split_non_text(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
+fn split_off_non_text_column(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
     std::hint::cold_path();
     match columns.split_first()? {
         (b'n', after) => Some((Column::Null, after)),
@@ -164,7 +169,7 @@ fn split_non_text(columns: &[u8]) -> Option<(Column<'_>, &[u8])> {
 
 impl PartialEq for Tuple<'_> {
     fn eq(&self, other: &Self) -> bool {
-        self.count == other.count && self.columns == other.columns
+        self.column_count == other.column_count && self.encoded_columns == other.encoded_columns
     }
 }
 
@@ -182,7 +187,7 @@ impl<'a> IntoIterator for Tuple<'a> {
 /// An iterator over a row's values.
 #[derive(Clone, Copy, Debug)]
 pub struct TupleColumns<'a> {
-    rest: &'a [u8],
+    unread_column_bytes: &'a [u8],
 }
 
 impl<'a> TupleColumns<'a> {
@@ -190,7 +195,7 @@ impl<'a> TupleColumns<'a> {
     /// They may reach beyond the value, so that a short one can be copied as a fixed-size block.
     #[inline(always)]
     pub fn peek<const N: usize>(&self) -> Option<&'a [u8; N]> {
-        self.rest.get(VALUE_HEADER_LEN..)?.first_chunk()
+        self.unread_column_bytes.get(VALUE_HEADER_LEN..)?.first_chunk()
     }
 }
 
@@ -199,17 +204,17 @@ impl<'a> Iterator for TupleColumns<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Column<'a>> {
-        let (column, rest) = match split_text(self.rest) {
+        let (column, rest) = match split_off_text_column(self.unread_column_bytes) {
             Some((text, rest)) => (Column::Text(text), rest),
-            None => split_non_text(self.rest)?,
+            None => split_off_non_text_column(self.unread_column_bytes)?,
         };
-        self.rest = rest;
+        self.unread_column_bytes = rest;
         Some(column)
     }
 
     #[inline(always)]
     fn nth(&mut self, n: usize) -> Option<Column<'a>> {
-        self.rest = skip_columns(n, self.rest).unwrap_or_default();
+        self.unread_column_bytes = skip_columns(n, self.unread_column_bytes).unwrap_or_default();
         self.next()
     }
 }
@@ -222,8 +227,8 @@ pub struct Full;
 /// Builds rows in `pgoutput` format. A reused builder stops allocating.
 #[derive(Clone, Debug, Default)]
 pub struct TupleBuilder {
-    columns: Vec<u8>,
-    count: u16,
+    encoded_columns: Vec<u8>,
+    column_count: u16,
 }
 
 impl TupleBuilder {
@@ -234,41 +239,41 @@ impl TupleBuilder {
 
     /// Starts a new row, and keeps enough capacity for a typical one.
     pub fn clear(&mut self) {
-        self.columns.clear();
-        self.columns.shrink_to(MAX_KEPT_CAPACITY);
-        self.count = 0;
+        self.encoded_columns.clear();
+        self.encoded_columns.shrink_to(MAX_KEPT_BUFFER_BYTES);
+        self.column_count = 0;
     }
 
     /// Starts a new row and reserves `bytes` for it, so that a large row is not copied repeatedly
     /// as it grows.
-    pub(crate) fn clear_for(&mut self, bytes: usize) {
+    pub(crate) fn clear_and_reserve(&mut self, bytes: usize) {
         self.clear();
-        self.columns.reserve(bytes);
+        self.encoded_columns.reserve(bytes);
     }
 
     /// Adds a NULL.
     pub fn null(&mut self) -> Result<(), Full> {
-        self.push_kind(b'n')
+        self.begin_column(b'n')
     }
 
     /// Adds an unchanged TOAST value, which the server does not send.
     pub fn unchanged(&mut self) -> Result<(), Full> {
-        self.push_kind(b'u')
+        self.begin_column(b'u')
     }
 
     /// Adds a value in text form.
     pub fn text(&mut self, value: &[u8]) -> Result<(), Full> {
-        self.value(b't', |out| out.extend_from_slice(value))
+        self.push_value(b't', |out| out.extend_from_slice(value))
     }
 
     /// Adds a value in text form which `write` appends, without a copy in between.
     pub fn text_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Full> {
-        self.value(b't', write)
+        self.push_value(b't', write)
     }
 
     /// Adds a value in binary form.
     pub fn binary(&mut self, value: &[u8]) -> Result<(), Full> {
-        self.value(b'b', |out| out.extend_from_slice(value))
+        self.push_value(b'b', |out| out.extend_from_slice(value))
     }
 
     /// Adds a column of another row.
@@ -283,38 +288,38 @@ impl TupleBuilder {
 
     /// The row that has been built so far.
     pub fn tuple(&self) -> Tuple<'_> {
-        Tuple { count: self.count, columns: &self.columns }
+        Tuple { column_count: self.column_count, encoded_columns: &self.encoded_columns }
     }
 
     /// Appends the row as it is on the wire, its number of columns first.
     pub fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.count.to_be_bytes());
-        out.extend_from_slice(&self.columns);
+        out.extend_from_slice(&self.column_count.to_be_bytes());
+        out.extend_from_slice(&self.encoded_columns);
     }
 
-    fn push_kind(&mut self, kind: u8) -> Result<(), Full> {
-        self.count = self.count.checked_add(1).ok_or(Full)?;
-        self.columns.push(kind);
+    fn begin_column(&mut self, kind: u8) -> Result<(), Full> {
+        self.column_count = self.column_count.checked_add(1).ok_or(Full)?;
+        self.encoded_columns.push(kind);
         Ok(())
     }
 
     /// Adds a value. If it is too long, the row stays unchanged.
-    fn value(&mut self, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Full> {
-        let before = self.columns.len();
-        self.push_kind(kind)?;
-        self.columns.extend_from_slice(&[0; 4]);
-        let start = self.columns.len();
-        write(&mut self.columns);
-        let length = i32::try_from(self.columns.len().saturating_sub(start));
-        let place = self.columns.get_mut(..start).and_then(|head| head.last_chunk_mut());
+    fn push_value(&mut self, kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Full> {
+        let before = self.encoded_columns.len();
+        self.begin_column(kind)?;
+        self.encoded_columns.extend_from_slice(&[0; 4]);
+        let start = self.encoded_columns.len();
+        write(&mut self.encoded_columns);
+        let length = i32::try_from(self.encoded_columns.len().saturating_sub(start));
+        let place = self.encoded_columns.get_mut(..start).and_then(|head| head.last_chunk_mut());
         match (length, place) {
             (Ok(length), Some(place)) => {
                 *place = length.to_be_bytes();
                 Ok(())
             }
             _ => {
-                self.columns.truncate(before);
-                self.count = self.count.saturating_sub(1);
+                self.encoded_columns.truncate(before);
+                self.column_count = self.column_count.saturating_sub(1);
                 Err(Full)
             }
         }

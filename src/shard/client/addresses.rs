@@ -21,41 +21,48 @@ use crate::time::Millis;
 const REDIAL_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Addresses {
+pub(super) struct ReplicaAddresses {
     /// The advertised address of each replica, if it can be dialled from here.
-    advertised: BTreeMap<u8, Option<Arc<str>>>,
-    candidates: BTreeMap<u8, VecDeque<Arc<str>>>,
+    advertised_by_replica: BTreeMap<u8, Option<Arc<str>>>,
+    candidates_by_replica: BTreeMap<u8, VecDeque<Arc<str>>>,
     /// For each address that could not be connected to: when to try it again, and the error.
-    down: BTreeMap<Arc<str>, (Millis, ConnFailure)>,
+    failed_addresses: BTreeMap<Arc<str>, (Millis, ConnFailure)>,
 }
 
-impl Addresses {
+impl ReplicaAddresses {
     /// Records the list of nodes that the server at `home` returned. If the list has changed, all
     /// candidates are chosen anew.
     pub fn handle_roster(&mut self, roster: &[Replica], home: &Place) {
         let advertised =
             roster.iter().map(|replica| (replica.id, address_of(&replica.node, home))).collect();
-        if advertised != self.advertised {
-            *self = Addresses { advertised, ..Addresses::default() };
+        if advertised != self.advertised_by_replica {
+            *self = ReplicaAddresses {
+                advertised_by_replica: advertised,
+                ..ReplicaAddresses::default()
+            };
         }
     }
 
     pub fn replicas(&self) -> impl Iterator<Item = u8> {
-        self.advertised.keys().copied()
+        self.advertised_by_replica.keys().copied()
     }
 
     /// Returns the first of the possible addresses of `replica` that has not failed lately. `home`
     /// is the server at which the client logged in.
-    pub fn find(
+    pub fn next_address_to_try(
         &mut self,
         now: Millis,
         replica: u8,
         configured: &[String],
         home: &Place,
     ) -> Option<Arc<str>> {
-        let list = self.candidates.entry(replica);
-        let list = list.or_insert_with(|| candidates(&self.advertised, replica, configured, home));
-        let is_due = |address: &Arc<str>| self.down.get(address).is_none_or(|(at, _)| *at <= now);
+        let list = self.candidates_by_replica.entry(replica);
+        let list = list.or_insert_with(|| {
+            order_candidate_addresses(&self.advertised_by_replica, replica, configured, home)
+        });
+        let is_due = |address: &Arc<str>| {
+            self.failed_addresses.get(address).is_none_or(|(at, _)| *at <= now)
+        };
         let skipped = list.iter().position(is_due)?;
         list.rotate_left(skipped);
         list.front().cloned()
@@ -63,28 +70,28 @@ impl Addresses {
 
     /// Moves on to the next possible address of `replica`, because the node at `address` has denied
     /// being the primary. Either it is not `replica`, or it has not yet learned of its role.
-    pub fn handle_denial(&mut self, replica: u8, address: &Arc<str>) {
-        let list = self.candidates.get_mut(&replica);
+    pub fn handle_not_primary(&mut self, replica: u8, address: &Arc<str>) {
+        let list = self.candidates_by_replica.get_mut(&replica);
         if let Some(list) = list.filter(|list| list.front() == Some(address)) {
             list.rotate_left(1);
         }
     }
 
     pub fn handle_dial_failure(&mut self, now: Millis, address: Arc<str>, error: ConnFailure) {
-        self.down.insert(address, (now + REDIAL_AFTER, error));
+        self.failed_addresses.insert(address, (now + REDIAL_AFTER, error));
     }
 
     /// Returns an address of `replica` that could not be connected to, with its error. The
     /// advertised address is preferred.
-    pub fn failure(
+    pub fn dial_failure_of_replica(
         &self,
         replica: u8,
         is_up: impl Fn(&str) -> bool,
     ) -> Option<(&Arc<str>, &ConnFailure)> {
-        let advertised = self.advertised.get(&replica).and_then(Option::as_ref);
-        let all = advertised.into_iter().chain(self.candidates.get(&replica)?);
+        let advertised = self.advertised_by_replica.get(&replica).and_then(Option::as_ref);
+        let all = advertised.into_iter().chain(self.candidates_by_replica.get(&replica)?);
         all.filter(|address| !is_up(address))
-            .find_map(|address| Some((address, &self.down.get(address)?.1)))
+            .find_map(|address| Some((address, &self.failed_addresses.get(address)?.1)))
     }
 }
 
@@ -93,7 +100,7 @@ impl Addresses {
 /// Its advertised address normally comes first. If the operator has configured as many addresses as
 /// there are nodes, and the advertised one is not among them, it comes last. A cluster of one node
 /// is reached at the address that is already connected.
-fn candidates(
+fn order_candidate_addresses(
     advertised: &BTreeMap<u8, Option<Arc<str>>>,
     replica: u8,
     configured: &[String],
@@ -130,7 +137,10 @@ mod tests {
         let advertised = (7..).zip(advertised).map(|(id, it)| (id, Some((*it).into()))).collect();
         let home = Place { address: configured[0].into(), peer: "10.0.0.1:1".into() };
         let configured: Vec<String> = configured.iter().map(|it| (*it).to_owned()).collect();
-        candidates(&advertised, 7, &configured, &home).iter().map(|it| it.to_string()).collect()
+        order_candidate_addresses(&advertised, 7, &configured, &home)
+            .iter()
+            .map(|it| it.to_string())
+            .collect()
     }
 
     #[test]

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::SocketId;
 use super::login::LoginState;
-use super::routes::{Primary, TopicPartition};
+use super::routes::{PrimaryConnection, TopicPartition};
 use super::socket::{PendingRequest, RawReply, ReplyRecipient};
 use crate::batch::TopicName;
 use crate::iggy_wire::encode::Outgoing;
@@ -30,8 +30,8 @@ use crate::shard::event::{Failure, Ticket};
 use crate::time::Millis;
 
 /// The pause before a retry doubles from the first to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result that a call reports to its caller.
 pub(super) type CallResult = Result<management::Answer, Failure>;
@@ -49,7 +49,7 @@ pub(super) struct RoutedCall {
     /// partition, names partition 0 until its real partition is chosen.
     pub partition: Option<TopicPartition>,
     /// The node to which the latest attempt went.
-    pub primary: Option<Primary>,
+    pub primary: Option<PrimaryConnection>,
     /// The next attempt begins no earlier than `retry_at`, and none begins after `give_up_at`.
     pub retry_at: Millis,
     pub give_up_at: Millis,
@@ -58,12 +58,12 @@ pub(super) struct RoutedCall {
     retries: u32,
     /// The header fields of the latest attempt. All attempts name the same incarnation of the
     /// partition as the first, so that a retry cannot reach a recreated topic.
-    stamps: Option<Stamps>,
+    last_header_fields: Option<Stamps>,
     /// For a write, the bytes of the latest attempt, which are sent again unchanged if its outcome
     /// is unknown.
-    frame: Option<Outgoing>,
+    frame_to_resend: Option<Outgoing>,
     /// An earlier attempt may have been executed, and no reply has shown whether it was.
-    is_unknown: bool,
+    is_outcome_unknown: bool,
 }
 
 impl RoutedCall {
@@ -102,9 +102,9 @@ impl RoutedCall {
             give_up_at: now + timeout,
             was_over_poll_quota: false,
             retries: 0,
-            stamps: None,
-            frame: None,
-            is_unknown: false,
+            last_header_fields: None,
+            frame_to_resend: None,
+            is_outcome_unknown: false,
         }
     }
 
@@ -114,7 +114,7 @@ impl RoutedCall {
     }
 
     /// If the call is a poll, the socket on which its latest attempt went.
-    pub fn polled_socket(&self) -> Option<SocketId> {
+    pub fn socket_of_last_poll(&self) -> Option<SocketId> {
         let is_poll = matches!(
             self.request,
             CallRequest::Plain(Request::Poll { .. }) | CallRequest::FirstSince { .. }
@@ -122,11 +122,11 @@ impl RoutedCall {
         self.primary.as_ref().filter(|_| is_poll).map(|primary| primary.socket)
     }
 
-    pub fn is_unknown(&self) -> bool {
-        self.is_unknown
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.is_outcome_unknown
     }
 
-    pub fn is_balanced(&self) -> bool {
+    pub fn is_balanced_send(&self) -> bool {
         matches!(self.request, CallRequest::Plain(Request::Send { to: SendTo::Balanced, .. }))
     }
 
@@ -139,7 +139,7 @@ impl RoutedCall {
     }
 
     /// Sets the partition of a send that may go to any partition.
-    pub fn choose(&mut self, id: u32) {
+    pub fn set_partition(&mut self, id: u32) {
         if let (CallRequest::Plain(Request::Send { to, .. }), Some(partition)) =
             (&mut self.request, &mut self.partition)
         {
@@ -150,17 +150,17 @@ impl RoutedCall {
 
     /// Prepares the next attempt. Returns its request number, its bytes, and the entry that the
     /// socket keeps until the reply arrives.
-    pub fn attempt(
+    pub fn prepare_attempt(
         &mut self,
         ticket: Ticket,
         login: &mut LoginState,
     ) -> Result<(u64, Outgoing, PendingRequest), WireError> {
-        let (stamps, frame) = match self.stamps.zip(self.frame.take()) {
-            Some(identical) if self.is_unknown => identical,
+        let (stamps, frame) = match self.last_header_fields.zip(self.frame_to_resend.take()) {
+            Some(identical) if self.is_outcome_unknown => identical,
             _ => self.encode(login)?,
         };
-        self.stamps = Some(stamps);
-        self.frame = (!self.is_read()).then(|| frame.clone());
+        self.last_header_fields = Some(stamps);
+        self.frame_to_resend = (!self.is_read()).then(|| frame.clone());
         let expect = self.request.expected();
         let pending = PendingRequest::new(
             ReplyRecipient::Call(ticket),
@@ -168,15 +168,18 @@ impl RoutedCall {
             self.reply_limit,
             self.timeout,
         );
-        Ok((stamps.envelope.number, frame, pending.with_resend(self.frame.clone())))
+        Ok((stamps.envelope.number, frame, pending.with_resend(self.frame_to_resend.clone())))
     }
 
     fn encode(&self, login: &mut LoginState) -> Result<(Stamps, Outgoing), WireError> {
-        let routed = self.primary.as_ref().map_or(Context::default(), |primary| primary.context);
+        let routed = self
+            .primary
+            .as_ref()
+            .map_or(Context::default(), |primary| primary.routing_header_fields);
         let stamps = Stamps {
-            envelope: login.next(self.is_read()),
-            stamp: if self.is_metadata_change() { login.stamp() } else { 0 },
-            context: self.stamps.map_or(routed, |earlier| earlier.context),
+            envelope: login.next_request_envelope(self.is_read()),
+            stamp: if self.is_metadata_change() { login.new_request_nonce() } else { 0 },
+            context: self.last_header_fields.map_or(routed, |earlier| earlier.context),
         };
         // The feed builds an index of the reply (`run::scan`) that takes up to a twelfth of its
         // size. Both must fit the reserved memory, so ask for that much less.
@@ -191,14 +194,16 @@ impl RoutedCall {
         &mut self,
         answer: RawReply,
     ) -> Result<Result<management::Answer, ServerError>, WireError> {
-        let stamps = self.stamps.expect("a call that is answered was sent");
-        let mark = answer.mark.filter(|_| !self.is_read());
+        let stamps = self.last_header_fields.expect("a call that is answered was sent");
+        let mark = answer.commit_mark.filter(|_| !self.is_read());
         mark.map_or(Ok(()), |mark| stamps.verify(mark, &answer.header))?;
-        let result = answer.expect.decode(Some(stamps.context), &answer.header, answer.body)?;
+        let result =
+            answer.expected_reply.decode(Some(stamps.context), &answer.header, answer.body)?;
         let is_final =
             |error: &ServerError| error.code == ServerError::LIFECYCLE_BUSY || !error.is_passing();
         let is_committed = mark.is_some() && result.as_ref().err().is_none_or(is_final);
-        self.is_unknown = (self.is_unknown || answer.is_repeated) && !is_committed;
+        self.is_outcome_unknown =
+            (self.is_outcome_unknown || answer.was_request_sent_twice) && !is_committed;
         Ok(result)
     }
 
@@ -207,7 +212,8 @@ impl RoutedCall {
         let report = |code| RetryDecision::Report(Err(Failure::Refused(code)));
         let is_moved = error.code == ServerError::NOT_PRIMARY && self.partition.is_some();
         let is_unsure = error.is_unknown_outcome() || error.code == ServerError::SHARD_SILENT;
-        self.is_unknown |= !self.is_read() && (is_unsure || error.code == ServerError::TOO_OLD);
+        self.is_outcome_unknown |=
+            !self.is_read() && (is_unsure || error.code == ServerError::TOO_OLD);
         if error.is_unauthenticated() {
             return report(ServerError::UNAUTHENTICATED);
         }
@@ -216,10 +222,10 @@ impl RoutedCall {
         }
         self.was_over_poll_quota = error.code == ServerError::TOO_MANY_POLLS;
         let is_busy = self.was_over_poll_quota || error.code == ServerError::LIFECYCLE_BUSY;
-        if !self.is_unknown && !is_moved && !is_busy {
+        if !self.is_outcome_unknown && !is_moved && !is_busy {
             return report(ServerError::NOT_ACCEPTED);
         }
-        self.pause(now);
+        self.schedule_retry(now);
         if is_moved && self.retries == 1 {
             self.retry_at = now;
         }
@@ -227,8 +233,8 @@ impl RoutedCall {
     }
 
     /// Schedules the next attempt. The delay doubles with each retry, up to a limit.
-    pub fn pause(&mut self, now: Millis) {
-        let pause = (FIRST_PAUSE * (1 << self.retries.min(8))).min(LONGEST_PAUSE);
+    pub fn schedule_retry(&mut self, now: Millis) {
+        let pause = (FIRST_RETRY_DELAY * (1 << self.retries.min(8))).min(MAX_RETRY_DELAY);
         self.retry_at = now + pause;
         self.retries += 1;
     }
@@ -237,7 +243,7 @@ impl RoutedCall {
     /// later attempt becomes "outcome unknown".
     pub fn into_result(self, result: CallResult) -> CallResult {
         match result {
-            Ok(_) | Err(Failure::Refused(_)) if self.is_unknown => {
+            Ok(_) | Err(Failure::Refused(_)) if self.is_outcome_unknown => {
                 Err(Failure::Refused(ServerError::UNKNOWN_OUTCOME))
             }
             result => result,

@@ -17,7 +17,7 @@ use super::pool::SocketPool;
 use super::routes::{PrimaryLookup, Routes, TopicPartition};
 use super::socket::{RawReply, ReplyRecipient};
 use super::waits::LongPolls;
-use super::{ClientOutput, HomeNode, SocketId, malformed, unencodable};
+use super::{ClientOutput, LoginNode, SocketId, describe_encode_error, describe_malformed_reply};
 use crate::iggy_wire::decode::outcome;
 use crate::iggy_wire::v010;
 use crate::iggy_wire::{ServerError, WireError};
@@ -28,7 +28,7 @@ use crate::time::Millis;
 const NOT_ACCEPTED: ServerError = ServerError { code: ServerError::NOT_ACCEPTED };
 /// The eviction reason "no session". A request that is refused as unauthenticated is reported with
 /// it.
-const NO_SESSION: u8 = 1;
+const EVICTION_NO_SESSION: u8 = 1;
 
 /// The result of handling an event. An error ends the client.
 type ClientResult = Result<(), ConnFailure>;
@@ -37,28 +37,28 @@ pub(super) struct CallRouter {
     routes: Routes,
     calls: BTreeMap<Ticket, RoutedCall>,
     /// The calls that wait for their first attempt or for a retry, oldest first.
-    waiting: Vec<Ticket>,
+    calls_awaiting_send: Vec<Ticket>,
     /// For each partition, the one write that is in progress.
     active_writes: BTreeMap<TopicPartition, Ticket>,
-    waits: LongPolls,
+    long_polls: LongPolls,
     /// The earliest time at which a waiting call is to be retried or given up.
     wake_at: Option<Millis>,
 }
 
 impl CallRouter {
-    pub fn new(home: HomeNode) -> CallRouter {
+    pub fn new(home: LoginNode) -> CallRouter {
         CallRouter {
             routes: Routes::new(home),
             calls: BTreeMap::new(),
-            waiting: Vec::new(),
+            calls_awaiting_send: Vec::new(),
             active_writes: BTreeMap::new(),
-            waits: LongPolls::default(),
+            long_polls: LongPolls::default(),
             wake_at: None,
         }
     }
 
-    pub fn home(&self) -> &HomeNode {
-        &self.routes.home
+    pub fn login_node(&self) -> &LoginNode {
+        &self.routes.login_node
     }
 
     pub fn len(&self) -> usize {
@@ -70,49 +70,61 @@ impl CallRouter {
     }
 
     /// Fails all calls and long polls as lost, because the client ends.
-    pub fn abandon(self, pool: &mut SocketPool) {
+    pub fn fail_all_as_lost(self, pool: &mut SocketPool) {
         pool.lost_calls.extend(self.calls.into_keys());
-        self.waits.abandon(pool);
+        self.long_polls.fail_all_as_lost(pool);
     }
 
-    pub fn wait(&mut self, now: Millis, command: WaitCommand, pool: &mut SocketPool) {
+    pub fn handle_long_poll_command(
+        &mut self,
+        now: Millis,
+        command: WaitCommand,
+        pool: &mut SocketPool,
+    ) {
         match command {
-            WaitCommand::Cancel(id) => _ = self.waits.cancel(id, pool),
+            WaitCommand::Cancel(id) => _ = self.long_polls.cancel(id, pool),
             WaitCommand::Start(wait) => {
                 let id = wait.id;
-                if let Err(error) = self.waits.start(now, wait, &mut self.routes, pool) {
-                    self.waits.cancel(id, pool);
-                    pool.waited(id, Err(Failure::Malformed(unencodable(&error))));
+                if let Err(error) = self.long_polls.start(now, wait, &mut self.routes, pool) {
+                    self.long_polls.cancel(id, pool);
+                    pool.report_long_poll_result(
+                        id,
+                        Err(Failure::Malformed(describe_encode_error(&error))),
+                    );
                 }
             }
         }
     }
 
-    /// Queues a call. The next [`CallRouter::dispatch`] sends it if its node is known.
+    /// Queues a call. The next [`CallRouter::send_ready_calls`] sends it if its node is known.
     pub fn push(&mut self, ticket: Ticket, call: RoutedCall) {
         self.calls.insert(ticket, call);
-        self.waiting.push(ticket);
+        self.calls_awaiting_send.push(ticket);
     }
 
     /// Sends the waiting calls that can be sent, and fails those that have waited for too long.
-    pub fn dispatch(&mut self, now: Millis, pool: &mut SocketPool) -> ClientResult {
-        let mut tickets = std::mem::take(&mut self.waiting);
+    pub fn send_ready_calls(&mut self, now: Millis, pool: &mut SocketPool) -> ClientResult {
+        let mut tickets = std::mem::take(&mut self.calls_awaiting_send);
         let mut outcome = Ok(());
         tickets.retain(|ticket| {
             self.try_send(now, *ticket, pool).unwrap_or_else(|error| {
-                let why = unencodable(&error);
-                self.finish(*ticket, Err(Failure::Malformed(why.clone())), pool);
+                let why = describe_encode_error(&error);
+                self.finish_call(*ticket, Err(Failure::Malformed(why.clone())), pool);
                 outcome = Err(ConnFailure::Protocol(why));
                 false
             })
         });
-        self.waiting = tickets;
+        self.calls_awaiting_send = tickets;
         let due = |call: &RoutedCall| match call.retry_at > now {
             true => call.retry_at.min(call.give_up_at),
             false => call.give_up_at,
         };
-        self.wake_at =
-            self.waiting.iter().filter_map(|ticket| self.calls.get(ticket)).map(due).min();
+        self.wake_at = self
+            .calls_awaiting_send
+            .iter()
+            .filter_map(|ticket| self.calls.get(ticket))
+            .map(due)
+            .min();
         outcome
     }
 
@@ -126,22 +138,24 @@ impl CallRouter {
     ) -> Result<bool, WireError> {
         let Some(call) = self.calls.get_mut(&ticket) else { return Ok(false) };
         if now >= call.give_up_at {
-            let partition = call.partition.as_ref().filter(|_| !call.is_unknown());
+            let partition = call.partition.as_ref().filter(|_| !call.is_outcome_unknown());
             if let Some(cause) =
-                partition.and_then(|partition| self.routes.failure(partition, pool))
+                partition.and_then(|partition| self.routes.primary_dial_failure(partition, pool))
             {
                 pool.outputs
                     .push_back(ClientOutput::ConnEvent(ConnEvent::NoPrimary(ticket, cause)));
             }
-            self.finish(ticket, Err(Failure::Refused(NOT_ACCEPTED.code)), pool);
+            self.finish_call(ticket, Err(Failure::Refused(NOT_ACCEPTED.code)), pool);
             return Ok(false);
         }
         if now < call.retry_at {
             return Ok(true);
         }
-        if let Some(first) = call.partition.as_ref().filter(|_| call.is_balanced()) {
-            let Some(chosen) = self.routes.balance(now, first, pool)? else { return Ok(true) };
-            call.choose(chosen);
+        if let Some(first) = call.partition.as_ref().filter(|_| call.is_balanced_send()) {
+            let Some(chosen) = self.routes.next_balanced_partition(now, first, pool)? else {
+                return Ok(true);
+            };
+            call.set_partition(chosen);
         }
         if let Some(partition) = &call.partition {
             if call.writes_partition()
@@ -149,19 +163,19 @@ impl CallRouter {
             {
                 return Ok(true);
             }
-            match self.routes.locate(now, partition, pool)? {
+            match self.routes.locate_primary(now, partition, pool)? {
                 PrimaryLookup::At(primary) => call.primary = Some(primary),
                 PrimaryLookup::Pending => return Ok(true),
                 PrimaryLookup::Unreachable => {
                     self.routes.mark_stale(partition, None);
-                    call.pause(now);
+                    call.schedule_retry(now);
                     return Ok(true);
                 }
             }
         }
         let socket =
-            call.primary.as_ref().map_or(self.routes.home.socket, |primary| primary.socket);
-        let (number, frame, pending) = call.attempt(ticket, &mut pool.login)?;
+            call.primary.as_ref().map_or(self.routes.login_node.socket, |primary| primary.socket);
+        let (number, frame, pending) = call.prepare_attempt(ticket, &mut pool.login)?;
         pool.send(socket, number, frame, pending);
         Ok(false)
     }
@@ -173,42 +187,42 @@ impl CallRouter {
         pool: &mut SocketPool,
     ) -> ClientResult {
         let recipient = answer.recipient.clone();
-        let expect = answer.expect;
+        let expect = answer.expected_reply;
         let number = answer.header.request;
-        let refusal = self.decode(now, answer, pool).map_err(|error| {
-            let why = malformed(expect, number, error);
+        let refusal = self.decode_and_handle_reply(now, answer, pool).map_err(|error| {
+            let why = describe_malformed_reply(expect, number, error);
             self.handle_failure(now, recipient, Failure::Malformed(why.clone()), pool);
             ConnFailure::Protocol(why)
         })?;
         match refusal.is_some_and(ServerError::is_unauthenticated) {
-            true => Err(ConnFailure::Evicted(NO_SESSION)),
+            true => Err(ConnFailure::Evicted(EVICTION_NO_SESSION)),
             false => Ok(()),
         }
     }
 
     /// Acts on a reply, and returns the server's refusal if it is one.
-    fn decode(
+    fn decode_and_handle_reply(
         &mut self,
         now: Millis,
         answer: RawReply,
         pool: &mut SocketPool,
     ) -> Result<Option<ServerError>, WireError> {
         if let ReplyRecipient::Wait(id) = answer.recipient {
-            return self.waits.handle_answer(now, id, &answer, &mut self.routes, pool);
+            return self.long_polls.handle_answer(now, id, &answer, &mut self.routes, pool);
         }
         if let ReplyRecipient::Call(ticket) = answer.recipient {
             let Some(call) = self.calls.get_mut(&ticket) else { return Ok(None) };
             if call.is_metadata_change() {
-                pool.login.advance_watermark(&answer.header);
+                pool.login.record_metadata_commit(&answer.header);
             }
             let result = call.handle_answer(answer)?;
             let refusal = result.as_ref().err().copied();
             match result {
                 Ok(reply) => {
-                    if let Some(socket) = call.polled_socket() {
+                    if let Some(socket) = call.socket_of_last_poll() {
                         self.retry_oldest_refused_poll(now, socket);
                     }
-                    self.finish(ticket, Ok(reply), pool);
+                    self.finish_call(ticket, Ok(reply), pool);
                 }
                 Err(error) => self.handle_refusal(now, ticket, error, pool),
             }
@@ -219,7 +233,7 @@ impl CallRouter {
             (ReplyRecipient::Route(partition), Ok(payload)) => {
                 if self.routes.handle_route(now, partition, Some(v010::reply::route(payload)?)) {
                     let other = ServerError { code: ServerError::OTHER_INCARNATION };
-                    self.refuse_waiting(now, partition, other, pool);
+                    self.refuse_calls_awaiting_route(now, partition, other, pool);
                 }
             }
             (ReplyRecipient::Roster, Ok(payload)) => {
@@ -243,7 +257,7 @@ impl CallRouter {
         pool: &mut SocketPool,
     ) {
         match recipient {
-            ReplyRecipient::Call(ticket) => self.finish(ticket, Err(failure), pool),
+            ReplyRecipient::Call(ticket) => self.finish_call(ticket, Err(failure), pool),
             ReplyRecipient::Route(partition) => {
                 let error = match failure {
                     Failure::Refused(code) => ServerError { code },
@@ -254,12 +268,12 @@ impl CallRouter {
                 let is_passing = error.is_passing() && !error.is_unauthenticated();
                 self.routes.handle_route(now, &partition, None);
                 if error.needs_lookup() {
-                    self.routes.forget(&partition);
+                    self.routes.forget_route(&partition);
                 }
                 let error = if is_passing { NOT_ACCEPTED } else { error };
-                self.refuse_waiting(now, &partition, error, pool);
+                self.refuse_calls_awaiting_route(now, &partition, error, pool);
             }
-            ReplyRecipient::Wait(id) => self.waits.finish(id, Err(failure), pool),
+            ReplyRecipient::Wait(id) => self.long_polls.finish(id, Err(failure), pool),
             ReplyRecipient::Roster => self.routes.handle_roster(None),
             ReplyRecipient::Ping | ReplyRecipient::Logout | ReplyRecipient::Query(_) => {}
         }
@@ -285,10 +299,12 @@ impl CallRouter {
     ) {
         let Some(call) = self.calls.get_mut(&ticket) else { return };
         match &call.partition {
-            Some(partition) if error.needs_lookup() => self.routes.forget(partition),
+            Some(partition) if error.needs_lookup() => self.routes.forget_route(partition),
             _ if error.code == ServerError::TOO_MANY_POLLS => {
-                if let Some(socket) = call.polled_socket().filter(|socket| !pool.is_busy(*socket)) {
-                    self.waits.cancel_one_for_poll(socket, pool);
+                if let Some(socket) =
+                    call.socket_of_last_poll().filter(|socket| !pool.has_call_in_flight(*socket))
+                {
+                    self.long_polls.cancel_one_to_make_room(socket, pool);
                 }
             }
             Some(partition) if error.is_passing() => {
@@ -299,18 +315,18 @@ impl CallRouter {
             _ => {}
         }
         match call.handle_refusal(now, error) {
-            RetryDecision::Retry => self.waiting.push(ticket),
-            RetryDecision::Report(result) => self.finish(ticket, result, pool),
+            RetryDecision::Retry => self.calls_awaiting_send.push(ticket),
+            RetryDecision::Report(result) => self.finish_call(ticket, result, pool),
         }
     }
 
     /// A poll has ended on this socket, so the node has room for another. Lets the oldest poll that
     /// it refused for lack of room retry at once.
     fn retry_oldest_refused_poll(&mut self, now: Millis, socket: SocketId) {
-        for ticket in &self.waiting {
+        for ticket in &self.calls_awaiting_send {
             if let Some(call) = self.calls.get_mut(ticket)
                 && call.was_over_poll_quota
-                && call.polled_socket() == Some(socket)
+                && call.socket_of_last_poll() == Some(socket)
             {
                 call.was_over_poll_quota = false;
                 call.retry_at = now;
@@ -321,24 +337,24 @@ impl CallRouter {
 
     /// Treats every call that waits to learn this partition's primary as if the server had refused
     /// it with `error`.
-    fn refuse_waiting(
+    fn refuse_calls_awaiting_route(
         &mut self,
         now: Millis,
         partition: &TopicPartition,
         error: ServerError,
         pool: &mut SocketPool,
     ) {
-        for ticket in self.waiting.clone() {
+        for ticket in self.calls_awaiting_send.clone() {
             let call = self.calls.get_mut(&ticket);
             if let Some(call) = call.filter(|call| call.partition.as_ref() == Some(partition))
                 && let RetryDecision::Report(result) = call.handle_refusal(now, error)
             {
-                self.finish(ticket, result, pool);
+                self.finish_call(ticket, result, pool);
             }
         }
     }
 
-    fn finish(&mut self, ticket: Ticket, result: CallResult, pool: &mut SocketPool) {
+    fn finish_call(&mut self, ticket: Ticket, result: CallResult, pool: &mut SocketPool) {
         let Some(call) = self.calls.remove(&ticket) else { return };
         let written = call
             .partition
@@ -347,6 +363,6 @@ impl CallRouter {
         if let Some(partition) = written {
             self.active_writes.remove(partition);
         }
-        pool.reply(ticket, call.into_result(result));
+        pool.report_call_result(ticket, call.into_result(result));
     }
 }

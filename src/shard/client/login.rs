@@ -24,7 +24,7 @@ use crate::iggy_wire::v010::{self, BindSecret, Stamps};
 use crate::iggy_wire::{ServerError, WireError};
 use crate::shard::event::ConnFailure;
 
-const READ_BIT: u64 = 1 << 63;
+const READ_REQUEST_NUMBER_BIT: u64 = 1 << 63;
 /// The reason code with which a server rejects a login in a protocol version that it does not
 /// speak.
 const EVICTION_UNKNOWN_PROTOCOL: u8 = 14;
@@ -43,28 +43,28 @@ pub(crate) struct SessionCache(Rc<RefCell<CachedSessions>>);
 #[derive(Default)]
 struct CachedSessions {
     /// The protocol version to try first at the next login.
-    dialect: Dialect,
+    protocol_to_try_first: Dialect,
     /// Sessions that were not logged out. A new client takes one over, and an ending client adds at
     /// most one.
-    sessions: Vec<SessionIdentity>,
+    orphaned_sessions: Vec<SessionIdentity>,
 }
 
 #[derive(Clone)]
 struct SessionIdentity {
-    client: u128,
+    client_id: u128,
     secret: Zeroizing<BindSecret>,
     /// The random number that identifies the login request. A repeated login has the same number,
     /// so that the server recognizes it.
-    stamp: u128,
+    login_nonce: u128,
     /// The session id from the server, or 0 until a login has been answered.
-    session: u64,
+    session_id: u64,
     /// A login was written, so the server may have a session.
-    is_sent: bool,
+    was_login_sent: bool,
     /// The newest metadata operation that this client has seen committed. A node lets a further
     /// socket join the session only when it has applied that operation.
-    watermark: u64,
-    next_write: u64,
-    next_read: u64,
+    last_seen_metadata_commit: u64,
+    next_write_number: u64,
+    next_read_number: u64,
 }
 
 /// What the answer to a handshake means.
@@ -86,13 +86,13 @@ pub(super) struct LoginState {
 impl SessionCache {
     /// Whether the cluster's sessions outlive their sockets.
     pub fn needs_logout(&self) -> bool {
-        self.0.borrow().dialect == Dialect::V010
+        self.0.borrow().protocol_to_try_first == Dialect::V010
     }
 
     /// The number of sessions that lost connections have left on the server. To log one out, create
     /// a client and close it at once.
-    pub fn sessions(&self) -> usize {
-        self.0.borrow().sessions.len()
+    pub fn orphaned_session_count(&self) -> usize {
+        self.0.borrow().orphaned_sessions.len()
     }
 }
 
@@ -101,14 +101,14 @@ impl SessionIdentity {
         let start = (u64::from_le_bytes(random(entropy)) >> 3).max(1 << 32);
         SessionIdentity {
             // Set the top bit, because servers use the ids below 2^64 for themselves.
-            client: u128::from_le_bytes(random(entropy)) | 1 << 127,
+            client_id: u128::from_le_bytes(random(entropy)) | 1 << 127,
             secret: Zeroizing::new(random(entropy)),
-            stamp: u128::from_le_bytes(random(entropy)) | 1,
-            session: 0,
-            is_sent: false,
-            watermark: 0,
-            next_write: start,
-            next_read: READ_BIT | start,
+            login_nonce: u128::from_le_bytes(random(entropy)) | 1,
+            session_id: 0,
+            was_login_sent: false,
+            last_seen_metadata_commit: 0,
+            next_write_number: start,
+            next_read_number: READ_REQUEST_NUMBER_BIT | start,
         }
     }
 }
@@ -117,7 +117,7 @@ impl LoginState {
     pub fn new(session_cache: SessionCache, mut entropy: Entropy) -> LoginState {
         let (dialect, left) = {
             let mut remembered = session_cache.0.borrow_mut();
-            (remembered.dialect, remembered.sessions.pop())
+            (remembered.protocol_to_try_first, remembered.orphaned_sessions.pop())
         };
         let identity = left.unwrap_or_else(|| SessionIdentity::new(&mut entropy));
         LoginState { session_cache, entropy, dialect, identity }
@@ -129,31 +129,37 @@ impl LoginState {
 
     /// Whether the server may hold a session that closing the sockets does not end.
     pub fn may_have_session(&self) -> bool {
-        self.dialect == Dialect::V010 && self.identity.is_sent
+        self.dialect == Dialect::V010 && self.identity.was_login_sent
     }
 
     /// Whether the next handshake joins the socket to the existing session instead of logging in.
-    pub fn can_bind(&self) -> bool {
-        self.dialect == Dialect::V010 && self.identity.session != 0
+    pub fn can_join_session(&self) -> bool {
+        self.dialect == Dialect::V010 && self.identity.session_id != 0
     }
 
     /// Returns the header fields for the next request: the client id, the session and a new request
     /// number.
-    pub fn next(&mut self, is_read: bool) -> Envelope {
-        let SessionIdentity { client, session, next_read, next_write, .. } = &mut self.identity;
+    pub fn next_request_envelope(&mut self, is_read: bool) -> Envelope {
+        let SessionIdentity {
+            client_id: client,
+            session_id: session,
+            next_read_number: next_read,
+            next_write_number: next_write,
+            ..
+        } = &mut self.identity;
         let next = if is_read { next_read } else { next_write };
         Envelope { client: *client, session: *session, number: std::mem::replace(next, *next + 1) }
     }
 
     /// Returns a new random number (a *stamp*), which server 0.10 requires to identify a logout and
     /// a change of metadata.
-    pub fn stamp(&mut self) -> u128 {
+    pub fn new_request_nonce(&mut self) -> u128 {
         u128::from_le_bytes(random(&mut self.entropy)) | 1
     }
 
     /// Returns the request number and the bytes of the first request on a socket: a login, whose
     /// number is 0, or a *bind*, which joins the socket to the existing session.
-    pub fn handshake(
+    pub fn encode_handshake(
         &mut self,
         credentials: &config::Credentials,
     ) -> Result<(u64, Outgoing), WireError> {
@@ -165,18 +171,22 @@ impl LoginState {
         };
         if self.dialect == Dialect::V09 {
             self.forget_session();
-            return Ok((0, encode_login(&credentials, self.identity.client)?));
+            return Ok((0, encode_login(&credentials, self.identity.client_id)?));
         }
-        if self.can_bind() {
-            let envelope = self.next(true);
-            let bind = v010::encode_bind(&self.identity.secret, self.identity.watermark, envelope)?;
+        if self.can_join_session() {
+            let envelope = self.next_request_envelope(true);
+            let bind = v010::encode_bind(
+                &self.identity.secret,
+                self.identity.last_seen_metadata_commit,
+                envelope,
+            )?;
             return Ok((envelope.number, bind));
         }
-        let SessionIdentity { client, secret, stamp, .. } = &self.identity;
+        let SessionIdentity { client_id: client, secret, login_nonce: stamp, .. } = &self.identity;
         let envelope = Envelope { client: *client, session: 0, number: 0 };
         let stamps = Stamps { stamp: *stamp, ..envelope.into() };
         let login = v010::encode_login(&credentials, secret, stamps)?;
-        self.identity.is_sent = true;
+        self.identity.was_login_sent = true;
         Ok((0, login))
     }
 
@@ -184,16 +194,17 @@ impl LoginState {
     /// request to join the old session would never be answered by server 0.9. Nor would a replaced
     /// cluster answer it, because that waits for the last metadata operation that we saw in the old
     /// one.
-    pub fn handle_silence(&mut self) {
-        if self.identity.session != 0 {
+    pub fn handle_handshake_timeout(&mut self) {
+        if self.identity.session_id != 0 {
             self.forget_session();
         }
     }
 
     /// Records the newest committed metadata operation, which the reply to a login or to a change
     /// of metadata names.
-    pub fn advance_watermark(&mut self, reply: &ReplyHeader) {
-        self.identity.watermark = self.identity.watermark.max(reply.commit);
+    pub fn record_metadata_commit(&mut self, reply: &ReplyHeader) {
+        self.identity.last_seen_metadata_commit =
+            self.identity.last_seen_metadata_commit.max(reply.commit);
     }
 
     pub fn handle_login(
@@ -205,8 +216,8 @@ impl LoginState {
         let address = address.to_owned();
         Ok(match decode_login(header, body)? {
             Ok(login) => {
-                self.identity.session = login.session;
-                self.advance_watermark(header);
+                self.identity.session_id = login.session;
+                self.record_metadata_commit(header);
                 HandshakeResult::Accepted(login.server_version)
             }
             Err(Some(error)) if error.is_unknown_outcome() || error.is_not_accepted() => {
@@ -221,7 +232,7 @@ impl LoginState {
         })
     }
 
-    pub fn handle_bind(
+    pub fn handle_join_session_reply(
         &mut self,
         header: &ReplyHeader,
         body: &[u8],
@@ -230,7 +241,7 @@ impl LoginState {
     ) -> Result<HandshakeResult, WireError> {
         let error = match header.status {
             0 => match v010::reply::bound(body)? {
-                (session, version) if session == self.identity.session => {
+                (session, version) if session == self.identity.session_id => {
                     return Ok(HandshakeResult::Accepted(version));
                 }
                 _ => ServerError { code: ServerError::OTHER_SESSION },
@@ -278,7 +289,7 @@ impl LoginState {
         };
         self.dialect = other;
         *self.session_cache.0.borrow_mut() =
-            CachedSessions { dialect: other, sessions: Vec::new() };
+            CachedSessions { protocol_to_try_first: other, orphaned_sessions: Vec::new() };
         HandshakeResult::Repeat
     }
 
@@ -288,10 +299,10 @@ impl LoginState {
     }
 
     /// Passes a session that was not logged out on to the next client, because this one has ended.
-    pub fn pass_on_session(&mut self) {
+    pub fn cache_session_for_reuse(&mut self) {
         let mut remembered = self.session_cache.0.borrow_mut();
-        if self.may_have_session() && remembered.dialect == self.dialect {
-            remembered.sessions.push(self.identity.clone());
+        if self.may_have_session() && remembered.protocol_to_try_first == self.dialect {
+            remembered.orphaned_sessions.push(self.identity.clone());
         }
     }
 }

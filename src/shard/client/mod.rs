@@ -58,9 +58,9 @@ pub const IDLE_PING: Duration = Duration::from_secs(5);
 /// that has been silent for 36 s.
 const MAX_SESSION_SILENCE: Duration = Duration::from_secs(25);
 /// How long closing a connection waits for the server to confirm the logout.
-const LOGOUT_WAIT: Duration = Duration::from_secs(1);
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reply limit of the requests that the client makes for itself, such as logins and pings.
-const OWN_REPLY_LIMIT: u32 = 64 * 1024;
+const MAX_INTERNAL_REPLY_BYTES: u32 = 64 * 1024;
 
 /// A socket of one client. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,9 +71,9 @@ pub(crate) struct SocketId(u64);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SocketProgress {
     /// When the peer last acknowledged more bytes, if it has since the previous report.
-    pub acked_at: Option<Millis>,
+    pub tcp_acked_at: Option<Millis>,
     /// The newly acknowledged bytes were written at or after this time.
-    pub unacked_since: Millis,
+    pub acked_bytes_written_since: Millis,
     /// When more bytes last arrived. TLS and a gateway hold them back until a block is complete.
     pub received_at: Option<Millis>,
 }
@@ -83,7 +83,7 @@ pub(crate) struct SocketProgress {
 #[derive(Debug)]
 pub(crate) enum ClientOutput {
     /// Connect to `address` within `connect_timeout`. Then write the frame from
-    /// [`Client::handshake`], pass the reply to [`Client::handle_handshake`], and call
+    /// [`Client::encode_handshake`], pass the reply to [`Client::handle_handshake`], and call
     /// [`Client::handle_opened`]. Whether or not that succeeds, call [`Client::handle_closed`] once
     /// when the socket is gone.
     Open {
@@ -139,9 +139,9 @@ pub(crate) struct ClientOptions {
 
 /// The socket that the client logged in on.
 #[derive(Clone, Debug)]
-struct HomeNode {
+struct LoginNode {
     socket: SocketId,
-    place: Place,
+    remote_end: Place,
 }
 
 enum ClientPhase {
@@ -171,7 +171,7 @@ enum ClientPhase {
 pub(crate) struct Client {
     conn: ConnId,
     phase: ClientPhase,
-    pool: SocketPool,
+    socket_pool: SocketPool,
 }
 
 impl Client {
@@ -184,14 +184,14 @@ impl Client {
         let first = addresses.pop_front().unwrap_or_default();
         let mut pool = SocketPool::new(cluster, LoginState::new(session_cache, entropy));
         pool.dial(first, addresses, true);
-        Client { conn, phase: ClientPhase::Dialling, pool }
+        Client { conn, phase: ClientPhase::Dialling, socket_pool: pool }
     }
 
     /// The server's protocol version. Until the client is up, this is only the one that it tries
     /// first.
     #[cfg(test)]
     pub fn dialect(&self) -> Dialect {
-        self.pool.login.dialect()
+        self.socket_pool.login.dialect()
     }
 
     pub fn has_ended(&self) -> bool {
@@ -199,7 +199,7 @@ impl Client {
     }
 
     /// Sends a request, which ends in one [`Input::Replied`] with this ticket.
-    pub fn request(
+    pub fn send_request(
         &mut self,
         now: Millis,
         ticket: Ticket,
@@ -207,12 +207,12 @@ impl Client {
         reply_limit: u32,
         timeout: Duration,
     ) {
-        self.call(now, ticket, management::Call::Plain(request.clone()), reply_limit, timeout);
+        self.send_call(now, ticket, management::Call::Plain(request.clone()), reply_limit, timeout);
     }
 
     /// Sends any kind of call, such as one about consumer groups. It ends in one [`Input::Replied`]
     /// with this ticket.
-    pub fn call(
+    pub fn send_call(
         &mut self,
         now: Millis,
         ticket: Ticket,
@@ -222,9 +222,9 @@ impl Client {
     ) {
         let asks_for_primary = matches!(call, management::Call::Plain(Request::Primary { .. }));
         let sent = match &mut self.phase {
-            ClientPhase::Direct(socket) => check_request_limit(self.pool.in_flight(*socket))
-                .and_then(|()| {
-                    let envelope = self.pool.login.next(call.is_read());
+            ClientPhase::Direct(socket) => {
+                check_request_limit(self.socket_pool.requests_in_flight(*socket)).and_then(|()| {
+                    let envelope = self.socket_pool.login.next_request_envelope(call.is_read());
                     let expect = call.expected();
                     let pending = PendingRequest::new(
                         ReplyRecipient::Call(ticket),
@@ -232,56 +232,68 @@ impl Client {
                         reply_limit,
                         timeout,
                     );
-                    self.pool.send(*socket, envelope.number, call.encode(envelope)?, pending);
+                    self.socket_pool.send(
+                        *socket,
+                        envelope.number,
+                        call.encode(envelope)?,
+                        pending,
+                    );
                     Ok(())
-                }),
+                })
+            }
             // On 0.10 this client routes each request to the primary by itself. Name the current
             // node as the primary, so that the caller keeps using this connection.
             ClientPhase::Routed(calls) if asks_for_primary => {
-                let primary = Reply::Primary(node_at(&calls.home().place));
-                return self.pool.reply(ticket, Ok(management::Answer::Plain(primary)));
+                let primary = Reply::Primary(node_at(&calls.login_node().remote_end));
+                return self
+                    .socket_pool
+                    .report_call_result(ticket, Ok(management::Answer::Plain(primary)));
             }
             ClientPhase::Routed(calls) => check_request_limit(calls.len())
                 .map(|()| calls.push(ticket, RoutedCall::new(now, call, reply_limit, timeout))),
             // The caller does not know yet that the connection is ending, and would retry a failed
             // request at once. So the request fails only together with `ConnDown`.
             ClientPhase::LoggingOut { .. } | ClientPhase::Closing(_) => {
-                self.pool.lost_calls.insert(ticket);
+                self.socket_pool.lost_calls.insert(ticket);
                 return;
             }
-            _ => return self.pool.reply(ticket, Err(Failure::Lost)),
+            _ => return self.socket_pool.report_call_result(ticket, Err(Failure::Lost)),
         };
         if let Err(error) = sent {
-            let why = unencodable(&error);
-            self.pool.reply(ticket, Err(Failure::Malformed(why.clone())));
-            self.end(now, ConnFailure::Protocol(why));
+            let why = describe_encode_error(&error);
+            self.socket_pool.report_call_result(ticket, Err(Failure::Malformed(why.clone())));
+            self.begin_shutdown(now, ConnFailure::Protocol(why));
         }
         self.advance(now);
     }
 
     /// Sends a query to the node that the client logged in at. The answer is the undecoded body.
-    pub fn query(&mut self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
+    pub fn send_query(&mut self, ticket: Ticket, query: &Query, limit: u32, timeout: Duration) {
         let socket = match &self.phase {
             ClientPhase::Direct(socket) => *socket,
-            ClientPhase::Routed(calls) => calls.home().socket,
-            _ => return self.pool.reply(ticket, Err(Failure::Lost)),
+            ClientPhase::Routed(calls) => calls.login_node().socket,
+            _ => return self.socket_pool.report_call_result(ticket, Err(Failure::Lost)),
         };
-        let envelope = self.pool.login.next(true);
+        let envelope = self.socket_pool.login.next_request_envelope(true);
         let pending =
             PendingRequest::new(ReplyRecipient::Query(ticket), Expect::Ping, limit, timeout);
-        self.pool.send(socket, envelope.number, query.encode(envelope), pending);
+        self.socket_pool.send(socket, envelope.number, query.encode(envelope), pending);
     }
 
     /// Lets the sockets stay silent for this long before they are pinged.
-    pub fn set_idle_ping(&mut self, silence: Duration) {
-        self.pool.idle_ping = silence;
+    pub fn set_idle_ping_interval(&mut self, silence: Duration) {
+        self.socket_pool.idle_ping_interval = silence;
     }
 
     /// Starts or cancels a long poll.
-    pub fn wait(&mut self, now: Millis, command: WaitCommand) {
+    pub fn handle_long_poll_command(&mut self, now: Millis, command: WaitCommand) {
         match (&mut self.phase, command) {
-            (ClientPhase::Routed(calls), command) => calls.wait(now, command, &mut self.pool),
-            (_, WaitCommand::Start(wait)) => self.pool.waited(wait.id, Err(Failure::Lost)),
+            (ClientPhase::Routed(calls), command) => {
+                calls.handle_long_poll_command(now, command, &mut self.socket_pool)
+            }
+            (_, WaitCommand::Start(wait)) => {
+                self.socket_pool.report_long_poll_result(wait.id, Err(Failure::Lost))
+            }
             (_, WaitCommand::Cancel(_)) => {}
         }
     }
@@ -289,13 +301,13 @@ impl Client {
     /// Logs out if necessary and closes the sockets, which ends in [`Input::ConnDown`].
     pub fn close(&mut self, now: Millis) {
         if !matches!(self.phase, ClientPhase::LoggingOut { .. }) {
-            self.end(now, ConnFailure::Closed);
+            self.begin_shutdown(now, ConnFailure::Closed);
             self.advance(now);
         }
     }
 
     pub fn poll_output(&mut self) -> Option<ClientOutput> {
-        self.pool.outputs.pop_front()
+        self.socket_pool.outputs.pop_front()
     }
 
     /// The time at which to call [`Client::handle_timeout`]. Any other call to the client may
@@ -306,55 +318,56 @@ impl Client {
             ClientPhase::LoggingOut { until, .. } => Some(*until),
             _ => None,
         };
-        own.into_iter().chain(self.pool.poll_timeout()).min()
+        own.into_iter().chain(self.socket_pool.poll_timeout()).min()
     }
 
     pub fn handle_timeout(&mut self, now: Millis) {
         if matches!(self.phase, ClientPhase::LoggingOut { until, .. } if until <= now) {
-            self.end(now, ConnFailure::Closed);
+            self.begin_shutdown(now, ConnFailure::Closed);
         }
-        self.pool.handle_timeout(now);
+        self.socket_pool.handle_timeout(now);
         self.advance(now);
     }
 
-    /// Whether the next [`Client::handshake`] makes the server hash a password. That is slow, so
-    /// the caller must first wait until [`pacer`] allows another login at that node. Logging in
-    /// with a token, or joining an existing session, is cheap.
-    pub fn needs_turn(&self, credentials: &Credentials) -> bool {
-        matches!(credentials, Credentials::Password { .. }) && !self.pool.login.can_bind()
+    /// Whether the next [`Client::encode_handshake`] makes the server hash a password. That is
+    /// slow, so the caller must first wait until [`pacer`] allows another login at that node.
+    /// Logging in with a token, or joining an existing session, is cheap.
+    pub fn needs_login_pacing(&self, credentials: &Credentials) -> bool {
+        matches!(credentials, Credentials::Password { .. })
+            && !self.socket_pool.login.can_join_session()
     }
 
     /// Returns the login request for a socket that has just connected. A host name may resolve to
     /// several addresses, so this can be called several times for one [`SocketId`].
-    pub fn handshake(
+    pub fn encode_handshake(
         &mut self,
         socket: SocketId,
         credentials: &Credentials,
     ) -> Result<Outgoing, ConnFailure> {
-        self.pool.handshake(socket, credentials)
+        self.socket_pool.encode_handshake(socket, credentials)
     }
 
-    /// Handles a frame that arrives after the login request; see [`handshake_header`]. Returns true
-    /// if the server has accepted the login, and false if the frame answers something else. After
-    /// an error, the host closes the stream.
+    /// Handles a frame that arrives after the login request; see [`parse_handshake_header`].
+    /// Returns true if the server has accepted the login, and false if the frame answers something
+    /// else. After an error, the host closes the stream.
     pub fn handle_handshake(
         &mut self,
         socket: SocketId,
         header: ServerHeader,
         body: Bytes,
     ) -> Result<bool, ConnFailure> {
-        self.pool.handle_handshake(socket, header, body)
+        self.socket_pool.handle_handshake(socket, header, body)
     }
 
     pub fn handle_opened(&mut self, now: Millis, socket: SocketId, place: Place) {
-        self.pool.handle_opened(now, socket, place);
+        self.socket_pool.handle_opened(now, socket, place);
         self.advance(now);
     }
 
     /// Reports that the host has begun to write the frame with this number, or with `is_whole` that
     /// it has finished.
     pub fn handle_written(&mut self, now: Millis, socket: SocketId, number: u64, is_whole: bool) {
-        self.pool.handle_written(now, socket, number, is_whole);
+        self.socket_pool.handle_written(now, socket, number, is_whole);
     }
 
     pub fn handle_header(
@@ -363,7 +376,7 @@ impl Client {
         socket: SocketId,
         header: &HeaderBytes,
     ) -> BodyAction {
-        let body = self.pool.handle_header(now, socket, header);
+        let body = self.socket_pool.handle_header(now, socket, header);
         if body == BodyAction::None {
             self.advance(now);
         }
@@ -371,36 +384,36 @@ impl Client {
     }
 
     /// If the body that comes next answers a poll, returns the byte position of its first record.
-    pub fn records_at(&self, socket: SocketId) -> Option<usize> {
-        self.pool.records_at(socket)
+    pub fn first_record_position(&self, socket: SocketId) -> Option<usize> {
+        self.socket_pool.first_record_position(socket)
     }
 
     /// Reports that a part of a body has arrived, which restarts the request's timeout.
-    pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
-        self.pool.handle_progress(now, socket);
+    pub fn handle_body_progress(&mut self, now: Millis, socket: SocketId) {
+        self.socket_pool.handle_body_progress(now, socket);
     }
 
     pub fn handle_kernel_progress(&mut self, socket: SocketId, progress: SocketProgress) {
-        self.pool.handle_kernel_progress(socket, progress);
+        self.socket_pool.handle_kernel_progress(socket, progress);
     }
 
     pub fn handle_body(&mut self, now: Millis, socket: SocketId, body: Bytes) {
-        self.pool.handle_body(socket, body);
+        self.socket_pool.handle_body(socket, body);
         self.advance(now);
     }
 
     /// Like [`Client::handle_body`], for a poll reply whose checksums the driver has verified while
     /// reading it. The result is attached to the reply, so that the feed need not verify it again.
-    pub fn handle_scanned_body(
+    pub fn handle_verified_poll_body(
         &mut self,
         now: Millis,
         socket: SocketId,
         body: Bytes,
         scanned: Option<Box<Scanned>>,
     ) {
-        let earlier_outputs = self.pool.outputs.len();
+        let earlier_outputs = self.socket_pool.outputs.len();
         self.handle_body(now, socket, body);
-        for output in self.pool.outputs.range_mut(earlier_outputs..) {
+        for output in self.socket_pool.outputs.range_mut(earlier_outputs..) {
             if let ClientOutput::Event(Input::Replied { result: Ok(_), scan, .. }) = output {
                 *scan = scanned;
                 return;
@@ -411,7 +424,7 @@ impl Client {
     /// Reports that a socket is closed or could not be opened. If the client itself asked for a
     /// reset, `cause` is ignored.
     pub fn handle_closed(&mut self, now: Millis, socket: SocketId, cause: ConnFailure) {
-        self.pool.handle_closed(socket, cause);
+        self.socket_pool.handle_closed(socket, cause);
         self.advance(now);
     }
 
@@ -419,16 +432,18 @@ impl Client {
     /// is left to do.
     fn advance(&mut self, now: Millis) {
         loop {
-            let outcome = match (self.pool.socket_events.pop_front(), &mut self.phase) {
+            let outcome = match (self.socket_pool.socket_events.pop_front(), &mut self.phase) {
                 (Some(socket_event), _) => self.handle_socket_event(now, socket_event),
-                (None, ClientPhase::Routed(calls)) => match calls.dispatch(now, &mut self.pool) {
-                    Ok(()) if self.pool.socket_events.is_empty() => return,
-                    outcome => outcome,
-                },
-                (None, _) => return self.report_end(),
+                (None, ClientPhase::Routed(calls)) => {
+                    match calls.send_ready_calls(now, &mut self.socket_pool) {
+                        Ok(()) if self.socket_pool.socket_events.is_empty() => return,
+                        outcome => outcome,
+                    }
+                }
+                (None, _) => return self.report_down_if_closed(),
             };
             if let Err(cause) = outcome {
-                self.end(now, cause);
+                self.begin_shutdown(now, cause);
             }
         }
     }
@@ -441,14 +456,14 @@ impl Client {
     ) -> Result<(), ConnFailure> {
         match (socket_event, &mut self.phase) {
             (SocketEvent::Bound { socket, place, server_version }, ClientPhase::Dialling) => {
-                self.handle_logged_in(HomeNode { socket, place }, server_version);
+                self.handle_logged_in(LoginNode { socket, remote_end: place }, server_version);
             }
             (SocketEvent::Bound { socket, .. }, ClientPhase::LoggingOut { .. }) => {
-                return log_out(&mut self.pool, socket);
+                return log_out(&mut self.socket_pool, socket);
             }
             (SocketEvent::Bound { .. }, _) => {}
             (SocketEvent::DialFailed { address, error }, ClientPhase::Routed(calls)) => {
-                calls.handle_dial_failure(now, address, error, &mut self.pool);
+                calls.handle_dial_failure(now, address, error, &mut self.socket_pool);
             }
             (SocketEvent::DialFailed { error, .. } | SocketEvent::Broken(error), _) => {
                 return Err(error);
@@ -462,9 +477,9 @@ impl Client {
     }
 
     /// Enters the phase for the server's dialect, and reports that the connection is up.
-    fn handle_logged_in(&mut self, home: HomeNode, server_version: String) {
-        let place = home.place.clone();
-        self.phase = match self.pool.login.dialect() {
+    fn handle_logged_in(&mut self, home: LoginNode, server_version: String) {
+        let place = home.remote_end.clone();
+        self.phase = match self.socket_pool.login.dialect() {
             Dialect::V09 => ClientPhase::Direct(home.socket),
             Dialect::V010 => ClientPhase::Routed(Box::new(CallRouter::new(home))),
         };
@@ -472,9 +487,9 @@ impl Client {
         let capabilities =
             Capabilities { can_wait: is_v010, limits_bytes: is_v010, polls_primaries: is_v010 };
         let capable = ConnEvent::Capable(self.conn, capabilities);
-        self.pool.outputs.push_back(ClientOutput::ConnEvent(capable));
+        self.socket_pool.outputs.push_back(ClientOutput::ConnEvent(capable));
         let up = Input::ConnUp { conn: self.conn, server_version, place };
-        self.pool.outputs.push_back(ClientOutput::Event(up));
+        self.socket_pool.outputs.push_back(ClientOutput::Event(up));
     }
 
     /// Passes a complete reply to whoever waits for it. An error ends the client.
@@ -486,14 +501,16 @@ impl Client {
                     0 => Ok(management::Answer::QueryBody(reply.body)),
                     code => Err(Failure::Refused(code)),
                 };
-                self.pool.reply(ticket, result);
+                self.socket_pool.report_call_result(ticket, result);
                 Ok(())
             }
-            (_, ClientPhase::Routed(calls)) => calls.handle_answer(now, reply, &mut self.pool),
-            (_, ClientPhase::Direct(_)) => deliver_direct_reply(&mut self.pool, reply),
+            (_, ClientPhase::Routed(calls)) => {
+                calls.handle_answer(now, reply, &mut self.socket_pool)
+            }
+            (_, ClientPhase::Direct(_)) => deliver_v09_reply(&mut self.socket_pool, reply),
             (ReplyRecipient::Logout, _) => {
                 if status == 0 || (ServerError { code: status }).is_unauthenticated() {
-                    self.pool.login.forget_session();
+                    self.socket_pool.login.forget_session();
                 }
                 Err(ConnFailure::Closed)
             }
@@ -503,11 +520,11 @@ impl Client {
 
     /// Handles a request that has timed out, or whose reply is too large.
     fn handle_failure(&mut self, now: Millis, recipient: ReplyRecipient, failure: Failure) {
-        let pool = &mut self.pool;
+        let pool = &mut self.socket_pool;
         match (recipient, &mut self.phase) {
             (ReplyRecipient::Query(ticket), _)
             | (ReplyRecipient::Call(ticket), ClientPhase::Direct(_)) => {
-                pool.reply(ticket, Err(failure))
+                pool.report_call_result(ticket, Err(failure))
             }
             (recipient, ClientPhase::Routed(calls)) => {
                 calls.handle_failure(now, recipient, failure, pool)
@@ -520,14 +537,14 @@ impl Client {
 
     /// Starts to shut the client down: it logs out if it can, and otherwise closes the sockets. If
     /// it is already ending, the earlier cause is kept.
-    fn end(&mut self, now: Millis, cause: ConnFailure) {
+    fn begin_shutdown(&mut self, now: Millis, cause: ConnFailure) {
         let is_dialling = match std::mem::replace(&mut self.phase, ClientPhase::Ended) {
             ClientPhase::Ended => return,
             ClientPhase::LoggingOut { cause, .. } | ClientPhase::Closing(cause) => {
                 return self.close_sockets(cause);
             }
             ClientPhase::Routed(calls) => {
-                calls.abandon(&mut self.pool);
+                calls.fail_all_as_lost(&mut self.socket_pool);
                 false
             }
             ClientPhase::Direct(_) => false,
@@ -535,54 +552,54 @@ impl Client {
         };
         // After a fault the server is unlikely to answer a logout, and the next connection will
         // reuse the session.
-        let can_log_out = !cause.is_fault() || matches!(cause, ConnFailure::UntestedServer { .. });
-        if !can_log_out || !self.pool.login.may_have_session() {
+        let can_log_out =
+            !cause.is_unintended_close() || matches!(cause, ConnFailure::UntestedServer { .. });
+        if !can_log_out || !self.socket_pool.login.may_have_session() {
             return self.close_sockets(cause);
         }
-        self.phase = ClientPhase::LoggingOut { cause, until: now + LOGOUT_WAIT };
+        self.phase = ClientPhase::LoggingOut { cause, until: now + LOGOUT_TIMEOUT };
         if is_dialling {
             return;
         }
-        match self.pool.keep_idle_socket() {
-            Some(socket) => {
-                log_out(&mut self.pool, socket).unwrap_or_else(|cause| self.end(now, cause))
-            }
+        match self.socket_pool.reset_all_but_one_idle() {
+            Some(socket) => log_out(&mut self.socket_pool, socket)
+                .unwrap_or_else(|cause| self.begin_shutdown(now, cause)),
             None => {
-                let address = self.pool.accepted_by.clone().unwrap_or_default();
-                self.pool.dial(address, VecDeque::new(), false);
+                let address = self.socket_pool.last_accepting_address.clone().unwrap_or_default();
+                self.socket_pool.dial(address, VecDeque::new(), false);
             }
         }
     }
 
     fn close_sockets(&mut self, cause: ConnFailure) {
-        self.pool.reset_all_but(None);
+        self.socket_pool.reset_all_but(None);
         self.phase = ClientPhase::Closing(cause);
     }
 
     /// Once the sockets are closed, fails the outstanding requests and reports the end.
-    fn report_end(&mut self) {
+    fn report_down_if_closed(&mut self) {
         let ClientPhase::Closing(cause) = &self.phase else { return };
-        if !self.pool.is_closed() {
+        if !self.socket_pool.is_closed() {
             return;
         }
         let down = Input::ConnDown { conn: self.conn, cause: cause.clone() };
-        for ticket in std::mem::take(&mut self.pool.lost_calls) {
-            self.pool.reply(ticket, Err(Failure::Lost));
+        for ticket in std::mem::take(&mut self.socket_pool.lost_calls) {
+            self.socket_pool.report_call_result(ticket, Err(Failure::Lost));
         }
-        self.pool.outputs.push_back(ClientOutput::Event(down));
-        self.pool.login.pass_on_session();
+        self.socket_pool.outputs.push_back(ClientOutput::Event(down));
+        self.socket_pool.login.cache_session_for_reuse();
         self.phase = ClientPhase::Ended;
     }
 }
 
 /// Reads the header of a frame that follows a handshake at `address`, and the length of its body.
-pub(crate) fn handshake_header(
+pub(crate) fn parse_handshake_header(
     address: &str,
     header: &HeaderBytes,
 ) -> Result<(ServerHeader, usize), ConnFailure> {
     let violation = |why: String| ConnFailure::Protocol(format!("{address}: {why}"));
     match ServerHeader::of(header).map_err(|error| violation(error.to_string()))? {
-        ServerHeader::Reply(reply) if reply.size > OWN_REPLY_LIMIT => {
+        ServerHeader::Reply(reply) if reply.size > MAX_INTERNAL_REPLY_BYTES => {
             Err(violation(format!("login reply of {} bytes", reply.size)))
         }
         header @ ServerHeader::Reply(reply) => Ok((header, reply.size as usize - HEADER_LEN)),
@@ -591,13 +608,15 @@ pub(crate) fn handshake_header(
 }
 
 /// Decodes a reply of 0.9 and reports it.
-fn deliver_direct_reply(pool: &mut SocketPool, answer: RawReply) -> Result<(), ConnFailure> {
+fn deliver_v09_reply(pool: &mut SocketPool, answer: RawReply) -> Result<(), ConnFailure> {
     let ReplyRecipient::Call(ticket) = answer.recipient else { return Ok(()) };
-    match answer.expect.decode(None, &answer.header, answer.body) {
-        Ok(result) => pool.reply(ticket, result.map_err(|error| Failure::Refused(error.code))),
+    match answer.expected_reply.decode(None, &answer.header, answer.body) {
+        Ok(result) => {
+            pool.report_call_result(ticket, result.map_err(|error| Failure::Refused(error.code)))
+        }
         Err(error) => {
-            let why = malformed(answer.expect, answer.header.request, error);
-            pool.reply(ticket, Err(Failure::Malformed(why.clone())));
+            let why = describe_malformed_reply(answer.expected_reply, answer.header.request, error);
+            pool.report_call_result(ticket, Err(Failure::Malformed(why.clone())));
             return Err(ConnFailure::Protocol(why));
         }
     }
@@ -610,13 +629,14 @@ fn log_out(pool: &mut SocketPool, socket: SocketId) -> Result<(), ConnFailure> {
     if !pool.login.may_have_session() {
         return Err(ConnFailure::Closed);
     }
-    let envelope = pool.login.next(false);
-    let frame = v010::encode_logout(Stamps { stamp: pool.login.stamp(), ..envelope.into() });
+    let envelope = pool.login.next_request_envelope(false);
+    let frame =
+        v010::encode_logout(Stamps { stamp: pool.login.new_request_nonce(), ..envelope.into() });
     let pending = PendingRequest::new(
         ReplyRecipient::Logout,
         Expect::LoggedOut,
-        OWN_REPLY_LIMIT,
-        LOGOUT_WAIT,
+        MAX_INTERNAL_REPLY_BYTES,
+        LOGOUT_TIMEOUT,
     );
     pool.send(socket, envelope.number, frame.map_err(|_| ConnFailure::Closed)?, pending);
     Ok(())
@@ -631,11 +651,11 @@ fn check_request_limit(outstanding: usize) -> Result<(), WireError> {
     Ok(())
 }
 
-fn unencodable(error: &WireError) -> String {
+fn describe_encode_error(error: &WireError) -> String {
     format!("request cannot be encoded: {error}")
 }
 
-fn malformed(expect: Expected, number: u64, error: WireError) -> String {
+fn describe_malformed_reply(expect: Expected, number: u64, error: WireError) -> String {
     MalformedReply { number, what: expect.name(), error }.to_string()
 }
 

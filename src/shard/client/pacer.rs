@@ -1,19 +1,19 @@
 //! Limits how many password logins of this process are at one node at a time.
 //!
-//! A server hashes a password for about 60 ms, and answers nobody meanwhile. Only [`IN_FLIGHT`]
-//! logins are therefore sent at a time, and the others wait in the order of their arrival. The wait
-//! has no timeout of its own. If that many logins in a row time out, all waiting ones fail too, so
-//! a silent node costs the whole queue only one `connect_timeout`.
+//! A server hashes a password for about 60 ms, and answers nobody meanwhile. Only
+//! [`MAX_LOGINS_IN_FLIGHT`] logins are therefore sent at a time, and the others wait in the order
+//! of their arrival. The wait has no timeout of its own. If that many logins in a row time out, all
+//! waiting ones fail too, so a silent node costs the whole queue only one `connect_timeout`.
 
 use std::collections::VecDeque;
 
 /// The most logins at a node at once. With two, one lost login does not hold up the queue, and the
 /// server can hash one password while the other reply travels.
-const IN_FLIGHT: usize = 2;
+const MAX_LOGINS_IN_FLIGHT: usize = 2;
 
 /// How a login has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LoginEnd {
+pub(crate) enum PacedLoginOutcome {
     /// The node has accepted or refused the login. A closed port counts as a refusal.
     Answered,
     TimedOut,
@@ -23,7 +23,7 @@ pub(crate) enum LoginEnd {
 
 /// How the wait of a queued login ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LoginTurn {
+pub(crate) enum LoginWaitResult {
     Granted,
     NodeIsSilent,
 }
@@ -31,59 +31,65 @@ pub(crate) enum LoginTurn {
 /// The waiting and running password logins to one node. The queue is bounded (I5), because each
 /// connection has at most one login.
 pub(crate) struct LoginPacer<T> {
-    waiting: VecDeque<T>,
-    in_flight: Vec<T>,
+    waiting_logins: VecDeque<T>,
+    logins_in_flight: Vec<T>,
     /// The number of logins that have timed out since the node last answered one.
-    timeouts: usize,
+    consecutive_timeouts: usize,
 }
 
 impl<T> LoginPacer<T> {
     pub fn new() -> LoginPacer<T> {
-        LoginPacer { waiting: VecDeque::new(), in_flight: Vec::new(), timeouts: 0 }
+        LoginPacer {
+            waiting_logins: VecDeque::new(),
+            logins_in_flight: Vec::new(),
+            consecutive_timeouts: 0,
+        }
     }
 
     pub fn push(&mut self, login: T) {
-        self.waiting.push_back(login);
+        self.waiting_logins.push_back(login);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.in_flight.is_empty()
+        self.waiting_logins.is_empty() && self.logins_in_flight.is_empty()
     }
 
     /// Removes the logins for which `end` returns a result, and calls `tell` for each waiting login
     /// that may now start or has to fail.
     pub fn advance(
         &mut self,
-        end: impl Fn(&T) -> Option<LoginEnd>,
-        mut tell: impl FnMut(&mut T, LoginTurn),
+        end: impl Fn(&T) -> Option<PacedLoginOutcome>,
+        mut tell: impl FnMut(&mut T, LoginWaitResult),
     ) {
-        self.waiting.retain(|login| end(login).is_none());
-        self.in_flight.retain(|login| {
+        self.waiting_logins.retain(|login| end(login).is_none());
+        self.logins_in_flight.retain(|login| {
             match end(login) {
                 None => return true,
-                Some(LoginEnd::Answered) => self.timeouts = 0,
-                Some(LoginEnd::TimedOut) => self.timeouts += 1,
-                Some(LoginEnd::Cancelled) => {}
+                Some(PacedLoginOutcome::Answered) => self.consecutive_timeouts = 0,
+                Some(PacedLoginOutcome::TimedOut) => self.consecutive_timeouts += 1,
+                Some(PacedLoginOutcome::Cancelled) => {}
             }
             false
         });
-        if self.timeouts >= IN_FLIGHT {
-            self.timeouts = 0;
-            self.waiting.drain(..).for_each(|mut login| tell(&mut login, LoginTurn::NodeIsSilent));
+        if self.consecutive_timeouts >= MAX_LOGINS_IN_FLIGHT {
+            self.consecutive_timeouts = 0;
+            self.waiting_logins
+                .drain(..)
+                .for_each(|mut login| tell(&mut login, LoginWaitResult::NodeIsSilent));
         }
-        while self.in_flight.len() < IN_FLIGHT
-            && let Some(mut login) = self.waiting.pop_front()
+        while self.logins_in_flight.len() < MAX_LOGINS_IN_FLIGHT
+            && let Some(mut login) = self.waiting_logins.pop_front()
         {
-            tell(&mut login, LoginTurn::Granted);
-            self.in_flight.push(login);
+            tell(&mut login, LoginWaitResult::Granted);
+            self.logins_in_flight.push(login);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::LoginEnd::*;
-    use super::LoginTurn::*;
+    use super::LoginWaitResult::*;
+    use super::PacedLoginOutcome::*;
     use super::*;
 
     /// Logins 0 and 1 are in flight, and the others wait.
@@ -97,8 +103,8 @@ mod tests {
     fn after(
         pacer: &mut LoginPacer<u32>,
         login: u32,
-        end: Option<LoginEnd>,
-    ) -> Vec<(u32, LoginTurn)> {
+        end: Option<PacedLoginOutcome>,
+    ) -> Vec<(u32, LoginWaitResult)> {
         let mut told = Vec::new();
         pacer.advance(|it| end.filter(|_| *it == login), |it, turn| told.push((*it, turn)));
         told

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::login::{HandshakeResult, LoginState};
 use super::socket::{IncomingReply, OpenSocket, PendingRequest, RawReply, ReplyRecipient};
-use super::{BodyAction, ClientOutput, OWN_REPLY_LIMIT, SocketId, SocketProgress};
+use super::{BodyAction, ClientOutput, MAX_INTERNAL_REPLY_BYTES, SocketId, SocketProgress};
 use crate::config::{ClusterPlan, Credentials};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::decode::Expect;
@@ -27,7 +27,7 @@ use crate::time::Millis;
 
 /// A reply above this size takes several packets, so the arrival of its header is reported
 /// separately. Pacing measures the network's delay by it.
-const LONG_REPLY: usize = 4096;
+const MULTI_PACKET_REPLY_BYTES: usize = 4096;
 
 pub(super) enum SocketEvent {
     /// A socket has logged in, or has joined the existing session.
@@ -58,20 +58,20 @@ pub(super) struct SocketPool {
     pub cluster: Arc<ClusterPlan>,
     pub login: LoginState,
     /// How long a socket may be silent before it is pinged.
-    pub idle_ping: Duration,
+    pub idle_ping_interval: Duration,
     pub outputs: VecDeque<ClientOutput>,
     pub socket_events: VecDeque<SocketEvent>,
     /// The calls that were in flight on sockets that are gone. They fail as lost when the client
     /// ends.
     pub lost_calls: BTreeSet<Ticket>,
     /// The address that most recently accepted a login, or a further socket for the session.
-    pub accepted_by: Option<Arc<str>>,
+    pub last_accepting_address: Option<Arc<str>>,
     sockets: BTreeMap<SocketId, OpenSocket>,
     /// The connection attempts in progress, by the id of the socket that each is opening.
     dials: BTreeMap<SocketId, DialAttempt>,
     /// Sockets that were reset and that the driver has not closed yet.
-    closing: BTreeSet<SocketId>,
-    last_id: u64,
+    closing_sockets: BTreeSet<SocketId>,
+    last_socket_id: u64,
 }
 
 impl SocketPool {
@@ -79,25 +79,25 @@ impl SocketPool {
         SocketPool {
             cluster,
             login,
-            idle_ping: super::IDLE_PING,
+            idle_ping_interval: super::IDLE_PING,
             outputs: VecDeque::new(),
             socket_events: VecDeque::new(),
             lost_calls: BTreeSet::new(),
-            accepted_by: None,
+            last_accepting_address: None,
             sockets: BTreeMap::new(),
             dials: BTreeMap::new(),
-            closing: BTreeSet::new(),
-            last_id: 0,
+            closing_sockets: BTreeSet::new(),
+            last_socket_id: 0,
         }
     }
 
     /// Connects to `first`, or else to each of `others` in turn. The attempt ends in
     /// [`SocketEvent::Bound`] or [`SocketEvent::DialFailed`].
     pub fn dial(&mut self, first: Arc<str>, others: VecDeque<Arc<str>>, may_log_in: bool) {
-        self.open(DialAttempt::new(first, others, may_log_in));
+        self.open_socket(DialAttempt::new(first, others, may_log_in));
     }
 
-    pub fn reach(&self, address: &str) -> SocketState {
+    pub fn socket_state_of(&self, address: &str) -> SocketState {
         if self.dials.values().any(|dial| *dial.address == *address) {
             return SocketState::Dialling;
         }
@@ -107,12 +107,12 @@ impl SocketPool {
     }
 
     /// Picks an open socket round-robin: turn 0 is the oldest socket, turn 1 the next, and so on.
-    pub fn socket_in_turn(&self, turn: usize) -> Option<SocketId> {
+    pub fn round_robin_socket(&self, turn: usize) -> Option<SocketId> {
         self.sockets.keys().nth(turn % self.sockets.len().max(1)).copied()
     }
 
-    pub fn in_flight(&self, socket: SocketId) -> usize {
-        self.sockets.get(&socket).map_or(0, OpenSocket::in_flight)
+    pub fn requests_in_flight(&self, socket: SocketId) -> usize {
+        self.sockets.get(&socket).map_or(0, OpenSocket::requests_in_flight)
     }
 
     pub fn send(
@@ -130,38 +130,44 @@ impl SocketPool {
 
     /// Sends a request that has no body, such as a ping. Such a request is encoded alike for
     /// servers 0.9 and 0.10.
-    pub fn send_read(
+    pub fn send_bodyless_request(
         &mut self,
         socket: SocketId,
         read: &Request,
         recipient: ReplyRecipient,
         time: Duration,
     ) {
-        let envelope = self.login.next(true);
+        let envelope = self.login.next_request_envelope(true);
         let frame = encode(read, envelope).expect("a header alone is a valid frame");
-        let pending = PendingRequest::new(recipient, Expect::of(read), OWN_REPLY_LIMIT, time);
+        let pending =
+            PendingRequest::new(recipient, Expect::of(read), MAX_INTERNAL_REPLY_BYTES, time);
         self.send(socket, envelope.number, frame, pending);
     }
 
     /// Reports the end of a call to the client's owner.
-    pub fn reply(&mut self, ticket: Ticket, result: Result<management::Answer, Failure>) {
+    pub fn report_call_result(
+        &mut self,
+        ticket: Ticket,
+        result: Result<management::Answer, Failure>,
+    ) {
         self.outputs.push_back(ClientOutput::Event(Input::replied(ticket, result)));
     }
 
-    pub fn waited(&mut self, id: WaitId, waited: Waited) {
+    pub fn report_long_poll_result(&mut self, id: WaitId, waited: Waited) {
         self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::Waited(id, waited)));
     }
 
     /// Whether anything but a ping or a long poll is in flight on the socket.
-    pub fn is_busy(&self, socket: SocketId) -> bool {
-        self.sockets.get(&socket).is_some_and(OpenSocket::is_busy)
+    pub fn has_call_in_flight(&self, socket: SocketId) -> bool {
+        self.sockets.get(&socket).is_some_and(OpenSocket::has_call_in_flight)
     }
 
     /// Tells the server to cancel a long poll. If a reply still comes, it is discarded.
-    pub fn cancel(&mut self, socket: SocketId, number: u64) {
+    pub fn cancel_long_poll(&mut self, socket: SocketId, number: u64) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
-        open.cancel(number);
-        let frame = v010::encode_cancel(Envelope { number, ..self.login.next(true) });
+        open.cancel_long_poll(number);
+        let frame =
+            v010::encode_cancel(Envelope { number, ..self.login.next_request_envelope(true) });
         let frame = frame.expect("a header alone is a valid frame");
         self.outputs.push_back(ClientOutput::Write { socket, number, frame });
     }
@@ -169,8 +175,8 @@ impl SocketPool {
     /// Resets all sockets except an idle one, which is returned so that it can carry the logout. A
     /// socket with requests in flight has to be reset, because a send could otherwise still be
     /// written later.
-    pub fn keep_idle_socket(&mut self) -> Option<SocketId> {
-        let is_idle = |socket: &OpenSocket| !socket.is_busy() && !socket.is_writing;
+    pub fn reset_all_but_one_idle(&mut self) -> Option<SocketId> {
+        let is_idle = |socket: &OpenSocket| !socket.has_call_in_flight() && !socket.is_writing;
         let kept = self.sockets.iter().find(|(_, socket)| is_idle(socket)).map(|(id, _)| *id);
         self.reset_all_but(kept);
         kept
@@ -179,21 +185,21 @@ impl SocketPool {
     /// Resets every socket except `kept`, including those that are still connecting.
     pub fn reset_all_but(&mut self, kept: Option<SocketId>) {
         let ids: Vec<SocketId> = self.sockets.keys().chain(self.dials.keys()).copied().collect();
-        ids.into_iter().filter(|id| Some(*id) != kept).for_each(|id| self.reset(id));
+        ids.into_iter().filter(|id| Some(*id) != kept).for_each(|id| self.reset_socket(id));
     }
 
     /// Whether the driver has closed every socket.
     pub fn is_closed(&self) -> bool {
-        self.sockets.is_empty() && self.dials.is_empty() && self.closing.is_empty()
+        self.sockets.is_empty() && self.dials.is_empty() && self.closing_sockets.is_empty()
     }
 
-    pub fn handshake(
+    pub fn encode_handshake(
         &mut self,
         socket: SocketId,
         credentials: &Credentials,
     ) -> Result<Outgoing, ConnFailure> {
         let dial = self.dials.get_mut(&socket).ok_or(ConnFailure::Closed)?;
-        let (number, frame) = self.login.handshake(credentials).map_err(|error| {
+        let (number, frame) = self.login.encode_handshake(credentials).map_err(|error| {
             ConnFailure::Login { address: dial.address.to_string(), why: error.to_string() }
         })?;
         dial.handshake = Handshake::Sent(number);
@@ -211,7 +217,7 @@ impl SocketPool {
         let address = &*dial.address;
         let login = &mut self.login;
         let handshake_result = match header {
-            ServerHeader::Eviction(eviction) if dial.may_log_in => {
+            ServerHeader::Eviction(eviction) if dial.may_create_session => {
                 Ok(login.handle_eviction(&eviction, address))
             }
             ServerHeader::Eviction(eviction) => {
@@ -221,7 +227,7 @@ impl SocketPool {
                 (seen, _) if seen != number => return Ok(false),
                 (0, OP_REGISTER) => login.handle_login(&reply, body, address),
                 (1.., OP_NON_REPLICATED) => {
-                    login.handle_bind(&reply, &body, address, dial.may_log_in)
+                    login.handle_join_session_reply(&reply, &body, address, dial.may_create_session)
                 }
                 _ => return Ok(false),
             },
@@ -231,8 +237,8 @@ impl SocketPool {
         let malformed = |why| format!("{address}: the reply to the login is malformed: {why}");
         match handshake_result.map_err(|error| ConnFailure::Protocol(malformed(error)))? {
             HandshakeResult::Accepted(seen) => {
-                self.accepted_by = Some(dial.address.clone());
-                let is_allowed = self.cluster.allow_untested_server || !dial.may_log_in;
+                self.last_accepting_address = Some(dial.address.clone());
+                let is_allowed = self.cluster.allow_untested_server || !dial.may_create_session;
                 if !is_allowed && !login.dialect().is_tested(&seen) {
                     return Err(ConnFailure::UntestedServer { address, seen });
                 }
@@ -272,11 +278,11 @@ impl SocketPool {
         let reply = match ServerHeader::of(header) {
             Ok(ServerHeader::Reply(reply)) => reply,
             Ok(ServerHeader::Eviction(eviction)) => {
-                self.fail(socket, ConnFailure::Evicted(eviction.reason));
+                self.fail_socket(socket, ConnFailure::Evicted(eviction.reason));
                 return BodyAction::None;
             }
             Err(error) => {
-                self.fail(socket, ConnFailure::Protocol(error.to_string()));
+                self.fail_socket(socket, ConnFailure::Protocol(error.to_string()));
                 return BodyAction::None;
             }
         };
@@ -284,7 +290,10 @@ impl SocketPool {
         let len = reply.size as usize - HEADER_LEN;
         match open.handle_header(now, reply, Mark::of(header)) {
             IncomingReply::Reply => {
-                if let Some(ticket) = (len > LONG_REPLY).then(|| open.incoming_call()).flatten() {
+                if let Some(ticket) = (len > MULTI_PACKET_REPLY_BYTES)
+                    .then(|| open.ticket_of_incoming_reply())
+                    .flatten()
+                {
                     self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::ReplyBegun(ticket)));
                 }
                 return BodyAction::Read(len);
@@ -301,15 +310,15 @@ impl SocketPool {
             IncomingReply::TooLarge { recipient, limit } => {
                 self.socket_events
                     .push_back(SocketEvent::Failed(recipient, Failure::TooLarge { size }));
-                self.fail(socket, ConnFailure::TooLarge { size, limit });
+                self.fail_socket(socket, ConnFailure::TooLarge { size, limit });
             }
         }
         BodyAction::None
     }
 
-    pub fn handle_progress(&mut self, now: Millis, socket: SocketId) {
+    pub fn handle_body_progress(&mut self, now: Millis, socket: SocketId) {
         if let Some(open) = self.sockets.get_mut(&socket) {
-            open.handle_progress(now);
+            open.handle_body_progress(now);
         }
     }
 
@@ -319,8 +328,8 @@ impl SocketPool {
         }
     }
 
-    pub fn records_at(&self, socket: SocketId) -> Option<usize> {
-        self.sockets.get(&socket)?.records_at()
+    pub fn first_record_position(&self, socket: SocketId) -> Option<usize> {
+        self.sockets.get(&socket)?.first_record_position()
     }
 
     pub fn handle_body(&mut self, socket: SocketId, body: Bytes) {
@@ -331,19 +340,19 @@ impl SocketPool {
     pub fn handle_closed(&mut self, socket: SocketId, cause: ConnFailure) {
         if let Some(mut dial) = self.dials.remove(&socket) {
             let is_unanswered = matches!(dial.handshake, Handshake::Sent(_));
-            if dial.may_log_in && is_unanswered && cause.is_dial_failure() {
-                self.login.handle_silence();
+            if dial.may_create_session && is_unanswered && cause.is_dial_failure() {
+                self.login.handle_handshake_timeout();
             }
             match dial.handle_failure(cause) {
-                Ok(()) => self.open(dial),
+                Ok(()) => self.open_socket(dial),
                 Err(error) => self
                     .socket_events
                     .push_back(SocketEvent::DialFailed { address: dial.address, error }),
             }
         } else if self.sockets.contains_key(&socket) {
-            self.fail(socket, cause);
+            self.fail_socket(socket, cause);
         }
-        self.closing.remove(&socket);
+        self.closing_sockets.remove(&socket);
     }
 
     pub fn poll_timeout(&self) -> Option<Millis> {
@@ -353,32 +362,33 @@ impl SocketPool {
     pub fn handle_timeout(&mut self, now: Millis) {
         let is_due = |(_, socket): &(_, &OpenSocket)| socket.next_deadline_check <= now;
         let due: Vec<SocketId> = self.sockets.iter().filter(is_due).map(|(id, _)| *id).collect();
-        due.into_iter().for_each(|socket| self.watch(now, socket));
+        due.into_iter().for_each(|socket| self.check_socket_deadlines(now, socket));
     }
 
     /// Checks the deadlines of one socket. An overdue request fails or is sent again, and a silent
     /// socket is pinged or closed.
-    fn watch(&mut self, now: Millis, socket: SocketId) {
+    fn check_socket_deadlines(&mut self, now: Millis, socket: SocketId) {
         let Some(open) = self.sockets.get_mut(&socket) else { return };
-        let overdue = open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping);
+        let overdue =
+            open.handle_timeout(now, self.cluster.request_timeout, self.idle_ping_interval);
         let timed_out = |recipient| SocketEvent::Failed(recipient, Failure::TimedOut);
         self.socket_events.extend(overdue.timed_out.into_iter().map(timed_out));
-        if let Some(cause) = overdue.cause {
-            return self.fail(socket, cause);
+        if let Some(cause) = overdue.socket_failure {
+            return self.fail_socket(socket, cause);
         }
         let write = |(number, frame)| ClientOutput::Write { socket, number, frame };
-        self.outputs.extend(overdue.resend.into_iter().map(write));
-        if let Some(timeout) = overdue.ping {
-            self.send_read(socket, &Request::Ping, ReplyRecipient::Ping, timeout);
+        self.outputs.extend(overdue.frames_to_resend.into_iter().map(write));
+        if let Some(timeout) = overdue.ping_with_timeout {
+            self.send_bodyless_request(socket, &Request::Ping, ReplyRecipient::Ping, timeout);
         }
     }
 
-    fn fail(&mut self, socket: SocketId, error: ConnFailure) {
-        self.reset(socket);
+    fn fail_socket(&mut self, socket: SocketId, error: ConnFailure) {
+        self.reset_socket(socket);
         self.socket_events.push_back(SocketEvent::Broken(error));
     }
 
-    fn reset(&mut self, socket: SocketId) {
+    fn reset_socket(&mut self, socket: SocketId) {
         let recipients =
             self.sockets.remove(&socket).into_iter().flat_map(OpenSocket::into_recipients);
         let ticket = |recipient| match recipient {
@@ -387,13 +397,13 @@ impl SocketPool {
         };
         self.lost_calls.extend(recipients.filter_map(ticket));
         self.dials.remove(&socket);
-        self.closing.insert(socket);
+        self.closing_sockets.insert(socket);
         self.outputs.push_back(ClientOutput::Reset { socket });
     }
 
-    fn open(&mut self, dial: DialAttempt) {
-        self.last_id += 1;
-        let socket = SocketId(self.last_id);
+    fn open_socket(&mut self, dial: DialAttempt) {
+        self.last_socket_id += 1;
+        let socket = SocketId(self.last_socket_id);
         self.outputs.push_back(ClientOutput::Open { socket, address: dial.address.clone() });
         self.dials.insert(socket, dial);
     }
@@ -424,24 +434,24 @@ enum Handshake {
 struct DialAttempt {
     /// Whether the attempt may log in and so create a session. If not, it only adds a socket to the
     /// existing session.
-    may_log_in: bool,
+    may_create_session: bool,
     /// The address that is being tried.
     address: Arc<str>,
     handshake: Handshake,
-    untried: VecDeque<Arc<str>>,
-    repeats: u32,
-    error: Option<ConnFailure>,
+    untried_addresses: VecDeque<Arc<str>>,
+    handshake_repeats: u32,
+    error_to_report: Option<ConnFailure>,
 }
 
 impl DialAttempt {
     fn new(address: Arc<str>, untried: VecDeque<Arc<str>>, may_log_in: bool) -> DialAttempt {
         DialAttempt {
-            may_log_in,
+            may_create_session: may_log_in,
             address,
             handshake: Handshake::None,
-            untried,
-            repeats: 0,
-            error: None,
+            untried_addresses: untried,
+            handshake_repeats: 0,
+            error_to_report: None,
         }
     }
 
@@ -449,15 +459,17 @@ impl DialAttempt {
     /// report.
     fn handle_failure(&mut self, error: ConnFailure) -> Result<(), ConnFailure> {
         let handshake = std::mem::take(&mut self.handshake);
-        if matches!(handshake, Handshake::Repeat) && self.repeats < MAX_HANDSHAKE_REPEATS {
-            self.repeats += 1;
+        if matches!(handshake, Handshake::Repeat) && self.handshake_repeats < MAX_HANDSHAKE_REPEATS
+        {
+            self.handshake_repeats += 1;
             return Ok(());
         }
-        let error = self.error.take().filter(ConnFailure::is_refusal).unwrap_or(error);
-        let Some(address) = self.untried.pop_front() else { return Err(error) };
+        let error =
+            self.error_to_report.take().filter(ConnFailure::is_permanent_refusal).unwrap_or(error);
+        let Some(address) = self.untried_addresses.pop_front() else { return Err(error) };
         self.address = address;
-        self.repeats = 0;
-        self.error = Some(error);
+        self.handshake_repeats = 0;
+        self.error_to_report = Some(error);
         Ok(())
     }
 }

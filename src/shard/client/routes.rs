@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::addresses::Addresses;
+use super::addresses::ReplicaAddresses;
 use super::pool::{SocketPool, SocketState};
 use super::socket::{PendingRequest, ReplyRecipient};
-use super::{HomeNode, OWN_REPLY_LIMIT, SocketId};
+use super::{LoginNode, MAX_INTERNAL_REPLY_BYTES, SocketId};
 use crate::batch::TopicName;
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::v010::{self, Context, Replica, Route};
@@ -38,14 +38,14 @@ pub(super) struct TopicPartition {
 
 /// The socket that leads to a partition's primary.
 #[derive(Clone, Debug)]
-pub(super) struct Primary {
+pub(super) struct PrimaryConnection {
     pub socket: SocketId,
     pub address: Arc<str>,
-    pub context: Context,
+    pub routing_header_fields: Context,
 }
 
 pub(super) enum PrimaryLookup {
-    At(Primary),
+    At(PrimaryConnection),
     /// The route is being asked for, or the primary is being connected to.
     Pending,
     /// No address of the primary can be reached.
@@ -53,7 +53,7 @@ pub(super) enum PrimaryLookup {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Freshness {
+enum CacheFreshness {
     #[default]
     Stale,
     Asked,
@@ -63,71 +63,77 @@ enum Freshness {
 #[derive(Default)]
 struct RouteEntry {
     route: Option<Route>,
-    freshness: Freshness,
+    freshness: CacheFreshness,
     answered_at: Millis,
     /// The node that has denied being the primary since the latest answer.
-    denied_by: Option<Primary>,
+    refusing_node: Option<PrimaryConnection>,
     /// The latest query went to the node that denied being the primary, so the next one goes to
     /// another.
     asked_refusing_node: bool,
     /// How often the route has been marked stale since it last changed. This selects the node to
     /// ask next.
-    times_stale: usize,
+    times_marked_stale: usize,
     /// In the entry of partition 0: the number of balanced sends to the topic, which selects the
     /// partition of the next one.
-    balanced_sends: u32,
+    balanced_send_count: u32,
 }
 
 pub(super) struct Routes {
-    pub home: HomeNode,
+    pub login_node: LoginNode,
     entries: BTreeMap<TopicPartition, RouteEntry>,
-    addresses: Addresses,
-    roster: Freshness,
+    addresses: ReplicaAddresses,
+    roster_freshness: CacheFreshness,
     /// The list of nodes has arrived at least once. Requests do not wait for a later refresh.
     has_roster: bool,
 }
 
 impl Routes {
-    pub fn new(home: HomeNode) -> Routes {
+    pub fn new(home: LoginNode) -> Routes {
         Routes {
-            home,
+            login_node: home,
             entries: BTreeMap::new(),
-            addresses: Addresses::default(),
-            roster: Freshness::Stale,
+            addresses: ReplicaAddresses::default(),
+            roster_freshness: CacheFreshness::Stale,
             has_roster: false,
         }
     }
 
     /// Returns the socket to the partition's primary. If the list of nodes, the route or the socket
     /// is missing, starts to get it.
-    pub fn locate(
+    pub fn locate_primary(
         &mut self,
         now: Millis,
         partition: &TopicPartition,
         pool: &mut SocketPool,
     ) -> Result<PrimaryLookup, WireError> {
-        if self.roster == Freshness::Stale {
-            self.roster = Freshness::Asked;
+        if self.roster_freshness == CacheFreshness::Stale {
+            self.roster_freshness = CacheFreshness::Asked;
             let timeout = pool.cluster.request_timeout;
-            pool.send_read(
-                self.home.socket,
+            pool.send_bodyless_request(
+                self.login_node.socket,
                 &Request::ClusterMetadata,
                 ReplyRecipient::Roster,
                 timeout,
             );
         }
-        let route = self.route(now, partition, pool)?.filter(|_| self.has_roster);
+        let route = self.find_or_request_route(now, partition, pool)?.filter(|_| self.has_roster);
         let Some(route) = route else { return Ok(PrimaryLookup::Pending) };
         let configured = &pool.cluster.addresses;
-        let Some(address) = self.addresses.find(now, route.primary, configured, &self.home.place)
-        else {
+        let Some(address) = self.addresses.next_address_to_try(
+            now,
+            route.primary,
+            configured,
+            &self.login_node.remote_end,
+        ) else {
             self.mark_roster_stale();
             return Ok(PrimaryLookup::Unreachable);
         };
-        Ok(match pool.reach(&address) {
-            SocketState::Up(socket) => {
-                PrimaryLookup::At(Primary { socket, address, context: route.context() })
-            }
+        Ok(match pool.socket_state_of(&address) {
+            SocketState::Up(socket) => PrimaryLookup::At(PrimaryConnection {
+                socket,
+                address,
+                routing_header_fields: route.context(),
+            }),
             SocketState::Dialling => PrimaryLookup::Pending,
             SocketState::Down => {
                 pool.dial(address, VecDeque::new(), false);
@@ -139,56 +145,56 @@ impl Routes {
     /// Picks the partition for the next balanced send, round-robin. `first` is the topic's
     /// partition 0, whose route has the partition count. Returns `None` while that route is being
     /// asked for.
-    pub fn balance(
+    pub fn next_balanced_partition(
         &mut self,
         now: Millis,
         first: &TopicPartition,
         pool: &mut SocketPool,
     ) -> Result<Option<u32>, WireError> {
         if let Some(entry) = self.entries.get_mut(first)
-            && entry.freshness == Freshness::Fresh
+            && entry.freshness == CacheFreshness::Fresh
             && entry.answered_at + PARTITION_COUNT_LIFETIME < now
         {
-            entry.freshness = Freshness::Stale;
-            entry.times_stale = 0;
+            entry.freshness = CacheFreshness::Stale;
+            entry.times_marked_stale = 0;
         }
-        let route = self.route(now, first, pool)?;
+        let route = self.find_or_request_route(now, first, pool)?;
         Ok(route.zip(self.entries.get_mut(first)).map(|(route, entry)| {
-            let turn = entry.balanced_sends;
-            entry.balanced_sends = turn.wrapping_add(1);
+            let turn = entry.balanced_send_count;
+            entry.balanced_send_count = turn.wrapping_add(1);
             turn % route.partitions.max(1)
         }))
     }
 
     /// Returns the cached route if it is fresh. Otherwise asks for it, unless a query is already in
     /// flight.
-    fn route(
+    fn find_or_request_route(
         &mut self,
         now: Millis,
         partition: &TopicPartition,
         pool: &mut SocketPool,
     ) -> Result<Option<Route>, WireError> {
         match self.entries.get(partition) {
-            Some(RouteEntry { freshness: Freshness::Fresh, route, .. }) => return Ok(*route),
-            Some(RouteEntry { freshness: Freshness::Asked, .. }) => return Ok(None),
+            Some(RouteEntry { freshness: CacheFreshness::Fresh, route, .. }) => return Ok(*route),
+            Some(RouteEntry { freshness: CacheFreshness::Asked, .. }) => return Ok(None),
             None if self.entries.len() >= MAX_ROUTES => {
-                self.entries.retain(|_, entry| entry.freshness == Freshness::Asked);
+                self.entries.retain(|_, entry| entry.freshness == CacheFreshness::Asked);
             }
             _ => {}
         }
         let TopicName { stream, topic } = &partition.topic;
-        let envelope = pool.login.next(true);
+        let envelope = pool.login.next_request_envelope(true);
         let frame = v010::encode_route((stream, topic), partition.id, envelope)?;
         let entry = self.entries.entry(partition.clone()).or_default();
         let refusing_node = entry
-            .denied_by
+            .refusing_node
             .as_ref()
             .filter(|_| !entry.asked_refusing_node)
             .map(|refusing_node| refusing_node.socket);
-        entry.freshness = Freshness::Asked;
+        entry.freshness = CacheFreshness::Asked;
         entry.asked_refusing_node = refusing_node.is_some();
-        let times_stale = entry.times_stale;
-        let is_denied = entry.denied_by.is_some();
+        let times_stale = entry.times_marked_stale;
+        let is_denied = entry.refusing_node.is_some();
         let primary = entry.route.map(|route| route.primary);
         if let Some(primary) = primary.filter(|_| times_stale > 1) {
             self.dial_another_node(now, primary, times_stale, pool);
@@ -196,11 +202,13 @@ impl Routes {
         // Every second query goes to the node that refused. Halve the count, so that the queries in
         // between still reach every socket.
         let turn = if is_denied { times_stale / 2 } else { times_stale };
-        let socket =
-            refusing_node.or_else(|| pool.socket_in_turn(turn)).unwrap_or(self.home.socket);
+        let socket = refusing_node
+            .or_else(|| pool.round_robin_socket(turn))
+            .unwrap_or(self.login_node.socket);
         let recipient = ReplyRecipient::Route(partition.clone());
         let timeout = pool.cluster.request_timeout;
-        let pending = PendingRequest::new(recipient, Expect::Primary, OWN_REPLY_LIMIT, timeout);
+        let pending =
+            PendingRequest::new(recipient, Expect::Primary, MAX_INTERNAL_REPLY_BYTES, timeout);
         pool.send(socket, envelope.number, frame, pending);
         Ok(None)
     }
@@ -209,9 +217,14 @@ impl Routes {
     fn dial_another_node(&mut self, now: Millis, primary: u8, turn: usize, pool: &mut SocketPool) {
         let others: Vec<u8> = self.addresses.replicas().filter(|id| *id != primary).collect();
         let Some(&replica) = others.get(turn % others.len().max(1)) else { return };
-        let address = self.addresses.find(now, replica, &pool.cluster.addresses, &self.home.place);
+        let address = self.addresses.next_address_to_try(
+            now,
+            replica,
+            &pool.cluster.addresses,
+            &self.login_node.remote_end,
+        );
         if let Some(address) =
-            address.filter(|address| matches!(pool.reach(address), SocketState::Down))
+            address.filter(|address| matches!(pool.socket_state_of(address), SocketState::Down))
         {
             pool.dial(address, VecDeque::new(), false);
         }
@@ -219,18 +232,18 @@ impl Routes {
 
     /// Marks the route as stale, so that it is asked for again before its next use. `denied_by` is
     /// the node that has just denied being the primary, if any.
-    pub fn mark_stale(&mut self, partition: &TopicPartition, denied_by: Option<Primary>) {
+    pub fn mark_stale(&mut self, partition: &TopicPartition, denied_by: Option<PrimaryConnection>) {
         let Some(entry) = self.entries.get_mut(partition) else { return };
-        if entry.freshness == Freshness::Fresh {
-            entry.freshness = Freshness::Stale;
-            entry.denied_by = denied_by;
-            entry.times_stale += 1;
+        if entry.freshness == CacheFreshness::Fresh {
+            entry.freshness = CacheFreshness::Stale;
+            entry.refusing_node = denied_by;
+            entry.times_marked_stale += 1;
         }
     }
 
     /// Drops the route of a partition that the caller knows to be gone, so that the route of a
     /// recreated topic is accepted.
-    pub fn forget(&mut self, partition: &TopicPartition) {
+    pub fn forget_route(&mut self, partition: &TopicPartition) {
         self.entries.remove(partition);
     }
 
@@ -243,23 +256,23 @@ impl Routes {
         new: Option<Route>,
     ) -> bool {
         let entry = self.entries.entry(partition.clone()).or_default();
-        let refusing_node = entry.denied_by.take();
+        let refusing_node = entry.refusing_node.take();
         let Some(new) = new else {
-            entry.freshness = Freshness::Stale;
-            entry.times_stale += 1;
+            entry.freshness = CacheFreshness::Stale;
+            entry.times_marked_stale += 1;
             return false;
         };
         let old = entry.route.unwrap_or(new);
         let is_newer = (new.incarnation, new.view) >= (old.incarnation, old.view);
         let route = if is_newer { new } else { old };
         if entry.route.is_none() || route.view != old.view {
-            entry.times_stale = 0;
+            entry.times_marked_stale = 0;
         }
         entry.route = Some(route);
-        entry.freshness = Freshness::Fresh;
+        entry.freshness = CacheFreshness::Fresh;
         entry.answered_at = now;
         if let Some(refusing_node) = refusing_node.filter(|_| route.primary == old.primary) {
-            self.addresses.handle_denial(route.primary, &refusing_node.address);
+            self.addresses.handle_not_primary(route.primary, &refusing_node.address);
             // A node may have joined the cluster or changed its address.
             self.mark_roster_stale();
         }
@@ -269,10 +282,10 @@ impl Routes {
     /// Records the list of nodes, or `None` if the request for it failed. In that case the known
     /// addresses are used until one of them fails.
     pub fn handle_roster(&mut self, roster: Option<&[Replica]>) {
-        self.roster = Freshness::Fresh;
+        self.roster_freshness = CacheFreshness::Fresh;
         self.has_roster = true;
         if let Some(roster) = roster {
-            self.addresses.handle_roster(roster, &self.home.place);
+            self.addresses.handle_roster(roster, &self.login_node.remote_end);
         }
     }
 
@@ -281,10 +294,14 @@ impl Routes {
     }
 
     /// Why the partition's primary cannot be reached, if a dial has failed.
-    pub fn failure(&self, partition: &TopicPartition, pool: &SocketPool) -> Option<ConnFailure> {
+    pub fn primary_dial_failure(
+        &self,
+        partition: &TopicPartition,
+        pool: &SocketPool,
+    ) -> Option<ConnFailure> {
         let primary = self.entries.get(partition)?.route?.primary;
-        let is_up = |address: &str| matches!(pool.reach(address), SocketState::Up(_));
-        let (address, error) = self.addresses.failure(primary, is_up)?;
+        let is_up = |address: &str| matches!(pool.socket_state_of(address), SocketState::Up(_));
+        let (address, error) = self.addresses.dial_failure_of_replica(primary, is_up)?;
         let why = match error {
             ConnFailure::Dial { why, .. } | ConnFailure::Tls { why, .. } => why.clone(),
             other => other.to_string(),
@@ -302,8 +319,8 @@ impl Routes {
     }
 
     fn mark_roster_stale(&mut self) {
-        if self.roster == Freshness::Fresh {
-            self.roster = Freshness::Stale;
+        if self.roster_freshness == CacheFreshness::Fresh {
+            self.roster_freshness = CacheFreshness::Stale;
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::time::Millis;
 
 /// How many cancelled long polls are remembered, so that their late replies are not logged as
 /// unexpected.
-const MAX_CANCELLED: usize = 1024;
+const MAX_CANCELLED_LONG_POLLS: usize = 1024;
 
 /// The part of the client, or the caller's request, for which a reply is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,19 +49,19 @@ pub(super) enum ReplyRecipient {
 /// A request that has not been answered yet.
 pub(super) struct PendingRequest {
     recipient: ReplyRecipient,
-    expect: Expected,
+    expected_reply: Expected,
     reply_limit: u32,
     timeout: Duration,
-    stage: WriteProgress,
+    write_progress: WriteProgress,
     /// When the latest bytes of the request were handed to the kernel.
     written_at: Millis,
     /// A later request has been answered first, so this one is not queued behind other replies.
-    is_overtaken: bool,
+    is_later_request_answered: bool,
     /// The header of the reply has arrived, and its body is being read.
     is_reply_arriving: bool,
     /// A copy of the request, to send once more at the first timeout.
-    resend: Option<Outgoing>,
-    is_repeated: bool,
+    frame_to_resend: Option<Outgoing>,
+    was_sent_twice: bool,
 }
 
 /// How far a request has been written. The time is that of its latest progress.
@@ -76,12 +76,12 @@ enum WriteProgress {
 /// A whole reply, not decoded yet.
 pub(super) struct RawReply {
     pub recipient: ReplyRecipient,
-    pub expect: Expected,
+    pub expected_reply: Expected,
     pub header: ReplyHeader,
-    pub mark: Option<Mark>,
+    pub commit_mark: Option<Mark>,
     pub body: Bytes,
     /// The request was sent twice, and this reply may answer either copy.
-    pub is_repeated: bool,
+    pub was_request_sent_twice: bool,
 }
 
 /// What a reply header announces.
@@ -102,10 +102,10 @@ pub(super) enum IncomingReply {
 #[derive(Default)]
 pub(super) struct TimeoutActions {
     pub timed_out: Vec<ReplyRecipient>,
-    pub resend: Vec<(u64, Outgoing)>,
+    pub frames_to_resend: Vec<(u64, Outgoing)>,
     /// If a ping is to be sent, its timeout.
-    pub ping: Option<Duration>,
-    pub cause: Option<ConnFailure>,
+    pub ping_with_timeout: Option<Duration>,
+    pub socket_failure: Option<ConnFailure>,
 }
 
 pub(super) struct OpenSocket {
@@ -114,8 +114,8 @@ pub(super) struct OpenSocket {
     /// The unanswered requests by request number, which grows in the order in which they were made.
     pending_requests: BTreeMap<u64, PendingRequest>,
     /// The header of the reply whose body is being read.
-    incoming: Option<(ReplyHeader, Option<Mark>)>,
-    cancelled: VecDeque<u64>,
+    incoming_reply_header: Option<(ReplyHeader, Option<Mark>)>,
+    cancelled_request_numbers: VecDeque<u64>,
     is_ping_in_flight: bool,
     last_received_at: Millis,
     last_written_at: Millis,
@@ -135,23 +135,23 @@ impl PendingRequest {
     ) -> PendingRequest {
         PendingRequest {
             recipient,
-            expect: expect.into(),
+            expected_reply: expect.into(),
             reply_limit: limit,
             timeout,
-            stage: WriteProgress::Queued,
+            write_progress: WriteProgress::Queued,
             written_at: Millis(0),
-            is_overtaken: false,
+            is_later_request_answered: false,
             is_reply_arriving: false,
-            resend: None,
-            is_repeated: false,
+            frame_to_resend: None,
+            was_sent_twice: false,
         }
     }
 
     /// Creates a long poll, of whose reply only the first `kept` bytes are read. The server answers
     /// later requests meanwhile, so their replies never restart its timeout.
-    pub fn of_wait(id: WaitId, kept: u32, timeout: Duration) -> PendingRequest {
+    pub fn for_long_poll(id: WaitId, kept: u32, timeout: Duration) -> PendingRequest {
         PendingRequest {
-            is_overtaken: true,
+            is_later_request_answered: true,
             ..PendingRequest::new(ReplyRecipient::Wait(id), Expect::Polled, kept, timeout)
         }
     }
@@ -159,22 +159,23 @@ impl PendingRequest {
     /// Sends `frame` again at the first timeout instead of failing. This is safe only with a server
     /// that executes each request number at most once.
     pub fn with_resend(self, frame: Option<Outgoing>) -> PendingRequest {
-        PendingRequest { resend: frame, ..self }
+        PendingRequest { frame_to_resend: frame, ..self }
     }
 
     /// Whether the request writes messages. The server answers it when they are stored, and answers
     /// other requests meanwhile.
     fn is_send(&self) -> bool {
-        matches!(self.expect, Expected::Plain(Expect::Sent { .. }))
+        matches!(self.expected_reply, Expected::Plain(Expect::Sent { .. }))
     }
 
     /// When the request times out, or `None` if writing it has not begun. `heard` is the time at
     /// which the latest byte of any reply arrived.
     fn deadline(&self, heard: Millis) -> Option<Millis> {
-        let (WriteProgress::Writing(moved) | WriteProgress::Waiting(moved)) = self.stage else {
+        let (WriteProgress::Writing(moved) | WriteProgress::Waiting(moved)) = self.write_progress
+        else {
             return None;
         };
-        let is_queued = !self.is_send() && !self.is_overtaken;
+        let is_queued = !self.is_send() && !self.is_later_request_answered;
         Some(if is_queued { heard.max(moved) } else { moved } + self.timeout)
     }
 }
@@ -185,8 +186,8 @@ impl OpenSocket {
             address,
             dialect,
             pending_requests: BTreeMap::new(),
-            incoming: None,
-            cancelled: VecDeque::new(),
+            incoming_reply_header: None,
+            cancelled_request_numbers: VecDeque::new(),
             is_ping_in_flight: false,
             last_received_at: now,
             last_written_at: now,
@@ -195,12 +196,12 @@ impl OpenSocket {
         }
     }
 
-    pub fn in_flight(&self) -> usize {
+    pub fn requests_in_flight(&self) -> usize {
         self.pending_requests.len()
     }
 
     /// Whether anything but a ping or a long poll is in flight.
-    pub fn is_busy(&self) -> bool {
+    pub fn has_call_in_flight(&self) -> bool {
         self.pending_requests.values().any(|pending| {
             !matches!(pending.recipient, ReplyRecipient::Ping | ReplyRecipient::Wait(_))
         })
@@ -215,10 +216,10 @@ impl OpenSocket {
         self.pending_requests.insert(number, pending);
     }
 
-    pub fn cancel(&mut self, number: u64) {
+    pub fn cancel_long_poll(&mut self, number: u64) {
         self.pending_requests.remove(&number);
-        self.cancelled.truncate(MAX_CANCELLED - 1);
-        self.cancelled.push_front(number);
+        self.cancelled_request_numbers.truncate(MAX_CANCELLED_LONG_POLLS - 1);
+        self.cancelled_request_numbers.push_front(number);
     }
 
     /// Records that a part of this request has been written, or with `is_whole` all of it.
@@ -226,7 +227,7 @@ impl OpenSocket {
         self.last_written_at = now;
         self.is_writing = !is_whole;
         let Some(pending) = self.pending_requests.get_mut(&number) else { return };
-        pending.stage =
+        pending.write_progress =
             if is_whole { WriteProgress::Waiting(now) } else { WriteProgress::Writing(now) };
         pending.written_at = now;
         self.next_deadline_check = self.next_deadline_check.min(now + pending.timeout);
@@ -235,16 +236,18 @@ impl OpenSocket {
     /// Restarts the timers of the requests whose bytes the kernel has moved.
     pub fn handle_kernel_progress(&mut self, progress: SocketProgress) {
         if let Some(at) = progress.received_at.filter(|at| *at > self.last_received_at) {
-            self.handle_progress(at);
+            self.handle_body_progress(at);
         }
-        let Some(acked_at) = progress.acked_at else { return };
+        let Some(acked_at) = progress.tcp_acked_at else { return };
         if self.is_writing {
             self.last_written_at = self.last_written_at.max(acked_at);
         }
         for pending in self.pending_requests.values_mut() {
-            match &mut pending.stage {
+            match &mut pending.write_progress {
                 WriteProgress::Writing(moved) => *moved = acked_at.max(*moved),
-                WriteProgress::Waiting(moved) if pending.written_at >= progress.unacked_since => {
+                WriteProgress::Waiting(moved)
+                    if pending.written_at >= progress.acked_bytes_written_since =>
+                {
                     *moved = acked_at.max(*moved);
                 }
                 WriteProgress::Waiting(_) | WriteProgress::Queued => {}
@@ -253,8 +256,9 @@ impl OpenSocket {
     }
 
     /// The ticket of the call whose reply is being read.
-    pub fn incoming_call(&self) -> Option<Ticket> {
-        match self.pending_requests.get(&self.incoming.as_ref()?.0.request)?.recipient {
+    pub fn ticket_of_incoming_reply(&self) -> Option<Ticket> {
+        match self.pending_requests.get(&self.incoming_reply_header.as_ref()?.0.request)?.recipient
+        {
             ReplyRecipient::Call(ticket) => Some(ticket),
             _ => None,
         }
@@ -269,11 +273,12 @@ impl OpenSocket {
         mark: Option<Mark>,
     ) -> IncomingReply {
         self.last_received_at = now;
-        self.incoming = None;
+        self.incoming_reply_header = None;
         let pending = self.pending_requests.get_mut(&reply.request);
-        let Some(pending) = pending.filter(|pending| pending.expect.answers(reply.operation))
+        let Some(pending) =
+            pending.filter(|pending| pending.expected_reply.answers(reply.operation))
         else {
-            let is_cancelled = self.cancelled.contains(&reply.request);
+            let is_cancelled = self.cancelled_request_numbers.contains(&reply.request);
             return if is_cancelled { IncomingReply::Cancelled } else { IncomingReply::Stray };
         };
         let is_wait = matches!(pending.recipient, ReplyRecipient::Wait(_));
@@ -284,57 +289,68 @@ impl OpenSocket {
             return IncomingReply::TooLarge { recipient, limit };
         }
         pending.is_reply_arriving = true;
-        pending.stage = WriteProgress::Waiting(now);
-        self.incoming = Some((reply, mark));
+        pending.write_progress = WriteProgress::Waiting(now);
+        self.incoming_reply_header = Some((reply, mark));
         if is_wait { IncomingReply::Start(pending.reply_limit) } else { IncomingReply::Reply }
     }
 
     /// Records that a part of a body has arrived, which restarts the timer of its request.
-    pub fn handle_progress(&mut self, now: Millis) {
+    pub fn handle_body_progress(&mut self, now: Millis) {
         self.last_received_at = now;
-        let number = self.incoming.as_ref().map(|(reply, _)| reply.request);
+        let number = self.incoming_reply_header.as_ref().map(|(reply, _)| reply.request);
         if let Some(pending) = number.and_then(|number| self.pending_requests.get_mut(&number)) {
-            pending.stage = WriteProgress::Waiting(now);
+            pending.write_progress = WriteProgress::Waiting(now);
         }
     }
 
     /// Where the records begin in the body of the announced reply, if it answers a poll.
-    pub fn records_at(&self) -> Option<usize> {
-        let pending = self.pending_requests.get(&self.incoming.as_ref()?.0.request)?;
-        (pending.expect == Expected::Plain(Expect::Polled)).then(|| self.dialect.records_at())
+    pub fn first_record_position(&self) -> Option<usize> {
+        let pending = self.pending_requests.get(&self.incoming_reply_header.as_ref()?.0.request)?;
+        (pending.expected_reply == Expected::Plain(Expect::Polled))
+            .then(|| self.dialect.records_at())
     }
 
     /// Completes the reply whose header came last, and ends its request.
     pub fn handle_body(&mut self, body: Bytes) -> Option<RawReply> {
-        let (header, mark) = self.incoming.take()?;
+        let (header, mark) = self.incoming_reply_header.take()?;
         let pending = self.pending_requests.remove(&header.request)?;
-        let passed = if pending.is_send() { self.oldest_read() } else { Some(header.request) };
-        passed.into_iter().for_each(|number| self.overtake(number));
-        let PendingRequest { recipient, expect, is_repeated, .. } = pending;
+        let passed =
+            if pending.is_send() { self.oldest_pending_read() } else { Some(header.request) };
+        passed.into_iter().for_each(|number| self.mark_reads_overtaken(number));
+        let PendingRequest {
+            recipient, expected_reply: expect, was_sent_twice: is_repeated, ..
+        } = pending;
         self.is_ping_in_flight &= recipient != ReplyRecipient::Ping;
-        Some(RawReply { recipient, expect, header, mark, body, is_repeated })
+        Some(RawReply {
+            recipient,
+            expected_reply: expect,
+            header,
+            commit_mark: mark,
+            body,
+            was_request_sent_twice: is_repeated,
+        })
     }
 
     /// The number of the oldest unanswered read, if it has been written completely. Sends and reads
     /// are numbered separately, so this is the only read that is known to be older than a send
     /// which has just been answered.
-    fn oldest_read(&self) -> Option<u64> {
+    fn oldest_pending_read(&self) -> Option<u64> {
         let is_read = |pending: &PendingRequest| {
             !pending.is_send() && !matches!(pending.recipient, ReplyRecipient::Wait(_))
         };
         let (number, pending) =
             self.pending_requests.iter().find(|(_, pending)| is_read(pending))?;
-        matches!(pending.stage, WriteProgress::Waiting(_)).then_some(*number)
+        matches!(pending.write_progress, WriteProgress::Waiting(_)).then_some(*number)
     }
 
     /// Marks the unanswered reads up to `number` as overtaken, which means that a later request was
     /// answered first. Their timeout starts once more, and from then on only their own bytes
     /// restart it. Otherwise steady traffic would hide a reply that never comes.
-    fn overtake(&mut self, number: u64) {
+    fn mark_reads_overtaken(&mut self, number: u64) {
         for (_, pending) in self.pending_requests.range_mut(..=number) {
-            if !pending.is_send() && !pending.is_overtaken {
-                pending.is_overtaken = true;
-                pending.stage = WriteProgress::Waiting(self.last_received_at);
+            if !pending.is_send() && !pending.is_later_request_answered {
+                pending.is_later_request_answered = true;
+                pending.write_progress = WriteProgress::Waiting(self.last_received_at);
             }
         }
     }
@@ -356,17 +372,17 @@ impl OpenSocket {
         // resent copy. If writing it is stuck, no request's deadline would notice, so end the
         // socket here.
         let is_timed =
-            |pending: &PendingRequest| matches!(pending.stage, WriteProgress::Writing(_));
+            |pending: &PendingRequest| matches!(pending.write_progress, WriteProgress::Writing(_));
         let is_stuck = self.is_writing && heard.max(self.last_written_at) + ping_timeout <= now;
         if is_stuck && !self.pending_requests.values().any(is_timed) {
-            found.cause.get_or_insert(ConnFailure::Silent(ping_timeout));
+            found.socket_failure.get_or_insert(ConnFailure::Silent(ping_timeout));
         }
-        let idle_at = self.idle_at(idle_ping);
-        if found.ping.is_none() && idle_at.is_some_and(|at| at <= now) {
-            found.ping = Some(ping_timeout);
+        let idle_at = self.next_idle_ping_at(idle_ping);
+        if found.ping_with_timeout.is_none() && idle_at.is_some_and(|at| at <= now) {
+            found.ping_with_timeout = Some(ping_timeout);
         }
-        if self.is_ping_in_flight || found.cause.is_some() {
-            found.ping = None;
+        if self.is_ping_in_flight || found.socket_failure.is_some() {
+            found.ping_with_timeout = None;
         }
         let deadlines =
             self.pending_requests.values().filter_map(|pending| pending.deadline(heard));
@@ -378,7 +394,7 @@ impl OpenSocket {
     /// When an idle socket is to be pinged. A session of 0.10 expires unless we send something,
     /// even while requests are in flight. It is pinged four times as often as configured, because
     /// the server's limit may be shorter than the default.
-    fn idle_at(&self, idle_ping: Duration) -> Option<Millis> {
+    fn next_idle_ping_at(&self, idle_ping: Duration) -> Option<Millis> {
         match self.dialect {
             Dialect::V09 => self
                 .pending_requests
@@ -396,28 +412,28 @@ impl TimeoutActions {
     /// flight.
     fn handle_overdue(&mut self, number: u64, pending: &mut PendingRequest) -> bool {
         let silent = ConnFailure::Silent(pending.timeout);
-        let is_stuck = matches!(pending.stage, WriteProgress::Writing(_));
+        let is_stuck = matches!(pending.write_progress, WriteProgress::Writing(_));
         if pending.is_reply_arriving
             && !pending.is_send()
             && pending.recipient != ReplyRecipient::Ping
         {
             // The reply has stopped halfway. The request fails only when the socket is closed,
             // which frees the reply's buffer.
-            self.cause.get_or_insert(silent);
+            self.socket_failure.get_or_insert(silent);
             return true;
         }
         if let Some(frame) =
-            pending.resend.take().filter(|_| !is_stuck && !pending.is_reply_arriving)
+            pending.frame_to_resend.take().filter(|_| !is_stuck && !pending.is_reply_arriving)
         {
-            pending.stage = WriteProgress::Queued;
-            pending.is_repeated = true;
-            self.resend.push((number, frame));
+            pending.write_progress = WriteProgress::Queued;
+            pending.was_sent_twice = true;
+            self.frames_to_resend.push((number, frame));
             return true;
         }
         if is_stuck || pending.is_send() || pending.recipient == ReplyRecipient::Ping {
-            self.cause.get_or_insert(silent);
+            self.socket_failure.get_or_insert(silent);
         } else {
-            self.ping = Some(pending.timeout);
+            self.ping_with_timeout = Some(pending.timeout);
         }
         self.timed_out.push(pending.recipient.clone());
         false
@@ -441,7 +457,11 @@ mod tests {
 
     fn acked(at: u64, unacked_since: u64) -> SocketProgress {
         let unacked_since = Millis(unacked_since);
-        SocketProgress { acked_at: Some(Millis(at)), unacked_since, received_at: None }
+        SocketProgress {
+            tcp_acked_at: Some(Millis(at)),
+            acked_bytes_written_since: unacked_since,
+            received_at: None,
+        }
     }
 
     #[test]
@@ -454,7 +474,7 @@ mod tests {
             );
         }
         let overdue = socket.handle_timeout(Millis(37_000), TIMEOUT, IDLE_PING);
-        assert_eq!(overdue.cause, Some(ConnFailure::Silent(TIMEOUT)));
+        assert_eq!(overdue.socket_failure, Some(ConnFailure::Silent(TIMEOUT)));
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn an_unknown_protocol_is_refused_with_both_versions() {
     let mut rig = Rig::new();
     rig.tamper = Box::new(|frame| frame[144..152].copy_from_slice(&[0, 0x34, 0, 0, 3, 0x30, 0, 0]));
     let error = rig.connect().expect_err("no dialect fits");
-    assert_eq!(error.reason(reason::UPSTREAM_UNREACHABLE).code, "unknown_protocol");
+    assert_eq!(error.status_reason(reason::UPSTREAM_UNREACHABLE).code, "unknown_protocol");
     let text = error.to_string();
     assert!(text.contains("0.12.3 to 0.13.0") && text.contains("0.12.2 (server 0.10)"), "{text}");
     assert_eq!(rig.core.requests(LOGIN), 1);
@@ -314,7 +314,7 @@ fn a_request_to_an_ending_client_fails_only_with_its_end() {
     rig.fault(Fault::DropRequest, Scope::any(), 1);
     let closed_at = rig.now;
     rig.close();
-    assert_eq!((rig.send(0), rig.now - closed_at), (Err(Failure::Lost), super::LOGOUT_WAIT));
+    assert_eq!((rig.send(0), rig.now - closed_at), (Err(Failure::Lost), super::LOGOUT_TIMEOUT));
     assert_eq!(rig.down(), ConnFailure::Closed);
 }
 
@@ -332,7 +332,7 @@ fn a_close_logs_out_past_a_send_in_flight_and_never_waits_long() {
     rig.fault(Fault::DropRequest, Scope::any(), 1);
     let closed_at = rig.now;
     rig.close();
-    assert_eq!((rig.down(), rig.now - closed_at), (ConnFailure::Closed, super::LOGOUT_WAIT));
+    assert_eq!((rig.down(), rig.now - closed_at), (ConnFailure::Closed, super::LOGOUT_TIMEOUT));
     rig.connect().expect("a bind");
     assert_eq!(rig.core.open_sessions(), 1);
 }
@@ -343,7 +343,7 @@ fn a_close_cancels_its_waits_before_it_logs_out() {
     assert_eq!(rig.send(0), Ok(0));
     let (topic, now) = (TopicName::new("s", "t"), rig.now);
     let wait = Wait { id: WaitId(1), topic, targets: vec![(0, 1)], duration: TIMEOUT };
-    rig.client().wait(now, WaitCommand::Start(wait));
+    rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
     rig.pass(Duration::from_secs(1));
     rig.close();
     assert_eq!((rig.down(), rig.core.open_sessions()), (ConnFailure::Closed, 0));

@@ -21,9 +21,9 @@ use crate::batch::TopicName;
 use crate::fanout::producer::Token;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::{Purpose, Waiter};
+use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::shard::snapshot::ForeignNode;
 
 /// The writes that share a leader: the sends of one partition queue, or all topic creation.
@@ -112,7 +112,7 @@ impl LeaderCache {
     /// each connection requests the list of nodes.
     pub fn may_have_several(&self, ctx: &mut Ctx<'_>, conn: ConnId) -> bool {
         if ctx.conns.takes_roster(conn) {
-            self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
+            self.request(ctx, conn, Request::ClusterMetadata, RequestPurpose::Roster);
         }
         ctx.conns.nodes(conn).is_none_or(Nodes::are_several)
     }
@@ -146,7 +146,7 @@ impl LeaderCache {
         target: WriteTarget,
     ) -> Option<String> {
         if ctx.conns.takes_roster(conn) {
-            self.request(ctx, conn, Request::ClusterMetadata, Purpose::Roster);
+            self.request(ctx, conn, Request::ClusterMetadata, RequestPurpose::Roster);
         }
         let leader = self.leaders.entry(target).or_default();
         if !leader.rotation.handle_refusal(ctx.now.mono) {
@@ -181,7 +181,7 @@ impl LeaderCache {
                 _ => None,
             });
             if let Some((topic, created_at)) = known_topic(queue) {
-                self.request(ctx, conn, look_up(&topic), Purpose::VerifyNode);
+                self.request(ctx, conn, topic_lookup_request(&topic), RequestPurpose::VerifyNode);
                 self.probes.insert(node.clone(), NodeProbe { topic, created_at, passed: false });
             }
         }
@@ -218,12 +218,12 @@ impl LeaderCache {
         for conn in
             self.conns.extract_if(.., |node, _| !leads(node)).flat_map(|(_, conns)| conns.all())
         {
-            ctx.conns.release_slot(self.dialer.feed, conn, ctx.out);
+            ctx.conns.release_slot(self.dialer.feed, conn, ctx.outputs);
         }
     }
 
-    fn request(&self, ctx: &mut Ctx<'_>, conn: ConnId, request: Request, purpose: Purpose) {
-        let waiter = Waiter { feed: self.dialer.feed, round: 0, purpose };
-        ctx.conns.send_request(conn, request, TOPIC_REPLY, waiter, ctx.out);
+    fn request(&self, ctx: &mut Ctx<'_>, conn: ConnId, request: Request, purpose: RequestPurpose) {
+        let waiter = RequestOrigin { feed: self.dialer.feed, feed_attempt_number: 0, purpose };
+        ctx.conns.send_request(conn, request, MAX_TOPIC_REPLY_BYTES, waiter, ctx.outputs);
     }
 }

@@ -63,7 +63,7 @@ impl NodeConns {
             return Some(if ctx.conns.is_up(*own) { *own } else { other });
         };
         let plain = &mut self.slots[..MAX_HEALTHY_CONNS];
-        let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).in_flight;
+        let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).requests_in_flight;
         let up = plain.iter().flatten().copied().filter(|conn| ctx.conns.is_up(*conn));
         let best = up.min_by_key(in_flight);
         // A connection that is still being dialled counts as idle, so only one is added at a time.
@@ -90,7 +90,7 @@ impl NodeConns {
             self.slots[1..MAX_HEALTHY_CONNS].iter_mut().find(|slot| **slot == Some(conn))
         {
             *slot = None;
-            ctx.conns.release_slot(dialer.feed, conn, ctx.out);
+            ctx.conns.release_slot(dialer.feed, conn, ctx.outputs);
         }
     }
 }

@@ -27,7 +27,7 @@ use super::tls::TlsError;
 use super::transport::{HandshakeError, Transport};
 use crate::config::{ClusterPlan, Credentials};
 use crate::gateway::handshake::{Answer, Hello, Refusal};
-use crate::shard::client::pacer::LoginEnd;
+use crate::shard::client::pacer::PacedLoginOutcome;
 use crate::shard::event::{ConnFailure, Place, TlsFault};
 
 /// A connect that fails later than this had no answer from the node. For a host that is off, the
@@ -219,7 +219,11 @@ impl Connector<'_> {
                 Err(Failed { error: ConnFailure::Dial { .. } | ConnFailure::Tls { .. }, .. })
             );
             let is_silent = attempt.timeout().is_some() || (is_lost && attempt.elapsed() > SLOW);
-            turn.end(if is_silent { LoginEnd::TimedOut } else { LoginEnd::Answered });
+            turn.end(if is_silent {
+                PacedLoginOutcome::TimedOut
+            } else {
+                PacedLoginOutcome::Answered
+            });
         }
         outcome
     }
@@ -394,7 +398,7 @@ impl Connector<'_> {
 
 /// Keeps the more telling error: a permanent refusal, or else the newest.
 fn keep_error(kept: &mut ConnFailure, newest: ConnFailure) {
-    if !kept.is_refusal() {
+    if !kept.is_permanent_refusal() {
         *kept = newest;
     }
 }

@@ -37,7 +37,7 @@ use crate::statefile::{StateFiles, control};
 
 /// The size limit of a state file. Ten thousand feeds with all their gap records fill a tenth of
 /// it.
-const MAX_FILE_LEN: u64 = 1 << 30;
+const MAX_STATE_FILE_BYTES: u64 = 1 << 30;
 
 /// A state directory and whether it supports `O_DIRECT`. There is one per daemon, so that the
 /// fallback to buffered writes is logged only once.
@@ -82,7 +82,8 @@ impl StateDir {
 /// Performs one save to completion. It needs a monoio runtime, with timers if `faults` has pauses.
 /// Do not drop the future early, because completed operations are not undone.
 pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result<(), SaveError> {
-    let mut open = OpenFile { file: None, image: Some(AlignedImage::copy_of(save.image())) };
+    let mut open =
+        TempStateFile { file: None, bytes_to_write: Some(AlignedFileBytes::copy_of(save.image())) };
     loop {
         let op = save.next_op();
         match op {
@@ -117,8 +118,8 @@ pub(crate) fn read_state_files_of(
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<StateFiles, StateError> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|error| unreadable(dir, &error))? {
-        let entry = entry.map_err(|error| unreadable(dir, &error))?;
+    for entry in fs::read_dir(dir).map_err(|error| unreadable_file_error(dir, &error))? {
+        let entry = entry.map_err(|error| unreadable_file_error(dir, &error))?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         if let Some((source, shard)) = parse_file_name(&name) {
             names.push((source.to_owned(), Some(shard), entry.path()));
@@ -135,7 +136,7 @@ pub(crate) fn read_state_files_of(
         if shard.is_none() && bytes.is_err() && fs::symlink_metadata(&path).is_err() {
             continue;
         }
-        let bytes = bytes.as_deref().map_err(|error| unreadable(&path, error));
+        let bytes = bytes.as_deref().map_err(|error| unreadable_file_error(&path, error));
         match shard {
             Some(shard) => files.add(&source, shard, path.display().to_string(), bytes),
             None => files.add_control(&source, path.display().to_string(), bytes),
@@ -173,25 +174,25 @@ fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     if !meta.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
-    if meta.len() > MAX_FILE_LEN {
-        let why = format!("{} bytes long, at most {MAX_FILE_LEN} are read", meta.len());
+    if meta.len() > MAX_STATE_FILE_BYTES {
+        let why = format!("{} bytes long, at most {MAX_STATE_FILE_BYTES} are read", meta.len());
         return Err(io::Error::other(why));
     }
     fs::read(path)
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> StateError {
+fn unreadable_file_error(path: &Path, error: &io::Error) -> StateError {
     StateError::Unreadable { file: path.display().to_string(), why: error.to_string() }
 }
 
 /// The temp file while it is open, and the bytes to write.
-struct OpenFile {
+struct TempStateFile {
     file: Option<File>,
     /// The bytes to write. It is `None` only while the kernel has the buffer for a write.
-    image: Option<AlignedImage>,
+    bytes_to_write: Option<AlignedFileBytes>,
 }
 
-impl OpenFile {
+impl TempStateFile {
     async fn perform(&mut self, op: &Op, fault: InjectedFault) -> io::Result<usize> {
         if let InjectedFault::Fail(errno) = fault {
             if matches!(op, Op::Close) {
@@ -226,13 +227,14 @@ impl OpenFile {
         if range.is_empty() {
             return Ok(0);
         }
-        let image = self.image.take().ok_or_else(|| io::Error::from_raw_os_error(libc::EBUSY))?;
+        let image =
+            self.bytes_to_write.take().ok_or_else(|| io::Error::from_raw_os_error(libc::EBUSY))?;
         let at = range.start as u64;
         let (result, slice) = match self.file() {
             Ok(file) => file.write_at(image.slice(range), at).await,
             Err(e) => (Err(e), image.slice(range)),
         };
-        self.image = Some(slice.into_inner());
+        self.bytes_to_write = Some(slice.into_inner());
         result
     }
 
@@ -263,19 +265,19 @@ async fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// A copy of a state file's bytes, at an address that is aligned for `O_DIRECT`.
-struct AlignedImage(AlignedVec<BLOCK>);
+struct AlignedFileBytes(AlignedVec<BLOCK>);
 
-impl AlignedImage {
-    fn copy_of(bytes: &[u8]) -> AlignedImage {
+impl AlignedFileBytes {
+    fn copy_of(bytes: &[u8]) -> AlignedFileBytes {
         let mut aligned = AlignedVec::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
-        AlignedImage(aligned)
+        AlignedFileBytes(aligned)
     }
 }
 
-// SAFETY: the bytes are on the heap, so their address stays while `AlignedImage` moves;
-// `AlignedImage` hands out no way to grow or change them, and all `len` bytes are initialized.
-unsafe impl IoBuf for AlignedImage {
+// SAFETY: the bytes are on the heap, so their address stays while `AlignedFileBytes` moves;
+// `AlignedFileBytes` hands out no way to grow or change them, and all `len` bytes are initialized.
+unsafe impl IoBuf for AlignedFileBytes {
     fn read_ptr(&self) -> *const u8 {
         self.0.as_ptr()
     }
@@ -560,7 +562,7 @@ mod tests {
     fn an_image_shows_its_bytes_wherever_it_is_moved() {
         for length in [0, 1, BLOCK - 1, BLOCK, 3 * BLOCK + 1] {
             let bytes: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
-            let image = *Box::new(AlignedImage::copy_of(&bytes));
+            let image = *Box::new(AlignedFileBytes::copy_of(&bytes));
             let (at, length) = (image.read_ptr(), image.bytes_init());
             // SAFETY: as the runtime reads it; `image` lives on.
             assert_eq!(unsafe { std::slice::from_raw_parts(at, length) }, bytes);

@@ -20,7 +20,7 @@ use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::{
-    BodyAction, Client, ClientOutput, SessionCache, SocketId, handshake_header,
+    BodyAction, Client, ClientOutput, SessionCache, SocketId, parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, Place, Ticket};
 use crate::time::Millis;
@@ -86,7 +86,7 @@ impl InProcessConn {
     pub fn open(dial: &Dial, session_cache: SessionCache, broker: SharedBroker) -> InProcessConn {
         let cluster = dial.cluster.clone();
         let events = dial.events.clone();
-        let client = RefCell::new(dial.client(session_cache));
+        let client = RefCell::new(dial.new_client(session_cache));
         let connections = RefCell::default();
         let opened = InProcessConn { cluster, events, broker, client, connections };
         opened.drive(|_, _| ());
@@ -95,7 +95,7 @@ impl InProcessConn {
 
     fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32) {
         let timeout = self.cluster.request_timeout;
-        self.drive(|client, now| client.request(now, ticket, request, reply_limit, timeout));
+        self.drive(|client, now| client.send_request(now, ticket, request, reply_limit, timeout));
     }
 
     /// Calls the client, and performs outputs until it has none.
@@ -132,9 +132,9 @@ impl InProcessConn {
 
     fn log_in(&self, client: &mut Client, socket: SocketId, address: Arc<str>) -> ExchangeResult {
         self.connections.borrow_mut().insert(socket, self.broker.borrow_mut().connect());
-        let login = client.handshake(socket, &self.cluster.credentials)?;
+        let login = client.encode_handshake(socket, &self.cluster.credentials)?;
         let (header, body) = self.exchange(socket, login)?;
-        if !client.handle_handshake(socket, handshake_header(&address, &header)?.0, body)? {
+        if !client.handle_handshake(socket, parse_handshake_header(&address, &header)?.0, body)? {
             return Err(protocol_violation("another reply than that to the login"));
         }
         client.handle_opened(NOW, socket, Place { address, peer: "inside".into() });

@@ -312,7 +312,7 @@ impl SharedLink {
 
     async fn hang_up(&self) {
         if self.end_session().await != Some(ConnFailure::Closed)
-            && self.session_cache.sessions() > 0
+            && self.session_cache.orphaned_session_count() > 0
         {
             // A lost connection has left its session, which a new one binds and logs out.
             self.open().end().await;

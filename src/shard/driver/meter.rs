@@ -74,8 +74,8 @@ impl SocketMeter {
         self.unreported.received += counters.received.saturating_sub(before.received);
         let ago = |millis: u64| Millis(now.0.saturating_sub(millis));
         let progress = SocketProgress {
-            acked_at: (counters.acked > before.acked).then(|| ago(counters.millis_since_ack)),
-            unacked_since: self.acked_before,
+            tcp_acked_at: (counters.acked > before.acked).then(|| ago(counters.millis_since_ack)),
+            acked_bytes_written_since: self.acked_before,
             received_at: (counters.received > before.received)
                 .then(|| ago(counters.millis_since_data)),
         };
@@ -113,7 +113,7 @@ mod tests {
             let counters =
                 TcpProgress { acked, unacked, millis_since_ack: 5, ..Default::default() };
             let progress = meter.handle_counters(Millis(now), counters);
-            progress.acked_at.map(|at| (progress.unacked_since.0, at.0))
+            progress.tcp_acked_at.map(|at| (progress.acked_bytes_written_since.0, at.0))
         };
         assert_eq!(look(500, 100, 900), Some((0, 495)));
         assert_eq!(look(1000, 100, 900), None, "a frozen server's window is closed");

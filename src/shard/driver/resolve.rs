@@ -28,7 +28,7 @@ use super::meter::TrafficQueue;
 use super::wake::listen;
 use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
-use crate::shard::client::pacer::LoginEnd;
+use crate::shard::client::pacer::PacedLoginOutcome;
 use crate::shard::mailbox::mailbox;
 
 /// The wait before a request is offered again to a full queue.
@@ -104,11 +104,11 @@ impl Handle {
     }
 }
 
-/// The turn of a login. Dropping it passes the turn on, as [`LoginEnd::Cancelled`].
-pub(super) struct HeldTurn(Reply<LoginEnd>);
+/// The turn of a login. Dropping it passes the turn on, as [`PacedLoginOutcome::Cancelled`].
+pub(super) struct HeldTurn(Reply<PacedLoginOutcome>);
 
 impl HeldTurn {
-    pub fn end(self, end: LoginEnd) {
+    pub fn end(self, end: PacedLoginOutcome) {
         self.0.send(Ok(end));
     }
 }

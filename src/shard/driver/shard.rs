@@ -46,10 +46,10 @@ use crate::shard::event::{
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
 };
-use crate::shard::mirror::bottleneck::Usage;
+use crate::shard::mirror::bottleneck::ShardResourceUsage;
 use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
-use crate::shard::pipeline::leaving::Removed;
+use crate::shard::pipeline::leaving::RemovedSource;
 use crate::shard::snapshot::{ShardSnapshot, ShardStatus};
 use crate::time::{Millis, Now};
 
@@ -57,11 +57,11 @@ use crate::time::{Millis, Now};
 /// timers only when the thread sleeps, so a busy loop would otherwise starve them.
 const MAX_TURNS_WITHOUT_SLEEP: u32 = 64;
 /// The time between two status reports.
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait before sending again when the control thread's mailbox is full.
 const MAILBOX_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stopping shard waits for its connections and saves.
-const STOP_GRACE: Duration = Duration::from_secs(2);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// What a shard thread is started with. `In` and `Out` are the messages of its two mailboxes.
 pub struct ShardStart<In = ToShard, Out = FromShard> {
@@ -108,7 +108,7 @@ impl Decider for Pipeline {
         (shard.buffered, shard.buffer_limit) = self.buffered();
         (shard.saves, shard.save_failures) = self.saves();
         shard.feeds = self.snapshot(now);
-        status.routed = self.routed(now);
+        status.routed = self.routed_status_reports(now);
         status.offsets.maps = self.feeds.offset_maps();
         status.stop_causes = self.feeds.stop_causes();
         status.lag_times = self.feeds.lag_times(now);
@@ -175,20 +175,20 @@ fn run<D: Decider>(
 }
 
 struct EventLoop<D, Out> {
-    number: u16,
-    cpu: Option<u16>,
+    shard_number: u16,
+    pinned_cpu: Option<u16>,
     driver: IoDriver,
     pipeline: D,
     clock: Clock,
-    alarm: Alarm,
+    wakeup_timer: Alarm,
     clusters: BTreeMap<Arc<str>, Arc<ClusterPlan>>,
     state_dir: Arc<StateDir>,
-    faults: FileFaults,
+    injected_file_faults: FileFaults,
     resolver: Rc<Resolver>,
     events: Rc<EventQueue>,
     /// In a benchmark, creates the in-process brokers that replace the clusters.
     make_broker: Option<MakeBroker>,
-    brokers: HashMap<Arc<str>, in_process::SharedBroker>,
+    in_process_brokers: HashMap<Arc<str>, in_process::SharedBroker>,
     conns: HashMap<ConnId, IggyConn>,
     /// For each cluster, what its connections remember across reconnects: the protocol version and
     /// open sessions.
@@ -196,26 +196,26 @@ struct EventLoop<D, Out> {
     pg_conns: HashMap<PgConnId, PgConn>,
     /// Removed sources whose connections to Postgres are still closing. The control thread is told
     /// when they have closed.
-    removed: Vec<Removed>,
+    removed_sources_closing: Vec<RemovedSource>,
     /// The number of saves that are being written.
     saves_in_flight: Rc<Cell<u32>>,
     /// The local copy of a group's state could not be written at the latest save. That is logged
     /// once and stops nothing, because etcd has the state.
-    is_cache_failing: Rc<Cell<bool>>,
-    spills: Spills,
+    is_local_state_copy_failing: Rc<Cell<bool>>,
+    spill_files: Spills,
     workers: HashMap<FeedId, WorkerHandle>,
-    fence: Fence,
+    lease_fence: Fence,
     /// The mailbox has woken the thread, and has not been emptied since.
-    has_mail: Rc<Cell<bool>>,
-    sender: ChannelSender<(u16, Out)>,
+    has_unread_commands: Rc<Cell<bool>>,
+    control_sender: ChannelSender<(u16, Out)>,
     /// Messages for the control thread that are not in its mailbox yet.
-    outbox: VecDeque<Out>,
+    unsent_control_messages: VecDeque<Out>,
     /// The inputs of the current step.
     step_inputs: Vec<Input>,
-    turns: u64,
-    busy_turns: u32,
+    loop_iterations: u64,
+    iterations_without_sleep: u32,
     /// The longest iteration of the loop since the previous status report.
-    longest_turn: Duration,
+    longest_iteration: Duration,
     next_report_at: Millis,
     /// When the CPU usage was last measured, and the thread's CPU time at that moment.
     last_cpu_sample: (Millis, Duration),
@@ -242,35 +242,35 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         });
         let spills = Spills::start(start.state_dir.path().to_owned(), events.clone());
         let shard = EventLoop {
-            number: start.shard,
-            cpu,
+            shard_number: start.shard,
+            pinned_cpu: cpu,
             driver,
             pipeline,
             clock: Clock::start(),
-            alarm: Alarm::start(events.clone())?,
+            wakeup_timer: Alarm::start(events.clone())?,
             clusters: start.clusters,
             state_dir: start.state_dir,
-            faults: start.faults,
+            injected_file_faults: start.faults,
             resolver: Resolver::new(start.resolver)?,
             events,
             make_broker: start.inside,
-            brokers: HashMap::new(),
+            in_process_brokers: HashMap::new(),
             conns: HashMap::new(),
             session_caches: HashMap::new(),
             pg_conns: HashMap::new(),
-            removed: Vec::new(),
+            removed_sources_closing: Vec::new(),
             saves_in_flight: Rc::default(),
-            is_cache_failing: Rc::default(),
-            spills,
+            is_local_state_copy_failing: Rc::default(),
+            spill_files: spills,
             workers: HashMap::new(),
-            fence: Fence::default(),
-            has_mail,
-            sender: start.post,
-            outbox: VecDeque::new(),
+            lease_fence: Fence::default(),
+            has_unread_commands: has_mail,
+            control_sender: start.post,
+            unsent_control_messages: VecDeque::new(),
             step_inputs: Vec::new(),
-            turns: 0,
-            busy_turns: 0,
-            longest_turn: Duration::ZERO,
+            loop_iterations: 0,
+            iterations_without_sleep: 0,
+            longest_iteration: Duration::ZERO,
             next_report_at: Millis(0),
             last_cpu_sample: Default::default(),
         };
@@ -280,18 +280,18 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
     async fn run(mut self, inbox: Inbox<impl Into<ShardCommand>>) {
         loop {
             let began = Instant::now();
-            if self.has_mail.take() && self.read_mailbox(&inbox).is_break() {
+            if self.has_unread_commands.take() && self.read_mailbox(&inbox).is_break() {
                 break;
             }
-            let wake = self.turn();
-            self.turns += 1;
-            self.longest_turn = self.longest_turn.max(began.elapsed());
+            let wake = self.run_pipeline_step();
+            self.loop_iterations += 1;
+            self.longest_iteration = self.longest_iteration.max(began.elapsed());
             self.sleep(wake).await;
         }
         // With the mailbox closed, a worker's next send fails at once, so that the worker does not
         // wait for an answer.
         drop(inbox);
-        self.end().await;
+        self.shut_down().await;
     }
 
     /// Moves the commands in the mailbox to the input queue. Commands for the driver itself, such
@@ -305,9 +305,6 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 ShardCommand::AddRouted(spec, worker) => {
                     self.workers.extend(worker.map(|worker| (spec.id, worker)));
                     self.events.push_input(Input::AddRouted(spec));
-                    // Report at once, because status has no counters for the source until its first
-                    // report.
-                    self.next_report_at = Millis(0);
                 }
                 ShardCommand::Cluster(key, plan) => {
                     self.session_caches.remove(&key);
@@ -315,7 +312,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                     self.clusters.extend(plan.map(|plan| (key, plan)));
                 }
                 ShardCommand::Lease(sources, to) => {
-                    self.fence.renew(sources, self.clock.millis(to))
+                    self.lease_fence.renew(sources, self.clock.millis(to))
                 }
                 ShardCommand::Shared(SharedSave { source, generation, image }, result) => {
                     match result {
@@ -328,15 +325,15 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 ShardCommand::Stop => return ControlFlow::Break(()),
             }
         }
-        self.has_mail.set(true);
+        self.has_unread_commands.set(true);
         ControlFlow::Continue(())
     }
 
     /// Runs one step of the pipeline and starts its outputs. Returns when the pipeline wants to run
     /// again.
-    fn turn(&mut self) -> Wake {
+    fn run_pipeline_step(&mut self) -> Wake {
         let now = self.clock.now();
-        self.step_inputs.extend(self.fence.poll(now.mono).map(Input::Fence));
+        self.step_inputs.extend(self.lease_fence.poll(now.mono).map(Input::Fence));
         // Report the status of feeds that are about to be removed. The control thread learns from
         // the report which of them have stopped, and saves that.
         if self.take_inputs() {
@@ -345,11 +342,11 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         let mut outputs = Vec::new();
         let wake = self.pipeline.advance(now, self.step_inputs.drain(..), &mut outputs);
         outputs.into_iter().for_each(|output| self.perform(output));
-        let is_closed = |removed: &mut Removed| {
+        let is_closed = |removed: &mut RemovedSource| {
             self.pg_conns.keys().all(|id| !removed.feeds.contains(&id.feed()))
         };
-        let closed = self.removed.extract_if(.., is_closed);
-        self.outbox.extend(closed.map(ShardMessage::Removed).map(Out::from));
+        let closed = self.removed_sources_closing.extract_if(.., is_closed);
+        self.unsent_control_messages.extend(closed.map(ShardMessage::Removed).map(Out::from));
         self.flush_outbox();
         if now.mono >= self.next_report_at {
             self.send_status_report(now);
@@ -377,11 +374,13 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     fn perform(&mut self, output: Output) {
         match output {
-            Output::Wait(conn, command) => self.with_socket(conn, |conn| conn.wait(command)),
-            Output::IdlePing(conn, silence) => {
-                self.with_socket(conn, |conn| conn.set_idle_ping(silence))
+            Output::Wait(conn, command) => {
+                self.with_network_conn(conn, |conn| conn.handle_long_poll_command(command))
             }
-            Output::ScanPolls(conn) => self.with_socket(conn, Conn::scan_polls),
+            Output::IdlePing(conn, silence) => {
+                self.with_network_conn(conn, |conn| conn.set_idle_ping_interval(silence))
+            }
+            Output::ScanPolls(conn) => self.with_network_conn(conn, Conn::enable_poll_verification),
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);
             }
@@ -389,7 +388,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 self.workers.retain(|feed, _| !removed.feeds.contains(feed));
                 let own = self.pg_conns.iter().filter(|(id, _)| removed.feeds.contains(&id.feed()));
                 own.for_each(|(_, conn)| conn.close());
-                self.removed.push(removed);
+                self.removed_sources_closing.push(removed);
             }
             Output::Connect { conn, cluster, node } => self.connect(conn, &cluster, node),
             Output::Close { conn } => {
@@ -405,9 +404,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 }
             }
             Output::Persist { source, generation, image } => {
-                if self.fence.is_shared(&source) {
+                if self.lease_fence.is_shared(&source) {
                     let save = ShardMessage::Save(SharedSave { source, generation, image });
-                    return self.outbox.push_back(save.into());
+                    return self.unsent_control_messages.push_back(save.into());
                 }
                 self.save(source, generation, image);
             }
@@ -424,14 +423,14 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                     conn.command(command);
                 }
             }
-            Output::Spill { feed, op } => self.spills.push(feed, op),
-            Output::ToControl(message) => self.outbox.push_back(message.into()),
+            Output::Spill { feed, op } => self.spill_files.push(feed, op),
+            Output::ToControl(message) => self.unsent_control_messages.push_back(message.into()),
         }
     }
 
     /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
     /// has no long polls, pings or partial reads.
-    fn with_socket(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
+    fn with_network_conn(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
         if let Some(IggyConn::Socket(conn)) = self.conns.get(&conn) {
             act(conn);
         }
@@ -454,9 +453,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
         };
         let session_cache = self.session_caches.entry(cluster.clone()).or_default().clone();
         let peer = match &self.make_broker {
-            None => IggyConn::Socket(Conn::reopen(dial, session_cache)),
+            None => IggyConn::Socket(Conn::open_with_session_cache(dial, session_cache)),
             Some(make) => {
-                let broker = self.brokers.entry(cluster.clone());
+                let broker = self.in_process_brokers.entry(cluster.clone());
                 let broker = broker.or_insert_with(|| Rc::new(RefCell::new(make(&dial.cluster))));
                 IggyConn::InProcess(
                     InProcessConn::open(&dial, session_cache, broker.clone()).into(),
@@ -469,13 +468,14 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Writes a state file in a task of its own, which queues [`Input::Persisted`] when it ends.
     fn save(&mut self, source: SourceKey, generation: u64, image: Vec<u8>) {
-        let save = self.state_dir.begin(&source, self.number, image);
+        let save = self.state_dir.begin(&source, self.shard_number, image);
         let dir = self.state_dir.clone();
-        let faults = self.faults.clone();
+        let faults = self.injected_file_faults.clone();
         let events = self.events.clone();
         let saves_in_flight = self.saves_in_flight.clone();
         saves_in_flight.set(saves_in_flight.get() + 1);
-        let cache = self.fence.is_shared(&source).then(|| self.is_cache_failing.clone());
+        let cache =
+            self.lease_fence.is_shared(&source).then(|| self.is_local_state_copy_failing.clone());
         monoio::spawn(async move {
             let mut result = files::save(&dir, save, &faults).await;
             if let Some(was_failing) = cache {
@@ -494,23 +494,23 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Sends queued messages to the control thread until its mailbox is full.
     fn flush_outbox(&mut self) {
-        while let Some(message) = self.outbox.pop_front() {
-            if let Err((_, message)) = self.sender.send((self.number, message)) {
-                return self.outbox.push_front(message);
+        while let Some(message) = self.unsent_control_messages.pop_front() {
+            if let Err((_, message)) = self.control_sender.send((self.shard_number, message)) {
+                return self.unsent_control_messages.push_front(message);
             }
         }
     }
 
     /// Sends a status report to the control thread.
     fn send_status_report(&mut self, now: Now) {
-        self.next_report_at = now.mono + REPORT_INTERVAL;
+        self.next_report_at = now.mono + STATUS_REPORT_INTERVAL;
         let snapshot = ShardSnapshot {
-            shard: self.number,
+            shard: self.shard_number,
             taken_at: now.wall.0,
-            loop_turns: self.turns,
-            loop_max_us: u64::try_from(self.longest_turn.as_micros()).unwrap_or(u64::MAX),
+            loop_turns: self.loop_iterations,
+            loop_max_us: u64::try_from(self.longest_iteration.as_micros()).unwrap_or(u64::MAX),
             io_driver: self.driver.as_str(),
-            cpu: self.cpu,
+            cpu: self.pinned_cpu,
             buffered: 0,
             buffer_limit: 0,
             saves: 0,
@@ -518,48 +518,51 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             feeds: Vec::new(),
             captures: Vec::new(),
         };
-        self.longest_turn = Duration::ZERO;
+        self.longest_iteration = Duration::ZERO;
         let mut status = Box::new(ShardStatus::new(snapshot));
         status.usage = self.measure_usage(now.mono);
         self.pipeline.report(now, &mut status);
-        let _ = self.sender.send((self.number, ShardMessage::Status(status).into()));
+        let _ = self.control_sender.send((self.shard_number, ShardMessage::Status(status).into()));
     }
 
-    fn measure_usage(&mut self, now: Millis) -> Usage {
+    fn measure_usage(&mut self, now: Millis) -> ShardResourceUsage {
         let (since, used) = std::mem::replace(&mut self.last_cpu_sample, (now, thread_cpu_time()));
         let used = self.last_cpu_sample.1.saturating_sub(used);
         let counters = |(id, peer): (&ConnId, &IggyConn)| match peer {
-            IggyConn::Socket(conn) => Some((*id, conn.take_counters())),
+            IggyConn::Socket(conn) => Some((*id, conn.take_tcp_counters())),
             IggyConn::InProcess(_) => None,
         };
-        let cpu = used.div_duration_f64(now.since(since).max(REPORT_INTERVAL));
-        Usage { cpu, tcp: self.conns.iter().filter_map(counters).collect() }
+        let cpu = used.div_duration_f64(now.since(since).max(STATUS_REPORT_INTERVAL));
+        ShardResourceUsage {
+            cpu_fraction: cpu,
+            tcp: self.conns.iter().filter_map(counters).collect(),
+        }
     }
 
     fn has_work(&self) -> bool {
-        self.events.has_inputs() || self.has_mail.get()
+        self.events.has_inputs() || self.has_unread_commands.get()
     }
 
     /// Sleeps until an input arrives or a deadline is due. If work is due now, it only yields to
     /// other tasks, and periodically to the timers.
     async fn sleep(&mut self, wake: Wake) {
         let mut at = wake.unwrap_or(Millis(u64::MAX)).min(self.next_report_at);
-        at = at.min(self.fence.poll_timeout());
-        if !self.outbox.is_empty() {
+        at = at.min(self.lease_fence.poll_timeout());
+        if !self.unsent_control_messages.is_empty() {
             at = at.min(self.clock.now().mono + MAILBOX_RETRY_INTERVAL);
         }
         if self.has_work() || self.clock.until(at).is_zero() {
-            self.busy_turns += 1;
-            if self.busy_turns < MAX_TURNS_WITHOUT_SLEEP {
+            self.iterations_without_sleep += 1;
+            if self.iterations_without_sleep < MAX_TURNS_WITHOUT_SLEEP {
                 return yield_once().await;
             }
-            self.busy_turns = 0;
+            self.iterations_without_sleep = 0;
             return monoio::time::sleep(Duration::from_millis(1)).await;
         }
-        self.busy_turns = 0;
-        self.alarm.set(&self.clock, at);
+        self.iterations_without_sleep = 0;
+        self.wakeup_timer.set(&self.clock, at);
         poll_fn(|cx| {
-            if self.has_work() || self.alarm.has_rung() {
+            if self.has_work() || self.wakeup_timer.has_rung() {
                 return Poll::Ready(());
             }
             self.events.register(cx.waker());
@@ -570,18 +573,20 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Sends a last status report, closes every connection, and waits a limited time for the
     /// connections and saves to end.
-    async fn end(mut self) {
+    async fn shut_down(mut self) {
         self.send_status_report(self.clock.now());
         // A session of server 0.10 outlives a lost connection. Dial once for each such session, so
         // that closing the new connection logs it out.
-        let left =
-            self.session_caches.iter().flat_map(|(key, cache)| vec![key.clone(); cache.sessions()]);
+        let left = self
+            .session_caches
+            .iter()
+            .flat_map(|(key, cache)| vec![key.clone(); cache.orphaned_session_count()]);
         for (cluster, conn) in left.collect::<Vec<_>>().iter().zip((0..=u32::MAX).rev()) {
             self.connect(ConnId(conn), cluster, None);
         }
         self.conns.values().for_each(IggyConn::close);
         self.pg_conns.values().for_each(PgConn::close);
-        let deadline = Instant::now() + STOP_GRACE;
+        let deadline = Instant::now() + STOP_GRACE_PERIOD;
         let is_open = |shard: &Self| !shard.conns.is_empty() || !shard.pg_conns.is_empty();
         while Instant::now() < deadline && (is_open(&self) || self.saves_in_flight.get() > 0) {
             self.take_inputs();

@@ -69,7 +69,7 @@ impl TcpInfo {
     fn round_trip(&self) -> TcpRoundTrip {
         // The least round trip is `u32::MAX` until the first ack.
         let smoothed = Duration::from_micros(self.u32_at(68));
-        TcpRoundTrip { smoothed, least: Duration::from_micros(self.u32_at(148)).min(smoothed) }
+        TcpRoundTrip { smoothed, minimum: Duration::from_micros(self.u32_at(148)).min(smoothed) }
     }
 }
 
@@ -111,12 +111,12 @@ pub(super) fn round_trip(fd: RawFd) -> Option<TcpRoundTrip> {
 pub(super) fn counters(fd: RawFd) -> Option<TcpCounters> {
     let info = TcpInfo::of(fd)?;
     Some(TcpCounters {
-        round_trip: info.round_trip().least,
-        retransmitted: info.u32_at(100),
-        out_of_order: info.u32_at(224),
-        sending: info.u64_at(168),
-        window_full: info.u64_at(176),
-        buffer_full: info.u64_at(184),
+        round_trip: info.round_trip().minimum,
+        retransmitted_packets: info.u32_at(100),
+        out_of_order_packets: info.u32_at(224),
+        sending_micros: info.u64_at(168),
+        peer_window_full_micros: info.u64_at(176),
+        send_buffer_full_micros: info.u64_at(184),
     })
 }
 
@@ -170,13 +170,16 @@ mod tests {
         stream.set_nonblocking(true).unwrap();
         for _ in 0..5000 {
             while stream.write(&[0; 65_536]).is_ok() {}
-            if counters(fd).unwrap().window_full > 0 {
+            if counters(fd).unwrap().peer_window_full_micros > 0 {
                 break;
             }
             std::thread::sleep(Duration::from_millis(2));
         }
         let seen = counters(fd).unwrap();
-        assert!(seen.window_full > 0 && seen.sending >= seen.window_full, "{seen:?}");
+        assert!(
+            seen.peer_window_full_micros > 0 && seen.sending_micros >= seen.peer_window_full_micros,
+            "{seen:?}"
+        );
         peer.read_exact(&mut [0]).unwrap();
     }
 }

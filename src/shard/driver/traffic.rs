@@ -48,7 +48,7 @@ async fn read_all(
 ) {
     while !socket.task.is_ending() {
         if let Err(error) = read_one(shared, socket, stream, &mut intake).await {
-            shared.read_meter(socket);
+            shared.read_tcp_counters(socket);
             socket.task.fail(ConnFailure::Lost(error.to_string()));
         }
     }
@@ -62,9 +62,9 @@ async fn read_one(
 ) -> io::Result<()> {
     let id = socket.id;
     let header = intake.header(stream).await?;
-    let progress = |_| shared.drive(|client, now| client.handle_progress(now, id));
+    let progress = |_| shared.with_client(|client, now| client.handle_body_progress(now, id));
     shared.report_round_trip(socket);
-    let body = shared.drive(|client, now| client.handle_header(now, id, &header));
+    let body = shared.with_client(|client, now| client.handle_header(now, id, &header));
     let body_len = match body {
         BodyAction::Read(len) | BodyAction::Discard(len) => len,
         BodyAction::Start { read, discard } => read + discard,
@@ -74,20 +74,24 @@ async fn read_one(
     match body {
         BodyAction::Read(len)
             if len > PIECE
-                && shared.scans_polls.get()
-                && let Some(at) = shared.drive(|client, _| client.records_at(id)) =>
+                && shared.verifies_polls_on_arrival.get()
+                && let Some(at) =
+                    shared.with_client(|client, _| client.first_record_position(id)) =>
         {
-            let (body, scanned) = read_scanned(stream, intake, at..len, progress).await?;
+            let (body, scanned) =
+                read_and_verify_poll_body(stream, intake, at..len, progress).await?;
             let scanned = scanned.map(Box::new);
-            shared.drive(|client, now| client.handle_scanned_body(now, id, body, scanned));
+            shared.with_client(|client, now| {
+                client.handle_verified_poll_body(now, id, body, scanned)
+            });
         }
         BodyAction::Read(len) => {
             let body = intake.body(stream, len, progress).await?;
-            shared.drive(|client, now| client.handle_body(now, id, body.into()));
+            shared.with_client(|client, now| client.handle_body(now, id, body.into()));
         }
         BodyAction::Start { read, discard } => {
             let body = intake.body(stream, read, progress).await?;
-            shared.drive(|client, now| client.handle_body(now, id, body.into()));
+            shared.with_client(|client, now| client.handle_body(now, id, body.into()));
             intake.discard(stream, discard, progress).await?;
         }
         BodyAction::Discard(len) => intake.discard(stream, len, progress).await?,
@@ -99,7 +103,7 @@ async fn read_one(
 /// Reads the body of a poll reply, and verifies the records in the byte range `records` as they
 /// arrive. If a record is invalid, no scan is returned: the feed then scans the reply itself and
 /// reports the error.
-async fn read_scanned(
+async fn read_and_verify_poll_body(
     stream: &mut impl AsyncReadRent,
     intake: &mut Intake,
     records: Range<usize>,
@@ -122,7 +126,7 @@ async fn write_all(
     socket: &SocketHandle,
     stream: &mut impl AsyncWriteRent,
 ) {
-    let SocketHandle { id, task, unsent, .. } = socket;
+    let SocketHandle { id, task, unsent_frames: unsent, .. } = socket;
     let mut batch = WriteBatch::default();
     while !task.is_ending() {
         batch.fill_from(&mut unsent.borrow_mut());
@@ -131,13 +135,13 @@ async fn write_all(
             duplex::until(|| !unsent.borrow().is_empty() || task.is_ending()).await;
             continue;
         }
-        shared.drive(|client, now| {
+        shared.with_client(|client, now| {
             batch.numbers().for_each(|number| client.handle_written(now, *id, number, false));
         });
         let (written, back) = write_some(stream, batch).await;
         batch = back;
         match written {
-            Ok(bytes) => shared.drive(|client, now| {
+            Ok(bytes) => shared.with_client(|client, now| {
                 batch.advance(bytes, |number| client.handle_written(now, *id, number, true));
             }),
             Err(error) => task.fail(ConnFailure::Lost(error.to_string())),

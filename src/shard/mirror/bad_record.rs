@@ -6,15 +6,15 @@
 //!
 //! Messages that are skipped with no copied message between them form a *series*, which has one gap
 //! record. Nothing was appended since a series began, so its skips can be undone in a new epoch.
-//! That happens when the series grows to [`MOST_IN_A_ROW`]. It also happens when a message was
-//! skipped because its sends got no reply, and the next message gets no reply either. In both cases
-//! the fault is probably not in the messages.
+//! That happens when the series grows to [`MAX_CONSECUTIVE_SKIPS`]. It also happens when a message
+//! was skipped because its sends got no reply, and the next message gets no reply either. In both
+//! cases the fault is probably not in the messages.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
-use super::dead_letter::{DeadLetterProgress, DeadLetters};
-use super::parts::{FeedParts, Flow, Transition, fail};
+use super::dead_letter::{DeadLetterProgress, DeadLetterWriter};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail};
 use crate::config::BadRecordPolicy;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{Failure, Output};
@@ -24,13 +24,13 @@ use crate::status::reason;
 
 /// The most messages that are skipped in a row. If one more is bad, all these skips are undone, and
 /// the feed stops at the first of the messages.
-const MOST_IN_A_ROW: u64 = 100;
+const MAX_CONSECUTIVE_SKIPS: u64 = 100;
 /// A message counts as bad after the destination has refused it this many times in a send of its
 /// own. It is read from upstream again for each attempt.
-const REFUSALS: u32 = 2;
+const REFUSALS_UNTIL_BAD_RECORD: u32 = 2;
 /// A message counts as bad after the destination has reset the connection on it this many times.
 /// Counting begins only after three earlier resets have suggested that the message is too large.
-const RESETS: u32 = 3;
+const CONN_RESETS_UNTIL_BAD_RECORD: u32 = 3;
 
 /// Why a message cannot be copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,20 +76,20 @@ struct SkipSeries {
     offsets: Range<u64>,
     /// Whether one of the messages was skipped only because of a connection reset or a missing
     /// reply, without an error that names it as the cause.
-    is_inferred: bool,
+    has_skip_without_error_code: bool,
 }
 
 /// Counts how often something has happened at one offset. The count starts again at another offset.
 #[derive(Clone, Copy, Debug, Default)]
-struct OffsetTally {
+struct CountAtOffset {
     offset: u64,
     count: u32,
 }
 
-impl OffsetTally {
+impl CountAtOffset {
     fn add(&mut self, offset: u64) -> u32 {
         let before = if self.offset == offset { self.count } else { 0 };
-        *self = OffsetTally { offset, count: before.saturating_add(1) };
+        *self = CountAtOffset { offset, count: before.saturating_add(1) };
         self.count
     }
 }
@@ -98,24 +98,24 @@ impl OffsetTally {
 pub(super) struct BadRecords {
     /// Whether `on_bad_record` allows skipping, that is, whether it is not `fail`.
     pub may_skip: bool,
-    dead_letters: Option<Box<DeadLetters>>,
+    dead_letters: Option<Box<DeadLetterWriter>>,
     pending_skip: Option<Box<PendingSkip>>,
-    series: Option<SkipSeries>,
-    refusals: OffsetTally,
-    resets: OffsetTally,
+    consecutive_skips: Option<SkipSeries>,
+    send_refusal_count: CountAtOffset,
+    conn_reset_count: CountAtOffset,
     /// How often the skips that began at one offset were undone, because the destination turned out
     /// to be at fault.
-    undone_series: OffsetTally,
+    undone_series_count: CountAtOffset,
     /// How often, since skips were last undone, missing replies or connection resets have pointed
     /// to the message at that offset without making the feed skip it.
-    ignored: OffsetTally,
+    disregarded_blame_count: CountAtOffset,
 }
 
 impl BadRecords {
     pub fn set_policy(&mut self, policy: BadRecordPolicy) {
         self.may_skip = policy != BadRecordPolicy::Fail;
         self.dead_letters = match policy {
-            BadRecordPolicy::DeadLetter(topic) => Some(Box::new(DeadLetters::new(topic))),
+            BadRecordPolicy::DeadLetter(topic) => Some(Box::new(DeadLetterWriter::new(topic))),
             BadRecordPolicy::Fail | BadRecordPolicy::Skip => None,
         };
     }
@@ -127,29 +127,29 @@ impl BadRecords {
     }
 
     /// Abandons the requests for a dead letter when the feed leaves the copy phase.
-    pub fn stop(&mut self) {
+    pub fn abandon_dead_letter(&mut self) {
         self.dead_letters.iter_mut().for_each(|dead_letters| dead_letters.abandon());
     }
 
     /// Forgets the connection resets that were counted against a message. The destination accepts
     /// no connections at all, so the message was probably not their cause.
     pub fn handle_outage(&mut self) {
-        self.resets = OffsetTally::default();
+        self.conn_reset_count = CountAtOffset::default();
     }
 
     /// Whether to keep retrying the message at `offset`, although missing replies or connection
     /// resets suggest that it is bad. Each time a skip of it was undone, twice as much evidence is
     /// needed, so that a good message is rarely skipped just as an outage ends.
-    pub fn should_disregard(&mut self, offset: u64) -> bool {
-        let OffsetTally { offset: at, count } = self.undone_series;
-        at == offset && count > 0 && self.ignored.add(offset) <= 2 << count.min(20)
+    pub fn should_disregard_blame(&mut self, offset: u64) -> bool {
+        let CountAtOffset { offset: at, count } = self.undone_series_count;
+        at == offset && count > 0 && self.disregarded_blame_count.add(offset) <= 2 << count.min(20)
     }
 }
 
 /// Applies `on_bad_record` to the message at `offset`: stops the feed, or makes its next turn skip
 /// the message.
 pub(super) fn reject_message(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     offset: u64,
     cause: BadRecordCause,
     detail: String,
@@ -157,7 +157,7 @@ pub(super) fn reject_message(
     if !parts.bad_records.may_skip {
         return fail(reason::BAD_RECORD, detail);
     }
-    let epoch = parts.checkpoint.entry().epoch;
+    let epoch = parts.checkpoint.state_entry().epoch;
     parts.bad_records.pending_skip = Some(Box::new(PendingSkip { epoch, offset, cause, detail }));
     Continue(())
 }
@@ -165,27 +165,30 @@ pub(super) fn reject_message(
 /// Handles a batch that the destination refused for its content or size, when the policy allows
 /// skipping. The batch is sent again in halves until the bad message is found.
 pub(super) fn handle_refusal(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     offsets: Range<u64>,
     cause: BadRecordCause,
     detail: String,
 ) -> Flow {
     parts.checkpoint.record_error(detail.clone());
     let (first, count) = (offsets.start, offsets.end - offsets.start);
-    parts.destination.writer_mut().isolate(offsets, u32::try_from(count / 2).unwrap_or(u32::MAX));
-    if count == 1 && parts.bad_records.refusals.add(first) >= REFUSALS {
+    parts
+        .destination
+        .writer_mut()
+        .limit_messages_per_send(offsets, u32::try_from(count / 2).unwrap_or(u32::MAX));
+    if count == 1 && parts.bad_records.send_refusal_count.add(first) >= REFUSALS_UNTIL_BAD_RECORD {
         reject_message(parts, first, cause, detail)?;
     }
-    Break(Transition::ResumeAgain)
+    Break(FeedTransition::ResumeAgain)
 }
 
 /// Counts one more connection reset on the next message. If that decides to skip the message, the
 /// skip takes effect only after a resume has found that it was not appended.
-pub(super) fn handle_reset(parts: &mut FeedParts, detail: String) {
-    let (epoch, offset) = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
+pub(super) fn handle_conn_reset(parts: &mut MirrorFeedComponents, detail: String) {
+    let (epoch, offset) = (parts.checkpoint.state_entry().epoch, parts.checkpoint.position());
     if parts.bad_records.may_skip
-        && parts.bad_records.resets.add(offset) >= RESETS
-        && !parts.bad_records.should_disregard(offset)
+        && parts.bad_records.conn_reset_count.add(offset) >= CONN_RESETS_UNTIL_BAD_RECORD
+        && !parts.bad_records.should_disregard_blame(offset)
     {
         parts.bad_records.pending_skip =
             Some(Box::new(PendingSkip { epoch, offset, cause: BadRecordCause::Reset, detail }));
@@ -195,56 +198,62 @@ pub(super) fn handle_reset(parts: &mut FeedParts, detail: String) {
 /// Handles a send that got no reply and was not appended. If the messages just before it were
 /// skipped for the same kind of failure, the fault lies with the destination and not with those
 /// messages, so the skips are undone.
-pub(super) fn handle_silence(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
-    let Some(series) = open_series(parts).filter(|series| series.is_inferred) else {
+pub(super) fn undo_skips_if_unanswered(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+) -> Flow {
+    let Some(series) =
+        skips_ending_at_position(parts).filter(|series| series.has_skip_without_error_code)
+    else {
         return Continue(());
     };
     let first = series.offsets.start;
-    undo_series(parts, ctx, series);
-    parts.bad_records.undone_series.add(first);
-    parts.bad_records.ignored = OffsetTally::default();
+    undo_skip_series(parts, ctx, series);
+    parts.bad_records.undone_series_count.add(first);
+    parts.bad_records.disregarded_blame_count = CountAtOffset::default();
     let detail = format!(
         "the destination acks neither the message at upstream offset {first} nor the one after the \
          gap, so nothing is skipped"
     );
     warn(parts, ctx, &detail);
     parts.set_status(ctx, reason::UNANSWERED, detail);
-    Break(Transition::BackOffForOutage)
+    Break(FeedTransition::BackOffForOutage)
 }
 
 /// Carries out the pending skip, after writing a dead letter if that is configured. Returns true if
 /// the message must first be read for the dead letter.
-pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow<bool> {
-    let here = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
+pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow<bool> {
+    let here = (parts.checkpoint.state_entry().epoch, parts.checkpoint.position());
     let Some(pending_skip) =
         parts.bad_records.pending_skip.clone().filter(|skip| (skip.epoch, skip.offset) == here)
     else {
         parts.bad_records.pending_skip = None;
-        ctx.wake(Some(ctx.now.mono));
+        ctx.request_turn_at(Some(ctx.now.mono));
         return Continue(false);
     };
-    let is_full = |series: &SkipSeries| series.offsets.end - series.offsets.start >= MOST_IN_A_ROW;
-    if let Some(series) = open_series(parts).filter(is_full) {
+    let is_full =
+        |series: &SkipSeries| series.offsets.end - series.offsets.start >= MAX_CONSECUTIVE_SKIPS;
+    if let Some(series) = skips_ending_at_position(parts).filter(is_full) {
         let detail = format!(
-            "more than {MOST_IN_A_ROW} messages in a row cannot be copied, from upstream offset {} \
-             on, so none of them is skipped; the last one: {}",
+            "more than {MAX_CONSECUTIVE_SKIPS} messages in a row cannot be copied, from upstream \
+             offset {} on, so none of them is skipped; the last one: {}",
             series.offsets.start, pending_skip.detail
         );
-        undo_series(parts, ctx, series);
+        undo_skip_series(parts, ctx, series);
         parts.bad_records.pending_skip = None;
         return fail(reason::BAD_RECORDS, detail);
     }
     match with_dead_letters(parts, |dead_letters, parts| {
         dead_letters.turn(parts, ctx, &pending_skip)
     }) {
-        None => skip(parts, ctx).map_continue(|()| false),
+        None => skip_pending_message(parts, ctx).map_continue(|()| false),
         Some(progress) => apply_letter_progress(parts, ctx, progress),
     }
 }
 
 /// Takes the reply to a request for the dead letter.
 pub(super) fn handle_reply(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
     reply: Result<Reply, Failure>,
 ) -> Flow {
@@ -257,8 +266,8 @@ pub(super) fn handle_reply(
 }
 
 fn with_dead_letters(
-    parts: &mut FeedParts,
-    act: impl FnOnce(&mut DeadLetters, &mut FeedParts) -> DeadLetterProgress,
+    parts: &mut MirrorFeedComponents,
+    act: impl FnOnce(&mut DeadLetterWriter, &mut MirrorFeedComponents) -> DeadLetterProgress,
 ) -> Option<DeadLetterProgress> {
     let mut dead_letters = parts.bad_records.dead_letters.take()?;
     let progress = act(&mut dead_letters, parts);
@@ -267,61 +276,66 @@ fn with_dead_letters(
 }
 
 fn apply_letter_progress(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
     progress: DeadLetterProgress,
 ) -> Flow<bool> {
     match progress {
         DeadLetterProgress::Pending => Continue(false),
         DeadLetterProgress::NeedsMessage => Continue(true),
-        DeadLetterProgress::Stored => skip(parts, ctx).map_continue(|()| false),
+        DeadLetterProgress::Stored => skip_pending_message(parts, ctx).map_continue(|()| false),
         DeadLetterProgress::Failed(detail) => {
             parts.checkpoint.record_error(detail.clone());
             parts.set_status(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
-            ctx.wake(Some(ctx.now.mono));
+            ctx.request_turn_at(Some(ctx.now.mono));
             // Back off, so that other feeds can use the buffers meanwhile.
-            Break(Transition::BackOffForOutage)
+            Break(FeedTransition::BackOffForOutage)
         }
     }
 }
 
 /// The series of skipped messages that ends right before the position, if there is one.
-fn open_series(parts: &FeedParts) -> Option<SkipSeries> {
-    let here = (parts.checkpoint.entry().epoch, parts.checkpoint.position());
-    parts.bad_records.series.clone().filter(|series| (series.epoch, series.offsets.end) == here)
+fn skips_ending_at_position(parts: &MirrorFeedComponents) -> Option<SkipSeries> {
+    let here = (parts.checkpoint.state_entry().epoch, parts.checkpoint.position());
+    parts
+        .bad_records
+        .consecutive_skips
+        .clone()
+        .filter(|series| (series.epoch, series.offsets.end) == here)
 }
 
-fn skip(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
+fn skip_pending_message(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
     let Some(pending_skip) = parts.bad_records.pending_skip.take() else { return Continue(()) };
     let PendingSkip { epoch, offset, cause, detail } = *pending_skip;
-    let fresh = SkipSeries { epoch, offsets: offset..offset, is_inferred: false };
-    let mut series = open_series(parts).unwrap_or(fresh);
+    let fresh = SkipSeries { epoch, offsets: offset..offset, has_skip_without_error_code: false };
+    let mut series = skips_ending_at_position(parts).unwrap_or(fresh);
     parts.checkpoint.skip_message(ctx);
     series.offsets.end += 1;
-    series.is_inferred |= matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
+    series.has_skip_without_error_code |=
+        matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
     // If a message was skipped only because of a connection reset or a missing reply, the next
     // message is sent alone. If that send fails in the same way, the skip is undone.
-    parts.destination.handle_skipped(offset, series.is_inferred);
-    parts.bad_records.series = Some(series);
-    parts.bad_records.refusals = OffsetTally::default();
-    parts.bad_records.resets = OffsetTally::default();
-    parts.bad_records.ignored = OffsetTally::default();
+    parts.destination.handle_skipped(offset, series.has_skip_without_error_code);
+    parts.bad_records.consecutive_skips = Some(series);
+    parts.bad_records.send_refusal_count = CountAtOffset::default();
+    parts.bad_records.conn_reset_count = CountAtOffset::default();
+    parts.bad_records.disregarded_blame_count = CountAtOffset::default();
     parts.health.clear_failures();
     warn(parts, ctx, &format!("skipped upstream offset {offset} ({}): {detail}", cause.code()));
-    Break(Transition::ResumeAgain)
+    Break(FeedTransition::ResumeAgain)
 }
 
-fn undo_series(parts: &mut FeedParts, ctx: &mut Ctx<'_>, series: SkipSeries) {
+fn undo_skip_series(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, series: SkipSeries) {
     parts.checkpoint.undo_skips(ctx, series.offsets.start);
-    parts.destination.writer_mut().isolate(series.offsets, 1);
-    parts.bad_records.series = None;
+    parts.destination.writer_mut().limit_messages_per_send(series.offsets, 1);
+    parts.bad_records.consecutive_skips = None;
 }
 
 /// Logs a warning, which is also the feed's last error.
-fn warn(parts: &mut FeedParts, ctx: &mut Ctx<'_>, text: &str) {
+fn warn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, text: &str) {
     parts.checkpoint.record_error(text);
     let text =
         format!("{} partition {}: {text}", parts.config.topic.upstream, parts.config.partition);
     let source = parts.config.plan.key.clone();
-    ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual: true, text }));
+    ctx.outputs.push(Output::ToControl(ShardMessage::Note { source, unusual: true, text }));
 }

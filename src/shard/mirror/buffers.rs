@@ -6,28 +6,29 @@
 //! When a feed goes back to resume, replies to its earlier requests still arrive. Their memory
 //! stays booked until the last one has ended, so the budget never counts less than is in use.
 
-use super::compare::COMPARE_BYTES;
+use super::compare::MAX_COMPARED_BYTES;
 use crate::batch::FeedId;
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
-use crate::shard::pipeline::conns::TOPIC_REPLY;
+use crate::shard::pipeline::conns::MAX_TOPIC_REPLY_BYTES;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
 
 /// The bytes that a resume borrows from the shard's reserve: enough for the compared messages and
 /// their record headers. At other steps the same memory holds four lookups (the topic and the nodes
-/// of both sides), or the end offsets from [`VOTES_AT_ONCE`] nodes.
-const QUERY_BYTES: u64 = COMPARE_BYTES + 64 * 1024;
+/// of both sides), or the end offsets from [`MAX_PARALLEL_NODE_QUERIES`] nodes.
+const MAX_QUERY_REPLY_BYTES: u64 = MAX_COMPARED_BYTES + 64 * 1024;
 /// How many nodes a resume queries for the end offset at once.
-pub(super) const VOTES_AT_ONCE: usize = 4;
+pub(super) const MAX_PARALLEL_NODE_QUERIES: usize = 4;
 /// The largest reply from a node that is asked for the partition's end offset. A 0.9 server answers
 /// with the topic's whole description. From a 0.10 server, only the short reply that the topic is
 /// missing is needed.
-pub(super) const VOTE_REPLY: u64 = QUERY_BYTES / VOTES_AT_ONCE as u64;
+pub(super) const MAX_NODE_QUERY_REPLY_BYTES: u64 =
+    MAX_QUERY_REPLY_BYTES / MAX_PARALLEL_NODE_QUERIES as u64;
 /// The largest reply with a cluster's list of nodes. A resume has two such lists and two topic
 /// lookups in flight, and all four must fit into the memory that it has borrowed.
-pub(super) const ROSTER_REPLY: u64 = QUERY_BYTES / 2 - TOPIC_REPLY;
+pub(super) const MAX_ROSTER_REPLY_BYTES: u64 = MAX_QUERY_REPLY_BYTES / 2 - MAX_TOPIC_REPLY_BYTES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OversizePermit {
@@ -42,107 +43,109 @@ enum OversizePermit {
 pub(super) struct FeedBuffers {
     feed: FeedId,
     /// The bytes that the shard's budget has booked for this feed's polled messages.
-    pub polls: Reservation,
+    pub poll_reservation: Reservation,
     permit: OversizePermit,
     /// Whether a poll that checks for an empty destination is using the memory that the feed has
     /// borrowed from the shard's reserve. Other queries wait for its reply.
-    is_probing: bool,
+    is_checking_destination: bool,
     /// Whether all memory is to be released as soon as no request is in flight.
-    pub is_abandoned: bool,
+    pub is_release_pending: bool,
 }
 
 impl FeedBuffers {
     pub fn new(feed: FeedId) -> FeedBuffers {
         FeedBuffers {
             feed,
-            polls: Reservation::default(),
+            poll_reservation: Reservation::default(),
             permit: OversizePermit::None,
-            is_probing: false,
-            is_abandoned: false,
+            is_checking_destination: false,
+            is_release_pending: false,
         }
     }
 
     /// Whether the feed holds memory that other feeds may need: more than its fair share of the
     /// buffers, or the oversize permit.
-    pub fn exceeds_share(&self, ctx: &Ctx<'_>) -> bool {
-        self.polls.total() > ctx.budget.fair_share() || self.has_permit()
+    pub fn exceeds_fair_share(&self, ctx: &Ctx<'_>) -> bool {
+        self.poll_reservation.total() > ctx.budget.fair_bytes_per_feed()
+            || self.has_oversize_permit()
     }
 
-    /// Borrows memory for replies of up to [`FeedBuffers::query_limit`] bytes. Returns false if the
-    /// feed has to wait.
+    /// Borrows memory for replies of up to [`FeedBuffers::max_query_reply_bytes`] bytes. Returns
+    /// false if the feed has to wait.
     pub fn borrow_for_query(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.has_permit() || self.borrow(ctx, QUERY_BYTES)
+        self.has_oversize_permit() || self.borrow_from_reserve(ctx, MAX_QUERY_REPLY_BYTES)
     }
 
     pub fn borrow_for_lookup(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.borrow(ctx, TOPIC_REPLY)
+        self.borrow_from_reserve(ctx, MAX_TOPIC_REPLY_BYTES)
     }
 
-    fn borrow(&self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
-        !self.is_probing && ctx.budget.reserve.borrow(self.feed, Use::Question, bytes)
+    fn borrow_from_reserve(&self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
+        !self.is_checking_destination && ctx.budget.reserve.borrow(self.feed, Use::Question, bytes)
     }
 
-    pub fn return_loan(&self, ctx: &mut Ctx<'_>) {
-        if !self.is_probing {
+    pub fn return_query_memory(&self, ctx: &mut Ctx<'_>) {
+        if !self.is_checking_destination {
             ctx.budget.reserve.give_back(self.feed, Use::Question);
         }
     }
 
     /// Borrows memory for the reply to a poll that checks for an empty destination. Returns false
     /// if the feed has already borrowed memory, or would have to wait for it.
-    pub fn begin_probe(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
+    pub fn begin_destination_check(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
         let is_lent = ctx.budget.reserve.borrow_now(self.feed, Use::Question, bytes);
-        self.is_probing |= is_lent;
+        self.is_checking_destination |= is_lent;
         is_lent
     }
 
-    pub fn is_probing(&self) -> bool {
-        self.is_probing
+    pub fn is_checking_destination(&self) -> bool {
+        self.is_checking_destination
     }
 
-    pub fn end_probe(&mut self, ctx: &mut Ctx<'_>) {
-        self.is_probing = false;
-        self.return_loan(ctx);
+    pub fn end_destination_check(&mut self, ctx: &mut Ctx<'_>) {
+        self.is_checking_destination = false;
+        self.return_query_memory(ctx);
     }
 
-    pub fn query_limit(&self) -> u64 {
-        if self.has_permit() { OVERSIZE_PERMIT_BYTES } else { QUERY_BYTES }
+    pub fn max_query_reply_bytes(&self) -> u64 {
+        if self.has_oversize_permit() { OVERSIZE_PERMIT_BYTES } else { MAX_QUERY_REPLY_BYTES }
     }
 
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {
-        self.is_abandoned = false;
-        self.is_probing = false;
-        ctx.budget.release(&mut self.polls);
-        self.return_loan(ctx);
+        self.is_release_pending = false;
+        self.is_checking_destination = false;
+        ctx.budget.release(&mut self.poll_reservation);
+        self.return_query_memory(ctx);
         self.release_permit(ctx);
     }
 
-    pub fn has_permit(&self) -> bool {
+    pub fn has_oversize_permit(&self) -> bool {
         self.permit == OversizePermit::Held
     }
 
     /// Whether the feed holds the oversize permit, or will keep it when it is granted.
-    pub fn claims_permit(&self) -> bool {
+    pub fn holds_or_awaits_permit(&self) -> bool {
         matches!(self.permit, OversizePermit::Requested | OversizePermit::Held)
     }
 
     pub fn request_permit(&mut self, ctx: &mut Ctx<'_>) {
         if self.permit == OversizePermit::None {
-            ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
+            ctx.outputs
+                .push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
-        if !self.has_permit() {
+        if !self.has_oversize_permit() {
             self.permit = OversizePermit::Requested;
         }
     }
 
     /// Handles the grant of the oversize permit. Returns true if the feed keeps it, and gives it
     /// back otherwise.
-    pub fn handle_grant(&mut self, ctx: &mut Ctx<'_>, can_use: bool) -> bool {
-        let is_empty = self.polls.total() == 0 && !self.is_abandoned;
+    pub fn handle_permit_granted(&mut self, ctx: &mut Ctx<'_>, can_use: bool) -> bool {
+        let is_empty = self.poll_reservation.total() == 0 && !self.is_release_pending;
         let keeps = can_use && is_empty && self.permit == OversizePermit::Requested;
         self.permit = OversizePermit::Held;
         if keeps {
-            ctx.budget.hold_slot(&mut self.polls, Some(u64::MAX));
+            ctx.budget.hold_slot(&mut self.poll_reservation, Some(u64::MAX));
         } else {
             self.release_permit(ctx);
         }
@@ -153,8 +156,8 @@ impl FeedBuffers {
     pub fn release_permit(&mut self, ctx: &mut Ctx<'_>) {
         match self.permit {
             OversizePermit::Held => {
-                ctx.budget.hold_slot(&mut self.polls, None);
-                ctx.out.push(Output::ToControl(ShardMessage::OversizePermitReleased {
+                ctx.budget.hold_slot(&mut self.poll_reservation, None);
+                ctx.outputs.push(Output::ToControl(ShardMessage::OversizePermitReleased {
                     feed: self.feed,
                 }));
                 self.permit = OversizePermit::None;
@@ -165,7 +168,7 @@ impl FeedBuffers {
     }
 
     /// Withdraws the request for the oversize permit, because the shard's buffers had room first.
-    pub fn withdraw_request(&mut self) {
+    pub fn withdraw_permit_request(&mut self) {
         if self.permit == OversizePermit::Requested {
             self.permit = OversizePermit::Withdrawn;
         }
@@ -173,7 +176,7 @@ impl FeedBuffers {
 
     /// Gives the oversize permit back if the feed holds no message and has no poll in flight.
     pub fn release_unused_permit(&mut self, ctx: &mut Ctx<'_>, is_polling: bool) {
-        if self.has_permit() && self.polls.total() == 0 && !is_polling {
+        if self.has_oversize_permit() && self.poll_reservation.total() == 0 && !is_polling {
             self.release_permit(ctx);
         }
     }

@@ -29,12 +29,12 @@ use crate::time::Millis;
 /// Prepares `entry` for a copy that starts at destination offset `end`. If that is 0, trailing
 /// repeat records of one message are removed. Such a record would otherwise be read as the marker
 /// that the only copied message is missing at the destination (see the module's description).
-pub(crate) fn forget_sole_message(entry: &mut FeedState, end: u64) {
+pub(crate) fn drop_single_message_repeats(entry: &mut FeedState, end: u64) {
     while entry.repeats.pop_if(|repeat| end == 0 && repeat.len() == 1).is_some() {}
 }
 
 pub(super) struct MirrorCheckpoint {
-    entry: FeedState,
+    state_entry: FeedState,
     /// Translates between upstream and destination offsets. It is saved as the entry's deltas.
     map: OffsetMap,
     /// Whether each upstream offset has a known destination offset. This is false with balanced
@@ -42,7 +42,7 @@ pub(super) struct MirrorCheckpoint {
     maps_offsets: bool,
     /// Whether the entry has a position, either loaded from a state file or found by the first
     /// resume.
-    is_started: bool,
+    has_position: bool,
     /// Whether the entry has a change that must be on disk before the next send, and for which no
     /// save was requested yet.
     needs_urgent_save: bool,
@@ -51,14 +51,14 @@ pub(super) struct MirrorCheckpoint {
     required_generation: Option<u64>,
     /// Whether the feed last stopped with no send in flight and has sent nothing since. Any further
     /// message at the destination then comes from another producer.
-    is_clean: bool,
+    has_stopped_cleanly: bool,
     /// When the reply to a send was lost, if no resume has finished since. The destination may
     /// still append that send for a while.
     lost_send_at: Option<Millis>,
     /// The number of acked messages that the destination later lost and that were not yet copied
     /// again. The status report adds them to the saved count of copied messages, so that the
     /// reported counter never falls.
-    lost_after_ack: u64,
+    messages_lost_after_ack: u64,
     last_error: String,
     /// Why the current epoch began. It is kept apart from `last_error`, which a later error may
     /// replace before the control thread logs the cause.
@@ -76,26 +76,26 @@ impl MirrorCheckpoint {
         let is_clean = std::mem::take(&mut entry.clean_stop);
         MirrorCheckpoint {
             map: entry.map(),
-            entry,
+            state_entry: entry,
             maps_offsets,
-            is_started,
+            has_position: is_started,
             needs_urgent_save: true,
             required_generation: None,
-            is_clean,
+            has_stopped_cleanly: is_clean,
             lost_send_at: (is_started && !is_clean && maps_offsets).then_some(now),
-            lost_after_ack: 0,
+            messages_lost_after_ack: 0,
             last_error: String::new(),
             epoch_cause: None,
         }
     }
 
-    pub fn entry(&self) -> &FeedState {
-        &self.entry
+    pub fn state_entry(&self) -> &FeedState {
+        &self.state_entry
     }
 
     /// The entry, or `None` until it has a position.
-    pub fn started_entry(&self) -> Option<&FeedState> {
-        self.is_started.then_some(&self.entry)
+    pub fn entry_with_position(&self) -> Option<&FeedState> {
+        self.has_position.then_some(&self.state_entry)
     }
 
     pub fn map(&self) -> &OffsetMap {
@@ -104,40 +104,41 @@ impl MirrorCheckpoint {
 
     /// The next upstream offset to copy.
     pub fn position(&self) -> u64 {
-        self.entry.position
+        self.state_entry.position
     }
 
     /// The offset at which the destination should end, given the position.
-    pub fn expected_end(&self) -> Option<u64> {
-        self.map.downstream(self.entry.position)
+    pub fn expected_destination_end(&self) -> Option<u64> {
+        self.map.downstream(self.state_entry.position)
     }
 
     /// The destination offset at which the copy began.
-    pub fn first_copy(&self) -> Option<u64> {
-        self.map.pieces().first().filter(|_| self.is_started).map(target)
+    pub fn first_destination_offset(&self) -> Option<u64> {
+        self.map.pieces().first().filter(|_| self.has_position).map(target)
     }
 
     /// Whether at least one message was copied. Retention may have removed it since.
-    pub fn has_copies(&self) -> bool {
-        let range = self.first_copy().zip(self.expected_end());
+    pub fn has_copied_messages(&self) -> bool {
+        let range = self.first_destination_offset().zip(self.expected_destination_end());
         range.is_some_and(|(first, end)| self.map.count(first, end) > 0)
     }
 
     /// The fingerprint of the message right before the position. It is unknown after a gap.
-    pub fn message_before(&self) -> Option<Fingerprint> {
-        let last = self.entry.last.filter(|last| last.offset + 1 == self.entry.position)?;
+    pub fn previous_fingerprint(&self) -> Option<Fingerprint> {
+        let last =
+            self.state_entry.last.filter(|last| last.offset + 1 == self.state_entry.position)?;
         Some(last.fingerprint)
     }
 
     /// Whether the position is still the number given in `initial_offset`. The upstream log may not
     /// have reached that offset yet.
-    pub fn is_at_start(&self, initial: InitialOffset) -> bool {
+    pub fn is_at_initial_offset(&self, initial: InitialOffset) -> bool {
         initial == InitialOffset::At(self.position())
             && self.map.pieces().last().is_some_and(|piece| piece.from_upstream == self.position())
     }
 
-    pub fn is_clean(&self) -> bool {
-        self.is_clean
+    pub fn has_stopped_cleanly(&self) -> bool {
+        self.has_stopped_cleanly
     }
 
     pub fn lost_send_at(&self) -> Option<Millis> {
@@ -147,8 +148,8 @@ impl MirrorCheckpoint {
     /// The counters for status, which never fall while the daemon runs.
     pub fn counters(&self) -> Counters {
         Counters {
-            messages: self.entry.counters.messages + self.lost_after_ack,
-            ..self.entry.counters
+            messages: self.state_entry.counters.messages + self.messages_lost_after_ack,
+            ..self.state_entry.counters
         }
     }
 
@@ -158,7 +159,7 @@ impl MirrorCheckpoint {
 
     /// Counts an error, and keeps its text for status.
     pub fn record_error(&mut self, detail: impl Into<String>) {
-        self.entry.counters.errors += 1;
+        self.state_entry.counters.errors += 1;
         self.last_error = detail.into();
     }
 
@@ -170,35 +171,35 @@ impl MirrorCheckpoint {
 
     /// The offset map for the control thread, or `None` until the entry has a position.
     pub fn feed_map(&self) -> Option<FeedMap> {
-        let entry = self.started_entry()?;
+        let entry = self.entry_with_position()?;
         let created_at = (entry.upstream_created_at, entry.downstream_created_at);
         Some(FeedMap { map: self.map.clone(), created_at, epoch_cause: self.epoch_cause.clone() })
     }
 
     /// Marks the entry as changed, so that the next regular save writes it.
     pub fn mark_changed(&mut self, ctx: &mut Ctx<'_>) {
-        self.entry.sequence += 1;
-        ctx.lane.mark();
+        self.state_entry.sequence += 1;
+        ctx.commit_lane.mark();
     }
 
     /// Requests a save that must be on disk before the next send. Returns its generation.
     pub fn save_before_send(&mut self, ctx: &mut Ctx<'_>) -> u64 {
-        self.entry.sequence += 1;
-        self.entry.deltas = self.map.pieces().to_vec();
+        self.state_entry.sequence += 1;
+        self.state_entry.deltas = self.map.pieces().to_vec();
         self.needs_urgent_save = false;
-        *self.required_generation.insert(ctx.lane.barrier())
+        *self.required_generation.insert(ctx.commit_lane.barrier())
     }
 
     /// Records that a resume has finished. Returns the generation of the state file that must be on
     /// disk before the first send, if the feed has to wait for one.
     pub fn handle_resumed(&mut self, ctx: &mut Ctx<'_>) -> Option<u64> {
         self.lost_send_at = None;
-        self.is_clean = false;
+        self.has_stopped_cleanly = false;
         if self.needs_urgent_save {
             return Some(self.save_before_send(ctx));
         }
         self.mark_changed(ctx);
-        self.required_generation.filter(|generation| !ctx.lane.reached(*generation))
+        self.required_generation.filter(|generation| !ctx.commit_lane.reached(*generation))
     }
 
     /// Records that a send got no reply, so the destination may still append it.
@@ -209,42 +210,43 @@ impl MirrorCheckpoint {
     /// Records that the feed pauses with no send in flight. `was_copying` means that a resume had
     /// confirmed the destination's end.
     pub fn pause(&mut self, was_copying: bool) {
-        self.is_clean |= was_copying && self.lost_send_at.is_none();
+        self.has_stopped_cleanly |= was_copying && self.lost_send_at.is_none();
     }
 
     /// Requests the last save before a shutdown, and returns its generation. The stop is saved as
     /// clean only if the outcome of every send is known.
-    pub fn close(&mut self, ctx: &mut Ctx<'_>, was_copying: bool) -> u64 {
-        self.entry.clean_stop = (was_copying || self.is_clean) && self.lost_send_at.is_none();
+    pub fn request_final_save(&mut self, ctx: &mut Ctx<'_>, was_copying: bool) -> u64 {
+        self.state_entry.clean_stop =
+            (was_copying || self.has_stopped_cleanly) && self.lost_send_at.is_none();
         self.save_before_send(ctx)
     }
 
     /// Starts a copy in which upstream offset `start` lands at destination offset `end`. If the
     /// entry had a position, a new epoch begins.
-    pub fn start(
+    pub fn start_copy(
         &mut self,
         start: u64,
         end: u64,
         upstream_created_at: u64,
         downstream_created_at: u64,
     ) {
-        if self.is_started {
+        if self.has_position {
             self.new_epoch();
         }
         self.map = OffsetMap::starting(start, end);
-        self.is_started = true;
+        self.has_position = true;
         self.needs_urgent_save = true;
-        self.entry.position = start;
-        self.entry.last = None;
-        self.entry.upstream_created_at = upstream_created_at;
-        self.entry.downstream_created_at = downstream_created_at;
-        forget_sole_message(&mut self.entry, end);
+        self.state_entry.position = start;
+        self.state_entry.last = None;
+        self.state_entry.upstream_created_at = upstream_created_at;
+        self.state_entry.downstream_created_at = downstream_created_at;
+        drop_single_message_repeats(&mut self.state_entry, end);
     }
 
     /// Records the message before the start of the copy. It is not copied, but later polls compare
     /// with it to notice a replaced log.
-    pub fn set_anchor(&mut self, before: Option<LastMessage>) {
-        self.entry.last = before;
+    pub fn set_message_before_start(&mut self, before: Option<LastMessage>) {
+        self.state_entry.last = before;
     }
 
     /// Starts the copy again after the destination was lost: upstream offset `start` lands at
@@ -252,7 +254,7 @@ impl MirrorCheckpoint {
     /// recorded as a gap. `stray_messages` is the number of messages that were appended to the
     /// destination after its loss. If they are sent again, they are recorded as duplicates (a
     /// repeat record).
-    pub fn refill(
+    pub fn restart_after_destination_loss(
         &mut self,
         ctx: &Ctx<'_>,
         start: u64,
@@ -260,24 +262,26 @@ impl MirrorCheckpoint {
         stray_messages: u64,
         created_at: u64,
     ) {
-        let (position, found_at) = (self.entry.position, ctx.now.wall.0);
-        let is_same_topic = created_at == self.entry.downstream_created_at;
-        let lacks_sole =
-            is_same_topic && self.maps_offsets && end == 0 && self.expected_end() == Some(1);
+        let (position, found_at) = (self.state_entry.position, ctx.now.wall.0);
+        let is_same_topic = created_at == self.state_entry.downstream_created_at;
+        let lacks_sole = is_same_topic
+            && self.maps_offsets
+            && end == 0
+            && self.expected_destination_end() == Some(1);
         let sole = self.map.upstream(0).filter(|_| lacks_sole);
         let next = position.saturating_add(if is_same_topic { stray_messages } else { 0 });
         if start > next {
             self.record_gap(Gap { first: next, last: start - 1, found_at }, start - next);
         } else if position.max(start) < next {
-            self.entry.record_repeat(Repeat {
+            self.state_entry.record_repeat(Repeat {
                 first: position.max(start),
                 last: next - 1,
                 found_at,
             });
         }
-        self.start(start, end, self.entry.upstream_created_at, created_at);
+        self.start_copy(start, end, self.state_entry.upstream_created_at, created_at);
         if let Some(offset) = sole {
-            self.entry.record_repeat(Repeat { first: offset, last: offset, found_at });
+            self.state_entry.record_repeat(Repeat { first: offset, last: offset, found_at });
             self.count_lost(1);
         }
     }
@@ -285,38 +289,44 @@ impl MirrorCheckpoint {
     /// Moves the position past `batch`, which the destination has acked. The batch must begin at
     /// the position.
     pub fn advance(&mut self, ctx: &mut Ctx<'_>, batch: &Batch) {
-        self.sole_message_was_lost(ctx);
-        self.entry.position = batch.next_offset();
+        self.record_only_message_lost(ctx);
+        self.state_entry.position = batch.next_offset();
         let last = batch.last();
-        self.entry.last =
+        self.state_entry.last =
             last.map(|last| LastMessage { offset: last.offset, fingerprint: fingerprint(&last) });
         self.count_copied(u64::from(batch.count()));
-        self.entry.counters.bytes += batch.len() as u64;
-        self.is_clean = false;
+        self.state_entry.counters.bytes += batch.len() as u64;
+        self.has_stopped_cleanly = false;
         self.mark_changed(ctx);
     }
 
     /// Takes over the result of a comparison: the destination ends at `end`, which corresponds to
     /// upstream offset `position`, and its last message is `last`. If the position moves back, a
     /// new epoch begins.
-    pub fn adopt(&mut self, ctx: &Ctx<'_>, position: u64, end: u64, last: Option<Fingerprint>) {
+    pub fn adopt_compared_position(
+        &mut self,
+        ctx: &Ctx<'_>,
+        position: u64,
+        end: u64,
+        last: Option<Fingerprint>,
+    ) {
         // Counts use destination offsets, because upstream offsets may span a gap.
-        let expected_end = self.expected_end().unwrap_or(end);
+        let expected_end = self.expected_destination_end().unwrap_or(end);
         if end == 0 && expected_end == 1 {
             let found_at = ctx.now.wall.0;
-            self.entry.record_repeat(Repeat { first: position, last: position, found_at });
+            self.state_entry.record_repeat(Repeat { first: position, last: position, found_at });
         }
-        if position < self.entry.position {
+        if position < self.state_entry.position {
             self.record_epoch_cause(format!(
                 "the destination lost its tail: messages from upstream offset {position} to {} \
                  are sent again",
-                self.entry.position - 1
+                self.state_entry.position - 1
             ));
             self.count_lost(self.map.count(end, expected_end));
             self.map.forget_holes(end);
             self.new_epoch();
             self.needs_urgent_save = true;
-        } else if position > self.entry.position {
+        } else if position > self.state_entry.position {
             self.count_copied(self.map.count(expected_end, end));
         } else if end < expected_end {
             self.record_epoch_cause("the destination lost messages that upstream never had".into());
@@ -334,30 +344,34 @@ impl MirrorCheckpoint {
             kept.offset + 1 == position
                 || self.map.downstream(kept.offset).is_some_and(|at| at < end)
         };
-        self.entry.last = newest.or(self.entry.last.filter(is_valid));
-        self.entry.position = position;
+        self.state_entry.last = newest.or(self.state_entry.last.filter(is_valid));
+        self.state_entry.position = position;
     }
 
     /// Moves the position forward to upstream offset `to`, which will land at destination offset
     /// `end`, and records the offsets in between as a gap.
-    pub fn skip(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
-        let from = self.entry.position;
+    pub fn skip_as_gap(&mut self, ctx: &Ctx<'_>, to: u64, end: u64) {
+        let from = self.state_entry.position;
         // If the only copied message is missing at the destination, it is not recorded as a gap
         // yet. Only the next append shows whether it was lost or removed by retention.
-        let is_sole = self.sole_message() == Some(from) && self.map.downstream(to) == Some(1);
+        let is_sole =
+            self.missing_only_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
             let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
             // Count only the offsets that no earlier gap has counted. The offset map and the saved
             // gap records each omit some earlier gaps, so both overestimate: take the lower count.
-            self.record_gap(gap, self.map.newly_missing(&gap).min(self.count_unrecorded(from..to)));
+            self.record_gap(
+                gap,
+                self.map.newly_missing(&gap).min(self.count_offsets_outside_gaps(from..to)),
+            );
         }
         self.continue_at(to, end);
     }
 
     /// How many of these offsets are in no gap record.
-    fn count_unrecorded(&self, offsets: Range<u64>) -> u64 {
+    fn count_offsets_outside_gaps(&self, offsets: Range<u64>) -> u64 {
         let mut gaps: Vec<_> =
-            self.entry.gaps.iter().map(|gap| (gap.first, gap.last + 1)).collect();
+            self.state_entry.gaps.iter().map(|gap| (gap.first, gap.last + 1)).collect();
         gaps.sort_unstable();
         let (mut next, mut count) = (offsets.start, 0);
         for (first, end) in gaps.into_iter().chain([(offsets.end, offsets.end)]) {
@@ -367,29 +381,30 @@ impl MirrorCheckpoint {
         count
     }
 
-    /// Like [`MirrorCheckpoint::skip`], but records no gap. This is for a hole: offsets that
+    /// Like [`MirrorCheckpoint::skip_as_gap`], but records no gap. This is for a hole: offsets that
     /// upstream never gave to a message.
     pub fn continue_at(&mut self, to: u64, end: u64) {
         self.map.push(to, end);
-        self.entry.position = to;
+        self.state_entry.position = to;
     }
 
     /// Leaves out the message at the position and requests the save. A gap record that ends right
     /// before it grows by one.
     pub fn skip_message(&mut self, ctx: &mut Ctx<'_>) {
-        let (offset, end) = (self.entry.position, self.expected_end().unwrap_or(0));
+        let (offset, end) =
+            (self.state_entry.position, self.expected_destination_end().unwrap_or(0));
         // The same message is skipped again when the feed copies a lost tail again. It is counted
         // only once.
-        let is_recorded = self.entry.has_gap_at(offset);
-        match self.entry.gaps.last_mut().filter(|gap| gap.last + 1 == offset) {
+        let is_recorded = self.state_entry.has_gap_at(offset);
+        match self.state_entry.gaps.last_mut().filter(|gap| gap.last + 1 == offset) {
             _ if is_recorded => {}
             Some(gap) => {
                 gap.last = offset;
-                self.entry.counters.gap_messages += 1;
+                self.state_entry.counters.gap_messages += 1;
             }
             None => {
                 let gap = Gap { first: offset, last: offset, found_at: ctx.now.wall.0 };
-                self.entry.record_gap(gap, 1);
+                self.state_entry.record_gap(gap, 1);
             }
         }
         self.continue_at(offset + 1, end);
@@ -399,8 +414,9 @@ impl MirrorCheckpoint {
     /// Undoes the latest calls of [`MirrorCheckpoint::skip_message`], so that copying continues at
     /// upstream offset `first`. Nothing may have been copied since those calls.
     pub fn undo_skips(&mut self, ctx: &mut Ctx<'_>, first: u64) {
-        let (end, skipped) = (self.expected_end().unwrap_or(0), first..self.entry.position);
-        let FeedState { gaps, counters, .. } = &mut self.entry;
+        let (end, skipped) =
+            (self.expected_destination_end().unwrap_or(0), first..self.state_entry.position);
+        let FeedState { gaps, counters, .. } = &mut self.state_entry;
         gaps.retain_mut(|gap| {
             if !skipped.contains(&gap.last) {
                 return true;
@@ -420,27 +436,28 @@ impl MirrorCheckpoint {
     /// The next recorded gap at or above the position. There is one when the position has moved
     /// back because the destination lost its tail. The feed skips the gap again even if upstream
     /// has the messages, because the saved map has no destination offsets for them.
-    pub fn gap_ahead(&self) -> Option<Range<u64>> {
+    pub fn next_recorded_gap(&self) -> Option<Range<u64>> {
         let pieces = self.map.pieces();
         let steps = pieces.iter().zip(pieces.iter().skip(1));
         let gaps = steps.map(|(before, piece)| {
             target(piece).saturating_add_signed(-before.delta)..piece.from_upstream
         });
-        let mut ahead = gaps.filter(|gap| !gap.is_empty() && gap.start >= self.entry.position);
-        ahead.find(|gap| self.entry.has_gap_at(gap.start))
+        let mut ahead =
+            gaps.filter(|gap| !gap.is_empty() && gap.start >= self.state_entry.position);
+        ahead.find(|gap| self.state_entry.has_gap_at(gap.start))
     }
 
-    /// Moves the position over the gap from [`MirrorCheckpoint::gap_ahead`], to the offset `to`
-    /// after it.
-    pub fn pass_gap(&mut self, ctx: &mut Ctx<'_>, to: u64) {
-        self.entry.position = to;
+    /// Moves the position over the gap from [`MirrorCheckpoint::next_recorded_gap`], to the offset
+    /// `to` after it.
+    pub fn move_past_recorded_gap(&mut self, ctx: &mut Ctx<'_>, to: u64) {
+        self.state_entry.position = to;
         self.mark_changed(ctx);
     }
 
     /// Records a hole in the destination's log: upstream offset `position` has landed at offset
-    /// `to`, higher than expected. Call [`MirrorCheckpoint::adopt`] afterwards.
+    /// `to`, higher than expected. Call [`MirrorCheckpoint::adopt_compared_position`] afterwards.
     pub fn record_hole(&mut self, ctx: &Ctx<'_>, position: u64, to: u64) {
-        self.sole_message_was_lost(ctx);
+        self.record_only_message_lost(ctx);
         self.map.push_hole(position, to);
         self.needs_urgent_save = true;
     }
@@ -448,64 +465,64 @@ impl MirrorCheckpoint {
     /// If exactly one message was copied and the destination's log is now empty, returns that
     /// message's upstream offset, until it is known whether the message was lost or removed by
     /// retention.
-    pub fn sole_message(&self) -> Option<u64> {
-        let repeat = self.entry.repeats.last().filter(|repeat| repeat.len() == 1)?;
-        (self.expected_end() == Some(0) && self.maps_offsets).then_some(repeat.first)
+    pub fn missing_only_message(&self) -> Option<u64> {
+        let repeat = self.state_entry.repeats.last().filter(|repeat| repeat.len() == 1)?;
+        (self.expected_destination_end() == Some(0) && self.maps_offsets).then_some(repeat.first)
     }
 
     /// Records that the only copied message was lost, which is certain once the destination has
     /// assigned offset 0 again.
-    pub fn sole_message_was_lost(&mut self, ctx: &Ctx<'_>) {
-        let Some(offset) = self.sole_message() else { return };
-        forget_sole_message(&mut self.entry, 0);
-        if self.was_passed_over(offset) {
+    pub fn record_only_message_lost(&mut self, ctx: &Ctx<'_>) {
+        let Some(offset) = self.missing_only_message() else { return };
+        drop_single_message_repeats(&mut self.state_entry, 0);
+        if self.is_skipped_without_gap(offset) {
             self.record_gap(Gap { first: offset, last: offset, found_at: ctx.now.wall.0 }, 1);
         }
     }
 
     /// Records that retention had removed the only copied message, which is certain once the
     /// destination has continued at offset 1.
-    pub fn sole_message_had_expired(&mut self) {
-        let Some(offset) = self.sole_message() else { return };
-        if offset < self.entry.position {
-            self.entry.repeats.pop();
+    pub fn record_only_message_expired(&mut self) {
+        let Some(offset) = self.missing_only_message() else { return };
+        if offset < self.state_entry.position {
+            self.state_entry.repeats.pop();
         }
-        self.count_copied(u64::from(self.was_passed_over(offset)));
-        self.map.push(self.entry.position, 1);
-        self.entry.deltas = self.map.pieces().to_vec();
+        self.count_copied(u64::from(self.is_skipped_without_gap(offset)));
+        self.map.push(self.state_entry.position, 1);
+        self.state_entry.deltas = self.map.pieces().to_vec();
         self.needs_urgent_save = true;
     }
 
     /// Whether the offset was neither sent again nor recorded as a gap.
-    fn was_passed_over(&self, offset: u64) -> bool {
-        offset < self.entry.position && !self.entry.has_gap_at(offset)
+    fn is_skipped_without_gap(&self, offset: u64) -> bool {
+        offset < self.state_entry.position && !self.state_entry.has_gap_at(offset)
     }
 
     /// Records a gap. `missing` is the number of its offsets that no earlier gap has counted.
     fn record_gap(&mut self, gap: Gap, missing: u64) {
         self.record_error(format!("offsets {} to {} are missing upstream", gap.first, gap.last));
-        self.entry.record_gap(gap, missing);
+        self.state_entry.record_gap(gap, missing);
         // Messages that the destination lost and that lie in this gap will never be copied again.
         // They were subtracted from the saved count of copied messages until then, so add them back
         // now.
-        self.count_copied(missing.min(self.lost_after_ack));
+        self.count_copied(missing.min(self.messages_lost_after_ack));
     }
 
     fn count_copied(&mut self, messages: u64) {
-        self.entry.counters.messages += messages;
-        self.lost_after_ack = self.lost_after_ack.saturating_sub(messages);
+        self.state_entry.counters.messages += messages;
+        self.messages_lost_after_ack = self.messages_lost_after_ack.saturating_sub(messages);
     }
 
     /// Takes messages that the destination has lost out of the saved count.
     fn count_lost(&mut self, messages: u64) {
-        let lost = messages.min(self.entry.counters.messages);
-        self.entry.counters.messages -= lost;
-        self.lost_after_ack += lost;
+        let lost = messages.min(self.state_entry.counters.messages);
+        self.state_entry.counters.messages -= lost;
+        self.messages_lost_after_ack += lost;
     }
 
     /// Begins a new epoch, which is the only way for the position to move back (I1).
     fn new_epoch(&mut self) {
-        self.entry.epoch += 1;
-        self.entry.counters.resets += 1;
+        self.state_entry.epoch += 1;
+        self.state_entry.counters.resets += 1;
     }
 }

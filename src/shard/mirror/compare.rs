@@ -13,23 +13,23 @@ use std::ops::ControlFlow::Continue;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::history::UpstreamHistory;
-use super::parts::{Flow, PartitionQuery, recheck, records_of, retry_later};
-use super::stop::with_loss;
-use super::tail::{Hole, Tail};
+use super::parts::{Flow, PartitionQuery, records_of, report_and_recheck, retry_later};
+use super::stop::mark_if_acked_messages_lost;
+use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
 
 /// The most messages that are compared.
-const COMPARE_MESSAGES: u64 = 16;
+const MAX_COMPARED_MESSAGES: u64 = 16;
 /// The most bytes that are compared at once. A larger message needs the oversize permit.
-pub(super) const COMPARE_BYTES: u64 = 1024 * 1024;
+pub(super) const MAX_COMPARED_BYTES: u64 = 1024 * 1024;
 /// The header bytes to allow for each message: its own header, and a record header in case the
 /// message is alone in its record.
-const MESSAGE_OVERHEAD: u64 = 48 + 256;
+const MESSAGE_OVERHEAD_BYTES: u64 = 48 + 256;
 
 /// The result of one step of a comparison.
 pub(super) enum ComparisonOutcome {
@@ -49,60 +49,60 @@ pub(super) enum ComparisonOutcome {
 }
 
 #[derive(Debug)]
-pub(super) struct Comparison {
-    pub tail: Tail,
+pub(super) struct LogTailComparison {
+    pub tail: DestinationLogTail,
     /// The destination offset at which the compared messages end. It is the end of the log, unless
     /// a new hole or messages that upstream never had come last.
-    end: u64,
+    compared_end_offset: u64,
     /// Whether the destination has messages after the compared ones that upstream never had, and
     /// that an operator has accepted.
-    has_unshared: bool,
+    has_foreign_tail: bool,
     /// The upstream offset that corresponds to the end of the compared destination messages.
-    pub position: u64,
+    pub upstream_end_offset: u64,
     /// Whether the destination's last messages were found upstream, and were equal.
-    pub has_match: bool,
+    pub found_equal_messages: bool,
     /// Once the comparison has passed a new hole: the upstream and the destination offset of the
     /// first message after it.
-    pub hole: Option<(u64, u64)>,
+    pub offsets_after_hole: Option<(u64, u64)>,
     /// The checkpoint's offset map, with the new hole added.
     map: OffsetMap,
     /// Whether to compare only the last message, because several did not fit one reply.
-    is_last_only: bool,
+    compares_only_last_message: bool,
     /// Offsets and fingerprints of the destination's last messages, ascending.
     destination_tail: Vec<(u64, Fingerprint)>,
 }
 
-impl Comparison {
+impl LogTailComparison {
     /// Starts a comparison of the messages before `tail`, and returns it with its first outcome.
     pub fn begin(
         checkpoint: &mut MirrorCheckpoint,
-        tail: Tail,
+        tail: DestinationLogTail,
         is_last_only: bool,
-    ) -> (Comparison, ComparisonOutcome) {
+    ) -> (LogTailComparison, ComparisonOutcome) {
         let end = tail.end;
-        let mut comparison = Comparison {
+        let mut comparison = LogTailComparison {
             tail,
-            end,
-            has_unshared: false,
-            position: checkpoint.position(),
-            has_match: false,
-            hole: None,
+            compared_end_offset: end,
+            has_foreign_tail: false,
+            upstream_end_offset: checkpoint.position(),
+            found_equal_messages: false,
+            offsets_after_hole: None,
             map: checkpoint.map().clone(),
-            is_last_only,
+            compares_only_last_message: is_last_only,
             destination_tail: Vec::new(),
         };
-        let expected_end = checkpoint.expected_end().unwrap_or(0);
+        let expected_end = checkpoint.expected_destination_end().unwrap_or(0);
         let outcome = match tail.hole {
-            None => comparison.start(checkpoint, end),
+            None => comparison.compare_before_offset(checkpoint, end),
             Some(Hole::Between { from, to }) if from < expected_end => {
                 let detail = format!("the destination has messages from offset {to} on");
-                ComparisonOutcome::Diverged(with_loss(
+                ComparisonOutcome::Diverged(mark_if_acked_messages_lost(
                     format!("{detail}, after a hole"),
                     from,
                     expected_end,
                 ))
             }
-            Some(Hole::Between { from, .. }) => comparison.start(checkpoint, from),
+            Some(Hole::Between { from, .. }) => comparison.compare_before_offset(checkpoint, from),
             Some(Hole::First { to } | Hole::Lost { to } | Hole::Possible { to }) => {
                 comparison.continue_after_hole(checkpoint, to)
             }
@@ -112,10 +112,14 @@ impl Comparison {
     }
 
     /// Compares the messages before destination offset `end`.
-    fn start(&mut self, checkpoint: &MirrorCheckpoint, end: u64) -> ComparisonOutcome {
+    fn compare_before_offset(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        end: u64,
+    ) -> ComparisonOutcome {
         let first = self.map.pieces().first().map_or(0, target);
-        self.end = end;
-        self.has_match = false;
+        self.compared_end_offset = end;
+        self.found_equal_messages = false;
         self.destination_tail = Vec::new();
         let Some(position) = self.map.upstream(end) else {
             let place = if end < first {
@@ -127,35 +131,40 @@ impl Comparison {
                 "the destination ends at offset {end}, {place}"
             ));
         };
-        self.position = position;
-        self.end = self.map.shared_end(end);
-        self.has_unshared = self.end < end;
-        let end = self.end;
+        self.upstream_end_offset = position;
+        self.compared_end_offset = self.map.shared_end(end);
+        self.has_foreign_tail = self.compared_end_offset < end;
+        let end = self.compared_end_offset;
         if end == first {
             return ComparisonOutcome::Equal(None);
         }
-        if self.has_sole_message(checkpoint) {
+        if self.lacks_only_copied_message(checkpoint) {
             // The only copied message was missing at the destination. The destination's first
             // offset shows whether it was lost or removed by retention.
-            return ComparisonOutcome::Poll(PartitionQuery::one(
-                Purpose::CompareSaved,
+            return ComparisonOutcome::Poll(PartitionQuery::single_message(
+                RequestPurpose::CompareSaved,
                 PollFrom::First,
             ));
         }
-        let fit = COMPARE_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD);
-        let most = if self.is_last_only { 1 } else { fit.clamp(1, COMPARE_MESSAGES) };
+        let fit = MAX_COMPARED_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD_BYTES);
+        let most =
+            if self.compares_only_last_message { 1 } else { fit.clamp(1, MAX_COMPARED_MESSAGES) };
         let count = most.min(end - first);
         let from = PollFrom::Offset(end - count);
         let count = u32::try_from(count).unwrap_or(1);
-        ComparisonOutcome::Poll(PartitionQuery { purpose: Purpose::CompareDownstream, from, count })
+        ComparisonOutcome::Poll(PartitionQuery {
+            purpose: RequestPurpose::CompareDownstream,
+            from,
+            count,
+        })
     }
 
     /// Compares the messages after a hole that ends at destination offset `to`. They must be the
     /// copies of the upstream messages from the position on.
     fn continue_after_hole(&mut self, checkpoint: &MirrorCheckpoint, to: u64) -> ComparisonOutcome {
-        self.map.push_hole(self.position, to);
-        self.hole = Some((self.position, to));
-        self.start(checkpoint, self.tail.end)
+        self.map.push_hole(self.upstream_end_offset, to);
+        self.offsets_after_hole = Some((self.upstream_end_offset, to));
+        self.compare_before_offset(checkpoint, self.tail.end)
     }
 
     /// Starts the next part of the comparison, if one has ended and another follows.
@@ -164,21 +173,21 @@ impl Comparison {
         checkpoint: &mut MirrorCheckpoint,
         outcome: ComparisonOutcome,
     ) -> ComparisonOutcome {
-        match (self.tail.hole, self.hole, &outcome) {
+        match (self.tail.hole, self.offsets_after_hole, &outcome) {
             (_, _, ComparisonOutcome::Poll(_)) => outcome,
             (Some(Hole::Between { to, .. }), None, ComparisonOutcome::Equal(_)) => {
                 self.continue_after_hole(checkpoint, to)
             }
-            _ if self.is_tentative() && !self.has_match => {
+            _ if self.assumes_unconfirmed_hole() && !self.found_equal_messages => {
                 self.map = checkpoint.map().clone();
-                self.hole = None;
-                self.start(checkpoint, self.tail.end)
+                self.offsets_after_hole = None;
+                self.compare_before_offset(checkpoint, self.tail.end)
             }
             (
                 Some(Hole::First { to } | Hole::Possible { to }),
                 Some(_),
                 ComparisonOutcome::Equal(_),
-            ) if checkpoint.has_copies() => {
+            ) if checkpoint.has_copied_messages() => {
                 checkpoint.record_error(format!(
                     "the destination crashed and has no message below offset {to}: retention is \
                      assumed to have removed them, and they are not sent again"
@@ -191,12 +200,12 @@ impl Comparison {
 
     /// Whether the comparison assumes a hole in the destination's log that is not certain. The
     /// assumption is kept only if the messages after the hole equal those upstream.
-    fn is_tentative(&self) -> bool {
-        matches!(self.tail.hole, Some(Hole::Possible { .. })) && self.hole.is_some()
+    fn assumes_unconfirmed_hole(&self) -> bool {
+        matches!(self.tail.hole, Some(Hole::Possible { .. })) && self.offsets_after_hole.is_some()
     }
 
-    fn has_sole_message(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        checkpoint.sole_message().is_some() && self.hole.is_none()
+    fn lacks_only_copied_message(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint.missing_only_message().is_some() && self.offsets_after_hole.is_none()
     }
 
     pub fn handle_reply(
@@ -204,21 +213,27 @@ impl Comparison {
         checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
         ctx: &Ctx<'_>,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         polled: &Polled,
     ) -> Flow<ComparisonOutcome> {
         let records = records_of(polled)?;
         let outcome = match purpose {
-            Purpose::CompareDownstream => self.handle_destination(checkpoint, polled, &records)?,
-            Purpose::CompareUpstream => {
-                self.handle_upstream(checkpoint, history, ctx, polled, &records)?
+            RequestPurpose::CompareDownstream => {
+                self.handle_destination_messages(checkpoint, polled, &records)?
             }
-            _ if !self.has_sole_message(checkpoint) => self.handle_saved(checkpoint, &records),
+            RequestPurpose::CompareUpstream => {
+                self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?
+            }
+            _ if !self.lacks_only_copied_message(checkpoint) => {
+                self.check_saved_fingerprint(checkpoint, &records)
+            }
             _ => {
                 match records.first().map(Record::first_offset) {
-                    Some(0) => checkpoint.sole_message_was_lost(ctx),
-                    None if end_of_empty_reply(polled) != self.end => return self.not_ready(),
-                    _ => checkpoint.sole_message_had_expired(),
+                    Some(0) => checkpoint.record_only_message_lost(ctx),
+                    None if end_of_empty_reply(polled) != self.compared_end_offset => {
+                        return self.retry_destination_not_ready();
+                    }
+                    _ => checkpoint.record_only_message_expired(),
                 }
                 ComparisonOutcome::Repeat
             }
@@ -227,32 +242,32 @@ impl Comparison {
     }
 
     /// Takes the destination's last messages and polls upstream for the same ones.
-    fn handle_destination(
+    fn handle_destination_messages(
         &mut self,
         checkpoint: &MirrorCheckpoint,
         polled: &Polled,
         records: &[Record],
     ) -> Flow<ComparisonOutcome> {
-        let end = self.end;
+        let end = self.compared_end_offset;
         let messages =
             records.iter().flat_map(Record::messages).filter(|message| message.offset < end);
         self.destination_tail =
             messages.map(|message| (message.offset, fingerprint(&message))).collect();
         let last = self.destination_tail.last().map(|(offset, _)| *offset);
         let reported = end_of_empty_reply(polled);
-        if last.is_none() && (reported == end || self.has_unshared && reported > end) {
+        if last.is_none() && (reported == end || self.has_foreign_tail && reported > end) {
             // Retention has removed all copies, so only the length of the upstream log can be
             // checked. Avoid polling a message that was skipped, since it may be unreadable.
-            let before = self.position.saturating_sub(1);
-            let is_skipped = checkpoint.entry().has_gap_at(before);
-            let from = PollFrom::Offset(if is_skipped { self.position } else { before });
-            return Continue(ComparisonOutcome::Poll(PartitionQuery::one(
-                Purpose::CompareUpstream,
+            let before = self.upstream_end_offset.saturating_sub(1);
+            let is_skipped = checkpoint.state_entry().has_gap_at(before);
+            let from = PollFrom::Offset(if is_skipped { self.upstream_end_offset } else { before });
+            return Continue(ComparisonOutcome::Poll(PartitionQuery::single_message(
+                RequestPurpose::CompareUpstream,
                 from,
             )));
         }
         let Some((last, piece)) = last.zip(self.map.piece_of(end - 1)) else {
-            return self.not_ready();
+            return self.retry_destination_not_ready();
         };
         if last + 1 != end {
             let detail = format!("asked for the message before {end}, got {last}");
@@ -265,13 +280,13 @@ impl Comparison {
         let from = PollFrom::Offset(first.saturating_add_signed(-piece.delta));
         let count = u32::try_from(end - first).unwrap_or(1);
         Continue(ComparisonOutcome::Poll(PartitionQuery {
-            purpose: Purpose::CompareUpstream,
+            purpose: RequestPurpose::CompareUpstream,
             from,
             count,
         }))
     }
 
-    fn handle_upstream(
+    fn handle_upstream_messages(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         history: &mut UpstreamHistory,
@@ -291,17 +306,17 @@ impl Comparison {
         let (mut has_match, mut next) = (false, u64::MAX);
         for message in records.iter().flat_map(Record::messages) {
             if next < message.offset.min(until) {
-                return Continue(self.upstream_lacks(checkpoint, records, next));
+                return Continue(self.outcome_for_missing_offset(checkpoint, records, next));
             }
             next = message.offset + 1;
             let Some(there) = map.downstream(message.offset) else { continue };
-            let Some(seen) = self.seen_at(there) else { continue };
+            let Some(seen) = self.destination_fingerprint_at(there) else { continue };
             if fingerprint(&message) != seen {
                 let detail = format!(
                     "upstream offset {} and destination offset {there} hold different messages",
                     message.offset
                 );
-                return Continue(self.blame_difference(
+                return Continue(self.decide_which_side_changed(
                     checkpoint,
                     records,
                     first.unwrap_or(0),
@@ -312,13 +327,13 @@ impl Comparison {
         }
         let log_end = match records.last() {
             Some(last) => end_of_reply(polled, last),
-            None => end_of_log_read(polled, self.position),
+            None => end_of_log_read(polled, self.upstream_end_offset),
         };
-        if log_end < self.position {
-            return self.upstream_is_short(checkpoint, history, ctx, log_end);
+        if log_end < self.upstream_end_offset {
+            return self.handle_short_upstream_log(checkpoint, history, ctx, log_end);
         }
         if has_match {
-            self.has_match = true;
+            self.found_equal_messages = true;
             return Continue(ComparisonOutcome::Equal(
                 self.destination_tail.last().map(|(_, seen)| *seen),
             ));
@@ -328,11 +343,11 @@ impl Comparison {
             if history.is_short_within_grace(now) {
                 let detail =
                     "upstream returns no message to compare, and fewer messages than it reports";
-                return recheck(reason::WAITING_UPSTREAM, detail.into());
+                return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
             }
             if first.is_some() {
                 // Upstream has older messages, so retention has not removed these.
-                return Continue(self.upstream_lacks(checkpoint, records, asked));
+                return Continue(self.outcome_for_missing_offset(checkpoint, records, asked));
             }
         }
         Continue(self.compare_with_saved(checkpoint, history.topic()))
@@ -340,27 +355,29 @@ impl Comparison {
 
     /// The outcome when upstream has no message at `offset`, although the destination has a copy of
     /// one.
-    fn upstream_lacks(
+    fn outcome_for_missing_offset(
         &self,
         checkpoint: &MirrorCheckpoint,
         records: &[Record],
         offset: u64,
     ) -> ComparisonOutcome {
         let detail = format!("upstream skips offset {offset}, which the destination has a copy of");
-        self.blame_difference(checkpoint, records, offset, detail)
+        self.decide_which_side_changed(checkpoint, records, offset, detail)
     }
 
     /// Decides which side has changed. It is upstream if the destination still has the message that
     /// was saved as the last one, while upstream has another message or none in its place. Messages
     /// below upstream offset `from` may be missing because of retention.
-    fn blame_difference(
+    fn decide_which_side_changed(
         &self,
         checkpoint: &MirrorCheckpoint,
         records: &[Record],
         from: u64,
         why: String,
     ) -> ComparisonOutcome {
-        let Some(saved) = checkpoint.entry().last else { return ComparisonOutcome::Diverged(why) };
+        let Some(saved) = checkpoint.state_entry().last else {
+            return ComparisonOutcome::Diverged(why);
+        };
         let is_copy = |(at, seen): &(u64, Fingerprint)| {
             checkpoint.map().downstream(saved.offset) == Some(*at) && *seen == saved.fingerprint
         };
@@ -379,26 +396,26 @@ impl Comparison {
     /// Handles an upstream log that ends below the messages that the destination has. The server
     /// may be starting or lagging, so the feed waits for `reset_grace` before it concludes that
     /// data was lost.
-    fn upstream_is_short(
+    fn handle_short_upstream_log(
         &self,
         checkpoint: &MirrorCheckpoint,
         history: &mut UpstreamHistory,
         ctx: &Ctx<'_>,
         log_end: u64,
     ) -> Flow<ComparisonOutcome> {
-        let since = history.short_since(ctx.now.mono);
+        let since = history.log_too_short_since(ctx.now.mono);
         let detail = format!(
             "the upstream log ends at offset {log_end}, but messages were copied up to {}",
-            self.position
+            self.upstream_end_offset
         );
-        let (reason, detail) = history.explain_lag(ctx, since, detail);
-        if history.is_short_within_grace(ctx.now.mono) || history.may_lag(ctx) {
-            return recheck(reason, detail);
+        let (reason, detail) = history.describe_lagging_node(ctx, since, detail);
+        if history.is_short_within_grace(ctx.now.mono) || history.may_be_lagging_follower(ctx) {
+            return report_and_recheck(reason, detail);
         }
         // If the comparison has only assumed a hole, it is repeated without the hole, and
         // upstream's log will still be too short. Keep the timer, so that the feed does not wait
         // for `reset_grace` twice.
-        if !self.is_tentative() {
+        if !self.assumes_unconfirmed_hole() {
             history.forget_short_log();
         }
         // If upstream has everything up to the saved position, it has lost nothing, and the extra
@@ -418,25 +435,32 @@ impl Comparison {
         checkpoint: &mut MirrorCheckpoint,
         upstream: &TopicName,
     ) -> ComparisonOutcome {
-        let Some((at, saved)) = saved_copy(checkpoint).filter(|(at, _)| *at < self.end) else {
+        let Some((at, saved)) =
+            last_copied_message(checkpoint).filter(|(at, _)| *at < self.compared_end_offset)
+        else {
             let detail =
                 "no message is left to compare; the mirror relies on the saved offset mapping";
             checkpoint.record_error(format!("{upstream}: {detail}"));
             return ComparisonOutcome::Equal(None);
         };
-        if let Some(seen) = self.seen_at(at) {
+        if let Some(seen) = self.destination_fingerprint_at(at) {
             return self.outcome_for_saved(at, seen == saved);
         }
-        ComparisonOutcome::Poll(PartitionQuery::one(Purpose::CompareSaved, PollFrom::Offset(at)))
+        ComparisonOutcome::Poll(PartitionQuery::single_message(
+            RequestPurpose::CompareSaved,
+            PollFrom::Offset(at),
+        ))
     }
 
     /// Handles the destination's message that should match the saved fingerprint.
-    fn handle_saved(
+    fn check_saved_fingerprint(
         &self,
         checkpoint: &mut MirrorCheckpoint,
         records: &[Record],
     ) -> ComparisonOutcome {
-        let Some((at, saved)) = saved_copy(checkpoint) else { return ComparisonOutcome::Repeat };
+        let Some((at, saved)) = last_copied_message(checkpoint) else {
+            return ComparisonOutcome::Repeat;
+        };
         if let Some(seen) =
             records.iter().flat_map(Record::messages).find(|message| message.offset == at)
         {
@@ -451,7 +475,10 @@ impl Comparison {
 
     fn outcome_for_saved(&self, at: u64, is_equal: bool) -> ComparisonOutcome {
         if is_equal {
-            let last = self.destination_tail.last().filter(|(offset, _)| *offset + 1 == self.end);
+            let last = self
+                .destination_tail
+                .last()
+                .filter(|(offset, _)| *offset + 1 == self.compared_end_offset);
             return ComparisonOutcome::Equal(last.map(|(_, seen)| *seen));
         }
         ComparisonOutcome::Diverged(format!(
@@ -459,24 +486,25 @@ impl Comparison {
         ))
     }
 
-    fn seen_at(&self, at: u64) -> Option<Fingerprint> {
+    fn destination_fingerprint_at(&self, at: u64) -> Option<Fingerprint> {
         self.destination_tail.iter().find(|(offset, _)| *offset == at).map(|(_, seen)| *seen)
     }
 
-    fn not_ready(&self) -> Flow<ComparisonOutcome> {
-        let detail = format!("the destination returned nothing below its end {}", self.end);
+    fn retry_destination_not_ready(&self) -> Flow<ComparisonOutcome> {
+        let detail =
+            format!("the destination returned nothing below its end {}", self.compared_end_offset);
         retry_later(reason::DESTINATION_NOT_READY, detail)
     }
 }
 
 /// The destination offset and the fingerprint of the last message that was copied.
-fn saved_copy(checkpoint: &MirrorCheckpoint) -> Option<(u64, Fingerprint)> {
-    let last = checkpoint.entry().last?;
+fn last_copied_message(checkpoint: &MirrorCheckpoint) -> Option<(u64, Fingerprint)> {
+    let last = checkpoint.state_entry().last?;
     Some((checkpoint.map().downstream(last.offset)?, last.fingerprint))
 }
 
 /// Bytes of payload and headers of the last message that was copied.
 pub(super) fn last_message_len(checkpoint: &MirrorCheckpoint) -> u64 {
-    let last = checkpoint.entry().last.map(|last| last.fingerprint);
+    let last = checkpoint.state_entry().last.map(|last| last.fingerprint);
     last.map_or(0, |last| u64::from(last.payload_len) + u64::from(last.headers_len))
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use twox_hash::XxHash3_128;
 
 use super::bad_record::{BadRecordCause, PendingSkip};
-use super::parts::FeedParts;
+use super::parts::MirrorFeedComponents;
 use crate::batch::TopicName;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::record::{Message, build_record, encode_header};
@@ -22,9 +22,9 @@ use crate::iggy_wire::{MessageView, Relay, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::shard::cluster::nodes::{Nodes, next_after};
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{Reach, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Reach, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 
 /// Every this many sends without a reply, the dead letter holds only a description of the message.
 /// If that gets no reply either, the dead-letter topic is at fault and not the content, so the next
@@ -63,65 +63,68 @@ enum DeadLetterStep {
 struct LetterAttempts {
     offset: u64,
     /// The fullest form of the message that the dead-letter topic has not refused.
-    content: LetterContent,
+    fullest_allowed_content: LetterContent,
     /// The form of the message that the latest send held.
-    sent: LetterContent,
+    last_sent_content: LetterContent,
     /// Consecutive sends without an answer.
     unanswered_sends: u32,
 }
 
 #[derive(Debug)]
-pub(super) struct DeadLetters {
+pub(super) struct DeadLetterWriter {
     topic: TopicName,
-    letter: LetterAttempts,
+    current_attempts: LetterAttempts,
     step: DeadLetterStep,
-    in_flight: Option<ConnId>,
+    conn_awaiting_reply: Option<ConnId>,
     /// Whether this attempt has already asked the server to create the dead-letter topic.
-    has_created: bool,
+    has_requested_topic_creation: bool,
     /// The node to use in place of the feed's own, with its index in [`Nodes::to_try`].
-    node: Option<(usize, Arc<str>)>,
+    alternative_node: Option<(usize, Arc<str>)>,
 }
 
-impl DeadLetters {
-    pub fn new(topic: TopicName) -> DeadLetters {
-        DeadLetters {
+impl DeadLetterWriter {
+    pub fn new(topic: TopicName) -> DeadLetterWriter {
+        DeadLetterWriter {
             topic,
-            letter: LetterAttempts::default(),
+            current_attempts: LetterAttempts::default(),
             step: DeadLetterStep::Send,
-            in_flight: None,
-            has_created: false,
-            node: None,
+            conn_awaiting_reply: None,
+            has_requested_topic_creation: false,
+            alternative_node: None,
         }
     }
 
     /// Forgets the request in flight, so that the next attempt starts from the beginning.
     pub fn abandon(&mut self) {
-        self.step =
-            if self.node.is_some() { DeadLetterStep::IdentifyNode } else { DeadLetterStep::Send };
-        self.in_flight = None;
-        self.has_created = false;
+        self.step = if self.alternative_node.is_some() {
+            DeadLetterStep::IdentifyNode
+        } else {
+            DeadLetterStep::Send
+        };
+        self.conn_awaiting_reply = None;
+        self.has_requested_topic_creation = false;
     }
 
     pub fn turn(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         pending_skip: &PendingSkip,
     ) -> DeadLetterProgress {
-        if self.in_flight.is_some() {
+        if self.conn_awaiting_reply.is_some() {
             return DeadLetterProgress::Pending;
         }
-        if self.letter.offset != pending_skip.offset {
-            self.letter =
+        if self.current_attempts.offset != pending_skip.offset {
+            self.current_attempts =
                 LetterAttempts { offset: pending_skip.offset, ..LetterAttempts::default() };
         }
-        let conn = match &self.node {
-            Some((_, node)) => parts.destination.leader_mut().visit(ctx, node),
+        let conn = match &self.alternative_node {
+            Some((_, node)) => parts.destination.leader_mut().connect_to_other_node(ctx, node),
             None => parts.destination.conn(),
         };
         match ctx.conns.reach(conn, ctx.now.mono) {
             Reach::Up => {}
-            Reach::Failed(why) if self.node.is_some() => {
+            Reach::Failed(why) if self.alternative_node.is_some() => {
                 return self.try_next_node(parts, ctx, &why);
             }
             Reach::Soon | Reach::Failed(_) => return DeadLetterProgress::Pending,
@@ -131,47 +134,53 @@ impl DeadLetters {
             DeadLetterStep::IdentifyNode if !parts.buffers.borrow_for_lookup(ctx) => {
                 return DeadLetterProgress::Pending;
             }
-            DeadLetterStep::IdentifyNode => (look_up(&parts.config.topic.downstream), TOPIC_REPLY),
+            DeadLetterStep::IdentifyNode => {
+                (topic_lookup_request(&parts.config.topic.downstream), MAX_TOPIC_REPLY_BYTES)
+            }
             DeadLetterStep::CreateStream => (Request::CreateStream { stream }, RESERVE_LEAST),
             DeadLetterStep::CreateTopic => {
                 let (partitions, options) = (1, Vec::new());
                 (Request::CreateTopic { stream, topic, partitions, options }, RESERVE_LEAST)
             }
             DeadLetterStep::Send => {
-                let Some(record) = self.letter.record(parts, ctx.now.wall.0, pending_skip) else {
+                let Some(record) =
+                    self.current_attempts.build_letter_record(parts, ctx.now.wall.0, pending_skip)
+                else {
                     return DeadLetterProgress::NeedsMessage;
                 };
                 (Request::Send { stream, topic, to: SendTo::Balanced, record }, RESERVE_LEAST)
             }
         };
-        self.in_flight = Some(conn);
-        parts.request_at(ctx, conn, request, Purpose::Send, limit);
+        self.conn_awaiting_reply = Some(conn);
+        parts.request_on_conn(ctx, conn, request, RequestPurpose::Send, limit);
         DeadLetterProgress::Pending
     }
 
     pub fn handle_reply(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         reply: Result<Reply, Failure>,
     ) -> DeadLetterProgress {
-        let Some(conn) = self.in_flight.take() else { return DeadLetterProgress::Pending };
+        let Some(conn) = self.conn_awaiting_reply.take() else {
+            return DeadLetterProgress::Pending;
+        };
         let refusal = match reply {
             Err(Failure::Refused(code)) => Some(ServerError { code }),
             _ => None,
         };
         let next = match (self.step, reply, refusal) {
             (_, _, Some(error)) if error.is_unauthenticated() => {
-                ctx.conns.close_slot(conn, ctx.out);
-                return self.failed(&error.to_string());
+                ctx.conns.close_slot(conn, ctx.outputs);
+                return self.failure_with_detail(&error.to_string());
             }
             (_, _, Some(error)) if error.is_not_accepted() => {
                 return self.try_next_node(parts, ctx, &error.to_string());
             }
             (DeadLetterStep::IdentifyNode, Ok(Reply::Topic(Some(info))), _)
-                if info.created_at == parts.checkpoint.entry().downstream_created_at =>
+                if info.created_at == parts.checkpoint.state_entry().downstream_created_at =>
             {
-                parts.buffers.return_loan(ctx);
+                parts.buffers.return_query_memory(ctx);
                 DeadLetterStep::Send
             }
             (DeadLetterStep::IdentifyNode, ..) => {
@@ -189,45 +198,54 @@ impl DeadLetters {
                 DeadLetterStep::Send
             }
             (DeadLetterStep::CreateTopic, _, Some(error)) => {
-                return self.failed(&format!("it cannot be created: {error}"));
+                return self.failure_with_detail(&format!("it cannot be created: {error}"));
             }
             (DeadLetterStep::Send, Ok(Reply::Sent { base_offset: Some(_) }), _) => {
-                self.letter = LetterAttempts::default();
+                self.current_attempts = LetterAttempts::default();
                 return DeadLetterProgress::Stored;
             }
             (DeadLetterStep::Send, _, Some(error)) => return self.handle_refusal(parts, error),
             (step, ..) => {
-                self.letter.unanswered_sends += u32::from(step == DeadLetterStep::Send);
-                ctx.conns.close_slot(conn, ctx.out);
-                return self.failed("no answer");
+                self.current_attempts.unanswered_sends += u32::from(step == DeadLetterStep::Send);
+                ctx.conns.close_slot(conn, ctx.outputs);
+                return self.failure_with_detail("no answer");
             }
         };
         self.step = next;
         DeadLetterProgress::Pending
     }
 
-    fn handle_refusal(&mut self, parts: &FeedParts, error: ServerError) -> DeadLetterProgress {
+    fn handle_refusal(
+        &mut self,
+        parts: &MirrorFeedComponents,
+        error: ServerError,
+    ) -> DeadLetterProgress {
         let blames_letter = error.is_bad_record() || error.is_too_large();
-        self.letter.unanswered_sends = 0;
-        match self.letter.sent {
-            LetterContent::Message if blames_letter => self.letter.content = LetterContent::Payload,
+        self.current_attempts.unanswered_sends = 0;
+        match self.current_attempts.last_sent_content {
+            LetterContent::Message if blames_letter => {
+                self.current_attempts.fullest_allowed_content = LetterContent::Payload
+            }
             LetterContent::Payload if blames_letter => {
-                self.letter.content = LetterContent::Description
+                self.current_attempts.fullest_allowed_content = LetterContent::Description
             }
-            _ if error.is_not_found() && parts.config.plan.auto_create && !self.has_created => {
+            _ if error.is_not_found()
+                && parts.config.plan.auto_create
+                && !self.has_requested_topic_creation =>
+            {
                 self.step = DeadLetterStep::CreateStream;
-                self.has_created = true;
+                self.has_requested_topic_creation = true;
             }
-            _ if error.is_not_found() => return self.failed("it does not exist"),
+            _ if error.is_not_found() => return self.failure_with_detail("it does not exist"),
             _ if error.is_unauthorized() => {
                 let lacking = Right::Send.lacking(&self.topic.stream, &self.topic.topic);
-                return self.failed(&lacking);
+                return self.failure_with_detail(&lacking);
             }
             _ => {
                 // This refusal is not caused by the message's content, so the next attempt sends
                 // the whole message again.
-                self.letter.content = LetterContent::Message;
-                return self.failed(&error.to_string());
+                self.current_attempts.fullest_allowed_content = LetterContent::Message;
+                return self.failure_with_detail(&error.to_string());
             }
         }
         DeadLetterProgress::Pending
@@ -235,18 +253,24 @@ impl DeadLetters {
 
     /// Reports the attempt as failed, and chooses another node for the next one if the cluster has
     /// several.
-    fn try_next_node(&mut self, parts: &FeedParts, ctx: &Ctx<'_>, why: &str) -> DeadLetterProgress {
+    fn try_next_node(
+        &mut self,
+        parts: &MirrorFeedComponents,
+        ctx: &Ctx<'_>,
+        why: &str,
+    ) -> DeadLetterProgress {
         let all = ctx.conns.nodes(parts.destination.conn()).map(Nodes::to_try).unwrap_or_default();
-        let last = self.node.take().map(|(index, _)| index);
+        let last = self.alternative_node.take().map(|(index, _)| index);
         let next = next_after(&all, last, |node| parts.destination.leader().can_reach(ctx, node));
-        self.node = next.filter(|_| all.len() > 1).map(|index| (index, all[index].clone()));
-        self.failed(why)
+        self.alternative_node =
+            next.filter(|_| all.len() > 1).map(|index| (index, all[index].clone()));
+        self.failure_with_detail(why)
     }
 
-    fn failed(&self, why: &str) -> DeadLetterProgress {
+    fn failure_with_detail(&self, why: &str) -> DeadLetterProgress {
         DeadLetterProgress::Failed(format!(
             "the bad message at upstream offset {} waits for the dead-letter topic {}: {why}",
-            self.letter.offset, self.topic
+            self.current_attempts.offset, self.topic
         ))
     }
 }
@@ -254,25 +278,34 @@ impl DeadLetters {
 impl LetterAttempts {
     /// The record for the next attempt, or `None` if it needs the message and that has not been
     /// read yet.
-    fn record(&mut self, parts: &FeedParts, now: u64, pending_skip: &PendingSkip) -> Option<Relay> {
+    fn build_letter_record(
+        &mut self,
+        parts: &MirrorFeedComponents,
+        now: u64,
+        pending_skip: &PendingSkip,
+    ) -> Option<Relay> {
         let is_storable =
             matches!(pending_skip.cause, BadRecordCause::Refused | BadRecordCause::Unanswered)
                 && self.unanswered_sends % MOST_UNANSWERED_SENDS != MOST_UNANSWERED_SENDS - 1;
-        self.sent = if is_storable { self.content } else { LetterContent::Description };
+        self.last_sent_content =
+            if is_storable { self.fullest_allowed_content } else { LetterContent::Description };
         let message = parts
             .destination
             .writer()
-            .first()
+            .first_queued_message()
             .filter(|message| message.offset == pending_skip.offset);
-        let (own_headers, payload) = match self.sent {
+        let (own_headers, payload) = match self.last_sent_content {
             LetterContent::Message => (message?.user_headers, message?.payload),
             LetterContent::Payload => (&[][..], message?.payload),
             LetterContent::Description => (&[][..], pending_skip.detail.as_bytes()),
         };
         let origin_timestamp = message.map_or(now, |message| message.origin_timestamp);
-        let user_headers =
-            &[own_headers, &headers(parts, pending_skip, self.sent, message)].concat();
-        let id = id(parts, pending_skip.offset);
+        let user_headers = &[
+            own_headers,
+            &dead_letter_headers(parts, pending_skip, self.last_sent_content, message),
+        ]
+        .concat();
+        let id = dead_letter_id(parts, pending_skip.offset);
         let letter = Message { id, origin_timestamp, payload, user_headers };
         Some(build_record(&[letter]).expect("one message that was polled is far below 4 GiB"))
     }
@@ -280,17 +313,17 @@ impl LetterAttempts {
 
 /// The message id of the dead letter. It is the same for every attempt, even after a restart, so
 /// that consumers can drop duplicates.
-fn id(parts: &FeedParts, offset: u64) -> u128 {
+fn dead_letter_id(parts: &MirrorFeedComponents, offset: u64) -> u128 {
     let (TopicName { stream, topic }, source) =
         (&parts.config.topic.upstream, &parts.config.plan.key);
     let (created_at, partition) =
-        (parts.checkpoint.entry().upstream_created_at, parts.config.partition);
+        (parts.checkpoint.state_entry().upstream_created_at, parts.config.partition);
     let place = format!("{source}\0{stream}\0{topic}\0{created_at}\0{partition}\0{offset}");
     XxHash3_128::oneshot(place.as_bytes())
 }
 
-fn headers(
-    parts: &FeedParts,
+fn dead_letter_headers(
+    parts: &MirrorFeedComponents,
     pending_skip: &PendingSkip,
     content: LetterContent,
     message: Option<MessageView<'_>>,

@@ -6,7 +6,7 @@
 //! because a send is too large; see [`crate::fanout::send_limit`].
 
 use super::leader::DestinationLeader;
-use super::parts::Transition;
+use super::parts::FeedTransition;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::fanout::dispatch::Writer;
@@ -20,21 +20,21 @@ use crate::status::{Condition, Status, reason};
 use crate::time::Millis;
 
 /// The first upstream offset of a batch, the offset after it, and its number of messages.
-type BatchExtent = (u64, u64, u32);
+type BatchOffsetsAndCount = (u64, u64, u32);
 
 /// A send that the destination had the chance to answer, but did not.
 pub(super) struct UnansweredSend {
-    pub batch: BatchExtent,
+    pub batch: BatchOffsetsAndCount,
     /// When the destination had last acked any feed of the source, at the time of this send.
-    pub acked_before: Option<Millis>,
+    pub previous_source_ack_at: Option<Millis>,
 }
 
 #[derive(Default)]
 struct LatestSend {
     frame_len: usize,
-    messages: u32,
+    message_count: u32,
     /// When the destination had last acked any feed of the source, at the time of this send.
-    acked_before: Option<Millis>,
+    previous_source_ack_at: Option<Millis>,
 }
 
 pub(super) struct Destination {
@@ -42,16 +42,16 @@ pub(super) struct Destination {
     writer: Writer,
     latest_send: LatestSend,
     /// The batch of a send whose outcome is unknown.
-    lost_batch: Option<BatchExtent>,
+    unknown_outcome_batch: Option<BatchOffsetsAndCount>,
     /// Whether the destination had the chance to answer the send whose outcome is unknown. If the
     /// connection ended for another reason, the missing reply is no evidence that a message is bad.
-    is_unanswered: bool,
+    was_send_left_unanswered: bool,
     /// The connection ended during the latest send, and the shard has not yet said why.
-    awaits_conn_error: bool,
+    awaits_disconnect_cause: bool,
     /// The recent connection resets that happened during a send.
-    resets: Resets,
+    conn_resets_during_sends: Resets,
     /// Whether the destination has accepted no send for a while.
-    is_outage: bool,
+    is_in_outage: bool,
     outage_backoff: Backoff,
 }
 
@@ -67,11 +67,11 @@ impl Destination {
             leader: DestinationLeader::new(dialer, ctx),
             writer: Writer::default(),
             latest_send: LatestSend::default(),
-            lost_batch: None,
-            is_unanswered: false,
-            awaits_conn_error: false,
-            resets: Resets::default(),
-            is_outage: false,
+            unknown_outcome_batch: None,
+            was_send_left_unanswered: false,
+            awaits_disconnect_cause: false,
+            conn_resets_during_sends: Resets::default(),
+            is_in_outage: false,
             outage_backoff: backoff.clone(),
         }
     }
@@ -99,12 +99,13 @@ impl Destination {
 
     /// Closes the connection. The shard opens a new one.
     pub fn close(&self, ctx: &mut Ctx<'_>) {
-        ctx.conns.close_slot(self.conn(), ctx.out);
+        ctx.conns.close_slot(self.conn(), ctx.outputs);
     }
 
     /// Records a send that is about to go out, in case it gets no reply.
     pub fn begin_send(&mut self, frame_len: usize, messages: u32, acked_before: Option<Millis>) {
-        self.latest_send = LatestSend { frame_len, messages, acked_before };
+        self.latest_send =
+            LatestSend { frame_len, message_count: messages, previous_source_ack_at: acked_before };
     }
 
     pub fn latest_frame_len(&self) -> usize {
@@ -114,10 +115,10 @@ impl Destination {
     /// Records that the latest send was acked, which shows that its size and its node are usable.
     pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>, source: &SourceKey) {
         let frame_len = self.latest_send.frame_len;
-        self.resets.handle_ack(frame_len);
+        self.conn_resets_during_sends.handle_ack(frame_len);
         if let Some((unusual, text)) = ctx.send_limit.handle_ack(frame_len) {
             let source = source.clone();
-            ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
+            ctx.outputs.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
         }
         self.leader.handle_accepted();
     }
@@ -130,9 +131,9 @@ impl Destination {
 
     /// Records that the node refused a send because it is not the partition's primary. Once it has
     /// refused for too long, an outage begins, and the result says where to try next.
-    pub fn handle_not_accepted(&mut self, ctx: &Ctx<'_>) -> Option<Transition> {
+    pub fn handle_not_accepted(&mut self, ctx: &Ctx<'_>) -> Option<FeedTransition> {
         let transition = self.leader.handle_refusal(ctx);
-        self.is_outage |= transition.is_some();
+        self.is_in_outage |= transition.is_some();
         transition
     }
 
@@ -143,67 +144,71 @@ impl Destination {
 
     /// Records that the connection ended before the reply to the latest send.
     pub fn handle_lost_reply(&mut self) {
-        self.awaits_conn_error = true;
+        self.awaits_disconnect_cause = true;
     }
 
     /// Gives up the send in flight, and closes its connection so that no send can follow it.
     pub fn abandon_send(&mut self, ctx: &mut Ctx<'_>, is_unanswered: bool) {
-        self.lost_batch = self.writer.outstanding();
-        self.is_unanswered = is_unanswered;
+        self.unknown_outcome_batch = self.writer.outstanding();
+        self.was_send_left_unanswered = is_unanswered;
         self.writer.lost();
         self.close(ctx);
     }
 
     pub fn has_lost_send(&self) -> bool {
-        self.lost_batch.is_some()
+        self.unknown_outcome_batch.is_some()
     }
 
     pub fn forget_lost_send(&mut self) {
-        self.lost_batch = None;
-        self.is_unanswered = false;
+        self.unknown_outcome_batch = None;
+        self.was_send_left_unanswered = false;
     }
 
     /// Forgets the lost send, now that the destination is known to end at upstream offset
     /// `position`. Returns the send if its messages may be the reason for the missing reply.
     pub fn resolve_lost_send(&mut self, position: u64) -> Option<UnansweredSend> {
-        let batch @ (first_offset, ..) = self.lost_batch.take()?;
+        let batch @ (first_offset, ..) = self.unknown_outcome_batch.take()?;
         if first_offset != position {
             // The send was appended, so its size was not at fault.
-            self.resets = Resets::default();
+            self.conn_resets_during_sends = Resets::default();
         }
-        let acked_before = self.latest_send.acked_before;
-        self.is_unanswered.then_some(UnansweredSend { batch, acked_before })
+        let acked_before = self.latest_send.previous_source_ack_at;
+        self.was_send_left_unanswered
+            .then_some(UnansweredSend { batch, previous_source_ack_at: acked_before })
     }
 
     /// If the destination reset the connection on a send that is too small to exceed any limit,
     /// counts that send as unanswered: its content may be the cause.
-    pub fn blame_small_send(&mut self, cause: &ConnFailure) {
+    pub fn count_small_send_unanswered(&mut self, cause: &ConnFailure) {
         let is_small = self.latest_send.frame_len <= SMALL_SEND;
-        self.is_unanswered |=
-            self.awaits_conn_error && is_small && matches!(cause, ConnFailure::Lost(_));
+        self.was_send_left_unanswered |=
+            self.awaits_disconnect_cause && is_small && matches!(cause, ConnFailure::Lost(_));
     }
 
     /// Handles the end of the connection. After a fault the feed returns to a configured address.
     /// Returns a status detail if the size of the latest send is the likely cause.
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
         let detail = self.count_reset(ctx, cause);
-        if cause.is_fault() {
-            self.leader.use_configured(ctx);
+        if cause.is_unintended_close() {
+            self.leader.use_configured_address(ctx);
         }
         detail
     }
 
     fn count_reset(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
         if cause.is_dial_failure() {
-            self.resets = Resets::default();
+            self.conn_resets_during_sends = Resets::default();
             ctx.send_limit.handle_outage();
         }
-        if !std::mem::take(&mut self.awaits_conn_error) || !matches!(cause, ConnFailure::Lost(_)) {
+        if !std::mem::take(&mut self.awaits_disconnect_cause)
+            || !matches!(cause, ConnFailure::Lost(_))
+        {
             return None;
         }
-        let LatestSend { frame_len, messages, .. } = self.latest_send;
-        self.resets.handle_reset(frame_len, messages);
-        let is_suspect = ctx.send_limit.handle_reset(ctx.now.mono, frame_len, &self.resets);
+        let LatestSend { frame_len, message_count: messages, .. } = self.latest_send;
+        self.conn_resets_during_sends.handle_reset(frame_len, messages);
+        let is_suspect =
+            ctx.send_limit.handle_reset(ctx.now.mono, frame_len, &self.conn_resets_during_sends);
         is_suspect.then(|| {
             format!("the destination closed the connection on a send of {frame_len} bytes")
         })
@@ -211,13 +216,18 @@ impl Destination {
 
     /// The frame size of a single message on which the destination keeps resetting the connection.
     pub fn refused_frame_len(&self) -> Option<usize> {
-        self.resets.refused_message()
+        self.conn_resets_during_sends.refused_message()
     }
 
     /// While the destination keeps resetting the connection on the message at `position`, returns a
     /// condition that says so in place of the feed's `own`. Otherwise the feed's status would
     /// alternate between connecting and resuming, and hide the cause.
-    pub fn explain_resets(&self, conns: &Conns, position: u64, own: Condition) -> Condition {
+    pub fn condition_for_conn_resets(
+        &self,
+        conns: &Conns,
+        position: u64,
+        own: Condition,
+    ) -> Condition {
         let Some(frame_len) = self.refused_frame_len() else { return own };
         let is_reset = own.reason == reason::DESTINATION_UNREACHABLE.code
             && matches!(conns.slot(self.conn()).down_cause, None | Some(ConnFailure::Lost(_)));
@@ -238,24 +248,24 @@ impl Destination {
     /// the message after it gets a send of its own.
     pub fn handle_skipped(&mut self, offset: u64, sends_next_alone: bool) {
         let next = offset + 1;
-        self.writer.isolate(next..next + u64::from(sends_next_alone), 1);
-        self.resets = Resets::default();
+        self.writer.limit_messages_per_send(next..next + u64::from(sends_next_alone), 1);
+        self.conn_resets_during_sends = Resets::default();
         self.end_outage();
     }
 
-    pub fn is_outage(&self) -> bool {
-        self.is_outage
+    pub fn is_in_outage(&self) -> bool {
+        self.is_in_outage
     }
 
     /// Begins or continues an outage, and returns when to try again. The delay grows each time.
     pub fn back_off(&mut self, ctx: &mut Ctx<'_>) -> Millis {
-        self.is_outage = true;
+        self.is_in_outage = true;
         ctx.now.mono + self.outage_backoff.failed(ctx.rng)
     }
 
     /// Ends the outage, and returns whether there was one.
     pub fn end_outage(&mut self) -> bool {
         self.outage_backoff.reset();
-        std::mem::take(&mut self.is_outage)
+        std::mem::take(&mut self.is_in_outage)
     }
 }

@@ -9,7 +9,7 @@ pub(crate) enum MirrorEvent {
     /// What the source's control file has saved for this partition: the offset at which its copy
     /// starts, and the cause and detail of a stop that is not resolved yet. The event is sent
     /// before the feed is added.
-    Recalled { start: Option<FixedStart>, stop: Option<(StopCause, String)> },
+    Recalled { start: Option<SavedStartOffset>, stop: Option<(StopCause, String)> },
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.
     LoopDetected(String),
@@ -34,15 +34,15 @@ pub(crate) enum MirrorEvent {
 /// The offset at which a copy begins. The control thread fixes and saves it when it first sees the
 /// upstream topic, so that `latest` does not move while the destination is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct FixedStart {
+pub(crate) struct SavedStartOffset {
     /// The creation time of the upstream topic that `offset` belongs to.
-    pub created_at: u64,
+    pub topic_created_at: u64,
     /// Everything below the offset was copied by Iggy's connector.
-    pub is_imported: bool,
+    pub is_from_iggy_connector: bool,
     /// Whether the offset was found from a time in `initial_offset`. The feed then treats it like a
     /// start that was saved for `latest`.
-    pub is_timed: bool,
+    pub is_from_timestamp: bool,
     pub offset: u64,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.
-    pub seen_at: u64,
+    pub fixed_at_micros: u64,
 }

@@ -11,14 +11,16 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::bottleneck::Awaited;
+use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
-use super::findings::ControlFindings;
-use super::parts::{FeedConfig, FeedParts, Flow, RECHECK_AFTER, Transition, retry_later};
+use super::findings::TopicLookupFindings;
+use super::parts::{
+    FeedConfig, FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
+};
 use super::poll::FeedPoller;
 use super::resume::Resume;
-use super::stop::OpenStop;
-use super::watch::Watched;
+use super::stop::UnresolvedStop;
+use super::watch::IdleFeedView;
 use super::{bad_record, send};
 use crate::batch::{FeedId, SourceKey};
 use crate::iggy_wire::Reply;
@@ -27,7 +29,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::{Purpose, Waiter};
+use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
 use crate::statefile::control::StopCause;
@@ -61,20 +63,20 @@ enum FeedStage {
 
 pub(crate) struct Feed {
     stage: FeedStage,
-    parts: FeedParts,
+    parts: MirrorFeedComponents,
     resume: Resume,
     poller: FeedPoller,
     /// The position in the latest state file that is on disk.
     durable_position: u64,
-    findings: ControlFindings,
+    control_findings: TopicLookupFindings,
     /// Set while a cutover of the feed's topic pauses it.
-    hold: Option<TopicHold>,
+    cutover_pause: Option<TopicHold>,
 }
 
 impl Feed {
     pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Feed {
         let resume = Resume::new(spec.downstream_created_at);
-        let parts = FeedParts::new(spec, ctx);
+        let parts = MirrorFeedComponents::new(spec, ctx);
         let durable_position = parts.checkpoint.position();
         Feed {
             stage: FeedStage::Waiting,
@@ -82,14 +84,14 @@ impl Feed {
             resume,
             poller: FeedPoller::default(),
             durable_position,
-            findings: ControlFindings::default(),
-            hold: None,
+            control_findings: TopicLookupFindings::default(),
+            cutover_pause: None,
         }
     }
 
     /// The feed's entry for the state file, or `None` until it has a position.
     pub fn entry(&self) -> Option<&FeedState> {
-        self.parts.checkpoint.started_entry()
+        self.parts.checkpoint.entry_with_position()
     }
 
     pub fn is_ended(&self) -> bool {
@@ -97,8 +99,8 @@ impl Feed {
     }
 
     /// Whether the feed has ended and has returned its memory.
-    pub fn is_released(&self) -> bool {
-        self.is_ended() && !self.parts.buffers.is_abandoned
+    pub fn has_ended_and_freed_memory(&self) -> bool {
+        self.is_ended() && !self.parts.buffers.is_release_pending
     }
 
     pub fn buffer_wait(&self) -> &BufferWait {
@@ -106,46 +108,49 @@ impl Feed {
     }
 
     /// Returns the view of this feed that the shard needs to check its idle topic for new messages.
-    pub fn watched(&mut self) -> Watched<'_> {
-        Watched { parts: &mut self.parts, is_copying: self.stage == FeedStage::Copying }
+    pub fn as_idle_feed_view(&mut self) -> IdleFeedView<'_> {
+        IdleFeedView { parts: &mut self.parts, is_copying: self.stage == FeedStage::Copying }
     }
 
     /// Does all the work that is possible without waiting. The pipeline calls this after each event
     /// for the feed, and when the feed's timer expires.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
         self.poller.buffer_wait.begin_turn();
-        let flow = self.findings.apply(&mut self.parts, ctx, self.stage == FeedStage::Copying);
-        self.apply(ctx, flow);
+        let flow =
+            self.control_findings.apply(&mut self.parts, ctx, self.stage == FeedStage::Copying);
+        self.apply_transition(ctx, flow);
         if let Some(rate) = self.parts.upstream.throttle_mut().new_rate.take() {
-            ctx.bucket.set_rate(ctx.now.mono, rate);
+            ctx.rate_limit_bucket.set_rate(ctx.now.mono, rate);
         }
         let flow = self.advance(ctx);
-        self.apply(ctx, flow);
-        self.parts.note_path_wait(ctx);
-        self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.is_starved());
+        self.apply_transition(ctx, flow);
+        self.parts.record_pacing_wait(ctx);
+        self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
             && !self.parts.destination.is_refusing()
             && !self.parts.bad_records.has_pending_skip();
         if is_settled
             || matches!(self.stage, FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended)
         {
-            self.parts.destination.leader_mut().end_visits(ctx);
+            self.parts.destination.leader_mut().release_other_node_conns(ctx);
         }
     }
 
     fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         match self.stage {
-            FeedStage::Closing(generation) if ctx.lane.reached(generation) => self.end(ctx),
+            FeedStage::Closing(generation) if ctx.commit_lane.reached(generation) => self.end(ctx),
             FeedStage::Closing(_) | FeedStage::Ended => {}
             _ if ctx.draining => self.drain(ctx),
-            _ if ctx.paused || self.hold.is_some() => self.pause(ctx),
-            FeedStage::BackingOff(until) if ctx.now.mono < until => ctx.wake(Some(until)),
+            _ if ctx.paused || self.cutover_pause.is_some() => self.pause(ctx),
+            FeedStage::BackingOff(until) if ctx.now.mono < until => {
+                ctx.request_turn_at(Some(until))
+            }
             FeedStage::Waiting | FeedStage::BackingOff(_) | FeedStage::Paused => {
                 self.begin_resume(ctx, ctx.now.mono)
             }
             FeedStage::Queued(since) => self.begin_resume(ctx, since),
             FeedStage::Resuming => self.resume.turn(&mut self.parts, ctx)?,
-            FeedStage::Saving(generation) if ctx.lane.reached(generation) => {
+            FeedStage::Saving(generation) if ctx.commit_lane.reached(generation) => {
                 self.stage = FeedStage::Copying;
                 self.parts.set_status(ctx, reason::RUNNING, "");
                 self.advance(ctx)?;
@@ -170,21 +175,21 @@ impl Feed {
     fn begin_resume(&mut self, ctx: &mut Ctx<'_>, asked_at: Millis) {
         self.stage = FeedStage::Waiting;
         let parts = &mut self.parts;
-        if parts.buffers.is_abandoned {
+        if parts.buffers.is_release_pending {
             return;
         }
         parts.destination.leader_mut().begin_resume(ctx);
         if !ctx.conns.is_up(parts.upstream.conn()) || !ctx.conns.is_up(parts.destination.conn()) {
             return;
         }
-        if let Some(until) = parts.settles_at(ctx) {
+        if let Some(until) = parts.lost_send_settles_at(ctx) {
             parts.set_status(
                 ctx,
                 reason::SETTLING,
                 "a send on a lost connection may still reach the destination",
             );
-            ctx.wake(Some(until));
-        } else if self.resume.needs_permit(parts) && !parts.buffers.has_permit() {
+            ctx.request_turn_at(Some(until));
+        } else if self.resume.needs_permit(parts) && !parts.buffers.has_oversize_permit() {
             parts.set_status(ctx, reason::RESUMING, "waiting for the buffer for large messages");
             parts.buffers.request_permit(ctx);
             self.stage = FeedStage::WaitingForPermit;
@@ -196,8 +201,8 @@ impl Feed {
             parts.set_status(ctx, reason::RESUMING, "");
             self.stage = FeedStage::Resuming;
             let flow = self.resume.begin(parts, ctx, asked_at);
-            ctx.wake(flow.is_break().then_some(ctx.now.mono));
-            self.apply(ctx, flow);
+            ctx.request_turn_at(flow.is_break().then_some(ctx.now.mono));
+            self.apply_transition(ctx, flow);
         }
     }
 
@@ -211,7 +216,7 @@ impl Feed {
         );
         if self.stage != FeedStage::Paused && !self.parts.destination.writer().is_waiting() {
             self.parts.checkpoint.pause(self.has_resumed());
-            self.leave(ctx, FeedStage::Paused);
+            self.leave_stage_for(ctx, FeedStage::Paused);
             self.restart_grace_periods(self.parts.upstream.conn());
             self.restart_grace_periods(self.parts.destination.conn());
         }
@@ -226,10 +231,11 @@ impl Feed {
             return;
         }
         let was_copying = self.has_resumed();
-        self.leave(ctx, FeedStage::Ended);
+        self.leave_stage_for(ctx, FeedStage::Ended);
         match self.entry() {
             Some(_) => {
-                self.stage = FeedStage::Closing(self.parts.checkpoint.close(ctx, was_copying))
+                self.stage =
+                    FeedStage::Closing(self.parts.checkpoint.request_final_save(ctx, was_copying))
             }
             None => self.end(ctx),
         }
@@ -245,57 +251,60 @@ impl Feed {
     }
 
     /// Carries out the transition in `flow`, if there is one.
-    fn apply(&mut self, ctx: &mut Ctx<'_>, flow: Flow) {
+    fn apply_transition(&mut self, ctx: &mut Ctx<'_>, flow: Flow) {
         let Break(transition) = flow else { return };
         let (parts, now) = (&mut self.parts, ctx.now.mono);
         match transition {
-            Transition::Resumed(end) => self.start_copying(ctx, end),
-            Transition::SaveBeforeSend => {
+            FeedTransition::Resumed(end) => self.start_copying(ctx, end),
+            FeedTransition::SaveBeforeSend => {
                 self.stage = FeedStage::Saving(parts.checkpoint.save_before_send(ctx))
             }
-            Transition::ResumeAgain => self.leave(ctx, FeedStage::Waiting),
-            Transition::MoveToNode(node) => {
-                self.leave(ctx, FeedStage::Waiting);
+            FeedTransition::ResumeAgain => self.leave_stage_for(ctx, FeedStage::Waiting),
+            FeedTransition::MoveToNode(node) => {
+                self.leave_stage_for(ctx, FeedStage::Waiting);
                 self.parts.destination.leader_mut().use_node(ctx, Some(&node));
             }
-            Transition::DestinationBehind(detail) => {
+            FeedTransition::DestinationBehind(detail) => {
                 self.resume.set_behind_detail(detail);
-                self.leave(ctx, FeedStage::Waiting);
+                self.leave_stage_for(ctx, FeedStage::Waiting);
             }
-            Transition::DestinationAhead(detail) => {
-                self.resume.ahead_detail = Some(detail);
-                self.leave(ctx, FeedStage::Waiting);
+            FeedTransition::DestinationAhead(detail) => {
+                self.resume.destination_ahead_detail = Some(detail);
+                self.leave_stage_for(ctx, FeedStage::Waiting);
             }
-            Transition::DestinationEmptied(detail) => {
-                self.resume.stop = Some(OpenStop::new(StopCause::DestinationLost, detail));
-                self.leave(ctx, FeedStage::Waiting);
+            FeedTransition::DestinationEmptied(detail) => {
+                self.resume.unresolved_stop =
+                    Some(UnresolvedStop::new(StopCause::DestinationLost, detail));
+                self.leave_stage_for(ctx, FeedStage::Waiting);
             }
-            Transition::Recheck => self.leave(ctx, FeedStage::BackingOff(now + RECHECK_AFTER)),
-            Transition::ReportAndRecheck(reason, detail) => {
+            FeedTransition::Recheck => {
+                self.leave_stage_for(ctx, FeedStage::BackingOff(now + RESUME_RECHECK_DELAY))
+            }
+            FeedTransition::ReportAndRecheck(reason, detail) => {
                 parts.set_status(ctx, reason, detail);
-                self.leave(ctx, FeedStage::BackingOff(now + RECHECK_AFTER));
+                self.leave_stage_for(ctx, FeedStage::BackingOff(now + RESUME_RECHECK_DELAY));
             }
-            Transition::RetryLater(reason, detail) => {
+            FeedTransition::RetryLater(reason, detail) => {
                 let until = now + parts.backoff.failed(ctx.rng);
                 self.leave_with_error(ctx, FeedStage::BackingOff(until), reason, detail);
             }
-            Transition::Relogin(conn, reason, detail) => {
-                self.apply(ctx, retry_later(reason, detail));
-                ctx.conns.close_slot(conn, ctx.out);
+            FeedTransition::Relogin(conn, reason, detail) => {
+                self.apply_transition(ctx, retry_later(reason, detail));
+                ctx.conns.close_slot(conn, ctx.outputs);
             }
-            Transition::BackOffForOutage => {
+            FeedTransition::BackOffForOutage => {
                 let until = parts.destination.back_off(ctx);
-                self.leave(ctx, FeedStage::BackingOff(until));
+                self.leave_stage_for(ctx, FeedStage::BackingOff(until));
             }
-            Transition::RecreateDestination => {
+            FeedTransition::RecreateDestination => {
                 parts.destination.leader_mut().restart_at_configured();
-                self.leave(ctx, FeedStage::Recreating);
+                self.leave_stage_for(ctx, FeedStage::Recreating);
                 let feed = self.parts.config.id;
-                ctx.out.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
+                ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
             }
-            Transition::Fail { reason, detail, cause } => {
+            FeedTransition::Fail { reason, detail, cause } => {
                 if let Some(cause) = cause {
-                    self.resume.stop = Some(OpenStop::new(cause, detail.clone()));
+                    self.resume.unresolved_stop = Some(UnresolvedStop::new(cause, detail.clone()));
                 }
                 self.leave_with_error(ctx, FeedStage::Ended, reason, detail);
                 self.parts.health.set_stop_cause(cause);
@@ -313,9 +322,9 @@ impl Feed {
         let parts = &mut self.parts;
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
-        parts.seek(parts.checkpoint.message_before());
+        parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
         parts.health.record_progress(ctx.now.mono);
-        parts.buffers.return_loan(ctx);
+        parts.buffers.return_query_memory(ctx);
         parts.buffers.release_permit(ctx);
         self.poller.start(parts.checkpoint.position());
         self.stage =
@@ -331,19 +340,19 @@ impl Feed {
     ) {
         self.parts.checkpoint.record_error(detail.clone());
         self.parts.set_status(ctx, reason, detail);
-        self.leave(ctx, next);
+        self.leave_stage_for(ctx, next);
     }
 
     /// Leaves the current stage for `next`. Queued records are dropped and requests in flight are
     /// abandoned, so the outcome of a send in flight becomes unknown.
-    fn leave(&mut self, ctx: &mut Ctx<'_>, next: FeedStage) {
+    fn leave_stage_for(&mut self, ctx: &mut Ctx<'_>, next: FeedStage) {
         if self.parts.destination.writer().is_waiting() {
-            send::abandon(&mut self.parts, ctx, false);
+            send::abandon_send(&mut self.parts, ctx, false);
         }
         self.parts.destination.writer_mut().clear_queue();
         self.parts.upstream.reader_mut().reconnected();
         self.poller.stop();
-        self.parts.bad_records.stop();
+        self.parts.bad_records.abandon_dead_letter();
         self.parts.abandon_requests(ctx);
         self.stage = next;
     }
@@ -366,57 +375,62 @@ impl Feed {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        waiter: Waiter,
+        waiter: RequestOrigin,
         reply: Option<Result<Reply, Failure>>,
     ) {
         let is_current = self.parts.end_request(waiter) && !self.is_ended();
         match waiter.purpose {
-            Purpose::Identity | Purpose::Earliest => self.parts.buffers.return_loan(ctx),
+            RequestPurpose::Identity | RequestPurpose::Earliest => {
+                self.parts.buffers.return_query_memory(ctx)
+            }
             // Only a copying feed returns its borrowed memory here. A resume needs it for its next
             // requests.
-            Purpose::UpstreamRoster if self.stage == FeedStage::Copying => {
-                self.poller.is_looking_up = false;
-                self.parts.buffers.return_loan(ctx);
+            RequestPurpose::UpstreamRoster if self.stage == FeedStage::Copying => {
+                self.poller.is_lookup_in_flight = false;
+                self.parts.buffers.return_query_memory(ctx);
             }
             _ => {}
         }
         if let Some(reply) = reply.filter(|_| is_current) {
-            let flow = self.dispatch(ctx, conn, waiter.purpose, reply);
-            self.apply(ctx, flow);
+            let flow = self.dispatch_reply(ctx, conn, waiter.purpose, reply);
+            self.apply_transition(ctx, flow);
         }
-        self.parts.release_abandoned(ctx);
+        self.parts.release_abandoned_memory(ctx);
     }
 
     /// Passes a reply to the step that requested it.
-    fn dispatch(
+    fn dispatch_reply(
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
+        use RequestPurpose::{DownstreamTopic, Earliest, Identity, UpstreamTopic};
         let Feed { parts, poller, resume, .. } = self;
         if reply.is_ok() {
             ctx.conns.proven(conn);
         }
-        if purpose == Purpose::Poll && poller.read_ahead.awaits_reply(ctx) {
+        if purpose == RequestPurpose::Poll && poller.read_ahead.is_reply_for_range(ctx) {
             poller.read_ahead.handle_reply(parts, ctx, conn, reply);
             return Continue(());
         }
         if reply.is_ok() && parts.rtt.handle_reply(purpose, ctx.now) {
             ctx.conns.near(conn);
         }
-        if let Some(cause) = ctx.conns.no_primary().filter(|_| purpose != Purpose::Vote) {
+        if let Some(cause) =
+            ctx.conns.unreachable_primary_cause().filter(|_| purpose != RequestPurpose::Vote)
+        {
             let (reason, detail) =
                 (parts.handle_primary_unreachable(conn, cause), cause.to_string());
             match purpose {
-                Purpose::Poll | Purpose::Earliest => {
+                RequestPurpose::Poll | Earliest => {
                     poller.handle_failure(parts, ctx, purpose, &Failure::TimedOut)?;
-                    parts.upstream.require_verification();
+                    parts.upstream.require_topic_lookup();
                     parts.set_status(ctx, reason, detail);
                     return Continue(());
                 }
-                Purpose::Send => parts.destination.writer_mut().put_back(),
+                RequestPurpose::Send => parts.destination.writer_mut().put_back(),
                 _ => {}
             }
             return retry_later(reason, detail);
@@ -428,26 +442,28 @@ impl Feed {
             parts.set_status(ctx, if is_copying { reason::RUNNING } else { reason::RESUMING }, "");
         }
         match (purpose, reply) {
-            (Purpose::Tail, reply) if parts.buffers.is_probing() => {
-                self.findings.handle_probe(parts, ctx, &reply)
+            (RequestPurpose::Tail, reply) if parts.buffers.is_checking_destination() => {
+                self.control_findings.handle_emptiness_check_reply(parts, ctx, &reply)
             }
-            (Purpose::Send, reply) if parts.bad_records.has_pending_skip() => {
+            (RequestPurpose::Send, reply) if parts.bad_records.has_pending_skip() => {
                 bad_record::handle_reply(parts, ctx, reply)
             }
-            (Purpose::Send, reply) => send::handle_reply(parts, ctx, reply),
-            (Purpose::Poll, Ok(Reply::Polled(polled))) => poller.handle_poll(parts, ctx, polled),
-            (Purpose::Earliest, Ok(Reply::Polled(polled))) => {
-                poller.handle_earliest(parts, ctx, &polled)
+            (RequestPurpose::Send, reply) => send::handle_reply(parts, ctx, reply),
+            (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
+                poller.handle_poll(parts, ctx, polled)
             }
-            (Purpose::Identity, Ok(Reply::Topic(info))) => {
+            (Earliest, Ok(Reply::Polled(polled))) => {
+                poller.handle_jump_query_reply(parts, ctx, &polled)
+            }
+            (Identity, Ok(Reply::Topic(info))) => {
                 let lookup = parts.share_lookup(ctx, purpose, info);
-                poller.handle_topic(parts, ctx, lookup.info.as_ref())
+                poller.handle_topic_lookup(parts, ctx, lookup.info.as_ref())
             }
-            (Purpose::UpstreamTopic | Purpose::DownstreamTopic, Ok(Reply::Topic(info))) => {
+            (UpstreamTopic | DownstreamTopic, Ok(Reply::Topic(info))) => {
                 let lookup = parts.share_lookup(ctx, purpose, info);
                 resume.handle_lookup(parts, ctx, purpose, lookup)
             }
-            (Purpose::Poll | Purpose::Earliest | Purpose::Identity, Err(failure)) => {
+            (RequestPurpose::Poll | Earliest | Identity, Err(failure)) => {
                 poller.handle_failure(parts, ctx, purpose, &failure)
             }
             (_, reply) => resume.handle_reply(parts, ctx, conn, purpose, reply),
@@ -461,20 +477,20 @@ impl Feed {
             && self.resume.awaits_roster()
             && conn == self.parts.destination.conn()
         {
-            let flow = self.resume.handle_failure(&mut self.parts, Purpose::Roster, failure);
-            self.apply(ctx, flow);
+            let flow = self.resume.handle_failure(&mut self.parts, RequestPurpose::Roster, failure);
+            self.apply_transition(ctx, flow);
         }
     }
 
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
-        self.parts.release_abandoned(ctx);
+        self.parts.release_abandoned_memory(ctx);
         if conn == self.parts.destination.conn() {
-            self.resume.purge.handle_conn_down(cause.is_fault());
+            self.resume.purge_detector.handle_conn_down(cause.is_unintended_close());
         }
         if self.is_ended() {
             return;
         }
-        let (is_up, is_fault) = (conn == self.parts.upstream.conn(), cause.is_fault());
+        let (is_up, is_fault) = (conn == self.parts.upstream.conn(), cause.is_unintended_close());
         if is_fault {
             self.parts.checkpoint.record_error(cause.to_string());
             self.restart_grace_periods(conn);
@@ -486,23 +502,23 @@ impl Feed {
         // Right after a gap the reader has no previous message by which a poll could show that the
         // log is unchanged. The feed then resumes, which compares the last copied messages.
         let needs_comparison = is_fault
-            && self.parts.checkpoint.entry().last.is_some()
+            && self.parts.checkpoint.state_entry().last.is_some()
             && self.parts.upstream.reader().last_read().is_none();
         if is_up && self.has_resumed() && !needs_comparison {
             // Only upstream is affected, so the queued records are still sent. The poll in flight
             // will be repeated.
-            ctx.budget.arrived(&mut self.parts.buffers.polls, 0, 0);
-            self.parts.buffers.return_loan(ctx);
+            ctx.budget.arrived(&mut self.parts.buffers.poll_reservation, 0, 0);
+            self.parts.buffers.return_query_memory(ctx);
             self.parts.buffers.release_unused_permit(ctx, false);
         } else if !matches!(self.stage, FeedStage::Closing(_) | FeedStage::BackingOff(_)) {
-            self.leave(ctx, FeedStage::Waiting);
+            self.leave_stage_for(ctx, FeedStage::Waiting);
         }
         let mut too_large = None;
         if conn == self.parts.destination.conn() {
             if cause.is_dial_failure() {
                 self.parts.bad_records.handle_outage();
             } else if self.parts.bad_records.may_skip {
-                self.parts.destination.blame_small_send(cause);
+                self.parts.destination.count_small_send_unanswered(cause);
             }
             too_large = self.parts.destination.handle_conn_down(ctx, cause);
             self.parts.rtt.forget_round_trip();
@@ -510,14 +526,14 @@ impl Feed {
         if let Some(detail) = too_large.filter(|_| !ctx.draining) {
             self.parts.set_status(ctx, reason::CONNECTING, detail.clone());
             if self.parts.destination.refused_frame_len().is_some() {
-                bad_record::handle_reset(&mut self.parts, detail);
+                bad_record::handle_conn_reset(&mut self.parts, detail);
                 // Back off, because each reset also interrupts the other feeds on this connection.
-                self.apply(ctx, Break(Transition::BackOffForOutage));
+                self.apply_transition(ctx, Break(FeedTransition::BackOffForOutage));
             }
         } else if is_fault && !ctx.draining {
             let silent =
                 if is_up { reason::UPSTREAM_UNREACHABLE } else { reason::DESTINATION_UNREACHABLE };
-            self.parts.set_status(ctx, cause.reason(silent), cause.to_string());
+            self.parts.set_status(ctx, cause.status_reason(silent), cause.to_string());
         }
     }
 
@@ -526,15 +542,22 @@ impl Feed {
             MirrorEvent::Recalled { start, stop } => {
                 let start = start.filter(|_| self.entry().is_none());
                 self.parts.upstream.history_mut().fixed_start = start;
-                self.resume.stop = stop.map(|(cause, detail)| OpenStop::new(cause, detail));
+                self.resume.unresolved_stop =
+                    stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
             }
-            MirrorEvent::LoopDetected(detail) => self.findings.loop_detail = Some(detail),
-            MirrorEvent::DestinationEmpty(partitions) => self.findings.empty = Some(partitions),
-            MirrorEvent::DestinationEnd(end) => self.findings.end = Some(end),
+            MirrorEvent::LoopDetected(detail) => {
+                self.control_findings.mirror_loop_detail = Some(detail)
+            }
+            MirrorEvent::DestinationEmpty(partitions) => {
+                self.control_findings.empty_topic_partition_count = Some(partitions)
+            }
+            MirrorEvent::DestinationEnd(end) => {
+                self.control_findings.destination_end_offset = Some(end)
+            }
             MirrorEvent::UpstreamDeleted(is_deleted) => {
-                self.parts.upstream.history_mut().is_deleted = is_deleted
+                self.parts.upstream.history_mut().is_topic_deleted = is_deleted
             }
-            MirrorEvent::Hold(hold) => self.hold = hold,
+            MirrorEvent::Hold(hold) => self.cutover_pause = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
                 self.poller.read_ahead.max_connections = connections;
                 self.parts.bad_records.set_policy(on_bad_record);
@@ -552,7 +575,7 @@ impl Feed {
         let can_poll =
             self.stage == FeedStage::Copying && ctx.conns.is_up(self.parts.upstream.conn());
         let can_use = (can_poll || self.stage == FeedStage::WaitingForPermit) && !ctx.draining;
-        if self.parts.buffers.handle_grant(ctx, can_use) && !can_poll {
+        if self.parts.buffers.handle_permit_granted(ctx, can_use) && !can_poll {
             self.stage = FeedStage::Waiting;
         }
     }
@@ -568,55 +591,55 @@ impl Feed {
         self.parts.backoff.reset();
         self.parts.destination.end_outage();
         self.parts.set_status(ctx, reason::CONNECTING, "");
-        self.leave(ctx, FeedStage::Waiting);
+        self.leave_stage_for(ctx, FeedStage::Waiting);
     }
 
-    /// Handles the control thread's answer to [`Transition::RecreateDestination`]. `refusal` says
-    /// why the topic was not created.
-    pub fn handle_recreated(&mut self, ctx: &mut Ctx<'_>, refusal: Option<String>) {
+    /// Handles the control thread's answer to [`FeedTransition::RecreateDestination`]. `refusal`
+    /// says why the topic was not created.
+    pub fn handle_destination_recreated(&mut self, ctx: &mut Ctx<'_>, refusal: Option<String>) {
         if self.stage == FeedStage::Recreating {
-            let retry = |why| Transition::RetryLater(reason::WAITING_DESTINATION, why);
-            self.apply(ctx, Break(refusal.map_or(Transition::ResumeAgain, retry)));
+            let retry = |why| FeedTransition::RetryLater(reason::WAITING_DESTINATION, why);
+            self.apply_transition(ctx, Break(refusal.map_or(FeedTransition::ResumeAgain, retry)));
         }
     }
 
     /// The destination topic is about to be created again. A send to the old topic must not land
     /// in the new one, so the feed abandons it and identifies the topic before the next send.
     pub fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
-        self.identify_destination(ctx);
+        self.recheck_destination_topic(ctx);
         let (feed, began_in) =
             (self.parts.config.id, self.entry().map(|entry| entry.downstream_created_at));
-        ctx.out.push(Output::ToControl(ShardMessage::DestinationReleased { feed, began_in }));
+        ctx.outputs.push(Output::ToControl(ShardMessage::DestinationReleased { feed, began_in }));
     }
 
     /// Resumes again if the control thread has seen another destination topic than the feed knows.
     /// `created_at` is 0 if it has seen none.
     pub fn handle_destination_seen(&mut self, ctx: &mut Ctx<'_>, created_at: u64) {
-        if self.resume.created_at() != created_at {
-            self.identify_destination(ctx);
+        if self.resume.destination_created_at() != created_at {
+            self.recheck_destination_topic(ctx);
         }
     }
 
-    fn identify_destination(&mut self, ctx: &mut Ctx<'_>) {
+    fn recheck_destination_topic(&mut self, ctx: &mut Ctx<'_>) {
         if !matches!(self.stage, FeedStage::Recreating | FeedStage::Closing(_) | FeedStage::Ended) {
             let restart = self.parts.destination.leader_mut().restart_at_configured();
-            self.apply(ctx, Break(restart));
+            self.apply_transition(ctx, Break(restart));
         }
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
     /// includes every message that upstream had then.
-    pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
+    pub fn source_and_lag_confirmed_at(&self) -> (&SourceKey, Option<Millis>) {
         // Nothing more is to be copied from a topic that was deleted or cut over.
-        let has_ended =
-            self.parts.upstream.history().is_deleted || self.hold == Some(TopicHold::CutOver);
+        let has_ended = self.parts.upstream.history().is_topic_deleted
+            || self.cutover_pause == Some(TopicHold::CutOver);
         let for_ever = has_ended.then_some(Millis::NEVER);
-        (&self.parts.config.plan.key, for_ever.or(self.parts.upstream.reader().end_as_of()))
+        (&self.parts.config.plan.key, for_ever.or(self.parts.upstream.reader().end_confirmed_at()))
     }
 
     /// What limits the feed's speed at this moment, or `None` unless it is copying a backlog.
-    pub fn awaited(&self) -> Option<Awaited> {
-        self.poller.awaited(&self.parts).filter(|_| self.stage == FeedStage::Copying)
+    pub fn wait_cause(&self) -> Option<FeedWaitCause> {
+        self.poller.wait_cause(&self.parts).filter(|_| self.stage == FeedStage::Copying)
     }
 
     /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
@@ -630,23 +653,31 @@ impl Feed {
     }
 
     pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {
-        let FeedParts { checkpoint, health, rtt, .. } = &self.parts;
+        let MirrorFeedComponents { checkpoint, health, rtt, .. } = &self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let reader = self.parts.upstream.reader();
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let (entry, position, end) =
-            (checkpoint.entry(), checkpoint.position(), reader.reported_end());
-        let own =
-            health.current_condition(now, plan, self.poller.waits_for(), checkpoint.last_error());
-        let own =
-            self.parts.upstream.history().adjust_condition(own, end.saturating_sub(position), now);
+            (checkpoint.state_entry(), checkpoint.position(), reader.reported_end());
+        let own = health.current_condition(
+            now,
+            plan,
+            self.poller.awaited_memory_name(),
+            checkpoint.last_error(),
+        );
+        let own = self.parts.upstream.history().condition_if_topic_deleted(
+            own,
+            end.saturating_sub(position),
+            now,
+        );
         let has_backlog = end > position || !reader.knows_end();
-        let is_throttled = has_backlog && self.parts.upstream.throttle().is_holding(now.mono);
+        let is_throttled =
+            has_backlog && self.parts.upstream.throttle().has_delayed_recently(now.mono);
         let own = own.or_note(reason::THROTTLED, || {
             is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
         });
         let own = own.or_note(reason::DESTINATION_EMPTY, || {
-            self.findings.empty_destination_detail(&self.parts, now)
+            self.control_findings.empty_destination_detail(&self.parts, now)
         });
         FeedSnapshot {
             id: self.parts.config.id,
@@ -654,7 +685,7 @@ impl Feed {
             upstream: topic.upstream.clone(),
             downstream: topic.downstream.clone(),
             partition: self.parts.config.partition,
-            condition: self.parts.destination.explain_resets(conns, position, own),
+            condition: self.parts.destination.condition_for_conn_resets(conns, position, own),
             knows_end: reader.knows_end(),
             upstream_end: end,
             position,
@@ -670,8 +701,8 @@ impl Feed {
             upstream_node: node(self.parts.upstream.conn()),
             downstream_node: node(self.parts.destination.conn()),
             foreign_nodes: self.parts.destination.leader().quarantine.shown(),
-            sends: rtt.sends,
-            sent_records: rtt.records,
+            sends: rtt.acked_send_count,
+            sent_records: rtt.acked_record_count,
             round_trip: rtt.min_round_trip(),
         }
     }

@@ -8,57 +8,65 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
-use super::compare::{COMPARE_BYTES, last_message_len};
-use super::parts::{FeedParts, Flow, RECHECK_AFTER, Transition, fail};
+use super::compare::{MAX_COMPARED_BYTES, last_message_len};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail};
 use super::send;
-use super::stop::OpenStop;
+use super::stop::UnresolvedStop;
 use crate::batch::TopicName;
 use crate::iggy_wire::{PollFrom, Reply, Request};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
 use crate::time::{Millis, Now};
 
 /// The reply limit, in bytes, of a poll that checks whether the destination is empty. The size of a
 /// message that the poll may return is added to it.
-const PROBE_REPLY: u64 = 4096;
+const EMPTINESS_CHECK_REPLY_BYTES: u64 = 4096;
 /// A poll that checks whether the destination is empty starts this many offsets beyond the expected
 /// end, so that it returns no message even if sends are appended meanwhile.
-const PROBE_DISTANCE: u64 = 1 << 32;
+const POLL_OFFSETS_BEYOND_END: u64 = 1 << 32;
 /// The offset to poll in order to learn a partition's end without reading a message, when no end is
 /// known.
-const BEYOND_ANY_END: u64 = 1 << 62;
+const OFFSET_BEYOND_ANY_END: u64 = 1 << 62;
 
 #[derive(Debug, Default)]
-pub(super) struct ControlFindings {
+pub(super) struct TopicLookupFindings {
     /// The topic's number of partitions, if a lookup has shown the destination as empty.
-    pub empty: Option<u32>,
+    pub empty_topic_partition_count: Option<u32>,
     /// The destination's end offset, if a lookup has shown one.
-    pub end: Option<u64>,
+    pub destination_end_offset: Option<u64>,
     /// The detail to stop with, if the upstream topic is itself a copy of the destination.
-    pub loop_detail: Option<String>,
+    pub mirror_loop_detail: Option<String>,
     /// With balanced partitions, the destination partitions that are yet to be checked for
     /// messages.
-    unprobed: Range<u32>,
-    emptiness: Option<Emptiness>,
+    unchecked_partitions: Range<u32>,
+    empty_destination_period: Option<EmptyDestinationPeriod>,
 }
 
 /// A period in which the destination topic has appeared empty, although messages were copied to it
 /// with balanced partitions.
 #[derive(Clone, Copy, Debug)]
-struct Emptiness {
-    since: Millis,
-    seen_at: Millis,
+struct EmptyDestinationPeriod {
+    first_seen_empty_at: Millis,
+    last_seen_empty_at: Millis,
     /// The feed's position, which has not moved during the period.
     position: u64,
 }
 
-impl ControlFindings {
+impl TopicLookupFindings {
     /// Acts on the findings that have arrived since the feed's last turn, and clears them.
-    pub fn apply(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, is_copying: bool) -> Flow {
-        let (empty, end, loop_detail) =
-            (self.empty.take(), self.end.take(), self.loop_detail.take());
+    pub fn apply(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        is_copying: bool,
+    ) -> Flow {
+        let (empty, end, loop_detail) = (
+            self.empty_topic_partition_count.take(),
+            self.destination_end_offset.take(),
+            self.mirror_loop_detail.take(),
+        );
         if let Some(detail) = loop_detail.filter(|_| !ctx.draining) {
             return fail(reason::ECHO, detail);
         }
@@ -66,41 +74,60 @@ impl ControlFindings {
             return Continue(());
         }
         let is_idle = parts.destination.writer().is_empty()
-            && parts.health.time_since_progress(ctx.now.mono) >= RECHECK_AFTER;
-        let expected_end =
-            parts.checkpoint.expected_end().filter(|expected_end| is_idle && *expected_end > 0);
+            && parts.health.time_since_progress(ctx.now.mono) >= RESUME_RECHECK_DELAY;
+        let expected_end = parts
+            .checkpoint
+            .expected_destination_end()
+            .filter(|expected_end| is_idle && *expected_end > 0);
         if let Some((expected_end, partitions)) = expected_end.zip(empty) {
-            self.check_empty(parts, ctx, expected_end, partitions)?;
+            self.verify_destination_empty(parts, ctx, expected_end, partitions)?;
         }
-        end.map_or(Continue(()), |end| send::check_end(parts, end))
+        end.map_or(Continue(()), |end| send::check_destination_end(parts, end))
     }
 
     /// The detail of [`reason::DESTINATION_EMPTY`], as long as lookups keep showing an empty
     /// destination.
-    pub fn empty_destination_detail(&self, parts: &FeedParts, now: Now) -> Option<String> {
-        let Emptiness { since, seen_at, .. } = self.emptiness(parts, now.mono)?;
-        let (name, copied) = (&parts.config.topic.downstream, parts.checkpoint.expected_end()?);
+    pub fn empty_destination_detail(
+        &self,
+        parts: &MirrorFeedComponents,
+        now: Now,
+    ) -> Option<String> {
+        let EmptyDestinationPeriod {
+            first_seen_empty_at: since, last_seen_empty_at: seen_at, ..
+        } = self.empty_destination_period(parts, now.mono)?;
+        let (name, copied) =
+            (&parts.config.topic.downstream, parts.checkpoint.expected_destination_end()?);
         // Require a second lookup, because a single one may not include a recent ack yet.
         (seen_at > since).then(|| {
             format!("destination {name} shows none of the {copied} messages that were copied")
         })
     }
 
-    fn emptiness(&self, parts: &FeedParts, now: Millis) -> Option<Emptiness> {
+    fn empty_destination_period(
+        &self,
+        parts: &MirrorFeedComponents,
+        now: Millis,
+    ) -> Option<EmptyDestinationPeriod> {
         let longest =
             2 * parts.config.plan.discovery_interval + parts.config.plan.to.request_timeout;
-        let is_current = |period: &Emptiness| now.since(period.seen_at) <= longest;
-        self.emptiness
+        let is_current =
+            |period: &EmptyDestinationPeriod| now.since(period.last_seen_empty_at) <= longest;
+        self.empty_destination_period
             .filter(is_current)
             .filter(|period| period.position == parts.checkpoint.position())
     }
 
     /// Records that the destination of a balanced copy shows no message, and returns since when it
     /// has shown none.
-    fn handle_emptiness(&mut self, parts: &FeedParts, now: Millis) -> Millis {
-        let since = self.emptiness(parts, now).map_or(now, |period| period.since);
-        self.emptiness =
-            Some(Emptiness { since, seen_at: now, position: parts.checkpoint.position() });
+    fn record_empty_destination(&mut self, parts: &MirrorFeedComponents, now: Millis) -> Millis {
+        let since = self
+            .empty_destination_period(parts, now)
+            .map_or(now, |period| period.first_seen_empty_at);
+        self.empty_destination_period = Some(EmptyDestinationPeriod {
+            first_seen_empty_at: since,
+            last_seen_empty_at: now,
+            position: parts.checkpoint.position(),
+        });
         since
     }
 
@@ -108,49 +135,55 @@ impl ControlFindings {
     /// so only a resume decides whether the copies are gone. A 0.10 node that has no replica of the
     /// partition always shows it as empty. There the feed first polls the partition's primary for
     /// its end offset, and goes on copying meanwhile.
-    fn check_empty(
+    fn verify_destination_empty(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         expected_end: u64,
         partitions: u32,
     ) -> Flow {
-        if !ctx.conns.counters_lag(parts.destination.conn()) {
-            if parts.config.is_balanced() {
-                self.handle_emptiness(parts, ctx.now.mono);
+        if !ctx.conns.may_topic_counts_lag(parts.destination.conn()) {
+            if parts.config.server_picks_partition() {
+                self.record_empty_destination(parts, ctx.now.mono);
             }
-            return Break(Transition::ResumeAgain);
+            return Break(FeedTransition::ResumeAgain);
         }
         if !ctx.conns.is_up(parts.destination.conn()) {
             return Continue(());
         }
         // With balanced partitions the feed writes to all of them, so it checks one after the
         // other.
-        if parts.config.is_balanced() {
-            if !parts.buffers.is_probing() {
-                self.unprobed = 0..partitions;
-                self.probe_next(parts, ctx);
+        if parts.config.server_picks_partition() {
+            if !parts.buffers.is_checking_destination() {
+                self.unchecked_partitions = 0..partitions;
+                self.check_next_partition(parts, ctx);
             }
             return Continue(());
         }
         // A poll beyond the end returns only the last offset. That is 0 both for an empty log and
         // for a single message, so a single message is read instead.
-        let (from, message) = match parts.checkpoint.entry().last {
+        let (from, message) = match parts.checkpoint.state_entry().last {
             _ if expected_end > 1 => {
-                (PollFrom::Offset(expected_end.saturating_add(PROBE_DISTANCE)), 0)
+                (PollFrom::Offset(expected_end.saturating_add(POLL_OFFSETS_BEYOND_END)), 0)
             }
             Some(_) => (PollFrom::First, last_message_len(&parts.checkpoint)),
-            None => (PollFrom::First, COMPARE_BYTES),
+            None => (PollFrom::First, MAX_COMPARED_BYTES),
         };
-        if message > COMPARE_BYTES {
+        if message > MAX_COMPARED_BYTES {
             // Only a resume can get the oversize permit that this message needs.
-            return Break(Transition::ResumeAgain);
+            return Break(FeedTransition::ResumeAgain);
         }
-        if parts.buffers.begin_probe(ctx, message + PROBE_REPLY) {
-            parts.poll_with_limit(ctx, Purpose::Tail, from, 1, message + PROBE_REPLY);
+        if parts.buffers.begin_destination_check(ctx, message + EMPTINESS_CHECK_REPLY_BYTES) {
+            parts.poll_with_limit(
+                ctx,
+                RequestPurpose::Tail,
+                from,
+                1,
+                message + EMPTINESS_CHECK_REPLY_BYTES,
+            );
         } else {
-            self.empty = Some(partitions);
-            ctx.wake(Some(ctx.now.mono + RECHECK_AFTER));
+            self.empty_topic_partition_count = Some(partitions);
+            ctx.request_turn_at(Some(ctx.now.mono + RESUME_RECHECK_DELAY));
         }
         Continue(())
     }
@@ -158,14 +191,14 @@ impl ControlFindings {
     /// Polls the next destination partition of a balanced copy to see whether it is empty. If there
     /// is no memory for the reply, the next lookup starts the checks again from the first
     /// partition.
-    fn probe_next(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
-        if let Some(partition) = self.unprobed.next()
-            && parts.buffers.begin_probe(ctx, PROBE_REPLY)
+    fn check_next_partition(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        if let Some(partition) = self.unchecked_partitions.next()
+            && parts.buffers.begin_destination_check(ctx, EMPTINESS_CHECK_REPLY_BYTES)
         {
             let TopicName { stream, topic } = parts.config.topic.downstream.clone();
-            let from = PollFrom::Offset(BEYOND_ANY_END);
+            let from = PollFrom::Offset(OFFSET_BEYOND_ANY_END);
             let poll = Request::Poll { stream, topic, partition, from, count: 1 };
-            parts.request(ctx, poll, Purpose::Tail, PROBE_REPLY);
+            parts.request(ctx, poll, RequestPurpose::Tail, EMPTINESS_CHECK_REPLY_BYTES);
         }
     }
 
@@ -173,23 +206,25 @@ impl ControlFindings {
     /// done if the partition has had messages, or if a send is pending, because its ack will show
     /// the end offset. Otherwise the feed resumes or, with balanced partitions, checks the next
     /// partition.
-    pub fn handle_probe(
+    pub fn handle_emptiness_check_reply(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         reply: &Result<Reply, Failure>,
     ) -> Flow {
-        parts.buffers.end_probe(ctx);
+        parts.buffers.end_destination_check(ctx);
         let has_end = match reply {
             Ok(Reply::Polled(polled)) => polled.count > 0 || polled.current_offset > 0,
             _ => false,
         };
         match has_end || !parts.destination.writer().is_empty() {
-            true => self.emptiness = None,
-            false if !parts.config.is_balanced() => return Break(Transition::ResumeAgain),
+            true => self.empty_destination_period = None,
+            false if !parts.config.server_picks_partition() => {
+                return Break(FeedTransition::ResumeAgain);
+            }
             false if reply.is_err() => {}
-            false if !self.unprobed.is_empty() => self.probe_next(parts, ctx),
-            false => return self.handle_no_end(parts, ctx.now.mono),
+            false if !self.unchecked_partitions.is_empty() => self.check_next_partition(parts, ctx),
+            false => return self.handle_all_partitions_empty(parts, ctx.now.mono),
         }
         Continue(())
     }
@@ -197,12 +232,15 @@ impl ControlFindings {
     /// Handles a balanced copy whose partitions all report offset 0, and so have had at most one
     /// message each. A server that is starting reports the same, so the copies count as lost only
     /// after `reset_grace`.
-    fn handle_no_end(&mut self, parts: &FeedParts, now: Millis) -> Flow {
-        let (since, copied) = (self.handle_emptiness(parts, now), parts.checkpoint.expected_end());
-        let lost = copied.filter(|copied| *copied > u64::from(self.unprobed.end));
+    fn handle_all_partitions_empty(&mut self, parts: &MirrorFeedComponents, now: Millis) -> Flow {
+        let (since, copied) = (
+            self.record_empty_destination(parts, now),
+            parts.checkpoint.expected_destination_end(),
+        );
+        let lost = copied.filter(|copied| *copied > u64::from(self.unchecked_partitions.end));
         match lost.filter(|_| now.since(since) >= parts.config.plan.reset_grace) {
-            Some(copied) => Break(Transition::DestinationEmptied(
-                OpenStop::purged(&parts.config, copied).detail,
+            Some(copied) => Break(FeedTransition::DestinationEmptied(
+                UnresolvedStop::for_purged_destination(&parts.config, copied).detail,
             )),
             None => Continue(()),
         }

@@ -13,7 +13,9 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::parts::{FeedParts, Flow, PartitionQuery, Transition, describe_offset, fail};
+use super::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_offset, fail,
+};
 use super::poll::reject_reply;
 use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
@@ -21,13 +23,13 @@ use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::ingest::holes::is_first_after_crash;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
 
 /// The next poll to send in order to find out why upstream returned a higher offset than was
 /// requested.
 #[derive(Clone, Copy, Debug, Default)]
-enum JumpQuery {
+enum OffsetJumpQuery {
     /// The first message of the log.
     #[default]
     Earliest,
@@ -42,7 +44,7 @@ enum JumpQuery {
 /// The offset at which the copy continues after a jump, and whether the offsets before it are a gap
 /// or a hole.
 #[derive(Clone, Copy, Debug)]
-enum ExplainedJump {
+enum ExplainedOffsetJump {
     Gap(u64),
     Hole(u64),
 }
@@ -51,50 +53,50 @@ enum ExplainedJump {
 pub(super) struct GapDetector {
     /// The unexpectedly high offset that a poll returned, until further polls show whether the
     /// offsets before it are a gap or a hole.
-    jump: Option<u64>,
-    query: JumpQuery,
+    unexplained_jump_offset: Option<u64>,
+    query: OffsetJumpQuery,
     is_querying: bool,
     /// Where the log begins, once a query has shown that.
-    earliest: u64,
+    log_start_offset: u64,
     /// The cursor at which a gap was seen once. It is accepted only if a new connection shows it
     /// too.
-    seen_at: Option<u64>,
+    unconfirmed_gap_cursor: Option<u64>,
     /// The gap or hole that was found. The position moves past it only once every message before it
     /// has been acked.
-    skip: Option<ExplainedJump>,
+    jump_to_skip: Option<ExplainedOffsetJump>,
 }
 
 impl GapDetector {
-    pub fn has_jump(&self) -> bool {
-        self.jump.is_some()
+    pub fn has_unexplained_jump(&self) -> bool {
+        self.unexplained_jump_offset.is_some()
     }
 
-    pub fn has_gap(&self) -> bool {
-        self.skip.is_some()
+    pub fn has_offsets_to_skip(&self) -> bool {
+        self.jump_to_skip.is_some()
     }
 
-    pub fn set_jump(&mut self, jump: Option<u64>) {
-        self.jump = jump;
-        self.query = JumpQuery::Earliest;
+    pub fn set_unexplained_jump(&mut self, jump: Option<u64>) {
+        self.unexplained_jump_offset = jump;
+        self.query = OffsetJumpQuery::Earliest;
         self.is_querying = false;
     }
 
     pub fn forget_gap(&mut self) {
-        self.skip = None;
+        self.jump_to_skip = None;
     }
 
     /// Sends the next query, unless one is in flight or there is no memory for its reply.
-    pub fn query(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) {
+    pub fn query(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
         if !self.is_querying && parts.buffers.borrow_for_query(ctx) {
             self.is_querying = true;
             let from = match self.query {
-                JumpQuery::Earliest => PollFrom::First,
-                JumpQuery::Oldest(offset) | JumpQuery::Before(offset, _) => {
+                OffsetJumpQuery::Earliest => PollFrom::First,
+                OffsetJumpQuery::Oldest(offset) | OffsetJumpQuery::Before(offset, _) => {
                     PollFrom::Offset(offset)
                 }
-                JumpQuery::Again => PollFrom::Offset(parts.upstream.reader().cursor()),
+                OffsetJumpQuery::Again => PollFrom::Offset(parts.upstream.reader().cursor()),
             };
-            parts.query(ctx, PartitionQuery::one(Purpose::Earliest, from));
+            parts.send_query(ctx, PartitionQuery::single_message(RequestPurpose::Earliest, from));
         }
     }
 
@@ -102,11 +104,11 @@ impl GapDetector {
     /// last message that was read, which means another history.
     pub fn handle_reply(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow<Option<String>> {
-        let Some(found) = self.jump.take() else { return Continue(None) };
+        let Some(found) = self.unexplained_jump_offset.take() else { return Continue(None) };
         let records = match record::scan(&polled.records, Verify::FramingOnly) {
             Ok(records) => records,
             Err(error) => {
@@ -117,27 +119,27 @@ impl GapDetector {
         let message = records.iter().flat_map(Record::messages).next();
         let first = message.map(|message| message.offset);
         let (cursor, end) = (parts.upstream.reader().cursor(), end_of_empty_reply(polled));
-        let is_all_read =
-            parts.upstream.history().message_count() <= cursor.saturating_sub(self.earliest);
+        let is_all_read = parts.upstream.history().message_count()
+            <= cursor.saturating_sub(self.log_start_offset);
         match self.query {
-            JumpQuery::Earliest if first == Some(found) && has_lost_everything(parts, found) => {
+            OffsetJumpQuery::Earliest
+                if first == Some(found) && crash_lost_all_messages(parts, found) =>
+            {
                 return Continue(Some(format!(
                     "the log begins at offset {found} as after a crash, and retention cannot have \
                      removed the messages that were read below {cursor}"
                 )));
             }
-            JumpQuery::Earliest => self.handle_earliest(parts, ctx, found, first, end)?,
-            JumpQuery::Oldest(offset) if first == Some(offset) => {
+            OffsetJumpQuery::Earliest => self.handle_log_start(parts, ctx, found, first, end)?,
+            OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
                 let saved =
-                    parts.checkpoint.entry().last.map(|last| (last.offset, last.fingerprint));
+                    parts.checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
                 let last =
                     parts.upstream.reader().last_read().or(saved).filter(|(at, _)| *at >= offset);
-                self.continue_with(
-                    found,
-                    last.map_or(JumpQuery::Again, |(at, message)| JumpQuery::Before(at, message)),
-                );
+                let before = last.map(|(at, message)| OffsetJumpQuery::Before(at, message));
+                self.schedule_next_query(found, before.unwrap_or(OffsetJumpQuery::Again));
             }
-            JumpQuery::Before(offset, expected)
+            OffsetJumpQuery::Before(offset, expected)
                 if first.unwrap_or(end) >= offset && polled.current_offset > 0 =>
             {
                 if message.map(|message| (message.offset, fingerprint(&message)))
@@ -148,13 +150,13 @@ impl GapDetector {
                          {offset} is gone"
                     )));
                 }
-                self.continue_with(found, JumpQuery::Again);
+                self.schedule_next_query(found, OffsetJumpQuery::Again);
             }
-            JumpQuery::Again if first == Some(found) => {
-                self.skip = Some(ExplainedJump::Hole(found))
+            OffsetJumpQuery::Again if first == Some(found) => {
+                self.jump_to_skip = Some(ExplainedOffsetJump::Hole(found))
             }
-            JumpQuery::Again if first.is_none() && end == found && is_all_read => {
-                parts.upstream.reader_mut().ignore_end(end);
+            OffsetJumpQuery::Again if first.is_none() && end == found && is_all_read => {
+                parts.upstream.reader_mut().ignore_stale_end_offset(end);
             }
             _ => {
                 let why = format!(
@@ -168,15 +170,15 @@ impl GapDetector {
         Continue(None)
     }
 
-    fn continue_with(&mut self, found: u64, query: JumpQuery) {
-        self.jump = Some(found);
+    fn schedule_next_query(&mut self, found: u64, query: OffsetJumpQuery) {
+        self.unexplained_jump_offset = Some(found);
         self.query = query;
         self.is_querying = false;
     }
 
-    fn handle_earliest(
+    fn handle_log_start(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         found: u64,
         earliest: Option<u64>,
@@ -186,14 +188,14 @@ impl GapDetector {
             (parts.upstream.reader().cursor(), parts.upstream.history().message_count());
         let why = match earliest {
             Some(earliest) if earliest > cursor => {
-                return self.handle_expired(parts, ctx, earliest);
+                return self.handle_expired_offsets(parts, ctx, earliest);
             }
             None if counted > 0 => {
                 format!("a poll returned no message, but the partition reports {counted}")
             }
             // No message is left, so the log begins where it ends.
             None if found > cursor && end == found => {
-                return self.handle_expired(parts, ctx, found);
+                return self.handle_expired_offsets(parts, ctx, found);
             }
             // Retention has removed only the previous message, which the poll wanted to compare. Go
             // on without it.
@@ -202,8 +204,8 @@ impl GapDetector {
                 return Continue(());
             }
             Some(earliest) if earliest < cursor && found > cursor => {
-                self.earliest = earliest;
-                self.continue_with(found, JumpQuery::Oldest(earliest));
+                self.log_start_offset = earliest;
+                self.schedule_next_query(found, OffsetJumpQuery::Oldest(earliest));
                 return Continue(());
             }
             earliest => format!(
@@ -217,21 +219,26 @@ impl GapDetector {
     }
 
     /// Applies `on_offset_expired` to a log that begins at `earliest`, above the reader's cursor.
-    fn handle_expired(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>, earliest: u64) -> Flow {
+    fn handle_expired_offsets(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        earliest: u64,
+    ) -> Flow {
         let cursor = parts.upstream.reader().cursor();
-        if self.seen_at.replace(cursor) != Some(cursor) {
+        if self.unconfirmed_gap_cursor.replace(cursor) != Some(cursor) {
             parts.upstream.close(ctx);
             return Continue(());
         }
-        self.seen_at = None;
+        self.unconfirmed_gap_cursor = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if parts.upstream.history().has_retention {
+            if parts.upstream.history().retention_may_have_removed {
                 parts.checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
                 ));
             }
-            self.skip = Some(ExplainedJump::Hole(earliest));
+            self.jump_to_skip = Some(ExplainedOffsetJump::Hole(earliest));
             return Continue(());
         }
         let to = match (parts.config.plan.on_offset_expired, parts.config.plan.initial_offset) {
@@ -245,21 +252,21 @@ impl GapDetector {
             (_, InitialOffset::Latest) => parts.upstream.reader().reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
-        self.skip = Some(ExplainedJump::Gap(to));
+        self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to));
         Continue(())
     }
 
     /// Moves the position over the gap or hole that was found, once every message before it has
     /// been acked. The changed offset map is saved before the next send.
-    pub fn skip_when_acked(&mut self, parts: &mut FeedParts, ctx: &Ctx<'_>) -> Flow {
+    pub fn skip_when_acked(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) -> Flow {
         let end = parts.destination.writer().next_offset();
-        match self.skip.take_if(|_| parts.destination.writer().is_empty()) {
-            Some(ExplainedJump::Gap(to)) => parts.checkpoint.skip(ctx, to, end),
-            Some(ExplainedJump::Hole(to)) => parts.checkpoint.continue_at(to, end),
+        match self.jump_to_skip.take_if(|_| parts.destination.writer().is_empty()) {
+            Some(ExplainedOffsetJump::Gap(to)) => parts.checkpoint.skip_as_gap(ctx, to, end),
+            Some(ExplainedOffsetJump::Hole(to)) => parts.checkpoint.continue_at(to, end),
             None => return Continue(()),
         }
-        parts.seek(None);
-        Break(Transition::SaveBeforeSend)
+        parts.seek_reader_to_position(None);
+        Break(FeedTransition::SaveBeforeSend)
     }
 }
 
@@ -267,11 +274,11 @@ impl GapDetector {
 /// reserves offsets in blocks, and after a crash it continues at the end of the reserved block.
 /// Only a clean shutdown shifts the block boundaries, and it would have stored the messages. A log
 /// that has lost everything therefore begins exactly at a regular block boundary.
-fn has_lost_everything(parts: &FeedParts, earliest: u64) -> bool {
-    let has_read =
-        parts.upstream.reader().last_read().is_some() || parts.checkpoint.entry().last.is_some();
+fn crash_lost_all_messages(parts: &MirrorFeedComponents, earliest: u64) -> bool {
+    let has_read = parts.upstream.reader().last_read().is_some()
+        || parts.checkpoint.state_entry().last.is_some();
     has_read
         && earliest > parts.upstream.reader().cursor()
         && is_first_after_crash(earliest)
-        && !parts.upstream.history().has_retention
+        && !parts.upstream.history().retention_may_have_removed
 }

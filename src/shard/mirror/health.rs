@@ -15,16 +15,16 @@ pub(super) struct FeedHealth {
     /// is replaced.
     stop_cause: Option<StopCause>,
     /// Consecutive attempts that did not move the position.
-    failures: u32,
+    attempts_without_progress: u32,
     /// When the position last moved, or work began to wait.
     progressed_at: Millis,
     /// While messages wait to be copied: the position, and since when it has not moved. A retry
     /// does not restart this time.
-    pending: Option<(u64, Millis)>,
+    backlog_position_and_since: Option<(u64, Millis)>,
     /// Since when pacing has made the feed wait because the network link is fully used. That time
     /// does not count as a stall, because among many partitions a feed may wait for minutes. If the
     /// link carries nothing at all, the feeds that have requests in flight report the stall.
-    queued_since: Option<Millis>,
+    waits_for_link_since: Option<Millis>,
 }
 
 impl FeedHealth {
@@ -33,14 +33,14 @@ impl FeedHealth {
         FeedHealth {
             condition,
             stop_cause: None,
-            failures: 0,
+            attempts_without_progress: 0,
             progressed_at: now.mono,
-            pending: None,
-            queued_since: None,
+            backlog_position_and_since: None,
+            waits_for_link_since: None,
         }
     }
 
-    pub fn set(&mut self, reason: Reason, detail: String, now: Now) {
+    pub fn set_condition(&mut self, reason: Reason, detail: String, now: Now) {
         self.condition.update(reason, detail, now);
         self.stop_cause = None;
     }
@@ -58,11 +58,11 @@ impl FeedHealth {
     }
 
     pub fn count_failure(&mut self) {
-        self.failures = self.failures.saturating_add(1);
+        self.attempts_without_progress = self.attempts_without_progress.saturating_add(1);
     }
 
     pub fn clear_failures(&mut self) {
-        self.failures = 0;
+        self.attempts_without_progress = 0;
     }
 
     pub fn record_progress(&mut self, now: Millis) {
@@ -76,17 +76,19 @@ impl FeedHealth {
     /// Records whether messages wait to be copied, in the buffers or upstream.
     pub fn track_backlog(&mut self, now: Millis, position: u64, has_work: bool) {
         if !has_work || self.condition.status == Status::Stopped {
-            self.pending = None;
-        } else if self.pending.is_none_or(|(at, _)| at != position) {
-            self.pending = Some((position, now));
+            self.backlog_position_and_since = None;
+        } else if self.backlog_position_and_since.is_none_or(|(at, _)| at != position) {
+            self.backlog_position_and_since = Some((position, now));
         }
     }
 
     /// Records whether pacing makes the feed wait because the network link is fully used, and keeps
     /// that time from counting as a stall.
-    pub fn set_queued(&mut self, now: Millis, is_queued: bool) {
-        let earlier = std::mem::replace(&mut self.queued_since, is_queued.then_some(now));
-        if let (Some(queued_since), Some((_, since))) = (earlier, &mut self.pending) {
+    pub fn set_waiting_for_link(&mut self, now: Millis, is_queued: bool) {
+        let earlier = std::mem::replace(&mut self.waits_for_link_since, is_queued.then_some(now));
+        if let (Some(queued_since), Some((_, since))) =
+            (earlier, &mut self.backlog_position_and_since)
+        {
             *since = now.min(*since + now.since(queued_since));
         }
     }
@@ -102,11 +104,14 @@ impl FeedHealth {
     ) -> Condition {
         let Condition { status, reason, detail, .. } = &self.condition;
         let is_running = *status == Status::Running;
-        let until = self.queued_since.unwrap_or(now.mono);
-        let quiet = self.pending.map_or(Duration::ZERO, |(_, since)| until.since(since));
-        if is_running && self.failures >= plan.commit_failure_threshold {
-            let detail =
-                format!("{} consecutive attempts made no progress: {error}", self.failures);
+        let until = self.waits_for_link_since.unwrap_or(now.mono);
+        let quiet =
+            self.backlog_position_and_since.map_or(Duration::ZERO, |(_, since)| until.since(since));
+        if is_running && self.attempts_without_progress >= plan.commit_failure_threshold {
+            let detail = format!(
+                "{} consecutive attempts made no progress: {error}",
+                self.attempts_without_progress
+            );
             condition(reason::STALLED, detail, now)
         } else if (is_running || *status == Status::Starting) && quiet > plan.degraded_after {
             let micros = u64::try_from(quiet.as_micros()).unwrap_or(u64::MAX);

@@ -10,8 +10,8 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::checkpoint::MirrorCheckpoint;
-use super::event::FixedStart;
-use super::parts::{FeedParts, Flow, Transition, fail, retry_later};
+use super::event::SavedStartOffset;
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::TopicInfo;
@@ -37,25 +37,25 @@ pub(super) struct UpstreamHistory {
     topic: TopicName,
     conn: ConnId,
     /// Set if the next resume must start a new copy.
-    pub new_copy: Option<NewCopyCause>,
+    pub new_copy_cause: Option<NewCopyCause>,
     /// The start offset that the control thread chose and saved when it first saw this partition.
     /// It is cleared once the feed has a position.
-    pub fixed_start: Option<FixedStart>,
+    pub fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
-    pub has_tried_anchor: bool,
+    pub tried_message_before_start: bool,
     /// Whether the topic, which a pattern had matched, was deleted upstream. This changes only the
     /// feed's status.
-    pub is_deleted: bool,
+    pub is_topic_deleted: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
-    created_at: u64,
+    topic_created_at: u64,
     /// The partition's message count at the latest lookup.
     message_count: u64,
     /// Whether retention can have removed messages, according to the latest lookup.
-    pub has_retention: bool,
+    pub retention_may_have_removed: bool,
     /// Since when the log is shorter than what was copied.
-    short_since: Option<Millis>,
+    log_too_short_since: Option<Millis>,
     /// Since when lookups show a topic that was created earlier than the one seen before.
-    older_since: Option<Millis>,
+    older_topic_seen_since: Option<Millis>,
 }
 
 impl UpstreamHistory {
@@ -64,20 +64,20 @@ impl UpstreamHistory {
             plan: spec.plan.clone(),
             topic: spec.plan.topics[spec.topic].upstream.clone(),
             conn,
-            new_copy: None,
+            new_copy_cause: None,
             fixed_start: None,
-            has_tried_anchor: false,
-            is_deleted: false,
-            created_at: spec.upstream_created_at,
+            tried_message_before_start: false,
+            is_topic_deleted: false,
+            topic_created_at: spec.upstream_created_at,
             message_count: 0,
-            has_retention: true,
-            short_since: None,
-            older_since: None,
+            retention_may_have_removed: true,
+            log_too_short_since: None,
+            older_topic_seen_since: None,
         }
     }
 
-    pub fn created_at(&self) -> u64 {
-        self.created_at
+    pub fn topic_created_at(&self) -> u64 {
+        self.topic_created_at
     }
 
     pub fn message_count(&self) -> u64 {
@@ -85,8 +85,8 @@ impl UpstreamHistory {
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
-    pub fn adjust_condition(&self, own: Condition, lag: u64, now: Now) -> Condition {
-        if !self.is_deleted || !matches!(own.status, Status::Starting | Status::Degraded) {
+    pub fn condition_if_topic_deleted(&self, own: Condition, lag: u64, now: Now) -> Condition {
+        if !self.is_topic_deleted || !matches!(own.status, Status::Starting | Status::Degraded) {
             return own;
         }
         let detail = describe_deleted(&self.topic);
@@ -98,13 +98,14 @@ impl UpstreamHistory {
     }
 
     /// Records that the log is shorter than what was copied, and returns since when it has been.
-    pub fn short_since(&mut self, now: Millis) -> Millis {
-        *self.short_since.get_or_insert(now)
+    pub fn log_too_short_since(&mut self, now: Millis) -> Millis {
+        *self.log_too_short_since.get_or_insert(now)
     }
 
-    /// Like [`UpstreamHistory::short_since`], but returns whether `reset_grace` has not passed yet.
+    /// Like [`UpstreamHistory::log_too_short_since`], but returns whether `reset_grace` has not
+    /// passed yet.
     pub fn is_short_within_grace(&mut self, now: Millis) -> bool {
-        now.since(self.short_since(now)) < self.plan.reset_grace
+        now.since(self.log_too_short_since(now)) < self.plan.reset_grace
     }
 
     pub fn topic(&self) -> &TopicName {
@@ -112,24 +113,24 @@ impl UpstreamHistory {
     }
 
     pub fn forget_short_log(&mut self) {
-        self.short_since = None;
+        self.log_too_short_since = None;
     }
 
     /// Restarts the grace periods, because the feed could not see upstream for a while.
     pub fn restart_grace_periods(&mut self) {
-        self.short_since = None;
-        self.older_since = None;
+        self.log_too_short_since = None;
+        self.older_topic_seen_since = None;
     }
 
     /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
     /// list of nodes is known.
-    pub fn may_lag(&self, ctx: &Ctx<'_>) -> bool {
+    pub fn may_be_lagging_follower(&self, ctx: &Ctx<'_>) -> bool {
         ctx.conns.nodes(self.conn).is_none_or(Nodes::are_several)
     }
 
     /// Checks the topic's creation time from a lookup, and returns it if it differs from the saved
     /// one. The feed waits while a node that may lag shows an older topic.
-    pub fn check_identity(
+    pub fn check_topic_creation_time(
         &mut self,
         ctx: &Ctx<'_>,
         checkpoint: &MirrorCheckpoint,
@@ -137,20 +138,20 @@ impl UpstreamHistory {
     ) -> Flow<Option<u64>> {
         let Some(info) = info else { return Continue(None) };
         let seen = info.created_at;
-        self.has_retention = info.may_have_removed_any(ctx.now.wall);
-        if checkpoint.started_entry().is_some_and(|entry| entry.is_reversed(seen)) {
+        self.retention_may_have_removed = info.may_have_removed_any(ctx.now.wall);
+        if checkpoint.entry_with_position().is_some_and(|entry| entry.is_reversed(seen)) {
             return fail(reason::REVERSED, describe_reversed(&self.topic));
         }
-        let saved = checkpoint.entry().upstream_created_at;
-        let known = saved.max(self.created_at);
-        if seen >= known || !self.may_lag(ctx) {
-            self.created_at = seen;
-            self.older_since = None;
+        let saved = checkpoint.state_entry().upstream_created_at;
+        let known = saved.max(self.topic_created_at);
+        if seen >= known || !self.may_be_lagging_follower(ctx) {
+            self.topic_created_at = seen;
+            self.older_topic_seen_since = None;
             return Continue((seen != saved).then_some(seen));
         }
-        let since = *self.older_since.get_or_insert(ctx.now.mono);
+        let since = *self.older_topic_seen_since.get_or_insert(ctx.now.mono);
         let detail = describe_older_topic("upstream", &self.topic, seen, known);
-        let (reason, detail) = self.explain_lag(ctx, since, detail);
+        let (reason, detail) = self.describe_lagging_node(ctx, since, detail);
         retry_later(reason, detail)
     }
 
@@ -171,8 +172,13 @@ impl UpstreamHistory {
 
     /// The reason and detail to show for an upstream that has shown a short log or an older topic
     /// since the time `since`.
-    pub fn explain_lag(&self, ctx: &Ctx<'_>, since: Millis, detail: String) -> (Reason, String) {
-        if !self.may_lag(ctx) {
+    pub fn describe_lagging_node(
+        &self,
+        ctx: &Ctx<'_>,
+        since: Millis,
+        detail: String,
+    ) -> (Reason, String) {
+        if !self.may_be_lagging_follower(ctx) {
             return (reason::WAITING_UPSTREAM, detail);
         }
         let node = ctx.conns.slot(self.conn).address();
@@ -184,8 +190,12 @@ impl UpstreamHistory {
 
     /// Applies `on_history_changed` to a topic that was replaced: stops the feed, or makes the next
     /// resume start a new copy.
-    pub fn handle_replaced(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
-        self.apply_policy(checkpoint, reason::HISTORY_CHANGED, detail, None)
+    pub fn handle_topic_replaced(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        detail: String,
+    ) -> Flow {
+        self.apply_on_history_changed(checkpoint, reason::HISTORY_CHANGED, detail, None)
     }
 
     /// Applies `on_history_changed` to a topic that is the same, but has lost messages that were
@@ -195,7 +205,7 @@ impl UpstreamHistory {
         checkpoint: &mut MirrorCheckpoint,
         detail: String,
     ) -> Flow {
-        let (name, known) = (&self.topic, checkpoint.entry().upstream_created_at);
+        let (name, known) = (&self.topic, checkpoint.state_entry().upstream_created_at);
         let detail = format!(
             "{detail}; upstream topic {name} is still the one created at {}: it lost \
              messages that were copied, in a crash or a purge",
@@ -206,10 +216,15 @@ impl UpstreamHistory {
 
     /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
     pub fn apply_loss_policy(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
-        self.apply_policy(checkpoint, reason::HISTORY_LOST, detail, Some(StopCause::HistoryLost))
+        self.apply_on_history_changed(
+            checkpoint,
+            reason::HISTORY_LOST,
+            detail,
+            Some(StopCause::HistoryLost),
+        )
     }
 
-    fn apply_policy(
+    fn apply_on_history_changed(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         reason: Reason,
@@ -217,8 +232,8 @@ impl UpstreamHistory {
         cause: Option<StopCause>,
     ) -> Flow {
         match self.plan.on_history_changed {
-            OnHistoryChanged::Fail => return Break(Transition::Fail { reason, detail, cause }),
-            OnHistoryChanged::Restart => self.new_copy = Some(NewCopyCause::HistoryChanged),
+            OnHistoryChanged::Fail => return Break(FeedTransition::Fail { reason, detail, cause }),
+            OnHistoryChanged::Restart => self.new_copy_cause = Some(NewCopyCause::HistoryChanged),
         }
         checkpoint.record_epoch_cause(detail);
         Continue(())
@@ -227,20 +242,21 @@ impl UpstreamHistory {
 
 /// Checks the upstream topic before a resume.
 pub(super) fn check_upstream(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     ctx: &Ctx<'_>,
     info: Option<&TopicInfo>,
 ) -> Flow {
-    let other = parts.upstream.history_mut().check_identity(ctx, &parts.checkpoint, info)?;
+    let other =
+        parts.upstream.history_mut().check_topic_creation_time(ctx, &parts.checkpoint, info)?;
     if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
         let detail = format!(
             "upstream topic {} was created at {}, the saved position belongs to the one \
              created at {}",
             parts.config.topic.upstream,
             UnixMicros(seen),
-            UnixMicros(parts.checkpoint.entry().upstream_created_at)
+            UnixMicros(parts.checkpoint.state_entry().upstream_created_at)
         );
-        parts.upstream.history_mut().handle_replaced(&mut parts.checkpoint, detail)?;
+        parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
     }
     parts.upstream.history_mut().check_partition(info, parts.config.partition)
 }

@@ -9,7 +9,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::checkpoint::MirrorCheckpoint;
-use super::parts::{Flow, Transition};
+use super::parts::{FeedTransition, Flow};
 use crate::batch::TopicName;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::cluster::nodes::MOST_HOPS;
@@ -25,16 +25,16 @@ pub(super) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
     dialer: Dialer,
     conn: ConnId,
-    rotation: Rotation,
+    refusal_node_rotation: Rotation,
     /// Redirects that were followed since the latest resume finished.
-    redirects: u32,
+    redirects_followed: u32,
     /// Whether the feed holds temporary connections to other nodes, to ask them for the partition's
     /// end offset or to write a dead letter.
-    is_visiting: bool,
+    holds_other_node_conns: bool,
     /// Whether the next resume must begin at a configured address.
-    must_return: bool,
+    must_use_configured_address: bool,
     /// The topic's creation time as a configured address last showed it.
-    trusted_created_at: Option<u64>,
+    trusted_topic_created_at: Option<u64>,
 }
 
 impl DestinationLeader {
@@ -43,11 +43,11 @@ impl DestinationLeader {
             quarantine: NodeQuarantine::default(),
             conn: dialer.assign(ctx, None),
             dialer,
-            rotation: Rotation::default(),
-            redirects: 0,
-            is_visiting: false,
-            must_return: false,
-            trusted_created_at: None,
+            refusal_node_rotation: Rotation::default(),
+            redirects_followed: 0,
+            holds_other_node_conns: false,
+            must_use_configured_address: false,
+            trusted_topic_created_at: None,
         }
     }
 
@@ -55,8 +55,8 @@ impl DestinationLeader {
         self.conn
     }
 
-    pub fn trusted_created_at(&self) -> Option<u64> {
-        self.trusted_created_at
+    pub fn trusted_topic_created_at(&self) -> Option<u64> {
+        self.trusted_topic_created_at
     }
 
     pub fn can_reach(&self, ctx: &Ctx<'_>, node: &Arc<str>) -> bool {
@@ -64,7 +64,7 @@ impl DestinationLeader {
     }
 
     /// Checks that the current node's view of the topic can be trusted.
-    pub fn check_node(
+    pub fn check_node_shows_same_topic(
         &mut self,
         ctx: &Ctx<'_>,
         checkpoint: &mut MirrorCheckpoint,
@@ -73,14 +73,14 @@ impl DestinationLeader {
     ) -> Flow {
         let Some(node) = ctx.conns.slot(self.conn).guest() else {
             let created_at = info.map(|info| info.created_at);
-            if std::mem::replace(&mut self.trusted_created_at, created_at) != created_at {
+            if std::mem::replace(&mut self.trusted_topic_created_at, created_at) != created_at {
                 // The topic has changed. Nodes that were avoided for showing a different topic may
                 // be right after all, so forget them.
                 self.quarantine = NodeQuarantine::default();
             }
             return Continue(());
         };
-        let why = match self.trusted_created_at {
+        let why = match self.trusted_topic_created_at {
             Some(created_at) => quorum::stranger(info, name, created_at),
             None => Some("was reached before any configured address showed the topic".into()),
         };
@@ -94,96 +94,102 @@ impl DestinationLeader {
     }
 
     /// Makes the next resume begin at a configured address.
-    pub fn restart_at_configured(&mut self) -> Transition {
-        self.must_return = true;
-        Transition::ResumeAgain
+    pub fn restart_at_configured(&mut self) -> FeedTransition {
+        self.must_use_configured_address = true;
+        FeedTransition::ResumeAgain
     }
 
     pub fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
-        if std::mem::take(&mut self.must_return) {
-            self.use_configured(ctx);
+        if std::mem::take(&mut self.must_use_configured_address) {
+            self.use_configured_address(ctx);
         }
     }
 
     pub fn end_resume(&mut self) {
-        self.redirects = 0;
+        self.redirects_followed = 0;
     }
 
-    pub fn use_configured(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn use_configured_address(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.conns.slot(self.conn).node().is_some() {
             self.use_node(ctx, None);
         }
     }
 
     pub fn use_node(&mut self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) {
-        ctx.conns.release_slot(self.dialer.feed, self.conn, ctx.out);
+        ctx.conns.release_slot(self.dialer.feed, self.conn, ctx.outputs);
         self.conn = self.dialer.assign(ctx, node);
     }
 
     /// Claims the current connection for this feed, which has a large backlog and needs a TCP
     /// window of its own. If another feed has claimed it, this one moves to an unclaimed connection
     /// to the same server, and has to resume there.
-    pub fn claim_conn(&mut self, ctx: &mut Ctx<'_>) -> Flow {
+    pub fn claim_conn_for_backlog(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         let (feed, conns) = (self.dialer.feed, &*ctx.conns);
         let own = conns.slot(self.conn);
-        let others = conns.of_source(&self.dialer.source, Side::Downstream).filter(|conn| {
+        let others = conns.slots_of_source(&self.dialer.source, Side::Downstream).filter(|conn| {
             let slot = conns.slot(*conn);
             let is_same = slot.node() == own.node() && slot.place() == own.place();
             is_same && conns.is_up(*conn) && !slot.feeds.is_empty()
         });
         let claimed = ctx.send_claims.claim(ctx.now.mono, feed, once(self.conn).chain(others));
         let Some(conn) = claimed.filter(|conn| *conn != self.conn) else { return Continue(()) };
-        ctx.conns.use_slot(feed, conn);
-        ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.out);
-        ctx.wake(Some(ctx.now.mono));
-        Break(Transition::ResumeAgain)
+        ctx.conns.add_feed_to_slot(feed, conn);
+        ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.outputs);
+        ctx.request_turn_at(Some(ctx.now.mono));
+        Break(FeedTransition::ResumeAgain)
     }
 
     /// Follows a redirect to the node at `address`. If the nodes keep redirecting to each other,
     /// the feed waits instead, and `why` goes into its status.
-    pub fn follow_redirect(&mut self, ctx: &Ctx<'_>, address: Arc<str>, why: &str) -> Transition {
-        if self.redirects < MOST_HOPS {
-            self.redirects += 1;
-            return Transition::MoveToNode(address);
+    pub fn follow_redirect(
+        &mut self,
+        ctx: &Ctx<'_>,
+        address: Arc<str>,
+        why: &str,
+    ) -> FeedTransition {
+        if self.redirects_followed < MOST_HOPS {
+            self.redirects_followed += 1;
+            return FeedTransition::MoveToNode(address);
         }
-        self.redirects = 0;
+        self.redirects_followed = 0;
         let here = ctx.conns.slot(self.conn).address();
         let detail = format!(
             "{here} was reached after {MOST_HOPS} redirects between nodes, and yet another node, \
              {address}, {why}"
         );
-        Transition::RetryLater(reason::NOT_ACCEPTED, detail)
+        FeedTransition::RetryLater(reason::NOT_ACCEPTED, detail)
     }
 
     pub fn is_refusing(&self) -> bool {
-        self.rotation.is_refused()
+        self.refusal_node_rotation.is_refused()
     }
 
     /// Forgets earlier refusals, because a send was acked or nothing is left to send.
     pub fn handle_accepted(&mut self) {
-        self.rotation = Rotation::default();
+        self.refusal_node_rotation = Rotation::default();
     }
 
     /// Records that the node has refused a send. Once it has refused for too long, returns the move
     /// to the next node.
-    pub fn handle_refusal(&mut self, ctx: &Ctx<'_>) -> Option<Transition> {
-        self.rotation.handle_refusal(ctx.now.mono).then(|| {
+    pub fn handle_refusal(&mut self, ctx: &Ctx<'_>) -> Option<FeedTransition> {
+        self.refusal_node_rotation.handle_refusal(ctx.now.mono).then(|| {
             let can_reach = |node: &_| self.dialer.can_reach(ctx, &self.quarantine, node);
-            let next = self.rotation.next_node(ctx, self.conn, can_reach);
-            next.inspect(|_| self.redirects = 0).map_or(Transition::Recheck, Transition::MoveToNode)
+            let next = self.refusal_node_rotation.next_node(ctx, self.conn, can_reach);
+            next.inspect(|_| self.redirects_followed = 0)
+                .map_or(FeedTransition::Recheck, FeedTransition::MoveToNode)
         })
     }
 
     /// Returns a temporary connection to another node. It lasts until
-    /// [`DestinationLeader::end_visits`].
-    pub fn visit(&mut self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
-        self.is_visiting = true;
+    /// [`DestinationLeader::release_other_node_conns`].
+    pub fn connect_to_other_node(&mut self, ctx: &mut Ctx<'_>, node: &Arc<str>) -> ConnId {
+        self.holds_other_node_conns = true;
         self.dialer.visit(ctx, node)
     }
 
-    pub fn end_visits(&mut self, ctx: &mut Ctx<'_>) {
-        if std::mem::take(&mut self.is_visiting) {
-            ctx.conns.end_visits(self.dialer.feed, ctx.out);
+    pub fn release_other_node_conns(&mut self, ctx: &mut Ctx<'_>) {
+        if std::mem::take(&mut self.holds_other_node_conns) {
+            ctx.conns.release_other_node_slots(self.dialer.feed, ctx.outputs);
         }
     }
 }

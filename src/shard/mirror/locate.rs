@@ -14,10 +14,12 @@
 use std::ops::ControlFlow::Continue;
 
 use super::checkpoint::MirrorCheckpoint;
-use super::compare::COMPARE_BYTES;
-use super::event::FixedStart;
+use super::compare::MAX_COMPARED_BYTES;
+use super::event::SavedStartOffset;
 use super::history::{NewCopyCause, UpstreamHistory};
-use super::parts::{FeedConfig, Flow, describe_offset, fail, recheck, records_of, retry_later};
+use super::parts::{
+    FeedConfig, Flow, describe_offset, fail, records_of, report_and_recheck, retry_later,
+};
 use crate::config::{InitialOffset, OnNonemptyDestination};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
@@ -31,18 +33,18 @@ use crate::status::reason;
 const CLOCK_MARGIN_MICROS: u64 = 2_000_000;
 
 #[derive(Debug)]
-pub(super) struct StartSearch {
+pub(super) struct StartOffsetSearch {
     /// The destination's end offset.
-    pub end: u64,
+    pub destination_end_offset: u64,
     /// The `initial_offset` that applies to this copy, which is not always the configured one.
-    initial: InitialOffset,
+    initial_offset: InitialOffset,
     /// The start that the first poll suggests, and that the second poll must confirm.
-    candidate: Option<u64>,
+    unconfirmed_start_offset: Option<u64>,
     /// While the oldest message is polled to rule out a purge: the start offset that the control
     /// thread saved, and the log's end.
-    checking: Option<(FixedStart, u64)>,
+    start_checked_for_purge: Option<(SavedStartOffset, u64)>,
     /// The chosen start offset, while the message before it is being polled.
-    anchoring: Option<u64>,
+    start_awaiting_prior_message: Option<u64>,
 }
 
 /// Where a new copy starts.
@@ -50,16 +52,16 @@ pub(super) struct CopyStart {
     /// The first upstream offset to copy.
     pub offset: u64,
     /// The upstream message before that offset, if it could be read.
-    pub anchor: Option<LastMessage>,
+    pub message_before_start: Option<LastMessage>,
 }
 
-pub(super) enum StartStep {
+pub(super) enum StartOffsetSearchStep {
     /// The search needs one upstream message from here.
     Poll(PollFrom),
     Found(CopyStart),
 }
 
-impl StartSearch {
+impl StartOffsetSearch {
     /// Stops the feed if the destination has messages that nothing explains. With `is_same_topic`,
     /// the feed has copied to this destination topic before, so its messages are the old copy or a
     /// batch that was appended after a purge.
@@ -69,9 +71,10 @@ impl StartSearch {
         history: &UpstreamHistory,
         end: u64,
         is_same_topic: bool,
-    ) -> Flow<StartSearch> {
-        let is_known = is_same_topic || history.new_copy == Some(NewCopyCause::HistoryChanged);
-        let is_foreign = end > 0 && !config.is_balanced() && !is_known;
+    ) -> Flow<StartOffsetSearch> {
+        let is_known =
+            is_same_topic || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
+        let is_foreign = end > 0 && !config.server_picks_partition() && !is_known;
         if is_foreign && config.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
                 "destination {} partition {} already ends at offset {end} and no saved position \
@@ -81,11 +84,17 @@ impl StartSearch {
             return fail(reason::NONEMPTY_DESTINATION, detail);
         }
         let initial = initial_offset(config, checkpoint, history);
-        Continue(StartSearch { end, initial, candidate: None, checking: None, anchoring: None })
+        Continue(StartOffsetSearch {
+            destination_end_offset: end,
+            initial_offset: initial,
+            unconfirmed_start_offset: None,
+            start_checked_for_purge: None,
+            start_awaiting_prior_message: None,
+        })
     }
 
     pub fn first_poll(&self) -> PollFrom {
-        match self.initial {
+        match self.initial_offset {
             InitialOffset::Earliest => PollFrom::First,
             InitialOffset::Latest => PollFrom::Last,
             InitialOffset::At(offset) => PollFrom::Offset(offset),
@@ -98,42 +107,47 @@ impl StartSearch {
         history: &mut UpstreamHistory,
         ctx: &Ctx<'_>,
         polled: &Polled,
-    ) -> Flow<StartStep> {
-        if let Some(offset) = self.anchoring {
+    ) -> Flow<StartOffsetSearchStep> {
+        if let Some(offset) = self.start_awaiting_prior_message {
             history.fixed_start = None;
-            return Continue(StartStep::Found(CopyStart {
+            return Continue(StartOffsetSearchStep::Found(CopyStart {
                 offset,
-                anchor: anchor(polled, offset),
+                message_before_start: message_before_start(polled, offset),
             }));
         }
-        if let Some((fixed, log_end)) = self.checking {
-            let offset = check_fixed(history, ctx, polled, fixed, log_end)?;
-            return Continue(self.accept(history, offset));
+        if let Some((fixed, log_end)) = self.start_checked_for_purge {
+            let offset = fixed_start_unless_purged(history, ctx, polled, fixed, log_end)?;
+            return Continue(self.accept_start_offset(history, offset));
         }
         let records = records_of(polled)?;
         let first = records.first().map(Record::first_offset);
-        if let Some(candidate) = self.candidate {
-            self.confirm(candidate, first, end_of_empty_reply(polled))?;
-            return Continue(self.choose(history, candidate));
+        if let Some(candidate) = self.unconfirmed_start_offset {
+            self.confirm_start_offset(candidate, first, end_of_empty_reply(polled))?;
+            return Continue(self.choose_start_offset(history, candidate));
         }
-        let is_latest = self.initial == InitialOffset::Latest;
+        let is_latest = self.initial_offset == InitialOffset::Latest;
         let start = if is_latest { records.last().map(Record::next_offset) } else { first };
         let Some(start) = start else {
-            let start = start_of_empty_log(history, ctx, self.initial, end_of_empty_reply(polled))?;
-            return Continue(self.choose(history, start));
+            let start =
+                start_of_empty_log(history, ctx, self.initial_offset, end_of_empty_reply(polled))?;
+            return Continue(self.choose_start_offset(history, start));
         };
-        if start == 0 || self.initial == InitialOffset::At(start) {
-            return Continue(self.choose(history, start));
+        if start == 0 || self.initial_offset == InitialOffset::At(start) {
+            return Continue(self.choose_start_offset(history, start));
         }
-        self.candidate = Some(start);
-        Continue(StartStep::Poll(PollFrom::Offset(if is_latest { start } else { start - 1 })))
+        self.unconfirmed_start_offset = Some(start);
+        Continue(StartOffsetSearchStep::Poll(PollFrom::Offset(if is_latest {
+            start
+        } else {
+            start - 1
+        })))
     }
 
     /// Checks that the second poll agrees with the first. It returned offset `first`, or else no
     /// message and the end offset `log_end`.
-    fn confirm(&self, start: u64, first: Option<u64>, log_end: u64) -> Flow {
+    fn confirm_start_offset(&self, start: u64, first: Option<u64>, log_end: u64) -> Flow {
         let ends_there = first.is_none() && log_end == start;
-        if first == Some(start) || (self.initial == InitialOffset::Latest && ends_there) {
+        if first == Some(start) || (self.initial_offset == InitialOffset::Latest && ends_there) {
             return Continue(());
         }
         let first = describe_offset(first);
@@ -146,42 +160,53 @@ impl StartSearch {
 
     /// Chooses between the start offset that the control thread saved earlier, if any, and the one
     /// that was just `found`.
-    fn choose(&mut self, history: &mut UpstreamHistory, found: u64) -> StartStep {
-        let fixed = history.fixed_start.filter(|fixed| fixed.created_at == history.created_at());
+    fn choose_start_offset(
+        &mut self,
+        history: &mut UpstreamHistory,
+        found: u64,
+    ) -> StartOffsetSearchStep {
+        let fixed = history
+            .fixed_start
+            .filter(|fixed| fixed.topic_created_at == history.topic_created_at());
         let offset = match fixed {
-            Some(fixed) if fixed.is_imported && fixed.offset > 0 => fixed.offset,
-            Some(fixed) if self.initial == InitialOffset::Latest && fixed.offset > 0 => {
-                self.checking = Some((fixed, found));
-                return StartStep::Poll(PollFrom::First);
+            Some(fixed) if fixed.is_from_iggy_connector && fixed.offset > 0 => fixed.offset,
+            Some(fixed) if self.initial_offset == InitialOffset::Latest && fixed.offset > 0 => {
+                self.start_checked_for_purge = Some((fixed, found));
+                return StartOffsetSearchStep::Poll(PollFrom::First);
             }
             // The saved start offset was computed from a message count, which can be out of date.
             Some(fixed) => fixed.offset.min(found),
             None => found,
         };
-        self.accept(history, offset)
+        self.accept_start_offset(history, offset)
     }
 
     /// Ends the search at `offset`. If there can be a message before it, that message is polled
     /// first, so that later polls can notice a replaced log.
-    fn accept(&mut self, history: &mut UpstreamHistory, offset: u64) -> StartStep {
+    fn accept_start_offset(
+        &mut self,
+        history: &mut UpstreamHistory,
+        offset: u64,
+    ) -> StartOffsetSearchStep {
         // The message before the start is polled only once. It is not copied, so a failure to read
         // it must not keep the feed waiting.
         if offset > 0
-            && self.initial != InitialOffset::Earliest
-            && !std::mem::replace(&mut history.has_tried_anchor, true)
+            && self.initial_offset != InitialOffset::Earliest
+            && !std::mem::replace(&mut history.tried_message_before_start, true)
         {
-            self.anchoring = Some(offset);
-            return StartStep::Poll(PollFrom::Offset(offset - 1));
+            self.start_awaiting_prior_message = Some(offset);
+            return StartOffsetSearchStep::Poll(PollFrom::Offset(offset - 1));
         }
         history.fixed_start = None;
-        StartStep::Found(CopyStart { offset, anchor: None })
+        StartOffsetSearchStep::Found(CopyStart { offset, message_before_start: None })
     }
 }
 
 /// The message right before `start`, if it is undamaged and small enough to be read again at each
 /// reconnect.
-fn anchor(polled: &Polled, start: u64) -> Option<LastMessage> {
-    let records = polled.scan(Verify::Full).ok().filter(|_| polled.body_len() <= COMPARE_BYTES)?;
+fn message_before_start(polled: &Polled, start: u64) -> Option<LastMessage> {
+    let records =
+        polled.scan(Verify::Full).ok().filter(|_| polled.body_len() <= MAX_COMPARED_BYTES)?;
     let message = records.iter().flat_map(Record::messages).next()?;
     let last = LastMessage { offset: message.offset, fingerprint: fingerprint(&message) };
     (last.offset == start - 1).then_some(last)
@@ -193,24 +218,24 @@ fn anchor(polled: &Polled, start: u64) -> Option<LastMessage> {
 /// Only the time of the oldest message is examined. A server clock that runs ahead is therefore
 /// mistaken for a purge only if the whole log is younger than the difference. A short log proves no
 /// purge if the node may be a lagging follower.
-fn check_fixed(
+fn fixed_start_unless_purged(
     history: &mut UpstreamHistory,
     ctx: &Ctx<'_>,
     oldest: &Polled,
-    fixed: FixedStart,
+    fixed: SavedStartOffset,
     log_end: u64,
 ) -> Flow<u64> {
-    let is_short = log_end < fixed.offset && !history.may_lag(ctx);
+    let is_short = log_end < fixed.offset && !history.may_be_lagging_follower(ctx);
     let Some(first) = records_of(oldest)?.first().map(Record::first_offset) else {
         let now = ctx.now.mono;
         let may_be_starting = is_short && history.is_short_within_grace(now);
         if may_be_starting || history.message_count() > 0 {
             let detail = "the upstream log returns no message although it had some";
-            return recheck(reason::WAITING_UPSTREAM, detail.into());
+            return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
         }
         return Continue(if is_short { 0 } else { fixed.offset });
     };
-    let limit = fixed.seen_at.saturating_add(CLOCK_MARGIN_MICROS);
+    let limit = fixed.fixed_at_micros.saturating_add(CLOCK_MARGIN_MICROS);
     let is_younger = first < fixed.offset && oldest.first_appended_at() > Some(limit);
     Continue(if is_short || is_younger { 0 } else { fixed.offset })
 }
@@ -222,12 +247,15 @@ fn initial_offset(
     checkpoint: &MirrorCheckpoint,
     history: &UpstreamHistory,
 ) -> InitialOffset {
-    let is_late = checkpoint.entry().first_count.is_some_and(|count| config.partition >= count);
-    let (start, created_at) = (history.fixed_start, history.created_at());
-    let is_replaced = start.is_some_and(|start| start.created_at < created_at);
-    if is_late || is_replaced || history.new_copy.is_some() {
+    let is_late =
+        checkpoint.state_entry().first_count.is_some_and(|count| config.partition >= count);
+    let (start, created_at) = (history.fixed_start, history.topic_created_at());
+    let is_replaced = start.is_some_and(|start| start.topic_created_at < created_at);
+    if is_late || is_replaced || history.new_copy_cause.is_some() {
         InitialOffset::Earliest
-    } else if start.is_some_and(|start| start.is_timed && start.created_at == created_at) {
+    } else if start
+        .is_some_and(|start| start.is_from_timestamp && start.topic_created_at == created_at)
+    {
         InitialOffset::Latest
     } else {
         config.plan.initial_offset
@@ -257,7 +285,7 @@ fn start_of_empty_log(
         if is_recent || (counts_some && !is_latest) {
             let detail =
                 "the upstream log returns no message although it is not empty; it may be starting";
-            return recheck(reason::WAITING_UPSTREAM, detail.into());
+            return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
         }
     }
     Continue(log_end)

@@ -17,33 +17,37 @@ use crate::time::Millis;
 
 /// An answer is shared only up to this age, because the topic may be replaced while a feed is
 /// queued.
-const MAX_AGE: Duration = Duration::from_secs(1);
+const MAX_SHARED_LOOKUP_AGE: Duration = Duration::from_secs(1);
 
 /// The answer to a topic lookup.
 #[derive(Debug)]
-pub(super) struct SharedLookup {
+pub(super) struct SharedTopicLookup {
     topic: TopicName,
     requested_at: Millis,
     pub info: Option<TopicInfo>,
     /// Whether every partition ends at offset 0 ([`TopicInfo::is_unwritten`]), as after a purge. It
     /// is computed once, because that examines every partition.
-    pub is_unwritten: bool,
+    pub all_partitions_end_at_zero: bool,
 }
 
-impl SharedLookup {
-    pub fn new(topic: TopicName, requested_at: Millis, info: Option<TopicInfo>) -> SharedLookup {
+impl SharedTopicLookup {
+    pub fn new(
+        topic: TopicName,
+        requested_at: Millis,
+        info: Option<TopicInfo>,
+    ) -> SharedTopicLookup {
         let is_unwritten = info.as_ref().is_some_and(TopicInfo::is_unwritten);
-        SharedLookup { topic, requested_at, info, is_unwritten }
+        SharedTopicLookup { topic, requested_at, info, all_partitions_end_at_zero: is_unwritten }
     }
 }
 
 /// The latest topic lookup on each connection. Lookups are kept only while other feeds wait for
 /// memory to make their own.
 #[derive(Debug, Default)]
-pub(crate) struct Lookups(BTreeMap<ConnId, Arc<SharedLookup>>);
+pub(crate) struct SharedTopicLookups(BTreeMap<ConnId, Arc<SharedTopicLookup>>);
 
-impl Lookups {
-    pub(super) fn insert(&mut self, conn: ConnId, lookup: Arc<SharedLookup>) {
+impl SharedTopicLookups {
+    pub(super) fn insert(&mut self, conn: ConnId, lookup: Arc<SharedTopicLookup>) {
         self.0.insert(conn, lookup);
     }
 
@@ -54,12 +58,12 @@ impl Lookups {
         conn: ConnId,
         topic: &TopicName,
         queued: Range<Millis>,
-    ) -> Option<Arc<SharedLookup>> {
+    ) -> Option<Arc<SharedTopicLookup>> {
         let lookup = self.0.get(&conn).filter(|lookup| lookup.topic == *topic)?;
         // The comparison is strict, because within one millisecond the request may have been sent
         // before the feed was queued.
-        let is_fresh =
-            lookup.requested_at > queued.start && queued.end.since(lookup.requested_at) <= MAX_AGE;
+        let is_fresh = lookup.requested_at > queued.start
+            && queued.end.since(lookup.requested_at) <= MAX_SHARED_LOOKUP_AGE;
         is_fresh.then(|| lookup.clone())
     }
 
@@ -75,8 +79,9 @@ mod tests {
     #[test]
     fn an_answer_serves_only_earlier_askers_of_its_topic_and_connection_for_a_second() {
         let (topic, other) = (TopicName::new("s", "t"), TopicName::new("s", "u"));
-        let mut lookups = Lookups::default();
-        lookups.insert(ConnId(0), Arc::new(SharedLookup::new(topic.clone(), Millis(10), None)));
+        let mut lookups = SharedTopicLookups::default();
+        lookups
+            .insert(ConnId(0), Arc::new(SharedTopicLookup::new(topic.clone(), Millis(10), None)));
         let serves = |conn, topic, asked, now| {
             lookups.get(ConnId(conn), topic, Millis(asked)..Millis(now)).is_some()
         };

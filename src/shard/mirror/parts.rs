@@ -1,16 +1,16 @@
-//! The components that the two phases of a mirror feed share, and the [`Transition`]s by which a
-//! step asks the feed to change its stage.
+//! The components that the two phases of a mirror feed share, and the [`FeedTransition`]s by which
+//! a step asks the feed to change its stage.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::bad_record::BadRecords;
-use super::buffers::{FeedBuffers, ROSTER_REPLY};
+use super::buffers::{FeedBuffers, MAX_ROSTER_REPLY_BYTES};
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
 use super::health::FeedHealth;
-use super::lookups::SharedLookup;
+use super::lookups::SharedTopicLookup;
 use super::rtt::RttEstimator;
 use super::upstream::Upstream;
 use crate::batch::{FeedId, Fingerprint, TopicName};
@@ -23,20 +23,20 @@ use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output, Ticket};
-use crate::shard::pipeline::conns::{Side, TOPIC_REPLY, look_up};
+use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Side, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
-use crate::shard::pipeline::waiter::{Purpose, Waiter};
+use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
-/// How long a feed waits after [`Transition::Recheck`] before it resumes.
-pub(super) const RECHECK_AFTER: Duration = Duration::from_millis(250);
+/// How long a feed waits after [`FeedTransition::Recheck`] before it resumes.
+pub(super) const RESUME_RECHECK_DELAY: Duration = Duration::from_millis(250);
 
 /// A change of the feed's stage. A step returns it in a [`Flow`], and only the feed carries it out.
 #[derive(Debug)]
-pub(super) enum Transition {
+pub(super) enum FeedTransition {
     /// Start copying, because resume has finished. The destination ends at this offset.
     Resumed(u64),
     /// Stop sending until the checkpoint has been saved.
@@ -56,11 +56,11 @@ pub(super) enum Transition {
     DestinationEmptied(String),
     /// Resume again after a short pause, because the problem may be temporary.
     Recheck,
-    /// Show this status, and then do as for [`Transition::Recheck`].
+    /// Show this status, and then do as for [`FeedTransition::Recheck`].
     ReportAndRecheck(Reason, String),
     /// Count an error, show this status, and resume again after a growing delay.
     RetryLater(Reason, String),
-    /// Like [`Transition::RetryLater`], but also close this connection, because its session has
+    /// Like [`FeedTransition::RetryLater`], but also close this connection, because its session has
     /// expired.
     Relogin(ConnId, Reason, String),
     /// The destination accepts no sends. Release the feed's memory to other feeds, and resume again
@@ -75,27 +75,27 @@ pub(super) enum Transition {
 
 /// The result of a step: `Continue` stays in the current stage, and `Break` leaves it. The `?`
 /// operator passes a transition up to the feed.
-pub(super) type Flow<T = ()> = ControlFlow<Transition, T>;
+pub(super) type Flow<T = ()> = ControlFlow<FeedTransition, T>;
 
-/// Leaves the stage with [`Transition::RetryLater`].
+/// Leaves the stage with [`FeedTransition::RetryLater`].
 pub(super) fn retry_later<T>(reason: Reason, detail: String) -> Flow<T> {
-    Break(Transition::RetryLater(reason, detail))
+    Break(FeedTransition::RetryLater(reason, detail))
 }
 
-/// Leaves the stage with [`Transition::ReportAndRecheck`].
-pub(super) fn recheck<T>(reason: Reason, detail: String) -> Flow<T> {
-    Break(Transition::ReportAndRecheck(reason, detail))
+/// Leaves the stage with [`FeedTransition::ReportAndRecheck`].
+pub(super) fn report_and_recheck<T>(reason: Reason, detail: String) -> Flow<T> {
+    Break(FeedTransition::ReportAndRecheck(reason, detail))
 }
 
 /// Stops the feed. No cause is saved with the stop, because the next resume would find the same
 /// fault again by itself.
 pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
-    Break(Transition::Fail { reason, detail, cause: None })
+    Break(FeedTransition::Fail { reason, detail, cause: None })
 }
 
 /// Stops the feed, and lets it resume only with proof that `cause` is gone.
 pub(super) fn fail_with_cause<T>(cause: StopCause, reason: Reason, detail: String) -> Flow<T> {
-    Break(Transition::Fail { reason, detail, cause: Some(cause) })
+    Break(FeedTransition::Fail { reason, detail, cause: Some(cause) })
 }
 
 /// Splits the reply to a query into its records. Checksums are not verified, because resume
@@ -111,14 +111,14 @@ pub(super) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PartitionQuery {
     /// Decides which side is polled, and which step gets the reply.
-    pub purpose: Purpose,
+    pub purpose: RequestPurpose,
     pub from: PollFrom,
     pub count: u32,
 }
 
 impl PartitionQuery {
     /// A query for a single message.
-    pub fn one(purpose: Purpose, from: PollFrom) -> PartitionQuery {
+    pub fn single_message(purpose: RequestPurpose, from: PollFrom) -> PartitionQuery {
         PartitionQuery { purpose, from, count: 1 }
     }
 }
@@ -134,14 +134,14 @@ pub(super) struct FeedConfig {
 impl FeedConfig {
     /// Whether the server chooses the destination partition. The feed then has no end offset to
     /// read back, so it delivers at least once.
-    pub fn is_balanced(&self) -> bool {
+    pub fn server_picks_partition(&self) -> bool {
         self.plan.partitions == Partitions::Balanced
     }
 }
 
 /// The components of a feed that both phases use. Each one guards its own state. This type adds
 /// the bookkeeping of requests in flight, which involves several of them.
-pub(super) struct FeedParts {
+pub(super) struct MirrorFeedComponents {
     pub config: FeedConfig,
     pub upstream: Upstream,
     pub destination: Destination,
@@ -154,28 +154,28 @@ pub(super) struct FeedParts {
     pub backoff: Backoff,
     /// Grows each time the feed abandons its requests. Each request carries the number, so that a
     /// reply to an abandoned request can be ignored.
-    round: u32,
+    request_generation: u32,
     /// The number of requests that await a reply, including abandoned ones.
     requests_in_flight: u32,
-    latest_ticket: Ticket,
+    latest_request_ticket: Ticket,
     /// Whether a send awaits its reply. Unlike the writer, this flag still counts an abandoned
     /// send, because no second send may be in flight beside it either (I2).
     is_sending: bool,
-    /// How many messages the latest [`FeedParts::query`] asked for.
-    latest_query_count: u32,
-    /// When the latest [`FeedParts::look_up`] sent its request.
+    /// How many messages the latest [`MirrorFeedComponents::send_query`] asked for.
+    queried_message_count: u32,
+    /// When the latest [`MirrorFeedComponents::look_up_topic`] sent its request.
     looked_up_at: Millis,
     /// The side whose partition primary cannot be reached, with the reason that status shows for
     /// it.
-    no_primary: Option<(Side, Reason)>,
+    unreachable_primary: Option<(Side, Reason)>,
 }
 
-impl FeedParts {
-    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> FeedParts {
+impl MirrorFeedComponents {
+    pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> MirrorFeedComponents {
         let plan = spec.plan.clone();
         let topic = plan.topics[spec.topic].clone();
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
-        FeedParts {
+        MirrorFeedComponents {
             config: FeedConfig { id: spec.id, plan, topic, partition: spec.partition },
             upstream: Upstream::new(&spec, ctx, &backoff),
             destination: Destination::new(&spec, ctx, &backoff),
@@ -185,22 +185,22 @@ impl FeedParts {
             health: FeedHealth::new(ctx.now),
             rtt: RttEstimator::default(),
             backoff,
-            round: 0,
+            request_generation: 0,
             requests_in_flight: 0,
-            latest_ticket: Ticket(0),
+            latest_request_ticket: Ticket(0),
             is_sending: false,
-            latest_query_count: 0,
+            queried_message_count: 0,
             looked_up_at: Millis(0),
-            no_primary: None,
+            unreachable_primary: None,
         }
     }
 
     /// The connection that requests with this purpose use.
-    pub fn conn_for(&self, purpose: Purpose) -> ConnId {
+    pub fn conn_for(&self, purpose: RequestPurpose) -> ConnId {
         if is_upstream(purpose) { self.upstream.conn() } else { self.destination.conn() }
     }
 
-    fn topic_for(&self, purpose: Purpose) -> &TopicName {
+    fn topic_for(&self, purpose: RequestPurpose) -> &TopicName {
         if is_upstream(purpose) {
             &self.config.topic.upstream
         } else {
@@ -210,7 +210,8 @@ impl FeedParts {
 
     /// Whether the next resume starts a new copy instead of continuing from a saved position.
     pub fn is_new_copy(&self) -> bool {
-        self.checkpoint.started_entry().is_none() || self.upstream.history().new_copy.is_some()
+        self.checkpoint.entry_with_position().is_none()
+            || self.upstream.history().new_copy_cause.is_some()
     }
 
     /// The status detail for a read on `conn` that the server refused for lack of a permission.
@@ -224,50 +225,62 @@ impl FeedParts {
 
     /// Sends a request to the side that `purpose` belongs to. `limit` is the largest reply, in
     /// bytes.
-    pub fn request(&mut self, ctx: &mut Ctx<'_>, request: Request, purpose: Purpose, limit: u64) {
-        self.request_at(ctx, self.conn_for(purpose), request, purpose, limit);
+    pub fn request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        request: Request,
+        purpose: RequestPurpose,
+        limit: u64,
+    ) {
+        self.request_on_conn(ctx, self.conn_for(purpose), request, purpose, limit);
     }
 
     /// The network path, as pacing knows it, that requests with this purpose travel over.
-    pub fn path_for(&self, ctx: &Ctx<'_>, purpose: Purpose) -> PathId {
-        ctx.conns.slot(self.conn_for(purpose)).path
+    pub fn path_for(&self, ctx: &Ctx<'_>, purpose: RequestPurpose) -> PathId {
+        ctx.conns.slot(self.conn_for(purpose)).pacing_path
     }
 
     /// Counts the request that was just sent, a poll or a send of about `bytes`, among the bytes in
     /// flight on its path.
-    pub fn begin_transfer(&self, ctx: &mut Ctx<'_>, path: PathId, bytes: u64, allowance: u64) {
-        let transfer = PacedTransfer { feed: self.config.id, bytes, allowance };
-        ctx.conns.paths.begin(path, ctx.now, self.latest_ticket, transfer);
+    pub fn begin_paced_transfer(
+        &self,
+        ctx: &mut Ctx<'_>,
+        path: PathId,
+        bytes: u64,
+        allowance: u64,
+    ) {
+        let transfer = PacedTransfer { feed: self.config.id, bytes, allowed_bytes: allowance };
+        ctx.conns.paced_paths.begin_request(path, ctx.now, self.latest_request_ticket, transfer);
     }
 
     /// Sends a ping ahead of a poll of about `bytes` on `conn`, if pacing wants to measure the
     /// delay of the path.
-    pub fn prepare_poll(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
-        if ctx.conns.paths.wants_ping(ctx.conns.slot(conn).path, bytes) {
-            ctx.conns.ping_before_poll(conn, ctx.out);
+    pub fn ping_before_poll_if_due(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
+        if ctx.conns.paced_paths.should_ping_before_poll(ctx.conns.slot(conn).pacing_path, bytes) {
+            ctx.conns.ping_before_poll(conn, ctx.outputs);
         }
     }
 
-    pub fn latest_ticket(&self) -> Ticket {
-        self.latest_ticket
+    pub fn latest_request_ticket(&self) -> Ticket {
+        self.latest_request_ticket
     }
 
     /// Records whether the feed is waiting only because its path has too many bytes in flight. Such
     /// a wait does not count as a stall.
-    pub fn note_path_wait(&mut self, ctx: &Ctx<'_>) {
+    pub fn record_pacing_wait(&mut self, ctx: &Ctx<'_>) {
         let is_queued =
-            |purpose| ctx.conns.paths.is_queued(self.path_for(ctx, purpose), self.config.id);
-        let is_queued = is_queued(Purpose::Poll) || is_queued(Purpose::Send);
-        self.health.set_queued(ctx.now.mono, is_queued && self.requests_in_flight == 0);
+            |purpose| ctx.conns.paced_paths.is_queued(self.path_for(ctx, purpose), self.config.id);
+        let is_queued = is_queued(RequestPurpose::Poll) || is_queued(RequestPurpose::Send);
+        self.health.set_waiting_for_link(ctx.now.mono, is_queued && self.requests_in_flight == 0);
     }
 
     /// Sends a request on a given connection, which may lead to another node than the feed's own.
-    pub fn request_at(
+    pub fn request_on_conn(
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
         request: Request,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         limit: u64,
     ) {
         if conn == self.conn_for(purpose) {
@@ -278,8 +291,14 @@ impl FeedParts {
 
     /// Sends a read-ahead poll. It is not timed, because its duration would be mistaken for that of
     /// the feed's own poll.
-    pub fn request_range(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, poll: Request, limit: u64) {
-        self.request_untimed(ctx, conn, poll, Purpose::Poll, limit);
+    pub fn send_read_ahead_poll(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        poll: Request,
+        limit: u64,
+    ) {
+        self.request_untimed(ctx, conn, poll, RequestPurpose::Poll, limit);
     }
 
     fn request_untimed(
@@ -287,72 +306,80 @@ impl FeedParts {
         ctx: &mut Ctx<'_>,
         conn: ConnId,
         request: Request,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         limit: u64,
     ) {
         self.requests_in_flight += 1;
-        if purpose == Purpose::Send {
+        if purpose == RequestPurpose::Send {
             let is_second = std::mem::replace(&mut self.is_sending, true);
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
         }
-        if purpose == Purpose::Poll && self.config.plan.verify_checksums && limit > PIECE as u64 {
-            ctx.out.push(Output::ScanPolls(conn));
+        if purpose == RequestPurpose::Poll
+            && self.config.plan.verify_checksums
+            && limit > PIECE as u64
+        {
+            ctx.outputs.push(Output::ScanPolls(conn));
         }
-        let waiter = Waiter { feed: self.config.id, round: self.round, purpose };
-        self.latest_ticket = ctx.conns.send_request(conn, request, limit, waiter, ctx.out);
+        let waiter = RequestOrigin {
+            feed: self.config.id,
+            feed_attempt_number: self.request_generation,
+            purpose,
+        };
+        self.latest_request_ticket =
+            ctx.conns.send_request(conn, request, limit, waiter, ctx.outputs);
     }
 
     /// Looks up the topic on the side of `purpose`. If another feed has requested the same lookup
     /// after `asked_at`, returns that answer and sends nothing.
-    pub fn look_up(
+    pub fn look_up_topic(
         &mut self,
         ctx: &mut Ctx<'_>,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         asked_at: Millis,
-    ) -> Option<Arc<SharedLookup>> {
+    ) -> Option<Arc<SharedTopicLookup>> {
         if ctx.budget.reserve.waiting() == 0 {
-            ctx.lookups.clear();
+            ctx.topic_lookups.clear();
         }
         let (topic, now) = (self.topic_for(purpose), ctx.now.mono);
-        let shared = ctx.lookups.get(self.conn_for(purpose), topic, asked_at..now);
+        let shared = ctx.topic_lookups.get(self.conn_for(purpose), topic, asked_at..now);
         if shared.is_none() {
-            self.request(ctx, look_up(topic), purpose, TOPIC_REPLY);
+            self.request(ctx, topic_lookup_request(topic), purpose, MAX_TOPIC_REPLY_BYTES);
             self.looked_up_at = now;
         }
         shared
     }
 
-    /// Wraps the reply to [`FeedParts::look_up`], and keeps it for other feeds that are waiting to
-    /// look up the same topic.
+    /// Wraps the reply to [`MirrorFeedComponents::look_up_topic`], and keeps it for other feeds
+    /// that are waiting to look up the same topic.
     pub fn share_lookup(
         &self,
         ctx: &mut Ctx<'_>,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         info: Option<TopicInfo>,
-    ) -> Arc<SharedLookup> {
+    ) -> Arc<SharedTopicLookup> {
         let topic = self.topic_for(purpose).clone();
-        let lookup = Arc::new(SharedLookup::new(topic, self.looked_up_at, info));
+        let lookup = Arc::new(SharedTopicLookup::new(topic, self.looked_up_at, info));
         if ctx.budget.reserve.waiting() > 0 {
-            ctx.lookups.insert(self.conn_for(purpose), lookup.clone());
+            ctx.topic_lookups.insert(self.conn_for(purpose), lookup.clone());
         }
         lookup
     }
 
     /// Sends a small poll that inspects a log. Its reply may be as large as the memory that the
     /// feed has borrowed for such queries.
-    pub fn query(&mut self, ctx: &mut Ctx<'_>, query: PartitionQuery) {
+    pub fn send_query(&mut self, ctx: &mut Ctx<'_>, query: PartitionQuery) {
         let PartitionQuery { purpose, from, count } = query;
-        self.latest_query_count = count;
-        self.poll_with_limit(ctx, purpose, from, count, self.buffers.query_limit());
+        self.queried_message_count = count;
+        self.poll_with_limit(ctx, purpose, from, count, self.buffers.max_query_reply_bytes());
     }
 
-    /// Whether the reply to [`FeedParts::query`] has fewer messages than were requested and
-    /// available. A 0.10 server truncates a reply at its byte limit, whereas a 0.9 server exceeds
-    /// the limit.
+    /// Whether the reply to [`MirrorFeedComponents::send_query`] has fewer messages than were
+    /// requested and available. A 0.10 server truncates a reply at its byte limit, whereas a 0.9
+    /// server exceeds the limit.
     pub fn is_truncated(&self, polled: &Polled) -> Flow<bool> {
         let has_more = |last: &Record| last.next_offset() <= polled.current_offset;
         Continue(
-            polled.count < self.latest_query_count
+            polled.count < self.queried_message_count
                 && records_of(polled)?.last().is_some_and(has_more),
         )
     }
@@ -362,7 +389,7 @@ impl FeedParts {
     pub fn poll_with_limit(
         &mut self,
         ctx: &mut Ctx<'_>,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         from: PollFrom,
         count: u32,
         limit: u64,
@@ -375,33 +402,33 @@ impl FeedParts {
 
     /// Requests the *roster*, the list of a cluster's nodes. It is needed once per connection, so
     /// this returns false and sends nothing if another feed has requested it.
-    pub fn request_roster(&mut self, ctx: &mut Ctx<'_>, purpose: Purpose) -> bool {
+    pub fn request_roster(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) -> bool {
         let is_first = ctx.conns.takes_roster(self.conn_for(purpose));
         if is_first {
-            self.request(ctx, Request::ClusterMetadata, purpose, ROSTER_REPLY);
+            self.request(ctx, Request::ClusterMetadata, purpose, MAX_ROSTER_REPLY_BYTES);
         }
         is_first
     }
 
     /// Counts a request as answered. Returns false if the feed had abandoned it.
-    pub fn end_request(&mut self, waiter: Waiter) -> bool {
+    pub fn end_request(&mut self, waiter: RequestOrigin) -> bool {
         assert!(self.requests_in_flight > 0, "more replies than requests: {:?}", waiter.purpose);
         self.requests_in_flight -= 1;
-        self.is_sending &= waiter.purpose != Purpose::Send;
-        waiter.round == self.round
+        self.is_sending &= waiter.purpose != RequestPurpose::Send;
+        waiter.feed_attempt_number == self.request_generation
     }
 
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
     pub fn abandon_requests(&mut self, ctx: &mut Ctx<'_>) {
-        self.round += 1;
-        self.buffers.is_abandoned = true;
-        self.release_abandoned(ctx);
+        self.request_generation += 1;
+        self.buffers.is_release_pending = true;
+        self.release_abandoned_memory(ctx);
     }
 
     /// Releases the memory of abandoned requests, unless a reply is still due or the kernel may
     /// still read a send's buffer on a closing connection (I3).
-    pub fn release_abandoned(&mut self, ctx: &mut Ctx<'_>) {
-        if self.buffers.is_abandoned
+    pub fn release_abandoned_memory(&mut self, ctx: &mut Ctx<'_>) {
+        if self.buffers.is_release_pending
             && self.requests_in_flight == 0
             && !ctx.conns.is_closing(self.destination.conn())
         {
@@ -420,13 +447,13 @@ impl FeedParts {
 
     /// The time until which the destination may still append a lost send, or `None` if that time
     /// has passed.
-    pub fn settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
+    pub fn lost_send_settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
         let until = self.checkpoint.lost_send_at()? + self.settle_time(ctx);
         (ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored)).then_some(until)
     }
 
     /// Moves the reader to the checkpoint's position. `last` is the message before it, if known.
-    pub fn seek(&mut self, last: Option<Fingerprint>) {
+    pub fn seek_reader_to_position(&mut self, last: Option<Fingerprint>) {
         self.upstream.seek(&self.checkpoint, self.config.plan.initial_offset, last);
     }
 
@@ -437,7 +464,7 @@ impl FeedParts {
         let has_work = is_starved
             || !self.destination.writer().is_empty()
             || (self.upstream.reader().reported_end() > position
-                && !self.upstream.throttle().is_holding(now));
+                && !self.upstream.throttle().has_delayed_recently(now));
         self.health.track_backlog(now, position, has_work);
     }
 
@@ -445,11 +472,11 @@ impl FeedParts {
     /// the reason to show.
     pub fn handle_primary_unreachable(&mut self, conn: ConnId, cause: &ConnFailure) -> Reason {
         let side = self.side_of(conn);
-        let reason = cause.reason(match side {
+        let reason = cause.status_reason(match side {
             Side::Upstream => reason::UPSTREAM_UNREACHABLE,
             Side::Downstream => reason::DESTINATION_UNREACHABLE,
         });
-        self.no_primary = Some((side, reason));
+        self.unreachable_primary = Some((side, reason));
         reason
     }
 
@@ -457,7 +484,7 @@ impl FeedParts {
     /// status still calls it unreachable.
     pub fn handle_primary_reply(&mut self, conn: ConnId) -> bool {
         let reached = self.side_of(conn);
-        let ended = self.no_primary.take_if(|(side, _)| *side == reached);
+        let ended = self.unreachable_primary.take_if(|(side, _)| *side == reached);
         ended.is_some_and(|(_, reason)| self.health.has_reason(reason))
     }
 
@@ -470,20 +497,24 @@ impl FeedParts {
     pub fn set_status(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: impl Into<String>) {
         let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
         let lacks_primary =
-            self.no_primary.is_some_and(|(_, reason)| self.health.has_reason(reason));
+            self.unreachable_primary.is_some_and(|(_, reason)| self.health.has_reason(reason));
         let is_masked = (is_good && (self.destination.is_refusing() || lacks_primary))
-            || ((is_good || reason == reason::SETTLING) && self.destination.is_outage());
+            || ((is_good || reason == reason::SETTLING) && self.destination.is_in_outage());
         if !is_masked {
-            self.health.set(reason, detail.into(), ctx.now);
+            self.health.set_condition(reason, detail.into(), ctx.now);
         }
     }
 }
 
 /// Names a failed request and the cause, for the operator.
-pub(super) fn describe_failure(purpose: Purpose, failure: &Failure) -> String {
+pub(super) fn describe_failure(purpose: RequestPurpose, failure: &Failure) -> String {
     let request = match purpose {
-        Purpose::UpstreamTopic | Purpose::DownstreamTopic | Purpose::Identity => "topic lookup",
-        Purpose::Roster | Purpose::UpstreamRoster | Purpose::Primary => "lookup of the nodes",
+        RequestPurpose::UpstreamTopic
+        | RequestPurpose::DownstreamTopic
+        | RequestPurpose::Identity => "topic lookup",
+        RequestPurpose::Roster | RequestPurpose::UpstreamRoster | RequestPurpose::Primary => {
+            "lookup of the nodes"
+        }
         _ => "poll",
     };
     let side = if is_upstream(purpose) { "upstream" } else { "at the destination" };
@@ -495,8 +526,8 @@ pub(super) fn describe_offset(first: Option<u64>) -> String {
     first.map_or_else(|| "no message".to_owned(), |offset| format!("offset {offset}"))
 }
 
-fn is_upstream(purpose: Purpose) -> bool {
-    use Purpose::{
+fn is_upstream(purpose: RequestPurpose) -> bool {
+    use RequestPurpose::{
         CompareUpstream, Earliest, Identity, Locate, Poll, UpstreamRoster, UpstreamTopic,
     };
     matches!(

@@ -15,15 +15,19 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use super::bad_record::{self, BadRecordCause};
 use super::destination::UnansweredSend;
-use super::parts::{FeedParts, Flow, Transition};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents};
 use crate::fanout::dispatch::{Lookup, Suspicion, UNKNOWNS_UNTIL_HALVED};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
 /// Decides what follows from a send that got no reply, now that a resume has found the
 /// destination's end at upstream offset `position`.
-pub(super) fn assess_lost_send(parts: &mut FeedParts, ctx: &mut Ctx<'_>, position: u64) -> Flow {
-    let Some(UnansweredSend { batch: lost, acked_before }) =
+pub(super) fn assess_lost_send(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    position: u64,
+) -> Flow {
+    let Some(UnansweredSend { batch: lost, previous_source_ack_at: acked_before }) =
         parts.destination.resolve_lost_send(position)
     else {
         return Continue(());
@@ -31,10 +35,10 @@ pub(super) fn assess_lost_send(parts: &mut FeedParts, ctx: &mut Ctx<'_>, positio
     let at = Lookup { now: ctx.now.mono, behind: acked_before };
     let was_appended = position != lost.0;
     if !was_appended {
-        bad_record::handle_silence(parts, ctx)?;
+        bad_record::undo_skips_if_unanswered(parts, ctx)?;
     }
     let suspicion = match parts.destination.writer_mut().looked(position, lost, at) {
-        Suspicion::Message(offset) if parts.bad_records.should_disregard(offset) => {
+        Suspicion::Message(offset) if parts.bad_records.should_disregard_blame(offset) => {
             Suspicion::Outage(offset)
         }
         suspicion => suspicion,
@@ -59,7 +63,7 @@ pub(super) fn assess_lost_send(parts: &mut FeedParts, ctx: &mut Ctx<'_>, positio
             );
             parts.checkpoint.record_error(detail.clone());
             parts.set_status(ctx, reason::UNANSWERED, detail);
-            Break(Transition::BackOffForOutage)
+            Break(FeedTransition::BackOffForOutage)
         }
     }
 }

@@ -9,7 +9,7 @@
 
 /// The state of the connection on which the latest resume finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ResumeConnection {
+enum ConnStateSinceResume {
     /// The feed has not resumed yet.
     #[default]
     Unknown,
@@ -21,52 +21,64 @@ enum ResumeConnection {
 
 #[derive(Debug, Default)]
 pub(super) struct PurgeDetector {
-    connection: ResumeConnection,
+    conn_since_resume: ConnStateSinceResume,
     /// The topic's number of partitions, if a lookup since the latest resume showed all of them
     /// empty. Later lookups do not clear this, because other feeds may have written to the topic
     /// meanwhile.
-    empty_partitions: Option<u32>,
+    empty_topic_partition_count: Option<u32>,
 }
 
 impl PurgeDetector {
     pub fn handle_resumed(&mut self) {
-        *self = PurgeDetector { connection: ResumeConnection::Open, empty_partitions: None };
+        *self = PurgeDetector {
+            conn_since_resume: ConnStateSinceResume::Open,
+            empty_topic_partition_count: None,
+        };
     }
 
     pub fn handle_conn_down(&mut self, is_fault: bool) {
-        if matches!(self.connection, ResumeConnection::Open | ResumeConnection::Closed) {
-            self.connection =
-                if is_fault { ResumeConnection::Broken } else { ResumeConnection::Closed };
+        if matches!(
+            self.conn_since_resume,
+            ConnStateSinceResume::Open | ConnStateSinceResume::Closed
+        ) {
+            self.conn_since_resume =
+                if is_fault { ConnStateSinceResume::Broken } else { ConnStateSinceResume::Closed };
         }
     }
 
     /// Records a lookup in which all `partitions` of the topic end at offset 0.
-    pub fn handle_unwritten(&mut self, partitions: u32) {
-        if self.connection != ResumeConnection::Broken {
-            self.empty_partitions = Some(partitions);
+    pub fn record_all_partitions_empty(&mut self, partitions: u32) {
+        if self.conn_since_resume != ConnStateSinceResume::Broken {
+            self.empty_topic_partition_count = Some(partitions);
         }
     }
 
     /// Whether the server cannot have restarted since the latest resume. `is_single` means that
     /// there is no other node that could have taken over.
-    pub fn has_not_crashed(&self, is_single: bool) -> bool {
-        self.connection == ResumeConnection::Open && is_single
+    pub fn rules_out_server_crash(&self, is_single: bool) -> bool {
+        self.conn_since_resume == ConnStateSinceResume::Open && is_single
     }
 
     /// Whether a partition that ended at `expected_end` and now ends at 0 counts as purged.
-    pub fn explains(&self, expected_end: u64, is_single: bool, has_retention: bool) -> bool {
+    pub fn is_partition_purged(
+        &self,
+        expected_end: u64,
+        is_single: bool,
+        has_retention: bool,
+    ) -> bool {
         let may_have_expired = expected_end == 1 && has_retention;
-        let is_unwritten = self.empty_partitions.is_some();
-        may_have_expired || (expected_end > 0 && (is_unwritten || self.has_not_crashed(is_single)))
+        let is_unwritten = self.empty_topic_partition_count.is_some();
+        may_have_expired
+            || (expected_end > 0 && (is_unwritten || self.rules_out_server_crash(is_single)))
     }
 
     /// Whether the destination topic counts as purged, after `copied` messages were sent to it with
     /// balanced partitions. Retention can explain one missing message in each partition. In doubt
     /// the topic does not count as purged, because that stops the feed, and a balanced copy has no
     /// position that an operator could rebuild.
-    pub fn explains_balanced(&self, copied: u64, has_retention: bool) -> bool {
+    pub fn is_balanced_topic_purged(&self, copied: u64, has_retention: bool) -> bool {
         let expired = |partitions| if has_retention { u64::from(partitions) } else { 0 };
-        self.empty_partitions.is_some_and(|partitions| copied > expired(partitions))
+        self.empty_topic_partition_count.is_some_and(|partitions| copied > expired(partitions))
     }
 }
 
@@ -77,9 +89,9 @@ mod tests {
     #[test]
     fn retention_explains_one_balanced_message_in_each_partition() {
         let mut detector = PurgeDetector::default();
-        detector.handle_unwritten(8);
-        assert!(!detector.explains_balanced(8, true));
-        assert!(detector.explains_balanced(9, true));
-        assert!(detector.explains_balanced(1, false));
+        detector.record_all_partitions_empty(8);
+        assert!(!detector.is_balanced_topic_purged(8, true));
+        assert!(detector.is_balanced_topic_purged(9, true));
+        assert!(detector.is_balanced_topic_purged(1, false));
     }
 }

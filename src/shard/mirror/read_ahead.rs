@@ -10,38 +10,38 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::buffers::FeedBuffers;
-use super::parts::FeedParts;
+use super::parts::MirrorFeedComponents;
 use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
 use crate::ingest::iggy::ReadAheadReply;
-use crate::pacing::RANGE_BYTES;
+use crate::pacing::READ_AHEAD_POLL_BYTES;
 use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
 /// A read-ahead poll of large messages is enlarged to hold this many, because each such poll reads
 /// one message twice.
-const USUAL_COUNT: u64 = 16;
+const TARGET_MESSAGES_PER_RANGE: u64 = 16;
 /// A read-ahead poll of fewer messages than this is not worth sending.
-const LEAST_COUNT: u32 = 4;
+const MIN_MESSAGES_PER_RANGE: u32 = 4;
 /// One connection is opened for every this many read-ahead polls that the backlog needs, because a
 /// login is expensive.
-const RANGES_PER_LOGIN: u64 = 4;
+const BACKLOG_RANGES_PER_NEW_CONN: u64 = 4;
 /// After a read-ahead poll has failed or its reply was unusable, no new one is sent for this long.
-const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILED_RANGE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct RequestedRange {
     /// The offsets of the new messages that the range should bring.
     offsets: std::ops::Range<u64>,
-    asked_at: Millis,
+    requested_at: Millis,
     /// The bytes that the shard's budget has booked for the range.
-    bytes: u64,
+    reserved_bytes: u64,
     state: RangeState,
 }
 
@@ -65,17 +65,17 @@ enum RangeState {
 #[derive(Debug)]
 struct NextRange {
     /// The index at which it will be inserted into [`ReadAhead::ranges`].
-    index: usize,
+    insert_index: usize,
     offsets: std::ops::Range<u64>,
     /// The memory to reserve for it.
-    bytes: u64,
+    bytes_to_reserve: u64,
     /// Whether this is a second request for a range that is late.
-    is_repeat: bool,
+    is_retry_of_late_range: bool,
     /// The bytes that pacing allows for one request.
-    allowance: u64,
+    max_request_bytes: u64,
     /// How many ranges of this size fit into the part of the backlog that has not been requested
     /// yet.
-    backlog: u64,
+    unrequested_range_count: u64,
 }
 
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ pub(super) struct ReadAhead {
     ranges: VecDeque<RequestedRange>,
     /// The read-ahead polls that are no longer needed but whose replies are still due, with the
     /// bytes reserved for each.
-    dropped: Vec<(Ticket, u64)>,
+    dropped_ranges_in_flight: Vec<(Ticket, u64)>,
     paused_until: Millis,
     /// Whether the latest attempt to request a range found no room in the shard's budget.
     pub lacks_memory: bool,
@@ -94,12 +94,12 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     /// Whether `max_upstream_connections` is too low to leave a connection for reading ahead.
-    pub fn is_off(&self) -> bool {
+    pub fn is_disabled_by_conn_limit(&self) -> bool {
         self.max_connections.0 <= UPSTREAM_CONNECTIONS
     }
 
     /// The offset at which the first range begins. The feed's own poll must end there.
-    pub fn start(&self) -> Option<u64> {
+    pub fn first_range_offset(&self) -> Option<u64> {
         self.ranges.front().map(|range| range.offsets.start)
     }
 
@@ -119,31 +119,44 @@ impl ReadAhead {
 
     fn drop_range(&mut self, buffers: &mut FeedBuffers, ctx: &mut Ctx<'_>, range: RequestedRange) {
         match range.state {
-            RangeState::InFlight(ticket) => self.dropped.push((ticket, range.bytes)),
-            RangeState::Arrived(_) => ctx.budget.release_ahead(&mut buffers.polls, range.bytes),
+            RangeState::InFlight(ticket) => {
+                self.dropped_ranges_in_flight.push((ticket, range.reserved_bytes))
+            }
+            RangeState::Arrived(_) => {
+                ctx.budget.release_read_ahead(&mut buffers.poll_reservation, range.reserved_bytes)
+            }
         }
     }
 
     /// Passes the range at the reader's cursor to the writer, or drops it if it does not continue
     /// the log. Returns false if no such range has arrived.
-    pub fn join(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> bool {
+    pub fn pass_next_range_to_writer(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+    ) -> bool {
         let (now, cursor) = (ctx.now.mono, parts.upstream.reader().cursor());
         while let Some(passed) = self.ranges.pop_front_if(|range| range.offsets.end <= cursor) {
             self.drop_range(&mut parts.buffers, ctx, passed);
         }
         let is_due =
             |range: &mut RequestedRange| range.offsets.start <= cursor && range.has_arrived();
-        let Some(RequestedRange { state: RangeState::Arrived(fetched), bytes, .. }) =
-            self.ranges.pop_front_if(is_due)
+        let Some(RequestedRange {
+            state: RangeState::Arrived(fetched), reserved_bytes: bytes, ..
+        }) = self.ranges.pop_front_if(is_due)
         else {
             return false;
         };
-        let Some(run) = parts.upstream.reader_mut().join(*fetched) else {
-            ctx.budget.release_ahead(&mut parts.buffers.polls, bytes);
-            self.paused_until = now + PAUSE;
+        let Some(run) = parts.upstream.reader_mut().accept_read_ahead_reply(*fetched) else {
+            ctx.budget.release_read_ahead(&mut parts.buffers.poll_reservation, bytes);
+            self.paused_until = now + PAUSE_AFTER_FAILED_RANGE;
             return true;
         };
-        ctx.budget.joined(&mut parts.buffers.polls, bytes, run.next_offset());
+        ctx.budget.buffer_read_ahead_reply(
+            &mut parts.buffers.poll_reservation,
+            bytes,
+            run.next_offset(),
+        );
         if parts.destination.writer().is_empty() {
             parts.health.record_progress(now);
         }
@@ -151,68 +164,80 @@ impl ReadAhead {
         if parts.handle_primary_reply(parts.upstream.conn()) {
             parts.set_status(ctx, reason::RUNNING, "");
         }
-        ctx.wake(Some(now));
+        ctx.request_turn_at(Some(now));
         true
     }
 
     /// Requests the late ranges again and then the next ones, as far as the path, the connections
     /// and the memory allow. Returns whether the feed reads over several connections.
-    pub fn request(&mut self, parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> bool {
+    pub fn request_ranges(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
         self.lacks_memory = false;
         if !self.may_request(parts, ctx) {
             return false;
         }
-        let path = parts.path_for(ctx, Purpose::Poll);
-        let (now, connections) = (ctx.now.mono, ctx.conns.paths.connections(path));
+        let path = parts.path_for(ctx, RequestPurpose::Poll);
+        let (now, connections) = (ctx.now.mono, ctx.conns.paced_paths.max_read_connections(path));
         let mut quota = None;
         loop {
-            let allowance = ctx.conns.paths.allowance(path, connections);
-            let is_full = ctx.conns.paths.is_full(path);
+            let allowance = ctx.conns.paced_paths.max_request_bytes(path, connections);
+            let is_full = ctx.conns.paced_paths.is_path_saturated(path);
             let Some(next) = self.next_range(parts, allowance, is_full) else { break };
             let most = self.max_connections.0;
             let quota = *quota.get_or_insert_with(|| {
-                ctx.read_pool.quota(now, parts.config.id, connections, most)
+                ctx.read_pool.register_and_compute_quota(now, parts.config.id, connections, most)
             });
-            if quota.pooled == 0 || !self.request_range(parts, ctx, next, quota) {
+            if quota.max_pooled_conns == 0 || !self.request_range(parts, ctx, next, quota) {
                 break;
             }
         }
         if let Some(quota) = quota {
-            ReadPool::cancel_surplus(ctx.conns, &parts.config.plan.key, quota, ctx.out);
+            ReadPool::cancel_surplus_logins(ctx.conns, &parts.config.plan.key, quota, ctx.outputs);
         }
         let has_pool =
-            || ctx.conns.pooled(&parts.config.plan.key).any(|conn| ctx.conns.is_up(conn));
-        quota.is_none_or(|quota| quota.pooled > 0) && has_pool()
+            || ctx.conns.read_pool_slots(&parts.config.plan.key).any(|conn| ctx.conns.is_up(conn));
+        quota.is_none_or(|quota| quota.max_pooled_conns > 0) && has_pool()
     }
 
     /// Chooses the range of offsets to request: the first one whose reply is late, or else the next
     /// one of the backlog. While the link is fully used, no range is requested twice, because all
     /// are late and the second request would only displace another.
-    fn next_range(&self, parts: &FeedParts, allowance: u64, is_full: bool) -> Option<NextRange> {
-        let most = parts.upstream.reader().count_within(allowance, is_full);
-        if most < USUAL_COUNT / 2 {
+    fn next_range(
+        &self,
+        parts: &MirrorFeedComponents,
+        allowance: u64,
+        is_full: bool,
+    ) -> Option<NextRange> {
+        let most = parts.upstream.reader().messages_fitting_bytes(allowance, is_full);
+        if most < TARGET_MESSAGES_PER_RANGE / 2 {
             // Each range reads one message twice. With so few messages in a range, that would waste
             // too much bandwidth.
             return None;
         }
-        let (count, bytes) = parts.upstream.reader().range_size(range_bytes(parts), most);
+        let (count, bytes) = parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
-        let start = last.max(parts.upstream.reader().asked_until());
+        let start = last.max(parts.upstream.reader().requested_end_offset());
         let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
-        if let Some(late) = first_late(arrivals).filter(|_| !is_full) {
-            let RequestedRange { offsets, bytes, .. } = &self.ranges[late];
+        if let Some(late) = first_late_range_index(arrivals).filter(|_| !is_full) {
+            let RequestedRange { offsets, reserved_bytes: bytes, .. } = &self.ranges[late];
             let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
-            return Some(NextRange { index, offsets, bytes, is_repeat: true, allowance, backlog });
+            return Some(NextRange {
+                insert_index: index,
+                offsets,
+                bytes_to_reserve: bytes,
+                is_retry_of_late_range: true,
+                max_request_bytes: allowance,
+                unrequested_range_count: backlog,
+            });
         }
         let (index, offsets) = (self.ranges.len(), start..start + u64::from(count));
         (backlog > 0).then_some(NextRange {
-            index,
+            insert_index: index,
             offsets,
-            bytes,
-            is_repeat: false,
-            allowance,
-            backlog,
+            bytes_to_reserve: bytes,
+            is_retry_of_late_range: false,
+            max_request_bytes: allowance,
+            unrequested_range_count: backlog,
         })
     }
 
@@ -220,25 +245,35 @@ impl ReadAhead {
     /// connection.
     fn request_range(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         next: NextRange,
         quota: ConnectionQuota,
     ) -> bool {
-        let NextRange { index, offsets, bytes, is_repeat, allowance, backlog } = next;
+        let NextRange {
+            insert_index: index,
+            offsets,
+            bytes_to_reserve: bytes,
+            is_retry_of_late_range: is_repeat,
+            max_request_bytes: allowance,
+            unrequested_range_count: backlog,
+        } = next;
         let now = ctx.now.mono;
-        if !is_repeat && !self.has_room_for_range(quota.per_feed) {
-            ctx.read_pool.handle_shortage(now, quota);
+        if !is_repeat && !self.has_room_for_range(quota.max_ranges_per_feed) {
+            ctx.read_pool.record_conn_shortage(now, quota);
             return false;
         }
         // A new range is requested only if memory remains for requesting a late range a second
         // time.
         let room = if is_repeat { bytes } else { 2 * bytes };
-        self.lacks_memory = !ctx.budget.has_room_ahead(&parts.buffers.polls, room);
+        self.lacks_memory =
+            !ctx.budget.has_room_to_read_ahead(&parts.buffers.poll_reservation, room);
         let count = offsets.end - offsets.start + 1;
         let expected = count.saturating_mul(parts.upstream.reader().likely_message_size());
-        let path = parts.path_for(ctx, Purpose::Poll);
-        if self.lacks_memory || !ctx.conns.paths.admit(path, parts.config.id, expected) {
+        let path = parts.path_for(ctx, RequestPurpose::Poll);
+        if self.lacks_memory
+            || !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, expected)
+        {
             return false;
         }
         let (feed, source, cluster) =
@@ -246,15 +281,16 @@ impl ReadAhead {
         let demand = ConnectionDemand {
             options: ConnOptions { feed, source, side: Side::Upstream, cluster, node: None },
             backoff: &parts.backoff,
-            own: parts.upstream.conn(),
+            feed_conn: parts.upstream.conn(),
             quota,
-            worthwhile_logins: usize::try_from(backlog / RANGES_PER_LOGIN).unwrap_or(usize::MAX),
+            max_conns_worth_opening: usize::try_from(backlog / BACKLOG_RANGES_PER_NEW_CONN)
+                .unwrap_or(usize::MAX),
         };
-        let Some(conn) = ctx.read_pool.take(now, ctx.conns, demand) else {
-            ctx.read_pool.handle_shortage(now, quota);
+        let Some(conn) = ctx.read_pool.take_free_conn(now, ctx.conns, demand) else {
+            ctx.read_pool.record_conn_shortage(now, quota);
             return false;
         };
-        ctx.budget.reserve_ahead(&mut parts.buffers.polls, bytes);
+        ctx.budget.reserve_read_ahead(&mut parts.buffers.poll_reservation, bytes);
         let name = parts.config.topic.upstream.clone();
         let poll = Request::Poll {
             stream: name.stream,
@@ -263,11 +299,14 @@ impl ReadAhead {
             from: PollFrom::Offset(offsets.start - 1),
             count: u32::try_from(count).unwrap_or(u32::MAX),
         };
-        parts.prepare_poll(ctx, conn, expected);
-        parts.request_range(ctx, conn, poll, bytes);
-        parts.begin_transfer(ctx, path, expected, allowance);
-        let state = RangeState::InFlight(parts.latest_ticket());
-        self.ranges.insert(index, RequestedRange { offsets, asked_at: now, bytes, state });
+        parts.ping_before_poll_if_due(ctx, conn, expected);
+        parts.send_read_ahead_poll(ctx, conn, poll, bytes);
+        parts.begin_paced_transfer(ctx, path, expected, allowance);
+        let state = RangeState::InFlight(parts.latest_request_ticket());
+        self.ranges.insert(
+            index,
+            RequestedRange { offsets, requested_at: now, reserved_bytes: bytes, state },
+        );
         true
     }
 
@@ -279,19 +318,20 @@ impl ReadAhead {
         in_flight < share && self.ranges.len() < 2 * share
     }
 
-    fn may_request(&self, parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
+    fn may_request(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
         let is_far = parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
         is_far
             && !ctx.conns.slot(parts.upstream.conn()).is_near
-            && !self.is_off()
-            && parts.upstream.reader().range_size(range_bytes(parts), u64::MAX).0 >= LEAST_COUNT
+            && !self.is_disabled_by_conn_limit()
+            && parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), u64::MAX).0
+                >= MIN_MESSAGES_PER_RANGE
             && ctx.now.mono >= self.paused_until
     }
 
     /// Whether the reply that is being delivered belongs to a range, and not to the feed's poll.
-    pub fn awaits_reply(&self, ctx: &Ctx<'_>) -> bool {
-        let answered = ctx.conns.answered_ticket();
-        self.dropped.iter().any(|(ticket, _)| Some(*ticket) == answered)
+    pub fn is_reply_for_range(&self, ctx: &Ctx<'_>) -> bool {
+        let answered = ctx.conns.ticket_being_delivered();
+        self.dropped_ranges_in_flight.iter().any(|(ticket, _)| Some(*ticket) == answered)
             || self.ranges.iter().any(|range| range.is_answered_by(answered))
     }
 
@@ -299,7 +339,7 @@ impl ReadAhead {
     /// the same offsets, and reports the failure if it recurs.
     pub fn handle_reply(
         &mut self,
-        parts: &mut FeedParts,
+        parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
         reply: Result<Reply, Failure>,
@@ -307,37 +347,44 @@ impl ReadAhead {
         if let Err(Failure::Refused(code)) = reply
             && (ServerError { code }).is_unauthenticated()
         {
-            ctx.conns.close_slot(conn, ctx.out);
+            ctx.conns.close_slot(conn, ctx.outputs);
         }
-        let (polls, answered) = (&mut parts.buffers.polls, ctx.conns.answered_ticket());
-        if let Some(index) = self.dropped.iter().position(|(ticket, _)| Some(*ticket) == answered) {
-            return ctx.budget.release_ahead(polls, self.dropped.swap_remove(index).1);
+        let (polls, answered) =
+            (&mut parts.buffers.poll_reservation, ctx.conns.ticket_being_delivered());
+        if let Some(index) =
+            self.dropped_ranges_in_flight.iter().position(|(ticket, _)| Some(*ticket) == answered)
+        {
+            return ctx
+                .budget
+                .release_read_ahead(polls, self.dropped_ranges_in_flight.swap_remove(index).1);
         }
         let is_answered = |range: &RequestedRange| range.is_answered_by(answered);
         let index = self.ranges.iter().position(is_answered).expect("a reply has a request");
         let range = &mut self.ranges[index];
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == parts.config.partition => {
-                let (time, bytes) = (range.asked_at..ctx.now.mono, polled.body_len());
+                let (time, bytes) = (range.requested_at..ctx.now.mono, polled.body_len());
                 let fetched = ReadAheadReply::new(
                     parts.upstream.reader(),
                     time,
                     polled,
-                    ctx.reply_scan.take(),
+                    ctx.reply_verification.take(),
                 );
-                fetched.map(|fetched| (range.bytes.min(bytes + fetched.overhead()), fetched))
+                fetched.map(|fetched| {
+                    (range.reserved_bytes.min(bytes + fetched.memory_overhead_bytes()), fetched)
+                })
             }
             _ => None,
         };
         let Some((bytes, fetched)) = arrived else {
-            ctx.budget.release_ahead(polls, range.bytes);
+            ctx.budget.release_read_ahead(polls, range.reserved_bytes);
             self.ranges.remove(index);
-            self.paused_until = ctx.now.mono + PAUSE;
+            self.paused_until = ctx.now.mono + PAUSE_AFTER_FAILED_RANGE;
             return;
         };
-        ctx.budget.release_ahead(polls, range.bytes - bytes);
-        ctx.read_pool.handle_reply(conn, ctx.now.mono.since(range.asked_at));
-        range.bytes = bytes;
+        ctx.budget.release_read_ahead(polls, range.reserved_bytes - bytes);
+        ctx.read_pool.handle_reply(conn, ctx.now.mono.since(range.requested_at));
+        range.reserved_bytes = bytes;
         range.state = RangeState::Arrived(Box::new(fetched));
         let offsets = range.offsets.clone();
         let repeated =
@@ -349,16 +396,18 @@ impl ReadAhead {
 }
 
 /// The bytes that one read-ahead poll asks for, before pacing limits them.
-pub(super) fn range_bytes(parts: &FeedParts) -> u64 {
-    let wanted =
-        RANGE_BYTES.max(parts.upstream.reader().message_size().saturating_mul(USUAL_COUNT));
+pub(super) fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
+    let wanted = READ_AHEAD_POLL_BYTES
+        .max(parts.upstream.reader().message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
     wanted.min(parts.config.plan.max_batch_bytes.into())
 }
 
 /// The index of the first range that is worth a second request, given each range's start and
 /// whether it has arrived. Packet loss can leave one connection a hundred times slower than the
 /// others, and all of them would wait for it.
-fn first_late(ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone) -> Option<usize> {
+fn first_late_range_index(
+    ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone,
+) -> Option<usize> {
     let (count, mut arrived_after) =
         (ranges.len(), ranges.clone().filter(|(_, has_arrived)| *has_arrived).count());
     for (index, (start, has_arrived)) in ranges.clone().enumerate() {
@@ -383,7 +432,7 @@ mod tests {
     fn a_range_is_requested_twice_when_a_third_of_the_ranges_have_overtaken_it() {
         // A letter names a range, and a capital one has arrived.
         let late = |text: &str| {
-            first_late(
+            first_late_range_index(
                 text.bytes().map(|letter| (letter.to_ascii_lowercase().into(), letter < b'a')),
             )
         };

@@ -3,7 +3,7 @@
 //! One TCP connection cannot use the bandwidth to a distant server: it is idle while a poll is on
 //! its way, and its window and packet loss limit it. [`crate::pacing`] says how many connections
 //! are needed. When a feed finds no free one, the pool opens as many as are missing beside the
-//! feeds' own. It closes a connection that has been unused for [`KEPT_FOR`].
+//! feeds' own. It closes a connection that has been unused for [`IDLE_CONN_LIFETIME`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::time::Millis;
 
 /// How long the read pool remembers that a feed had a backlog, or that there were too few
 /// connections.
-const RECENT: Duration = Duration::from_secs(2);
+const DEMAND_EXPIRY: Duration = Duration::from_secs(2);
 /// How long an unused connection of the read pool stays open.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const IDLE_CONN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// How the connections to upstream are divided between the pool and the feeds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionQuota {
     /// How many connections the read pool may have, besides those of the feeds.
-    pub pooled: usize,
+    pub max_pooled_conns: usize,
     /// How many read-ahead polls one feed may have in flight.
-    pub per_feed: usize,
+    pub max_ranges_per_feed: usize,
     /// The path needs more connections than `max_upstream_connections` allows.
-    pub is_capped: bool,
+    pub is_at_connection_limit: bool,
 }
 
 /// A feed's request for a free connection.
@@ -36,74 +36,90 @@ pub(super) struct ConnectionDemand<'a> {
     pub options: ConnOptions<'a>,
     pub backoff: &'a Backoff,
     /// The feed's own upstream connection, which can also carry a read-ahead poll when it is free.
-    pub own: ConnId,
+    pub feed_conn: ConnId,
     pub quota: ConnectionQuota,
     /// The most connections that are worth opening for the feed's backlog, since each costs a
     /// login.
-    pub worthwhile_logins: usize,
+    pub max_conns_worth_opening: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
-    readers: BTreeMap<FeedId, Millis>,
-    pruned_at: Millis,
+    last_demand_by_feed: BTreeMap<FeedId, Millis>,
+    demand_pruned_at: Millis,
     /// For each free connection, how long its latest read-ahead poll took. A poll that was
     /// discarded before its reply came is not measured.
-    times: BTreeMap<ConnId, Duration>,
+    last_poll_duration_by_conn: BTreeMap<ConnId, Duration>,
     /// Until this time, new connections are too recent for pacing to measure whether they help.
-    growing_until: Millis,
+    adding_connections_until: Millis,
     /// Until this time, the status report names `max_upstream_connections` as the bottleneck.
-    capped_until: Millis,
+    at_connection_limit_until: Millis,
 }
 
 impl ReadPool {
     /// Records that `feed` has a backlog, and divides the `needed` connections among the feeds that
     /// have one. `most` is the source's `max_upstream_connections`.
-    pub(super) fn quota(
+    pub(super) fn register_and_compute_quota(
         &mut self,
         now: Millis,
         feed: FeedId,
         needed: usize,
         most: usize,
     ) -> ConnectionQuota {
-        if now.since(self.pruned_at) >= RECENT {
-            self.readers.retain(|_, at| now.since(*at) < RECENT);
-            self.pruned_at = now;
+        if now.since(self.demand_pruned_at) >= DEMAND_EXPIRY {
+            self.last_demand_by_feed.retain(|_, at| now.since(*at) < DEMAND_EXPIRY);
+            self.demand_pruned_at = now;
         }
-        self.readers.insert(feed, now);
-        let own = self.readers.len().min(UPSTREAM_CONNECTIONS);
+        self.last_demand_by_feed.insert(feed, now);
+        let own = self.last_demand_by_feed.len().min(UPSTREAM_CONNECTIONS);
         let wanted = needed.saturating_sub(own);
         let pooled = wanted.min(most.saturating_sub(UPSTREAM_CONNECTIONS));
-        let per_feed = pooled.div_ceil(self.readers.len()) + 1;
-        ConnectionQuota { pooled, per_feed, is_capped: wanted > pooled }
+        let per_feed = pooled.div_ceil(self.last_demand_by_feed.len()) + 1;
+        ConnectionQuota {
+            max_pooled_conns: pooled,
+            max_ranges_per_feed: per_feed,
+            is_at_connection_limit: wanted > pooled,
+        }
     }
 
     /// Returns the fastest connection that has no request in flight. If there is none, opens more
     /// for a later call.
-    pub(super) fn take(
+    pub(super) fn take_free_conn(
         &mut self,
         now: Millis,
         conns: &mut Conns,
         demand: ConnectionDemand<'_>,
     ) -> Option<ConnId> {
-        let ConnectionDemand { options, backoff, own, quota, worthwhile_logins } = demand;
-        let pooled: Vec<ConnId> = conns.pooled(options.source).take(quota.pooled).collect();
-        let is_free = |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).in_flight == 0;
+        let ConnectionDemand {
+            options,
+            backoff,
+            feed_conn: own,
+            quota,
+            max_conns_worth_opening: worthwhile_logins,
+        } = demand;
+        let pooled: Vec<ConnId> =
+            conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
+        let is_free =
+            |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).requests_in_flight == 0;
         let free = pooled.iter().copied().chain([own]).filter(is_free);
-        if let Some(conn) = free.min_by_key(|conn| self.times.get(conn).unwrap_or(&Duration::MAX)) {
-            self.times.remove(&conn);
+        if let Some(conn) = free
+            .min_by_key(|conn| self.last_poll_duration_by_conn.get(conn).unwrap_or(&Duration::MAX))
+        {
+            self.last_poll_duration_by_conn.remove(&conn);
             if conn != own {
-                conns.keep_pooled(conn, now + KEPT_FOR);
+                conns.keep_in_read_pool(conn, now + IDLE_CONN_LIFETIME);
             }
             return Some(conn);
         }
         let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
-        for _ in 0..worthwhile_logins.saturating_sub(dialling).min(quota.pooled - pooled.len()) {
-            conns.open_pooled(options, now, backoff.clone(), now + KEPT_FOR);
+        for _ in
+            0..worthwhile_logins.saturating_sub(dialling).min(quota.max_pooled_conns - pooled.len())
+        {
+            conns.open_read_pool_slot(options, now, backoff.clone(), now + IDLE_CONN_LIFETIME);
         }
         if dialling > 0 {
-            self.growing_until = now + RECENT;
+            self.adding_connections_until = now + DEMAND_EXPIRY;
         }
         None
     }
@@ -112,35 +128,36 @@ impl ReadPool {
     ///
     /// The quota shrinks during a start, when further feeds and shards begin to read. A server
     /// answers nobody while it checks a password, so each needless login would delay the polls.
-    pub(super) fn cancel_surplus(
+    pub(super) fn cancel_surplus_logins(
         conns: &mut Conns,
         source: &SourceKey,
         quota: ConnectionQuota,
         out: &mut Vec<Output>,
     ) {
-        let surplus: Vec<ConnId> = conns.pooled(source).skip(quota.pooled).collect();
-        surplus.into_iter().for_each(|conn| conns.cancel_pooled_dial(conn, out));
+        let surplus: Vec<ConnId> =
+            conns.read_pool_slots(source).skip(quota.max_pooled_conns).collect();
+        surplus.into_iter().for_each(|conn| conns.cancel_read_pool_dial(conn, out));
     }
 
     /// Records that a feed could read more, but has used all the connections of its quota.
-    pub(super) fn handle_shortage(&mut self, now: Millis, quota: ConnectionQuota) {
-        if quota.is_capped {
-            self.capped_until = now + RECENT;
+    pub(super) fn record_conn_shortage(&mut self, now: Millis, quota: ConnectionQuota) {
+        if quota.is_at_connection_limit {
+            self.at_connection_limit_until = now + DEMAND_EXPIRY;
         }
     }
 
     pub(super) fn handle_reply(&mut self, conn: ConnId, time: Duration) {
-        self.times.insert(conn, time);
+        self.last_poll_duration_by_conn.insert(conn, time);
     }
 
     /// Whether it is too early to say that more connections do not help.
-    pub fn is_growing(&self, now: Millis) -> bool {
-        now < self.growing_until
+    pub fn is_adding_connections(&self, now: Millis) -> bool {
+        now < self.adding_connections_until
     }
 
     /// Whether `max_upstream_connections` is what keeps the feeds from reading more.
-    pub fn is_capped(&self, now: Millis) -> bool {
-        now < self.capped_until
+    pub fn is_at_connection_limit(&self, now: Millis) -> bool {
+        now < self.at_connection_limit_until
     }
 }
 
@@ -175,21 +192,30 @@ mod tests {
         };
         let mut conns = Conns::default();
         for _ in 0..4 {
-            conns.open_pooled(options, Millis(0), Backoff::new(second, second), Millis(10_000));
+            conns.open_read_pool_slot(
+                options,
+                Millis(0),
+                Backoff::new(second, second),
+                Millis(10_000),
+            );
         }
-        conns.dial_due(Millis(0), &mut Vec::new());
+        conns.dial_due_slots(Millis(0), &mut Vec::new());
         let address = cluster.addresses[0].as_str();
         conns.up(ConnId(2), Place { address: address.into(), peer: address.into() });
 
-        let quota = ConnectionQuota { pooled: 1, per_feed: 2, is_capped: false };
+        let quota = ConnectionQuota {
+            max_pooled_conns: 1,
+            max_ranges_per_feed: 2,
+            is_at_connection_limit: false,
+        };
         let mut out = Vec::new();
-        ReadPool::cancel_surplus(&mut conns, &source, quota, &mut out);
+        ReadPool::cancel_surplus_logins(&mut conns, &source, quota, &mut out);
         let closed = |output: &Output| match output {
             Output::Close { conn } => *conn,
             other => panic!("{other:?}"),
         };
         assert_eq!(Vec::from_iter(out.iter().map(closed)), [ConnId(1), ConnId(3)]);
-        assert_eq!(Vec::from_iter(conns.pooled(&source)), [ConnId(0), ConnId(2)]);
+        assert_eq!(Vec::from_iter(conns.read_pool_slots(&source)), [ConnId(0), ConnId(2)]);
     }
 
     #[test]
@@ -201,9 +227,14 @@ mod tests {
             (1, 60, (28, 29, true)),
         ] {
             let mut pool = ReadPool::default();
-            let quotas = (0..feeds).map(|feed| pool.quota(Millis(0), FeedId(feed), needed, 32));
+            let quotas = (0..feeds)
+                .map(|feed| pool.register_and_compute_quota(Millis(0), FeedId(feed), needed, 32));
             let quota = quotas.collect::<Vec<_>>()[feeds as usize - 1];
-            assert_eq!((quota.pooled, quota.per_feed, quota.is_capped), expected, "{feeds} feeds");
+            assert_eq!(
+                (quota.max_pooled_conns, quota.max_ranges_per_feed, quota.is_at_connection_limit),
+                expected,
+                "{feeds} feeds"
+            );
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::bad_record::{self, BadRecordCause};
 use super::checkpoint::MirrorCheckpoint;
-use super::parts::{FeedParts, Flow, Transition, fail, retry_later};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail, retry_later};
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
@@ -16,48 +16,46 @@ use crate::ingest::iggy::RESERVE_LEAST;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::Millis;
 
 /// A feed with unacked messages counts as making progress for this long after its latest ack.
-const PROGRESS_WINDOW: Duration = Duration::from_secs(2);
+const MAX_ACK_AGE_FOR_PROGRESS: Duration = Duration::from_secs(2);
 /// A feed with at least this backlog moves to a connection that no other busy feed uses. The move
 /// costs a resume, but gives the feed a TCP window of its own.
-const BUSY_BYTES: u64 = 16 << 20;
+const BACKLOG_BYTES_FOR_OWN_CONN: u64 = 16 << 20;
 
 /// Whether the destination keeps acking the feed's messages. Only such a feed may take more than
 /// its own share of the shard's buffers.
-pub(super) fn is_making_progress(parts: &FeedParts, now: Millis) -> bool {
+pub(super) fn is_making_progress(parts: &MirrorFeedComponents, now: Millis) -> bool {
     parts.destination.writer().is_empty()
-        || (parts.health.time_since_progress(now) < PROGRESS_WINDOW
-            && !parts.destination.is_outage())
+        || (parts.health.time_since_progress(now) < MAX_ACK_AGE_FOR_PROGRESS
+            && !parts.destination.is_in_outage())
 }
 
 /// Sends the next batch, if there is one and none is in flight.
-pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
-    if ctx.lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
+pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
+    if ctx.commit_lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
         return Continue(());
     }
     match parts.destination.writer().next_upstream() {
-        Some(next) => check_order(&parts.checkpoint, next)?,
+        Some(next) => check_batch_at_position(&parts.checkpoint, next)?,
         None if sabotage::is(Sabotage::WindowOfTwo) => {}
         None => return Continue(()),
     }
-    if is_busy_and_far(parts, ctx) {
-        parts.destination.leader_mut().claim_conn(ctx)?;
+    if has_large_distant_backlog(parts, ctx) {
+        parts.destination.leader_mut().claim_conn_for_backlog(ctx)?;
     }
-    let path = parts.path_for(ctx, Purpose::Send);
-    if !ctx.conns.paths.admit(path, parts.config.id, parts.destination.writer().next_bytes()) {
+    let path = parts.path_for(ctx, RequestPurpose::Send);
+    let unsent_bytes = parts.destination.writer().unsent_bytes();
+    if !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, unsent_bytes) {
         return Continue(());
     }
-    let allowance = ctx.conns.paths.allowance(path, 1);
-    let to = if parts.config.is_balanced() {
-        SendTo::Balanced
-    } else {
-        SendTo::Partition(parts.config.partition)
-    };
+    let allowance = ctx.conns.paced_paths.max_request_bytes(path, 1);
+    let is_balanced = parts.config.server_picks_partition();
+    let to = if is_balanced { SendTo::Balanced } else { SendTo::Partition(parts.config.partition) };
     let name = &parts.config.topic.downstream;
     // Allow for a partition number in the frame, because on 0.10 the client adds one even to a
     // balanced send.
@@ -68,7 +66,8 @@ pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     let size = parts.rtt.send_size.bytes().saturating_mul(3) / 2;
     // A record that is larger than pacing allows is split only while the link is fully used.
     // Otherwise it is relayed as the producer wrote it.
-    let cut_at = if ctx.conns.paths.is_full(path) { allowance as usize } else { usize::MAX };
+    let is_saturated = ctx.conns.paced_paths.is_path_saturated(path);
+    let cut_at = if is_saturated { allowance as usize } else { usize::MAX };
     let limits = SendLimits {
         bytes: cut_at.min(ctx.send_limit.poll(now) - overhead),
         merged: size.min(allowance).min(parts.config.plan.max_batch_bytes.into()) as usize,
@@ -79,37 +78,38 @@ pub(super) fn turn(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
     // Now and then a send has only one message, to measure the network delay. That is not done
     // while feeds wait for memory, because it would delay the acks that free buffers. Nor is it
     // done while the link is fully used, because pacing then decides the size anyway.
-    let may_probe = !ctx.budget.is_contended() && !ctx.conns.paths.is_full(path);
+    let may_probe = !ctx.budget.has_feeds_awaiting_memory() && !is_saturated;
     let is_probe = parts.rtt.send_size.wants_probe() && may_probe;
     let next = match is_probe {
-        true => writer.next_alone(now, whole_frame),
-        false => writer.next(now, limits).or_else(|_| writer.next_alone(now, whole_frame)),
+        true => writer.next_single_message(now, whole_frame),
+        false => writer.next(now, limits).or_else(|_| writer.next_single_message(now, whole_frame)),
     };
     match next {
-        Ok(None) => ctx.wake(parts.destination.writer().next_at()),
+        Ok(None) => ctx.request_turn_at(parts.destination.writer().next_at()),
         Ok(Some(record)) => {
-            parts.rtt.is_send_probe = is_probe;
+            parts.rtt.send_measures_delay = is_probe;
             let frame_len = overhead + record.len();
-            parts.destination.begin_send(frame_len, record.count(), *ctx.acked_at);
+            parts.destination.begin_send(frame_len, record.count(), *ctx.source_last_acked_at);
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let send = Request::Send { stream, topic, to, record };
-            parts.request(ctx, send, Purpose::Send, RESERVE_LEAST);
-            parts.begin_transfer(ctx, path, frame_len as u64, allowance);
+            parts.request(ctx, send, RequestPurpose::Send, RESERVE_LEAST);
+            parts.begin_paced_transfer(ctx, path, frame_len as u64, allowance);
         }
         Err(offset) => {
             let detail =
                 format!("the message at upstream offset {offset} exceeds the maximum frame size");
-            ctx.wake(Some(now));
+            ctx.request_turn_at(Some(now));
             return bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail);
         }
     }
     Continue(())
 }
 
-/// Whether the feed has a large backlog for a distant destination; see [`BUSY_BYTES`].
-fn is_busy_and_far(parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
+/// Whether the feed has a large backlog for a distant destination; see
+/// [`BACKLOG_BYTES_FOR_OWN_CONN`].
+fn has_large_distant_backlog(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
     let backlog = parts.upstream.reader().end().saturating_sub(parts.checkpoint.position());
-    backlog.saturating_mul(parts.upstream.reader().message_size()) >= BUSY_BYTES
+    backlog.saturating_mul(parts.upstream.reader().message_size()) >= BACKLOG_BYTES_FOR_OWN_CONN
         && !ctx.conns.slot(parts.destination.conn()).is_near
         && parts.rtt.send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
         && !parts.upstream.is_throttled()
@@ -117,7 +117,7 @@ fn is_busy_and_far(parts: &FeedParts, ctx: &Ctx<'_>) -> bool {
 
 /// Handles the reply to the send in flight, or its failure.
 pub(super) fn handle_reply(
-    parts: &mut FeedParts,
+    parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
     reply: Result<Reply, Failure>,
 ) -> Flow {
@@ -128,7 +128,7 @@ pub(super) fn handle_reply(
         Err(Failure::Lost) => {
             parts.checkpoint.record_error("outcome of a send is unknown: the connection ended");
             parts.destination.handle_lost_reply();
-            Break(Transition::ResumeAgain)
+            Break(FeedTransition::ResumeAgain)
         }
         Ok(_) | Err(Failure::TooLarge { .. } | Failure::Malformed(_)) => {
             handle_unknown_outcome(parts, ctx, "the answer cannot be read")
@@ -138,22 +138,32 @@ pub(super) fn handle_reply(
 
 /// Gives up the send in flight. Its outcome stays unknown until a resume has read the destination's
 /// end. `is_unanswered` means that the destination had the chance to answer.
-pub(super) fn abandon(parts: &mut FeedParts, ctx: &mut Ctx<'_>, is_unanswered: bool) {
+pub(super) fn abandon_send(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    is_unanswered: bool,
+) {
     parts.destination.abandon_send(ctx, is_unanswered);
     parts.health.count_failure();
     parts.checkpoint.handle_unknown_outcome(ctx.now.mono);
 }
 
-fn handle_unknown_outcome(parts: &mut FeedParts, ctx: &mut Ctx<'_>, why: &str) -> Flow {
+fn handle_unknown_outcome(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, why: &str) -> Flow {
     parts.checkpoint.record_error(format!("outcome of a send is unknown: {why}"));
     parts.rtt.send_size.restart();
-    abandon(parts, ctx, true);
-    Break(Transition::ResumeAgain)
+    abandon_send(parts, ctx, true);
+    Break(FeedTransition::ResumeAgain)
 }
 
-fn handle_ack(parts: &mut FeedParts, ctx: &mut Ctx<'_>, base_offset: Option<u64>) -> Flow {
+fn handle_ack(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    base_offset: Option<u64>,
+) -> Flow {
     let ack = match base_offset {
-        _ if !parts.config.is_balanced() => parts.destination.writer_mut().confirmed(base_offset),
+        _ if !parts.config.server_picks_partition() => {
+            parts.destination.writer_mut().confirmed(base_offset)
+        }
         None => Ack::Unknown,
         Some(_) if !parts.destination.writer().is_waiting() => return Continue(()),
         Some(_) => {
@@ -161,24 +171,26 @@ fn handle_ack(parts: &mut FeedParts, ctx: &mut Ctx<'_>, base_offset: Option<u64>
         }
     };
     match ack {
-        Ack::Done(batch) => advance(parts, ctx, &batch),
+        Ack::Done(batch) => record_acked_batch(parts, ctx, &batch),
         Ack::Unknown => handle_unknown_outcome(parts, ctx, "an empty confirmation"),
         Ack::Diverged { expected: 0, confirmed: 1 }
-            if parts.checkpoint.sole_message().is_some() =>
+            if parts.checkpoint.missing_only_message().is_some() =>
         {
-            parts.checkpoint.sole_message_had_expired();
-            Break(Transition::ResumeAgain)
+            parts.checkpoint.record_only_message_expired();
+            Break(FeedTransition::ResumeAgain)
         }
-        Ack::Diverged { expected, confirmed: 0 } => Break(Transition::DestinationEmptied(format!(
-            "destination {} partition {} was purged: it assigned offset 0, expected {expected}",
-            parts.config.topic.downstream, parts.config.partition
-        ))),
+        Ack::Diverged { expected, confirmed: 0 } => {
+            Break(FeedTransition::DestinationEmptied(format!(
+                "destination {} partition {} was purged: it assigned offset 0, expected {expected}",
+                parts.config.topic.downstream, parts.config.partition
+            )))
+        }
         Ack::Diverged { expected, confirmed } => {
             let seen = format!("the destination assigned offset {confirmed}, expected {expected}");
             Break(if confirmed > expected {
-                Transition::DestinationAhead(format!("{seen}: another producer writes to it"))
+                FeedTransition::DestinationAhead(format!("{seen}: another producer writes to it"))
             } else {
-                Transition::DestinationBehind(format!(
+                FeedTransition::DestinationBehind(format!(
                     "{seen}: it lost messages that preceded this batch"
                 ))
             })
@@ -187,15 +199,15 @@ fn handle_ack(parts: &mut FeedParts, ctx: &mut Ctx<'_>, base_offset: Option<u64>
 }
 
 /// Records that the destination has acked `batch`, and frees its memory.
-fn advance(parts: &mut FeedParts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
-    check_order(&parts.checkpoint, batch.first_offset())?;
+fn record_acked_batch(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
+    check_batch_at_position(&parts.checkpoint, batch.first_offset())?;
     parts.checkpoint.advance(ctx, batch);
     parts.rtt.handle_ack(batch.records(), batch.len() as u64);
     parts.destination.handle_ack(ctx, &parts.config.plan.key);
     parts.health.record_progress(ctx.now.mono);
     parts.health.clear_failures();
-    *ctx.acked_at = Some(ctx.now.mono);
-    ctx.budget.acked(&mut parts.buffers.polls, batch.next_offset());
+    *ctx.source_last_acked_at = Some(ctx.now.mono);
+    ctx.budget.acked(&mut parts.buffers.poll_reservation, batch.next_offset());
     parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
     if parts.destination.end_outage() || parts.health.has_reason(reason::NOT_ACCEPTED) {
         parts.set_status(ctx, reason::RUNNING, "");
@@ -206,10 +218,16 @@ fn advance(parts: &mut FeedParts, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
 /// Checks the destination's `end` from a topic lookup against the position, to notice another
 /// producer. The check is left out while messages are queued or in flight, because the offset in
 /// their ack reveals another producer too.
-pub(super) fn check_end(parts: &FeedParts, end: u64) -> Flow {
-    match parts.checkpoint.expected_end().filter(|_| parts.destination.writer().is_empty()) {
-        Some(expected_end) if end > expected_end && parts.checkpoint.sole_message().is_none() => {
-            Break(Transition::DestinationAhead(format!(
+pub(super) fn check_destination_end(parts: &MirrorFeedComponents, end: u64) -> Flow {
+    match parts
+        .checkpoint
+        .expected_destination_end()
+        .filter(|_| parts.destination.writer().is_empty())
+    {
+        Some(expected_end)
+            if end > expected_end && parts.checkpoint.missing_only_message().is_none() =>
+        {
+            Break(FeedTransition::DestinationAhead(format!(
                 "the destination ends at offset {end}, expected {expected_end}: another producer \
                  writes to it, or a former owner sent after its lease expired"
             )))
@@ -220,7 +238,7 @@ pub(super) fn check_end(parts: &FeedParts, end: u64) -> Flow {
 
 /// Stops the feed unless the batch at upstream offset `found` begins at the position (I1). Going on
 /// would leave messages out or repeat them.
-fn check_order(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
+fn check_batch_at_position(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
     let position = checkpoint.position();
     if found == position {
         return Continue(());
@@ -229,7 +247,7 @@ fn check_order(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
     fail(reason::OUT_OF_ORDER, detail)
 }
 
-fn handle_refusal(parts: &mut FeedParts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
+fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let error = ServerError { code };
     if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
         return handle_unknown_outcome(parts, ctx, "the server could not confirm the commit (57)");
@@ -283,20 +301,25 @@ fn handle_refusal(parts: &mut FeedParts, ctx: &mut Ctx<'_>, code: u32) -> Flow {
 /// Handles a send that the node refused because it is not the partition's primary. In a cluster the
 /// feed resumes instead of repeating the send: the node may become the primary with more messages
 /// than it showed before, so its end must be read again.
-fn handle_not_accepted(parts: &mut FeedParts, ctx: &mut Ctx<'_>) -> Flow {
+fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
     let now = ctx.now.mono;
     parts.checkpoint.record_error("the destination did not accept a send (58)");
     parts.health.count_failure();
     parts.destination.writer_mut().not_accepted(now);
     if ctx.conns.nodes(parts.destination.conn()).is_none_or(|nodes| nodes.to_try().len() < 2) {
         parts.set_status(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
-        let blocks_others = !is_making_progress(parts, now) && parts.buffers.exceeds_share(ctx);
-        return if blocks_others { Break(Transition::BackOffForOutage) } else { Continue(()) };
+        let blocks_others =
+            !is_making_progress(parts, now) && parts.buffers.exceeds_fair_share(ctx);
+        return if blocks_others { Break(FeedTransition::BackOffForOutage) } else { Continue(()) };
     }
     let here = ctx.conns.slot(parts.destination.conn()).address();
     parts.set_status(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
     if let Some(transition) = parts.destination.handle_not_accepted(ctx) {
         return Break(transition);
     }
-    if parts.config.is_balanced() { Continue(()) } else { Break(Transition::Recheck) }
+    if parts.config.server_picks_partition() {
+        Continue(())
+    } else {
+        Break(FeedTransition::Recheck)
+    }
 }

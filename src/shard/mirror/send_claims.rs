@@ -12,14 +12,14 @@ use crate::shard::event::ConnId;
 use crate::time::Millis;
 
 /// How long a claim lasts after the feed's latest send.
-const CLAIMED_FOR: Duration = Duration::from_secs(10);
+const CONN_CLAIM_LIFETIME: Duration = Duration::from_secs(10);
 
 /// For each claimed connection of one source, the feed that has claimed it and the time of that
 /// feed's latest send.
 #[derive(Debug, Default)]
-pub(crate) struct SendClaims(BTreeMap<ConnId, (FeedId, Millis)>);
+pub(crate) struct DestinationConnClaims(BTreeMap<ConnId, (FeedId, Millis)>);
 
-impl SendClaims {
+impl DestinationConnClaims {
     /// Claims and returns the first connection that no other feed has claimed.
     pub(super) fn claim(
         &mut self,
@@ -27,7 +27,7 @@ impl SendClaims {
         feed: FeedId,
         mut conns: impl Iterator<Item = ConnId>,
     ) -> Option<ConnId> {
-        self.0.retain(|_, (holder, at)| *holder != feed && now.since(*at) < CLAIMED_FOR);
+        self.0.retain(|_, (holder, at)| *holder != feed && now.since(*at) < CONN_CLAIM_LIFETIME);
         let conn = conns.find(|conn| !self.0.contains_key(conn))?;
         self.0.insert(conn, (feed, now));
         Some(conn)
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_busy_feed_gets_an_unclaimed_connection_or_one_whose_feed_has_become_quiet() {
-        let mut claims = SendClaims::default();
+        let mut claims = DestinationConnClaims::default();
         for (now, feed, conns, expected) in [
             (0, 1, [0, 1], Some(0)),
             (0, 2, [0, 1], Some(1)),

@@ -11,17 +11,17 @@ use crate::statefile::markers::{is_acked_loss, mark_acked_loss};
 use crate::status::reason::{self, Reason};
 
 #[derive(Clone, Debug)]
-pub(super) struct OpenStop {
+pub(super) struct UnresolvedStop {
     pub cause: StopCause,
     pub detail: String,
     /// Whether the operator has used the `restart` command since the stop. A restart of the daemon
     /// does not count.
-    pub is_restarted: bool,
+    pub was_restarted_by_operator: bool,
 }
 
 /// Marks the detail of a divergence as a loss if the destination's `end` is below `expected_end`,
 /// the offset up to which it had acknowledged messages.
-pub(super) fn with_loss(detail: String, end: u64, expected_end: u64) -> String {
+pub(super) fn mark_if_acked_messages_lost(detail: String, end: u64, expected_end: u64) -> String {
     if end >= expected_end {
         return detail;
     }
@@ -36,14 +36,14 @@ pub(crate) fn divergence_reason(detail: &str) -> Reason {
     if is_acked_loss(detail) { reason::ACKED_LOST } else { reason::DIVERGED }
 }
 
-impl OpenStop {
-    pub fn new(cause: StopCause, detail: String) -> OpenStop {
-        OpenStop { cause, detail, is_restarted: false }
+impl UnresolvedStop {
+    pub fn new(cause: StopCause, detail: String) -> UnresolvedStop {
+        UnresolvedStop { cause, detail, was_restarted_by_operator: false }
     }
 
     /// The stop for a destination partition that ends at offset 0, although the copy ended at
     /// `expected_end`.
-    pub fn purged(config: &FeedConfig, expected_end: u64) -> OpenStop {
+    pub fn for_purged_destination(config: &FeedConfig, expected_end: u64) -> UnresolvedStop {
         let (name, partition) = (&config.topic.downstream, config.partition);
         let or_expired = if expected_end == 1 {
             ", or retention removed the partition's only message"
@@ -54,19 +54,23 @@ impl OpenStop {
             "destination {name} was purged or lost everything{or_expired}: the copy of partition \
              {partition} ended at offset {expected_end} and is empty now"
         );
-        OpenStop::new(StopCause::DestinationLost, detail)
+        UnresolvedStop::new(StopCause::DestinationLost, detail)
     }
 
     /// The stop for a destination partition whose oldest message is at offset `first`, above the
     /// end `expected_end` of the copy. A crash can leave a partition so.
-    pub fn crashed(config: &FeedConfig, expected_end: u64, first: u64) -> OpenStop {
+    pub fn for_crashed_destination(
+        config: &FeedConfig,
+        expected_end: u64,
+        first: u64,
+    ) -> UnresolvedStop {
         let (name, partition) = (&config.topic.downstream, config.partition);
         let detail = format!("destination {name} crashed and may have lost everything");
         let extent = format!(
             "the copy of partition {partition} ended at offset {expected_end}, and no message is \
              below offset {first}"
         );
-        OpenStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
+        UnresolvedStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
     }
 
     /// Whether the feed may copy again after a comparison that found no difference. Retention may
@@ -76,12 +80,14 @@ impl OpenStop {
     /// * `is_at_end`: the destination ends at the offset that belongs to the saved position.
     /// * `is_proven`: the destination's last message has the saved fingerprint, or nothing has been
     ///   copied yet.
-    pub fn is_over(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
+    pub fn is_resolved_by(&self, has_match: bool, is_at_end: bool, is_proven: bool) -> bool {
         match self.cause {
             StopCause::HistoryLost => has_match,
             // The right end offset alone proves nothing, because another producer's message may
             // have taken the place of a lost copy.
-            StopCause::Diverged => has_match || (is_at_end && (is_proven || self.is_restarted)),
+            StopCause::Diverged => {
+                has_match || (is_at_end && (is_proven || self.was_restarted_by_operator))
+            }
             StopCause::DestinationLost => has_match || is_at_end,
         }
     }

@@ -16,11 +16,11 @@ use super::parts::{Flow, PartitionQuery, records_of, retry_later};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::{LastBelow, is_first_after_crash};
-use crate::shard::pipeline::waiter::Purpose;
+use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tail {
+pub(super) struct DestinationLogTail {
     /// The offset after the last message.
     pub end: u64,
     pub hole: Option<Hole>,
@@ -44,7 +44,7 @@ pub(super) enum Hole {
 
 impl Hole {
     /// Where the partition's messages begin, if none is before the hole.
-    pub fn first_message(self) -> Option<u64> {
+    pub fn log_start_offset(self) -> Option<u64> {
         match self {
             Hole::Between { .. } => None,
             Hole::First { to } | Hole::Lost { to } | Hole::Possible { to } => Some(to),
@@ -59,14 +59,14 @@ pub(super) struct ExpectedTail {
     pub end: Option<u64>,
     /// Whether `end` includes every ack. A position that was loaded from disk may be older than the
     /// last acks.
-    pub is_current: bool,
+    pub includes_every_ack: bool,
     /// Whether retention can have removed messages from the destination.
-    pub has_retention: bool,
+    pub retention_may_have_removed: bool,
 }
 
-pub(super) enum TailStep {
+pub(super) enum TailSearchStep {
     Poll(PartitionQuery),
-    Found(Tail),
+    Found(DestinationLogTail),
 }
 
 #[derive(Debug)]
@@ -75,10 +75,10 @@ pub(super) struct TailSearch {
     end: u64,
     /// The first offset of the last record, if that is above the expected end, so that a hole may
     /// precede it.
-    base: Option<u64>,
-    search: LastBelow,
+    last_record_base_offset: Option<u64>,
+    last_message_search: LastBelow,
     /// The first offset of the record that the latest successful poll returned.
-    found: Option<u64>,
+    latest_polled_base_offset: Option<u64>,
 }
 
 impl TailSearch {
@@ -89,7 +89,13 @@ impl TailSearch {
         let limit = if records.is_empty() { end } else { 0 };
         let search = LastBelow::new(limit, expected.end.unwrap_or(0));
         let found = records.last().map(Record::base_offset);
-        Continue(TailSearch { expected, end, base: None, search, found })
+        Continue(TailSearch {
+            expected,
+            end,
+            last_record_base_offset: None,
+            last_message_search: search,
+            latest_polled_base_offset: found,
+        })
     }
 
     /// The destination's end. Before the first [`TailSearch::advance`], it is the end that the
@@ -104,8 +110,8 @@ impl TailSearch {
             let detail = format!("the destination ended at offset {}, and now at {end}", self.end);
             return retry_later(reason::DESTINATION_NOT_READY, detail);
         }
-        match self.search.handle_reply(records.first().map(Record::first_offset)) {
-            Ok(true) => self.found = records.first().map(Record::base_offset),
+        match self.last_message_search.handle_reply(records.first().map(Record::first_offset)) {
+            Ok(true) => self.latest_polled_base_offset = records.first().map(Record::base_offset),
             Ok(false) => {}
             Err(detail) => return retry_later(reason::DESTINATION_NOT_READY, detail),
         }
@@ -113,31 +119,41 @@ impl TailSearch {
     }
 
     /// Returns the next poll to send, or the tail once it is known.
-    pub fn advance(&mut self, checkpoint: &MirrorCheckpoint) -> TailStep {
+    pub fn advance(&mut self, checkpoint: &MirrorCheckpoint) -> TailSearchStep {
         let expected_end = self.expected.end.unwrap_or(u64::MAX);
-        if self.base.is_none() && self.search.probe().is_none() {
-            self.end = self.search.end().unwrap_or(self.end);
-            self.base = self.found.filter(|base| *base > expected_end);
-            self.search = LastBelow::new(self.base.unwrap_or(0), expected_end);
+        if self.last_record_base_offset.is_none() && self.last_message_search.probe().is_none() {
+            self.end = self.last_message_search.end().unwrap_or(self.end);
+            self.last_record_base_offset =
+                self.latest_polled_base_offset.filter(|base| *base > expected_end);
+            self.last_message_search =
+                LastBelow::new(self.last_record_base_offset.unwrap_or(0), expected_end);
         }
-        if let Some(offset) = self.search.probe() {
-            return TailStep::Poll(PartitionQuery::one(Purpose::Tail, PollFrom::Offset(offset)));
+        if let Some(offset) = self.last_message_search.probe() {
+            return TailSearchStep::Poll(PartitionQuery::single_message(
+                RequestPurpose::Tail,
+                PollFrom::Offset(offset),
+            ));
         }
-        let ExpectedTail { is_current, has_retention, .. } = self.expected;
-        let lacks_copies = !has_retention && checkpoint.has_copies();
-        let hole = self.base.and_then(|to| match self.search.end() {
-            Some(from) => (from < to).then_some(Hole::Between { from, to }),
-            None if lacks_copies && (is_current || is_first_after_crash(to)) => {
-                Some(Hole::Lost { to })
-            }
-            // This is no hole: offset 0 held the only earlier message, and retention has removed
-            // it.
-            None if to == 1 && checkpoint.sole_message().is_some() => None,
-            None if is_current || (expected_end == 0 && is_first_after_crash(to)) => {
-                Some(Hole::First { to })
-            }
-            None => Some(Hole::Possible { to }),
-        });
-        TailStep::Found(Tail { end: self.end, hole })
+        let ExpectedTail {
+            includes_every_ack: is_current,
+            retention_may_have_removed: has_retention,
+            ..
+        } = self.expected;
+        let lacks_copies = !has_retention && checkpoint.has_copied_messages();
+        let hole =
+            self.last_record_base_offset.and_then(|to| match self.last_message_search.end() {
+                Some(from) => (from < to).then_some(Hole::Between { from, to }),
+                None if lacks_copies && (is_current || is_first_after_crash(to)) => {
+                    Some(Hole::Lost { to })
+                }
+                // This is no hole: offset 0 held the only earlier message, and retention has
+                // removed it.
+                None if to == 1 && checkpoint.missing_only_message().is_some() => None,
+                None if is_current || (expected_end == 0 && is_first_after_crash(to)) => {
+                    Some(Hole::First { to })
+                }
+                None => Some(Hole::Possible { to }),
+            });
+        TailSearchStep::Found(DestinationLogTail { end: self.end, hole })
     }
 }

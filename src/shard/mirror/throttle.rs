@@ -1,10 +1,10 @@
 //! Paces the polls of a source with `max_bytes_per_second`.
 //!
 //! The control thread gives each shard a part of the limit, which fills that shard's token
-//! [`Bucket`]. Before a poll, a feed's [`Throttle`] books the expected bytes, and the poll goes out
-//! once the bucket has covered all earlier bookings. Feeds therefore take turns, and a message of
-//! any size can pass. The reply corrects the booking, so that later polls wait for what was really
-//! read.
+//! [`ByteTokenBucket`]. Before a poll, a feed's [`Throttle`] books the expected bytes, and the poll
+//! goes out once the bucket has covered all earlier bookings. Feeds therefore take turns, and a
+//! message of any size can pass. The reply corrects the booking, so that later polls wait for what
+//! was really read.
 
 use std::time::Duration;
 
@@ -20,162 +20,183 @@ const BOOKING_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The token bucket of one source on one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Bucket {
+pub(crate) struct ByteTokenBucket {
     /// Bytes per second.
-    rate: u64,
+    bytes_per_second: u64,
     filled_at: Millis,
     /// The total that the rate limit has added to the bucket so far, in thousandths of a byte. It
     /// is corrected whenever a reply is smaller or larger than its poll had booked.
-    supplied: i128,
+    supplied_millibytes: i128,
     /// The total that feeds have booked so far, in thousandths of a byte.
-    booked: i128,
+    booked_millibytes: i128,
 }
 
-fn thousandths(bytes: u64) -> i128 {
+fn to_millibytes(bytes: u64) -> i128 {
     i128::from(bytes) * 1000
 }
 
-impl Bucket {
+impl ByteTokenBucket {
     pub fn set_rate(&mut self, now: Millis, rate: u64) {
         self.fill(now);
-        self.rate = rate;
+        self.bytes_per_second = rate;
     }
 
-    fn slice(&self) -> i128 {
-        i128::from(self.rate) * BURST_TIME.as_millis() as i128
+    fn burst_millibytes(&self) -> i128 {
+        i128::from(self.bytes_per_second) * BURST_TIME.as_millis() as i128
     }
 
     fn fill(&mut self, now: Millis) {
         let passed = now.since(std::mem::replace(&mut self.filled_at, now));
-        let supplied = self.supplied + i128::from(self.rate) * passed.as_millis() as i128;
-        self.supplied = supplied.min(self.booked + self.slice());
+        let supplied = self.supplied_millibytes
+            + i128::from(self.bytes_per_second) * passed.as_millis() as i128;
+        self.supplied_millibytes = supplied.min(self.booked_millibytes + self.burst_millibytes());
     }
 
     /// The bytes in the token bucket that no feed has booked for a poll.
-    fn spare(&self) -> u64 {
-        u64::try_from((self.supplied - self.booked) / 1000).unwrap_or(0)
+    fn unbooked_bytes(&self) -> u64 {
+        u64::try_from((self.supplied_millibytes - self.booked_millibytes) / 1000).unwrap_or(0)
     }
 
     /// The most bytes that a feed may book for one poll. The amount shrinks as more feeds wait, so
     /// that even a thousand feeds each get to poll within seconds.
-    fn turn_size(&self) -> u64 {
-        let (slice, queued) = (self.slice() as f64, (self.booked - self.supplied).max(0) as f64);
+    fn max_booking_bytes(&self) -> u64 {
+        let (slice, queued) = (
+            self.burst_millibytes() as f64,
+            (self.booked_millibytes - self.supplied_millibytes).max(0) as f64,
+        );
         ((slice / (1.0 + queued / slice).powi(2) / 1000.0) as u64).max(1)
     }
 
     /// How long it takes until the rate has supplied the total `booked_before`, but at most
     /// [`BURST_TIME`].
-    fn wait_for(&self, booked_before: i128) -> Duration {
-        let millis = (booked_before - self.supplied) / i128::from(self.rate.max(1)) + 1;
+    fn time_until_supplied(&self, booked_before: i128) -> Duration {
+        let millis = (booked_before - self.supplied_millibytes)
+            / i128::from(self.bytes_per_second.max(1))
+            + 1;
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(BURST_TIME)
     }
 }
 
 /// The sizes, in bytes, of the poll that a feed would send if it had no rate limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PollDemand {
+pub(super) struct PollByteDemand {
     /// The most bytes that the reply could have.
-    pub most: u64,
+    pub max_reply_bytes: u64,
     /// The bytes that upstream is known to have ready.
-    pub known: u64,
+    pub known_backlog_bytes: u64,
     /// The estimated bytes of one message.
-    pub message: u64,
+    pub bytes_per_message: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Booking {
+struct RateLimitBooking {
     /// The total of all earlier bookings. The poll may go out once the bucket has supplied that
     /// much.
-    booked_before: i128,
+    earlier_booked_millibytes: i128,
     /// The bytes booked for the poll, or `None` if the feed lets the other feeds go first because
     /// an earlier reply exceeded its share.
     bytes: Option<u64>,
 }
 
-/// One feed's part in the rate limit: the bytes that it has booked in the source's [`Bucket`], and
-/// its place among the feeds that wait for it.
+/// One feed's part in the rate limit: the bytes that it has booked in the source's
+/// [`ByteTokenBucket`], and its place among the feeds that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// A new rate from the control thread. The feed's next turn passes it to the bucket.
     pub new_rate: Option<u64>,
     /// Whether a topic lookup has shown a new message that the reader does not know of yet.
     pub expects_message: bool,
-    booking: Option<Booking>,
-    asked_at: Millis,
-    waited_at: Option<Millis>,
+    booking: Option<RateLimitBooking>,
+    last_poll_attempt_at: Millis,
+    last_delayed_at: Option<Millis>,
     /// The bytes that were booked for the poll in flight.
-    in_flight: u64,
+    booked_bytes_in_flight: u64,
     /// The bytes by which the latest reply exceeded the feed's share, because of a large message.
     /// The feed lets other feeds go first until it has made up for them.
-    excess: u64,
-    turn_size: u64,
+    overdrawn_bytes: u64,
+    max_booking_bytes: u64,
 }
 
 impl Throttle {
     /// Returns how many messages the next poll may ask for, or else the time at which to ask again.
-    pub fn admit(
+    pub fn admit_poll(
         &mut self,
-        bucket: &mut Bucket,
+        bucket: &mut ByteTokenBucket,
         now: Millis,
-        demand: PollDemand,
+        demand: PollByteDemand,
     ) -> Result<u64, Millis> {
         bucket.fill(now);
-        if now.since(std::mem::replace(&mut self.asked_at, now)) > BOOKING_LIFETIME {
+        if now.since(std::mem::replace(&mut self.last_poll_attempt_at, now)) > BOOKING_LIFETIME {
             self.booking = None;
         }
         // The loop ends, because a feed gives up its booking only while other feeds are queued, and
         // its next booking then has to wait for them.
         let wait = loop {
-            if bucket.rate == 0 {
+            if bucket.bytes_per_second == 0 {
                 break BURST_TIME;
             }
-            let booking = self.booking.unwrap_or_else(|| self.book(bucket, demand));
+            let booking = self.booking.unwrap_or_else(|| self.book_poll_bytes(bucket, demand));
             self.booking = Some(booking);
             match booking.bytes {
-                _ if bucket.supplied < booking.booked_before => {
-                    break bucket.wait_for(booking.booked_before);
+                _ if bucket.supplied_millibytes < booking.earlier_booked_millibytes => {
+                    break bucket.time_until_supplied(booking.earlier_booked_millibytes);
                 }
-                Some(bytes) => return Ok((bytes / demand.message.max(1)).max(1)),
+                Some(bytes) => return Ok((bytes / demand.bytes_per_message.max(1)).max(1)),
                 None => self.booking = None,
             }
         };
-        self.waited_at = Some(now);
+        self.last_delayed_at = Some(now);
         Err(now + wait)
     }
 
-    fn book(&mut self, bucket: &mut Bucket, demand: PollDemand) -> Booking {
-        let booked_before = bucket.booked;
-        self.turn_size = bucket.turn_size();
-        if self.excess >= self.turn_size && bucket.supplied < booked_before {
-            self.excess -= self.turn_size;
-            return Booking { booked_before, bytes: None };
+    fn book_poll_bytes(
+        &mut self,
+        bucket: &mut ByteTokenBucket,
+        demand: PollByteDemand,
+    ) -> RateLimitBooking {
+        let booked_before = bucket.booked_millibytes;
+        self.max_booking_bytes = bucket.max_booking_bytes();
+        if self.overdrawn_bytes >= self.max_booking_bytes
+            && bucket.supplied_millibytes < booked_before
+        {
+            self.overdrawn_bytes -= self.max_booking_bytes;
+            return RateLimitBooking { earlier_booked_millibytes: booked_before, bytes: None };
         }
         // A poll that expects no message books only bytes that no other feed wants. Otherwise idle
         // feeds would delay those with a backlog.
-        let known = demand.known.max(if self.expects_message { demand.message } else { 0 });
-        let wanted = known.max(bucket.spare()).min(demand.most).min(self.turn_size);
-        let bytes = wanted.max(known.min(demand.message));
-        bucket.booked += thousandths(bytes);
-        Booking { booked_before, bytes: Some(bytes) }
+        let known = demand.known_backlog_bytes.max(if self.expects_message {
+            demand.bytes_per_message
+        } else {
+            0
+        });
+        let wanted = known
+            .max(bucket.unbooked_bytes())
+            .min(demand.max_reply_bytes)
+            .min(self.max_booking_bytes);
+        let bytes = wanted.max(known.min(demand.bytes_per_message));
+        bucket.booked_millibytes += to_millibytes(bytes);
+        RateLimitBooking { earlier_booked_millibytes: booked_before, bytes: Some(bytes) }
     }
 
     /// Records that the admitted poll was sent.
     pub fn handle_poll(&mut self) {
-        self.in_flight = self.booking.take().and_then(|booking| booking.bytes).unwrap_or(0);
+        self.booked_bytes_in_flight =
+            self.booking.take().and_then(|booking| booking.bytes).unwrap_or(0);
         self.expects_message = false;
     }
 
     /// Corrects the booking of the poll in flight to the `bytes` that its reply really had.
-    pub fn handle_reply(&mut self, bucket: &mut Bucket, now: Millis, bytes: u64) {
+    pub fn handle_reply(&mut self, bucket: &mut ByteTokenBucket, now: Millis, bytes: u64) {
         bucket.fill(now);
-        bucket.supplied += thousandths(std::mem::take(&mut self.in_flight)) - thousandths(bytes);
-        self.excess = bytes.saturating_sub(self.turn_size);
+        bucket.supplied_millibytes +=
+            to_millibytes(std::mem::take(&mut self.booked_bytes_in_flight)) - to_millibytes(bytes);
+        self.overdrawn_bytes = bytes.saturating_sub(self.max_booking_bytes);
     }
 
     /// Whether the rate limit has delayed a poll of this feed recently.
-    pub fn is_holding(&self, now: Millis) -> bool {
-        self.waited_at.is_some_and(|at| now.since(at) <= BOOKING_LIFETIME)
+    pub fn has_delayed_recently(&self, now: Millis) -> bool {
+        self.last_delayed_at.is_some_and(|at| now.since(at) <= BOOKING_LIFETIME)
     }
 
     /// Whether the feed has booked bytes for a poll that it has not sent yet.
@@ -193,7 +214,7 @@ mod tests {
     /// Feeds with an endless backlog of messages of these sizes, or idle ones for size 0, and a
     /// round trip of 20 ms. Returns the time, the feed and the bytes of each reply.
     fn run(sizes: &[u64], seconds: u64) -> Vec<(u64, usize, u64)> {
-        let mut bucket = Bucket::default();
+        let mut bucket = ByteTokenBucket::default();
         bucket.set_rate(Millis(0), RATE);
         let feed = |size: &u64| (*size, Throttle::default(), 5000, None);
         let (mut feeds, mut replies) = (sizes.iter().map(feed).collect::<Vec<_>>(), Vec::new());
@@ -207,9 +228,12 @@ mod tests {
                     replies.push((now, index, bytes));
                 }
                 let known = if *size == 0 { 0 } else { 8 << 20 };
-                let demand =
-                    PollDemand { most: 8 << 20, known, message: (*size + *size / 4).max(64) };
-                match throttle.admit(&mut bucket, Millis(now), demand) {
+                let demand = PollByteDemand {
+                    max_reply_bytes: 8 << 20,
+                    known_backlog_bytes: known,
+                    bytes_per_message: (*size + *size / 4).max(64),
+                };
+                match throttle.admit_poll(&mut bucket, Millis(now), demand) {
                     Ok(count) => {
                         throttle.handle_poll();
                         (*due, *reply) = (now + 20, Some(count * *size));
@@ -259,16 +283,18 @@ mod tests {
 
     #[test]
     fn nothing_passes_without_a_rate_and_an_old_place_is_not_kept() {
-        let (mut bucket, demand) =
-            (Bucket::default(), PollDemand { most: 900, known: 900, message: 9 });
+        let (mut bucket, demand) = (
+            ByteTokenBucket::default(),
+            PollByteDemand { max_reply_bytes: 900, known_backlog_bytes: 900, bytes_per_message: 9 },
+        );
         let [mut one, mut other] = [(); 2].map(|()| Throttle::default());
-        assert_eq!(one.admit(&mut bucket, Millis(0), demand), Err(Millis(250)));
-        assert!(one.is_holding(Millis(900)) && !one.is_holding(Millis(1100)));
+        assert_eq!(one.admit_poll(&mut bucket, Millis(0), demand), Err(Millis(250)));
+        assert!(one.has_delayed_recently(Millis(900)) && !one.has_delayed_recently(Millis(1100)));
         bucket.set_rate(Millis(0), 360);
-        assert_eq!(one.admit(&mut bucket, Millis(0), demand), Ok(10));
-        assert!(other.admit(&mut bucket, Millis(5000), demand).is_ok());
+        assert_eq!(one.admit_poll(&mut bucket, Millis(0), demand), Ok(10));
+        assert!(other.admit_poll(&mut bucket, Millis(5000), demand).is_ok());
         other.handle_poll();
         other.handle_reply(&mut bucket, Millis(5000), 200);
-        assert!(one.admit(&mut bucket, Millis(5000), demand).is_err());
+        assert!(one.admit_poll(&mut bucket, Millis(5000), demand).is_err());
     }
 }

@@ -25,9 +25,10 @@ pub(super) struct Upstream {
     history: UpstreamHistory,
     throttle: Throttle,
     /// Whether a lookup on the current connection has shown the expected topic.
-    is_verified: bool,
-    /// The next recorded gap at or above the reader's cursor; see [`MirrorCheckpoint::gap_ahead`].
-    gap_ahead: Option<Range<u64>>,
+    is_topic_verified: bool,
+    /// The next recorded gap at or above the reader's cursor; see
+    /// [`MirrorCheckpoint::next_recorded_gap`].
+    next_recorded_gap: Option<Range<u64>>,
 }
 
 impl Upstream {
@@ -47,8 +48,8 @@ impl Upstream {
             reader: Reader::new(verify),
             history: UpstreamHistory::new(spec, conn),
             throttle: Throttle::default(),
-            is_verified: false,
-            gap_ahead: None,
+            is_topic_verified: false,
+            next_recorded_gap: None,
         }
     }
 
@@ -82,29 +83,29 @@ impl Upstream {
 
     /// Whether the source has `max_bytes_per_second`.
     pub fn is_throttled(&self) -> bool {
-        self.throttle.is_on
+        self.throttle.is_enabled
     }
 
     /// Sets whether the source has a rate limit. If so, the reader also keeps partial records
     /// instead of reading them again, so that no message counts twice towards the limit.
     pub fn set_throttled(&mut self, is_throttled: bool) {
-        self.throttle.is_on = is_throttled;
+        self.throttle.is_enabled = is_throttled;
         self.reader.keep_partial_records(is_throttled);
     }
 
     /// Whether the feed may poll for messages to copy without looking up the topic first.
-    pub fn is_verified(&self) -> bool {
-        self.is_verified
+    pub fn is_topic_verified(&self) -> bool {
+        self.is_topic_verified
     }
 
     /// Records that a lookup on the current connection has shown the expected topic.
-    pub fn mark_verified(&mut self) {
-        self.is_verified = true;
+    pub fn mark_topic_verified(&mut self) {
+        self.is_topic_verified = true;
     }
 
     /// Makes the feed look up the topic again before its next poll.
-    pub fn require_verification(&mut self) {
-        self.is_verified = false;
+    pub fn require_topic_lookup(&mut self) {
+        self.is_topic_verified = false;
     }
 
     /// Moves the reader to the checkpoint's position. `last` is the message before it, if known.
@@ -115,25 +116,25 @@ impl Upstream {
         last: Option<Fingerprint>,
     ) {
         self.reader.seek(checkpoint.position(), last);
-        self.gap_ahead = checkpoint.gap_ahead();
-        if checkpoint.is_at_start(initial) {
+        self.next_recorded_gap = checkpoint.next_recorded_gap();
+        if checkpoint.is_at_initial_offset(initial) {
             self.reader.wait_for_cursor();
         }
     }
 
     /// The next recorded gap. Polls must end before it.
-    pub fn gap_ahead(&self) -> Option<&Range<u64>> {
-        self.gap_ahead.as_ref()
+    pub fn next_recorded_gap(&self) -> Option<&Range<u64>> {
+        self.next_recorded_gap.as_ref()
     }
 
     /// If the reader has come to a recorded gap, returns the first offset after the gap.
-    pub fn reached_gap(&self) -> Option<u64> {
-        self.gap_ahead().filter(|gap| gap.start == self.reader.cursor()).map(|gap| gap.end)
+    pub fn end_of_gap_at_cursor(&self) -> Option<u64> {
+        self.next_recorded_gap().filter(|gap| gap.start == self.reader.cursor()).map(|gap| gap.end)
     }
 
     /// Closes the connection. The shard opens a new one.
     pub fn close(&self, ctx: &mut Ctx<'_>) {
-        ctx.conns.close_slot(self.conn, ctx.out);
+        ctx.conns.close_slot(self.conn, ctx.outputs);
     }
 
     /// Gives up the current poll and the connection, and sends no poll before `until`.
@@ -145,7 +146,7 @@ impl Upstream {
 
     /// After a lost connection, both the topic and the last message read are checked again.
     pub fn handle_conn_down(&mut self) {
-        self.is_verified = false;
+        self.is_topic_verified = false;
         self.reader.reconnected();
     }
 

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::watch::{RETRY, WatchCtx, Watched};
+use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
 use crate::iggy_wire::ServerError;
@@ -25,115 +25,121 @@ use crate::time::Millis;
 
 /// The most long polls on one connection. By default a server admits 64 concurrent reads of a
 /// session, and ordinary polls need the rest.
-const GROUPS_PER_CONNECTION: usize = 48;
+const MAX_LONG_POLLS_PER_CONN: usize = 48;
 /// A feed whose end offset no long poll confirms polls by itself every [`IdlePace::poll`]. If
 /// another partition of the topic is busy, it polls this many times as often, because the replies
 /// may name only the busy partition.
-const POLL_FACTOR_BESIDE_BUSY: u32 = 5;
+const BUSY_TOPIC_POLL_SPEEDUP: u32 = 5;
 /// The minimum time between two long polls of a topic, for each partition in them, because a long
-/// poll costs the server one read per partition. The total is capped at [`RETRY`].
-const PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
-/// After this many failed long polls in a row, a topic uses none for [`SUSPENSION`].
-const MOST_FAILURES: u32 = 3;
-const SUSPENSION: Duration = Duration::from_secs(30);
+/// poll costs the server one read per partition. The total is capped at
+/// [`IDLE_REQUEST_RETRY_DELAY`].
+const LONG_POLL_PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
+/// After this many failed long polls in a row, a topic uses none for [`LONG_POLL_SUSPENSION`].
+const MAX_LONG_POLL_FAILURES: u32 = 3;
+const LONG_POLL_SUSPENSION: Duration = Duration::from_secs(30);
 
-type GroupKey = (ConnId, TopicName);
+type ConnAndTopic = (ConnId, TopicName);
 
 #[derive(Debug, Default)]
-pub(super) struct Waits {
-    groups: BTreeMap<GroupKey, WaitGroup>,
+pub(super) struct IdleLongPolls {
+    long_polls_by_topic: BTreeMap<ConnAndTopic, TopicLongPoll>,
     /// The topics whose long poll is to be started or replaced, ordered by the earliest time for
     /// it.
-    due: BTreeSet<(Millis, GroupKey)>,
-    in_flight: BTreeMap<WaitId, GroupKey>,
+    long_polls_by_start_time: BTreeSet<(Millis, ConnAndTopic)>,
+    in_flight: BTreeMap<WaitId, ConnAndTopic>,
     /// For each connection, how many topics have a long poll in flight or due on it.
-    load: BTreeMap<ConnId, usize>,
-    last_id: u64,
+    long_poll_count_by_conn: BTreeMap<ConnId, usize>,
+    last_wait_id: u64,
 }
 
 #[derive(Debug, Default)]
-struct WaitGroup {
+struct TopicLongPoll {
     /// The waiting feeds and the offsets that they wait for. Two feeds may copy one partition.
-    feeds: BTreeMap<(u32, FeedId), u64>,
+    awaited_offset_by_feed: BTreeMap<(u32, FeedId), u64>,
     /// Whether a long poll for these feeds is in flight or due.
-    is_active: bool,
-    pace: IdlePace,
-    wait: Option<WaitId>,
+    is_in_flight_or_due: bool,
+    idle_check_intervals: IdlePace,
+    wait_in_flight: Option<WaitId>,
     started_at: Millis,
     /// The earliest time at which the next long poll may start.
-    next_at: Millis,
+    next_start_at: Millis,
     /// The number of long polls started so far. It rotates the order of the partitions in the
     /// request.
-    started: usize,
-    failures: u32,
+    started_count: usize,
+    consecutive_failures: u32,
     suspended_until: Millis,
 }
 
-impl Waits {
+impl IdleLongPolls {
     /// Adds an idle feed to the long poll of its topic. Returns false if the topic cannot use long
     /// polls at the moment.
-    pub fn join(&mut self, now: Millis, feed: &Watched<'_>, pace: IdlePace) -> bool {
+    pub fn add_idle_feed(&mut self, now: Millis, feed: &IdleFeedView<'_>, pace: IdlePace) -> bool {
         let parts = &*feed.parts;
         let key = (parts.upstream.conn(), parts.config.topic.upstream.clone());
-        let group = self.groups.entry(key.clone()).or_default();
+        let group = self.long_polls_by_topic.entry(key.clone()).or_default();
         if now < group.suspended_until {
             return false;
         }
-        if !group.is_active {
-            let load = self.load.entry(parts.upstream.conn()).or_default();
-            if *load >= GROUPS_PER_CONNECTION {
+        if !group.is_in_flight_or_due {
+            let load = self.long_poll_count_by_conn.entry(parts.upstream.conn()).or_default();
+            if *load >= MAX_LONG_POLLS_PER_CONN {
                 return false;
             }
             *load += 1;
-            group.is_active = true;
+            group.is_in_flight_or_due = true;
         }
-        group.pace = pace;
+        group.idle_check_intervals = pace;
         let offset = parts.upstream.reader().awaited_offset();
-        if group.feeds.insert((parts.config.partition, parts.config.id), offset) != Some(offset) {
-            self.due.insert((group.next_at, key));
+        if group.awaited_offset_by_feed.insert((parts.config.partition, parts.config.id), offset)
+            != Some(offset)
+        {
+            self.long_polls_by_start_time.insert((group.next_start_at, key));
         }
         true
     }
 
     /// Forgets a feed. A long poll in flight still includes its partition until it ends.
     pub fn remove_feed(&mut self, id: FeedId) {
-        self.groups.retain(|_, group| {
-            group.feeds.retain(|(_, feed), _| *feed != id);
-            group.is_active
+        self.long_polls_by_topic.retain(|_, group| {
+            group.awaited_offset_by_feed.retain(|(_, feed), _| *feed != id);
+            group.is_in_flight_or_due
         });
     }
 
     /// Starts the long polls that are due, and returns when the next one is due.
-    pub fn turn(&mut self, cx: &mut WatchCtx<'_>) -> Wake {
-        while self.due.first().is_some_and(|(at, _)| *at <= cx.now) {
-            let (_, key) = self.due.pop_first()?;
-            self.start(cx, key);
+    pub fn turn(&mut self, cx: &mut IdleMonitorCtx<'_>) -> Wake {
+        while self.long_polls_by_start_time.first().is_some_and(|(at, _)| *at <= cx.now) {
+            let (_, key) = self.long_polls_by_start_time.pop_first()?;
+            self.start_long_poll(cx, key);
         }
-        self.due.first().map(|(at, _)| *at)
+        self.long_polls_by_start_time.first().map(|(at, _)| *at)
     }
 
-    fn start(&mut self, cx: &mut WatchCtx<'_>, key: GroupKey) {
-        let Some(group) = self.groups.get_mut(&key) else { return };
+    fn start_long_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, key: ConnAndTopic) {
+        let Some(group) = self.long_polls_by_topic.get_mut(&key) else { return };
         let conn = key.0;
-        if let Some(id) = group.wait.take() {
+        if let Some(id) = group.wait_in_flight.take() {
             self.in_flight.remove(&id);
             cx.out.push(Output::Wait(conn, WaitCommand::Cancel(id)));
         }
         let is_usable = cx.conns.is_up(conn) && !cx.draining;
-        group.wake_unless(cx, |_, feed| is_usable && feed.is_quiet());
-        if group.feeds.is_empty() {
-            self.load.entry(conn).and_modify(|load| *load -= 1);
-            group.is_active = false;
+        group.wake_feeds_unless(cx, |_, feed| is_usable && feed.is_caught_up_and_idle());
+        if group.awaited_offset_by_feed.is_empty() {
+            self.long_poll_count_by_conn.entry(conn).and_modify(|load| *load -= 1);
+            group.is_in_flight_or_due = false;
             return;
         }
-        self.last_id += 1;
-        let (id, targets) = (WaitId(self.last_id), group.targets());
-        let pause = PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        group.next_at = cx.now + pause.clamp(Duration::from_millis(1), RETRY);
-        group.wait = Some(id);
+        self.last_wait_id += 1;
+        let (id, targets) = (WaitId(self.last_wait_id), group.awaited_partition_offsets());
+        let pause =
+            LONG_POLL_PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
+        group.next_start_at =
+            cx.now + pause.clamp(Duration::from_millis(1), IDLE_REQUEST_RETRY_DELAY);
+        group.wait_in_flight = Some(id);
         group.started_at = cx.now;
-        group.started += 1;
-        let wait = Wait { id, topic: key.1.clone(), targets, duration: group.pace.wait() };
+        group.started_count += 1;
+        let wait =
+            Wait { id, topic: key.1.clone(), targets, duration: group.idle_check_intervals.wait() };
         cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
         self.in_flight.insert(id, key);
     }
@@ -141,64 +147,67 @@ impl Waits {
     /// Handles the end of a long poll by waking the feeds that have new messages. If it failed, all
     /// its feeds poll to find out why. Returns the feeds that keep waiting although the reply may
     /// have left their messages out, so that the caller can look up their topic.
-    pub fn handle_waited(
+    pub fn handle_long_poll_reply(
         &mut self,
-        cx: &mut WatchCtx<'_>,
+        cx: &mut IdleMonitorCtx<'_>,
         id: WaitId,
         waited: Waited,
     ) -> Vec<FeedId> {
         let Some(key) = self.in_flight.remove(&id) else { return Vec::new() };
-        let Some(group) = self.groups.get_mut(&key) else { return Vec::new() };
+        let Some(group) = self.long_polls_by_topic.get_mut(&key) else { return Vec::new() };
         let (is_answered, is_lost) = (waited.is_ok(), waited == Err(Failure::Lost));
         let lacks_room = waited == Err(Failure::Refused(ServerError::TOO_MANY_POLLS));
         let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
         let is_refused = findings.values().any(|finding| matches!(finding, Finding::Refused(_)));
-        group.failures =
-            if (is_answered && !is_refused) || is_lost { 0 } else { group.failures + 1 };
-        if group.failures >= MOST_FAILURES || lacks_room {
-            group.failures = 0;
-            group.suspended_until = cx.now + SUSPENSION;
+        group.consecutive_failures = if (is_answered && !is_refused) || is_lost {
+            0
+        } else {
+            group.consecutive_failures + 1
+        };
+        if group.consecutive_failures >= MAX_LONG_POLL_FAILURES || lacks_room {
+            group.consecutive_failures = 0;
+            group.suspended_until = cx.now + LONG_POLL_SUSPENSION;
         }
         let goes_on = is_answered && cx.now >= group.suspended_until;
         let (now, asked_at) = (cx.now, group.started_at);
         let has_messages = findings.values().any(|finding| *finding == Finding::Messages);
-        let confirm_within =
-            group.pace.poll() / if has_messages { POLL_FACTOR_BESIDE_BUSY } else { 1 };
-        group.wake_unless(cx, |partition, feed| {
+        let confirm_within = group.idle_check_intervals.poll()
+            / if has_messages { BUSY_TOPIC_POLL_SPEEDUP } else { 1 };
+        group.wake_feeds_unless(cx, |partition, feed| {
             let reader = feed.parts.upstream.reader_mut();
             let has_to_poll = match findings.get(&partition) {
-                Some(finding) => take_finding(reader, *finding, asked_at),
-                None => reader.end_as_of().is_none_or(|at| now.since(at) > confirm_within),
+                Some(finding) => apply_long_poll_result(reader, *finding, asked_at),
+                None => reader.end_confirmed_at().is_none_or(|at| now.since(at) > confirm_within),
             };
             goes_on && !has_to_poll
         });
-        self.due.remove(&(group.next_at, key.clone()));
+        self.long_polls_by_start_time.remove(&(group.next_start_at, key.clone()));
         if !has_messages {
             // Pause before the next long poll, in case the server answers each one at once.
-            group.next_at = group.started_at + RETRY;
+            group.next_start_at = group.started_at + IDLE_REQUEST_RETRY_DELAY;
         }
-        group.wait = None;
-        self.due.insert((group.next_at, key));
-        group.feeds.keys().filter(|_| has_messages).map(|(_, id)| *id).collect()
+        group.wait_in_flight = None;
+        self.long_polls_by_start_time.insert((group.next_start_at, key));
+        group.awaited_offset_by_feed.keys().filter(|_| has_messages).map(|(_, id)| *id).collect()
     }
 }
 
-impl WaitGroup {
+impl TopicLongPoll {
     /// Removes the feeds for which `waits` returns false, and makes them poll again.
-    fn wake_unless(
+    fn wake_feeds_unless(
         &mut self,
-        cx: &mut WatchCtx<'_>,
-        mut waits: impl FnMut(u32, &mut Watched<'_>) -> bool,
+        cx: &mut IdleMonitorCtx<'_>,
+        mut waits: impl FnMut(u32, &mut IdleFeedView<'_>) -> bool,
     ) {
-        self.feeds.retain(|&(partition, id), _| {
+        self.awaited_offset_by_feed.retain(|&(partition, id), _| {
             let Some(mut feed) = cx.feed(id) else { return false };
-            if !feed.parts.upstream.reader().is_parked() {
+            if !feed.parts.upstream.reader().is_polling_suspended() {
                 return false;
             }
             let stays = waits(partition, &mut feed);
             if !stays {
                 feed.parts.upstream.reader_mut().nudge();
-                cx.ready.push_back(id);
+                cx.ready_feeds.push_back(id);
             }
             stays
         });
@@ -206,11 +215,12 @@ impl WaitGroup {
 
     /// The partitions to wait for, each once and with its offset. The order rotates, because a
     /// server may leave the last ones out of its answer.
-    fn targets(&self) -> Vec<(u32, u64)> {
-        let mut targets: Vec<_> = self.feeds.iter().map(|(key, offset)| (key.0, *offset)).collect();
+    fn awaited_partition_offsets(&self) -> Vec<(u32, u64)> {
+        let mut targets: Vec<_> =
+            self.awaited_offset_by_feed.iter().map(|(key, offset)| (key.0, *offset)).collect();
         targets.sort_unstable();
         targets.dedup_by_key(|(partition, _)| *partition);
-        let first = self.started % targets.len();
+        let first = self.started_count % targets.len();
         targets.rotate_left(first);
         targets
     }
@@ -218,7 +228,7 @@ impl WaitGroup {
 
 /// Applies what a long poll has reported about one partition to its reader, and returns whether the
 /// reader has to poll.
-fn take_finding(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
+fn apply_long_poll_result(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
     match finding {
         Finding::Messages => {
             // Record that new messages exist, so that the feed polls before it waits again.

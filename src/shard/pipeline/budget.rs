@@ -12,12 +12,12 @@
 //! ```
 //!
 //! A request in flight keeps its bytes until it has ended, because its reply can still arrive.
-//! Feeds that find no room wait in the [`FairQueue`], and later requests leave room for them.
+//! Feeds that find no room wait in the [`FairMemoryQueue`], and later requests leave room for them.
 
 use std::collections::VecDeque;
 
 use super::buffer_wait::BufferWaitQueue;
-use super::fair_queue::{FairQueue, MemoryClaim};
+use super::fair_queue::{FairMemoryQueue, MemoryClaim};
 use super::reserve::Reserve;
 #[doc(hidden, no_inline)]
 #[deprecated]
@@ -32,45 +32,45 @@ pub const OVERSIZE_PERMIT_BYTES: u64 = 64 * 1024 * 1024 + 64 * 1024;
 #[derive(Debug)]
 pub struct Budget {
     limit: u64,
-    feeds: u64,
+    feed_count: u64,
     /// The size of the common pool, which is what remains after every feed's guaranteed share.
-    pool: u64,
+    pool_bytes: u64,
     /// The bytes that feeds hold beyond their shares, and so have taken from the pool.
-    taken_from_pool: u64,
+    bytes_taken_from_pool: u64,
     /// The bytes that all feeds hold for polls, from their shares and from the pool.
     poll_bytes: u64,
     /// The bytes that are counted for an oversize permit: zero or [`OVERSIZE_PERMIT_BYTES`].
     oversize_bytes: u64,
-    has_freed: bool,
+    has_freed_memory: bool,
     /// The memory for the replies to lookups, which polls can never take.
     pub reserve: Reserve,
     /// The feeds that could make a small poll, but wait until they can make a large one.
-    pub(super) wait_queue: BufferWaitQueue,
+    pub(super) large_poll_queue: BufferWaitQueue,
     /// The feeds that have no room for any poll.
-    pub(super) fair_queue: FairQueue,
+    pub(super) fair_queue: FairMemoryQueue,
 }
 
 /// The bytes that one feed holds for its polls.
 #[derive(Debug, Default)]
 pub struct Reservation {
     /// The bytes for the reply to the poll in flight.
-    reserved: u64,
+    bytes_for_pending_poll: u64,
     /// For each buffered reply, the offset after its last message and its size in bytes.
     buffered_replies: VecDeque<(u64, u64)>,
     buffered_bytes: u64,
     /// The bytes for polls that read ahead, whether they are in flight or have arrived.
-    ahead: u64,
+    read_ahead_bytes: u64,
     /// While the feed holds the oversize permit: the most of its bytes that the permit covers.
-    oversize: Option<u64>,
-    booked: BookedBytes,
+    oversize_permit_bytes: Option<u64>,
+    counted_in_budget: BytesCountedInBudget,
 }
 
 /// What one feed's reservation contributed to the totals of the [`Budget`] at its last update.
 #[derive(Clone, Copy, Debug, Default)]
-struct BookedBytes {
+struct BytesCountedInBudget {
     poll_bytes: u64,
-    taken_from_pool: u64,
-    oversize: u64,
+    bytes_taken_from_pool: u64,
+    oversize_permit_bytes: u64,
 }
 
 impl Budget {
@@ -79,29 +79,29 @@ impl Budget {
     pub fn new(limit: u64) -> Budget {
         Budget {
             limit,
-            feeds: 0,
-            pool: budget::common_pool(limit, 0),
-            taken_from_pool: 0,
+            feed_count: 0,
+            pool_bytes: budget::common_pool(limit, 0),
+            bytes_taken_from_pool: 0,
             poll_bytes: 0,
             oversize_bytes: 0,
-            has_freed: false,
+            has_freed_memory: false,
             reserve: Reserve::default(),
-            wait_queue: BufferWaitQueue::default(),
-            fair_queue: FairQueue::default(),
+            large_poll_queue: BufferWaitQueue::default(),
+            fair_queue: FairMemoryQueue::default(),
         }
     }
 
     /// Takes the guaranteed share of one more feed out of the common pool.
     pub fn add_feed(&mut self) {
-        self.feeds += 1;
-        self.pool = budget::common_pool(self.limit, self.feeds);
+        self.feed_count += 1;
+        self.pool_bytes = budget::common_pool(self.limit, self.feed_count);
     }
 
     /// Returns the share of a removed feed to the common pool. The feed must hold no memory.
     pub(super) fn remove_feed(&mut self) {
-        self.feeds -= 1;
-        self.pool = budget::common_pool(self.limit, self.feeds);
-        self.has_freed = true;
+        self.feed_count -= 1;
+        self.pool_bytes = budget::common_pool(self.limit, self.feed_count);
+        self.has_freed_memory = true;
     }
 
     /// The bytes that are reserved for polls, buffered, or allocated for the replies to lookups. An
@@ -118,7 +118,7 @@ impl Budget {
     /// Whether memory has been released since the previous call, so that waiting feeds should
     /// retry.
     pub fn take_freed(&mut self) -> bool {
-        std::mem::take(&mut self.has_freed)
+        std::mem::take(&mut self.has_freed_memory)
     }
 
     /// The bytes that a feed could reserve now.
@@ -128,33 +128,38 @@ impl Budget {
     /// exhaust the common pool.
     pub fn available(&self, reservation: &Reservation, is_destination_moving: bool) -> u64 {
         let share = FEED_SHARE.saturating_sub(reservation.bytes_within_limit());
-        let ahead = self.fair_queue.ahead();
-        let left = self.pool.saturating_sub(self.taken_from_pool + ahead.pool);
+        let ahead = self.fair_queue.claimed_by_earlier_feeds();
+        let left =
+            self.pool_bytes.saturating_sub(self.bytes_taken_from_pool + ahead.bytes_from_pool);
         let bytes = if is_destination_moving { share + left } else { share };
         // The shares may add up to more than the limit, if a feed was added while the pool was in
         // use or if there are very many feeds. Then a feed has to wait even for its share.
-        bytes.min(self.poll_limit().saturating_sub(self.poll_bytes + ahead.share))
+        bytes
+            .min(self.max_poll_bytes().saturating_sub(self.poll_bytes + ahead.bytes_from_own_share))
     }
 
     /// Puts the current feed in the queue for memory, because it could not reserve `bytes`.
-    pub(crate) fn wait_for(&mut self, reservation: &Reservation, bytes: u64) {
+    pub(crate) fn enqueue_for_memory(&mut self, reservation: &Reservation, bytes: u64) {
         let share = bytes.min(FEED_SHARE.saturating_sub(reservation.bytes_within_limit()));
-        self.fair_queue.wait(MemoryClaim { share, pool: bytes - share });
+        self.fair_queue.record_claim(MemoryClaim {
+            bytes_from_own_share: share,
+            bytes_from_pool: bytes - share,
+        });
     }
 
     /// Whether any feed waits for memory.
-    pub(crate) fn is_contended(&self) -> bool {
+    pub(crate) fn has_feeds_awaiting_memory(&self) -> bool {
         !self.fair_queue.is_empty()
     }
 
     /// The bytes that every feed can hold at once without keeping another from reading.
-    pub(crate) fn fair_share(&self) -> u64 {
-        budget::shares(self.limit, self.feeds) / self.feeds.max(1)
+    pub(crate) fn fair_bytes_per_feed(&self) -> u64 {
+        budget::shares(self.limit, self.feed_count) / self.feed_count.max(1)
     }
 
     /// The most bytes that one feed can ever reserve without the oversize permit.
     pub fn ceiling(&self) -> u64 {
-        FEED_SHARE + self.pool
+        FEED_SHARE + self.pool_bytes
     }
 
     /// Reserves `bytes` for a poll, and returns false if they are not available. Unless
@@ -169,8 +174,8 @@ impl Budget {
         if bytes > self.available(reservation, is_destination_moving) {
             return false;
         }
-        reservation.reserved += bytes;
-        self.fair_queue.served();
+        reservation.bytes_for_pending_poll += bytes;
+        self.fair_queue.record_memory_obtained();
         self.update_totals(reservation);
         true
     }
@@ -178,7 +183,7 @@ impl Budget {
     /// Replaces the reservation for a poll by the real size of its reply. Those `bytes` stay
     /// reserved until everything below the upstream offset `until` is acked.
     pub fn arrived(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
-        reservation.reserved = 0;
+        reservation.bytes_for_pending_poll = 0;
         if bytes > 0 {
             reservation.buffered_replies.push_back((until, bytes));
             reservation.buffered_bytes += bytes;
@@ -188,27 +193,34 @@ impl Budget {
 
     /// Whether a feed may reserve `bytes` to read ahead. Reading ahead is optional, so it yields to
     /// waiting feeds and leaves an eighth of the pool to ordinary polls.
-    pub(crate) fn has_room_ahead(&self, reservation: &Reservation, bytes: u64) -> bool {
-        !self.is_contended() && bytes + self.pool / 8 <= self.available(reservation, true)
+    pub(crate) fn has_room_to_read_ahead(&self, reservation: &Reservation, bytes: u64) -> bool {
+        !self.has_feeds_awaiting_memory()
+            && bytes + self.pool_bytes / 8 <= self.available(reservation, true)
     }
 
-    /// Reserves `bytes` to read ahead. The caller must have checked [`Budget::has_room_ahead`].
-    pub(crate) fn reserve_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
-        reservation.ahead += bytes;
+    /// Reserves `bytes` to read ahead. The caller must have checked
+    /// [`Budget::has_room_to_read_ahead`].
+    pub(crate) fn reserve_read_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
+        reservation.read_ahead_bytes += bytes;
         self.update_totals(reservation);
     }
 
-    pub(crate) fn release_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
-        reservation.ahead -= bytes;
+    pub(crate) fn release_read_ahead(&mut self, reservation: &mut Reservation, bytes: u64) {
+        reservation.read_ahead_bytes -= bytes;
         self.update_totals(reservation);
     }
 
     /// A reply that was read ahead has become the feed's next reply. Its `bytes` stay reserved
     /// until everything below the upstream offset `until` is acked.
-    pub(crate) fn joined(&mut self, reservation: &mut Reservation, bytes: u64, until: u64) {
+    pub(crate) fn buffer_read_ahead_reply(
+        &mut self,
+        reservation: &mut Reservation,
+        bytes: u64,
+        until: u64,
+    ) {
         reservation.buffered_replies.push_back((until, bytes));
         reservation.buffered_bytes += bytes;
-        self.release_ahead(reservation, bytes);
+        self.release_read_ahead(reservation, bytes);
     }
 
     /// Releases the replies whose messages all lie below `position`, up to which the destination
@@ -228,28 +240,29 @@ impl Budget {
     /// was reserved for it. The feed is then charged at most the whole pool, and the other feeds
     /// have only their shares until the row is sent.
     pub fn keep(&mut self, reservation: &mut Reservation, asked: u64, bytes: u64, large: u64) {
-        let large = if reservation.oversize.is_some() {
+        let large = if reservation.oversize_permit_bytes.is_some() {
             large.min(bytes).min(OVERSIZE_PERMIT_BYTES)
         } else {
             0
         };
-        reservation.oversize = reservation.oversize.map(|_| large);
+        reservation.oversize_permit_bytes = reservation.oversize_permit_bytes.map(|_| large);
         reservation.buffered_replies.clear();
-        reservation.reserved = asked.min(reservation.reserved);
-        let others = self.poll_bytes.saturating_sub(reservation.booked.poll_bytes);
-        let drawn_by_others =
-            self.taken_from_pool.saturating_sub(reservation.booked.taken_from_pool);
+        reservation.bytes_for_pending_poll = asked.min(reservation.bytes_for_pending_poll);
+        let others = self.poll_bytes.saturating_sub(reservation.counted_in_budget.poll_bytes);
+        let drawn_by_others = self
+            .bytes_taken_from_pool
+            .saturating_sub(reservation.counted_in_budget.bytes_taken_from_pool);
         let room = self.ceiling().saturating_sub(drawn_by_others).max(FEED_SHARE);
-        let room = room.min(self.poll_limit().saturating_sub(others));
-        let room = room.saturating_sub(reservation.reserved);
+        let room = room.min(self.max_poll_bytes().saturating_sub(others));
+        let room = room.saturating_sub(reservation.bytes_for_pending_poll);
         reservation.buffered_bytes = large + (bytes - large).min(room);
         self.update_totals(reservation);
     }
 
     /// Releases all bytes of a feed that has dropped its buffers.
     pub fn release(&mut self, reservation: &mut Reservation) {
-        reservation.reserved = 0;
-        reservation.ahead = 0;
+        reservation.bytes_for_pending_poll = 0;
+        reservation.read_ahead_bytes = 0;
         reservation.buffered_replies.clear();
         reservation.buffered_bytes = 0;
         self.update_totals(reservation);
@@ -258,34 +271,36 @@ impl Budget {
     /// Records that a feed holds the oversize permit, or with `None` that it has returned it.
     /// `part` is the most of the feed's bytes that the permit covers, and `u64::MAX` covers all.
     pub fn hold_slot(&mut self, reservation: &mut Reservation, part: Option<u64>) {
-        reservation.oversize = part;
+        reservation.oversize_permit_bytes = part;
         self.update_totals(reservation);
     }
 
-    fn poll_limit(&self) -> u64 {
+    fn max_poll_bytes(&self) -> u64 {
         self.limit.saturating_sub(SHARD_RESERVE)
     }
 
     /// Updates the shard's totals after a change of one feed's reservation, and checks the limits.
     fn update_totals(&mut self, reservation: &mut Reservation) {
-        let before = reservation.booked;
-        let now = reservation.to_booked();
+        let before = reservation.counted_in_budget;
+        let now = reservation.bytes_to_count_in_budget();
         assert!(
             before.poll_bytes <= self.poll_bytes
-                && before.taken_from_pool <= self.taken_from_pool
-                && before.oversize <= self.oversize_bytes,
+                && before.bytes_taken_from_pool <= self.bytes_taken_from_pool
+                && before.oversize_permit_bytes <= self.oversize_bytes,
             "the reservation {before:?} of a feed is not in {self:?}"
         );
         self.poll_bytes = self.poll_bytes - before.poll_bytes + now.poll_bytes;
-        self.taken_from_pool = self.taken_from_pool - before.taken_from_pool + now.taken_from_pool;
-        self.oversize_bytes = self.oversize_bytes - before.oversize + now.oversize;
-        self.has_freed |= now.poll_bytes < before.poll_bytes;
-        reservation.booked = now;
+        self.bytes_taken_from_pool =
+            self.bytes_taken_from_pool - before.bytes_taken_from_pool + now.bytes_taken_from_pool;
+        self.oversize_bytes =
+            self.oversize_bytes - before.oversize_permit_bytes + now.oversize_permit_bytes;
+        self.has_freed_memory |= now.poll_bytes < before.poll_bytes;
+        reservation.counted_in_budget = now;
         assert!(
-            self.poll_bytes <= self.poll_limit(),
+            self.poll_bytes <= self.max_poll_bytes(),
             "polls hold {} of {} bytes",
             self.poll_bytes,
-            self.poll_limit()
+            self.max_poll_bytes()
         );
         assert!(
             self.oversize_bytes <= OVERSIZE_PERMIT_BYTES,
@@ -297,13 +312,13 @@ impl Budget {
 
 impl Reservation {
     /// The bytes that are reserved for the outstanding poll.
-    pub(crate) fn for_reply(&self) -> u64 {
-        self.reserved
+    pub(crate) fn pending_poll_bytes(&self) -> u64 {
+        self.bytes_for_pending_poll
     }
 
     /// All bytes that the feed has reserved or buffered.
     pub fn total(&self) -> u64 {
-        self.reserved + self.buffered_bytes + self.ahead
+        self.bytes_for_pending_poll + self.buffered_bytes + self.read_ahead_bytes
     }
 
     /// The number of buffered replies that still have unacked messages.
@@ -311,16 +326,20 @@ impl Reservation {
         self.buffered_replies.len()
     }
 
-    fn to_booked(&self) -> BookedBytes {
+    fn bytes_to_count_in_budget(&self) -> BytesCountedInBudget {
         let poll_bytes = self.bytes_within_limit();
-        let oversize = if self.oversize.is_some() { OVERSIZE_PERMIT_BYTES } else { 0 };
-        BookedBytes { poll_bytes, taken_from_pool: poll_bytes.saturating_sub(FEED_SHARE), oversize }
+        let oversize = if self.oversize_permit_bytes.is_some() { OVERSIZE_PERMIT_BYTES } else { 0 };
+        BytesCountedInBudget {
+            poll_bytes,
+            bytes_taken_from_pool: poll_bytes.saturating_sub(FEED_SHARE),
+            oversize_permit_bytes: oversize,
+        }
     }
 
     /// The feed's bytes that count against the shard's limit, because no oversize permit covers
     /// them.
     fn bytes_within_limit(&self) -> u64 {
-        self.total().saturating_sub(self.oversize.unwrap_or(0))
+        self.total().saturating_sub(self.oversize_permit_bytes.unwrap_or(0))
     }
 }
 
@@ -468,7 +487,7 @@ mod tests {
         let all = budget.ceiling();
         assert!(budget.reserve(&mut busy, all, true));
         budget.fair_queue.begin_turn(FeedId(1));
-        budget.wait_for(&large, all);
+        budget.enqueue_for_memory(&large, all);
         budget.fair_queue.end_turn(FeedId(1));
         budget.release(&mut busy);
         budget.fair_queue.begin_turn(FeedId(0));
@@ -477,7 +496,7 @@ mod tests {
         budget.fair_queue.begin_turn(FeedId(1));
         assert!(budget.reserve(&mut large, all, true));
         budget.fair_queue.end_turn(FeedId(1));
-        assert!(!budget.is_contended());
+        assert!(!budget.has_feeds_awaiting_memory());
     }
 
     #[test]

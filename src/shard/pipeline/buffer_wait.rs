@@ -5,8 +5,8 @@
 //! by the time they are sent. Feeds with a large backlog therefore take turns in using the common
 //! pool.
 //!
-//! Waiting must not cost more than it saves. A feed waits for at most [`LONGEST_WAIT`], the queue
-//! is suspended if stalled feeds hold the pool, and no feed queues on a distant link, where
+//! Waiting must not cost more than it saves. A feed waits for at most [`MAX_BUFFER_WAIT`], the
+//! queue is suspended if stalled feeds hold the pool, and no feed queues on a distant link, where
 //! throughput depends on the bytes in flight. A feed without room for any poll waits in
 //! `fair_queue` instead.
 
@@ -21,16 +21,16 @@ use crate::time::Millis;
 
 /// A feed whose backlog has at most this many bytes does not queue, because a few small polls read
 /// it sooner.
-const SMALL_BACKLOG: u64 = 4 * FEED_SHARE;
+const SMALL_BACKLOG_BYTES: u64 = 4 * FEED_SHARE;
 /// A large poll is limited so that the pool has room for this many at once.
 const CONCURRENT_LARGE_POLLS: u64 = 8;
 /// After waiting this long, a feed polls with the room that it has. If it has none, it asks for the
 /// oversize permit.
-const LONGEST_WAIT: Duration = Duration::from_secs(2);
+const MAX_BUFFER_WAIT: Duration = Duration::from_secs(2);
 /// The queue is emptied and suspended if no feed in it obtains a buffer within this time.
-const STALL_LIMIT: Duration = Duration::from_millis(100);
+const QUEUE_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a suspended queue accepts no feeds.
-const SUSPENSION: Duration = Duration::from_secs(2);
+const QUEUE_SUSPENSION_TIME: Duration = Duration::from_secs(2);
 
 /// The feeds of a shard that wait for a large poll.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ pub(crate) struct BufferWaitQueue {
     feeds: VecDeque<(FeedId, Millis)>,
     /// The source of the queued feeds. Feeds of other sources do not queue behind them, because
     /// their destination may be faster.
-    source: SourceKey,
+    source_of_queued_feeds: SourceKey,
     /// When the first feed joined, or when a feed last obtained its buffer.
     last_progress_at: Millis,
     suspended_until: Millis,
@@ -62,7 +62,7 @@ pub(crate) struct WantedPoll<'a> {
 
 impl BufferWaitQueue {
     pub(super) fn wake_at(&self) -> Wake {
-        self.feeds.front().map(|_| self.last_progress_at + STALL_LIMIT)
+        self.feeds.front().map(|_| self.last_progress_at + QUEUE_STALL_TIMEOUT)
     }
 
     pub(super) fn front(&self) -> Option<FeedId> {
@@ -72,12 +72,17 @@ impl BufferWaitQueue {
     /// Removes the first feed from the queue if it no longer waits, or suspends a stalled queue.
     /// Call this after that feed's turn, with its state. Returns false if the feed is still
     /// waiting, so that the feeds behind it must wait too.
-    pub(super) fn advance(&mut self, now: Millis, front: Option<&BufferWait>) -> bool {
-        let since = front.filter(|wait| wait.is_queued).and_then(|wait| wait.queued_since);
+    pub(super) fn advance_past_first_feed(
+        &mut self,
+        now: Millis,
+        front: Option<&BufferWait>,
+    ) -> bool {
+        let since =
+            front.filter(|wait| wait.is_queued_for_large_poll).and_then(|wait| wait.queued_since);
         if self.feeds.front().map(|(_, since)| *since) != since {
             self.feeds.pop_front();
-        } else if now.since(self.last_progress_at) >= STALL_LIMIT {
-            self.suspended_until = now + SUSPENSION;
+        } else if now.since(self.last_progress_at) >= QUEUE_STALL_TIMEOUT {
+            self.suspended_until = now + QUEUE_SUSPENSION_TIME;
         } else {
             return false;
         }
@@ -89,9 +94,9 @@ impl BufferWaitQueue {
 /// no room for any poll. A *queued* feed chose to wait for a large one.
 #[derive(Debug, Default)]
 pub(crate) struct BufferWait {
-    is_starved: bool,
-    starved_since: Option<Millis>,
-    is_queued: bool,
+    has_no_room_to_poll: bool,
+    no_room_since: Option<Millis>,
+    is_queued_for_large_poll: bool,
     queued_since: Option<Millis>,
 }
 
@@ -99,38 +104,38 @@ impl BufferWait {
     /// Starts a turn. A feed keeps its place in the queue only if it asks to wait again in every
     /// turn.
     pub fn begin_turn(&mut self) {
-        self.queued_since.take_if(|_| !self.is_queued);
-        self.starved_since.take_if(|_| !self.is_starved);
-        self.is_starved = false;
-        self.is_queued = false;
+        self.queued_since.take_if(|_| !self.is_queued_for_large_poll);
+        self.no_room_since.take_if(|_| !self.has_no_room_to_poll);
+        self.has_no_room_to_poll = false;
+        self.is_queued_for_large_poll = false;
     }
 
     /// Records that the feed has no room for any poll. Returns true once that has lasted for
-    /// [`LONGEST_WAIT`].
-    pub fn starve(&mut self, now: Millis) -> bool {
-        self.is_starved = true;
-        now.since(*self.starved_since.get_or_insert(now)) >= LONGEST_WAIT
+    /// [`MAX_BUFFER_WAIT`].
+    pub fn record_no_room(&mut self, now: Millis) -> bool {
+        self.has_no_room_to_poll = true;
+        now.since(*self.no_room_since.get_or_insert(now)) >= MAX_BUFFER_WAIT
     }
 
     /// Whether the feed waited for memory in its previous turn.
-    pub fn was_waiting(&self) -> bool {
-        self.starved_since.is_some() || self.queued_since.is_some()
+    pub fn was_waiting_for_memory(&self) -> bool {
+        self.no_room_since.is_some() || self.queued_since.is_some()
     }
 
-    pub fn is_starved(&self) -> bool {
-        self.is_starved
+    pub fn has_no_room_to_poll(&self) -> bool {
+        self.has_no_room_to_poll
     }
 
     /// Decides whether the feed waits for a large poll. If this returns false, the feed polls at
     /// once with the memory that is available.
-    pub fn queue_up(&mut self, ctx: &mut Ctx<'_>, poll: WantedPoll<'_>) -> bool {
+    pub fn should_wait_for_large_poll(&mut self, ctx: &mut Ctx<'_>, poll: WantedPoll<'_>) -> bool {
         let WantedPoll { feed, source, conns, backlog_bytes, target_bytes, available_bytes } = poll;
         let now = ctx.now.mono;
         let wanted =
             backlog_bytes.min(target_bytes).min(ctx.budget.ceiling() / CONCURRENT_LARGE_POLLS);
-        let queue = &mut ctx.budget.wait_queue;
-        let is_other_source = !queue.feeds.is_empty() && queue.source != *source;
-        if backlog_bytes <= SMALL_BACKLOG || wanted <= FEED_SHARE || is_other_source {
+        let queue = &mut ctx.budget.large_poll_queue;
+        let is_other_source = !queue.feeds.is_empty() && queue.source_of_queued_feeds != *source;
+        if backlog_bytes <= SMALL_BACKLOG_BYTES || wanted <= FEED_SHARE || is_other_source {
             return false;
         }
         if queue.front().is_none_or(|first| first == feed) && available_bytes >= wanted {
@@ -142,13 +147,13 @@ impl BufferWait {
         }
         let since = *self.queued_since.get_or_insert_with(|| {
             if queue.feeds.is_empty() {
-                queue.source = source.clone();
+                queue.source_of_queued_feeds = source.clone();
                 queue.last_progress_at = now;
             }
             queue.feeds.push_back((feed, now));
             now
         });
-        self.is_queued = now.since(since) < LONGEST_WAIT;
-        self.is_queued
+        self.is_queued_for_large_poll = now.since(since) < MAX_BUFFER_WAIT;
+        self.is_queued_for_large_poll
     }
 }

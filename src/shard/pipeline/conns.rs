@@ -34,18 +34,19 @@ pub const UPSTREAM_CONNECTIONS: usize = 4;
 /// connection has to find its position again, so spreading the feeds limits that work.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
 
-/// The reply to a topic lookup fits [`TOPIC_REPLY`] if the topic has at most this many partitions.
+/// The reply to a topic lookup fits [`MAX_TOPIC_REPLY_BYTES`] if the topic has at most this many
+/// partitions.
 pub(crate) const MAX_PARTITIONS: u64 = 4096;
 /// The largest reply to accept for a topic lookup, in bytes. Each partition takes 40 bytes on
 /// server 0.9, and 66 plus two for each replica on 0.10. The rest is room for the topic's name and
 /// options.
-pub(crate) const TOPIC_REPLY: u64 = MAX_PARTITIONS * 96;
+pub(crate) const MAX_TOPIC_REPLY_BYTES: u64 = MAX_PARTITIONS * 96;
 
 /// The largest reply to accept for a ping, in bytes. It leaves room for the text of an error.
-const PING_REPLY: u32 = 4096;
+const MAX_PING_REPLY_BYTES: u32 = 4096;
 
 /// Builds the request for a topic's creation time and partitions.
-pub(crate) fn look_up(topic: &TopicName) -> Request {
+pub(crate) fn topic_lookup_request(topic: &TopicName) -> Request {
     Request::Topic { stream: topic.stream.clone(), topic: topic.topic.clone() }
 }
 
@@ -109,9 +110,9 @@ pub struct Slot {
     pub visitors: Vec<FeedId>,
     /// For a slot in the read pool (the connections for reading ahead), the time until which it
     /// stays open without a feed.
-    pooled_until: Option<Millis>,
+    in_read_pool_until: Option<Millis>,
     /// The number of requests that await their reply.
-    pub(crate) in_flight: u32,
+    pub(crate) requests_in_flight: u32,
     /// Why the connection is down, if it has failed since it was last up.
     pub(crate) down_cause: Option<ConnFailure>,
     /// Why the connection is down, if it has failed since it was last up.
@@ -120,13 +121,13 @@ pub struct Slot {
     place: Option<Place>,
     roster: RosterState,
     /// Whether the server can report the leader of a partition.
-    names_primaries: bool,
+    can_report_primaries: bool,
     /// The round-trip time to this server is known to be short.
     pub is_near: bool,
     /// What the server supported at the latest login.
     pub(crate) capabilities: Capabilities,
     /// The pacing window in which this connection's polls or sends count as in flight.
-    pub(crate) path: PathId,
+    pub(crate) pacing_path: PathId,
     /// The round-trip time that TCP measured for the request whose reply comes next.
     round_trip: Option<TcpRoundTrip>,
 }
@@ -143,17 +144,17 @@ enum RosterState {
 #[derive(Debug, Default)]
 pub struct Conns {
     /// The sources that must not send, because the daemon's lease has run out.
-    fenced: BTreeSet<SourceKey>,
+    sources_without_lease: BTreeSet<SourceKey>,
     slots: Vec<Slot>,
-    waiting: HashMap<Ticket, (ConnId, waiter::Waiter)>,
+    pending_requests: HashMap<Ticket, (ConnId, waiter::RequestOrigin)>,
     last_ticket: u64,
     /// For each request that could not reach its partition's primary, the reason.
-    no_primary: BTreeMap<Ticket, ConnFailure>,
+    unreachable_primary_cause: BTreeMap<Ticket, ConnFailure>,
     /// The ticket of the reply that is being delivered to a feed.
-    answered: Option<Ticket>,
-    pub(crate) paths: PacedPaths,
+    ticket_being_delivered: Option<Ticket>,
+    pub(crate) paced_paths: PacedPaths,
     /// The pings in flight that were sent just before a poll to measure the network's delay.
-    pings: BTreeSet<Ticket>,
+    delay_pings_in_flight: BTreeSet<Ticket>,
 }
 
 impl Conns {
@@ -164,51 +165,54 @@ impl Conns {
             Side::Upstream => UPSTREAM_CONNECTIONS,
             Side::Downstream => DOWNSTREAM_CONNECTIONS,
         };
-        let used = |slot: &Slot| slot.leads_to(&options) && !slot.feeds.is_empty();
+        let used = |slot: &Slot| slot.matches_options(&options) && !slot.feeds.is_empty();
         let index = if self.slots.iter().filter(|slot| used(slot)).count() < max_connections {
-            self.vacant_slot(&options, now, backoff)
+            self.find_or_add_vacant_slot(&options, now, backoff)
         } else {
             let fewest = self.slots.iter().enumerate().filter(|(_, slot)| used(slot));
             fewest.min_by_key(|(_, slot)| slot.feeds.len()).map_or(0, |(index, _)| index)
         };
         self.slots[index].feeds.push(options.feed);
-        conn_of(index)
+        conn_id_of_index(index)
     }
 
     /// Gives a feed temporary use of a slot, for queries to a node other than the one that it polls
     /// or sends to. An existing slot to that node is reused.
     pub fn visit(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let known = self.slots.iter().position(|slot| slot.leads_to(&options) && slot.is_wanted());
-        let index = known.unwrap_or_else(|| self.vacant_slot(&options, now, backoff));
+        let known = self
+            .slots
+            .iter()
+            .position(|slot| slot.matches_options(&options) && slot.should_stay_open());
+        let index = known.unwrap_or_else(|| self.find_or_add_vacant_slot(&options, now, backoff));
         let visitors = &mut self.slots[index].visitors;
         if !visitors.contains(&options.feed) {
             visitors.push(options.feed);
         }
-        conn_of(index)
+        conn_id_of_index(index)
     }
 
     /// Opens a further connection for polls that read ahead. It stays open until `until`.
-    pub(crate) fn open_pooled(
+    pub(crate) fn open_read_pool_slot(
         &mut self,
         options: ConnOptions<'_>,
         now: Millis,
         backoff: Backoff,
         until: Millis,
     ) {
-        let index = self.vacant_slot(&options, now, backoff);
-        self.keep_pooled(conn_of(index), until);
+        let index = self.find_or_add_vacant_slot(&options, now, backoff);
+        self.keep_in_read_pool(conn_id_of_index(index), until);
     }
 
-    pub(crate) fn keep_pooled(&mut self, conn: ConnId, until: Millis) {
-        self.slots[conn.0 as usize].pooled_until = Some(until);
+    pub(crate) fn keep_in_read_pool(&mut self, conn: ConnId, until: Millis) {
+        self.slots[conn.0 as usize].in_read_pool_until = Some(until);
     }
 
     /// Gives up a connection for reading ahead that has not logged in yet. Its login may still be
     /// queued behind other logins, and is then never sent.
-    pub(crate) fn cancel_pooled_dial(&mut self, conn: ConnId, out: &mut Vec<Output>) {
+    pub(crate) fn cancel_read_pool_dial(&mut self, conn: ConnId, out: &mut Vec<Output>) {
         let slot = &mut self.slots[conn.0 as usize];
-        if slot.is_joining_pool() && slot.feeds.is_empty() && slot.visitors.is_empty() {
-            slot.pooled_until = None;
+        if slot.is_dialling_for_read_pool() && slot.feeds.is_empty() && slot.visitors.is_empty() {
+            slot.in_read_pool_until = None;
             // The dial has not failed, so the next one need not wait for a back-off.
             slot.state = SlotState::Closing { proven: true };
             out.push(Output::Close { conn });
@@ -216,22 +220,33 @@ impl Conns {
     }
 
     /// The slots of a source's read pool, which serve the polls that read ahead.
-    pub(crate) fn pooled(&self, source: &SourceKey) -> impl Iterator<Item = ConnId> {
-        let is_pooled = |conn: &ConnId| self.slot(*conn).pooled_until.is_some();
-        self.of_source(source, Side::Upstream).filter(is_pooled)
+    pub(crate) fn read_pool_slots(&self, source: &SourceKey) -> impl Iterator<Item = ConnId> {
+        let is_pooled = |conn: &ConnId| self.slot(*conn).in_read_pool_until.is_some();
+        self.slots_of_source(source, Side::Upstream).filter(is_pooled)
     }
 
-    pub(crate) fn of_source(&self, source: &SourceKey, side: Side) -> impl Iterator<Item = ConnId> {
+    pub(crate) fn slots_of_source(
+        &self,
+        source: &SourceKey,
+        side: Side,
+    ) -> impl Iterator<Item = ConnId> {
         let own = self.slots.iter().enumerate();
         own.filter(move |(_, slot)| slot.side == side && slot.source == *source)
-            .map(|(index, _)| conn_of(index))
+            .map(|(index, _)| conn_id_of_index(index))
     }
 
     /// Returns the index of a slot without feeds for this target. It prefers an unused slot to the
     /// same node, then recycles an abandoned slot, and only then adds one.
-    fn vacant_slot(&mut self, options: &ConnOptions<'_>, now: Millis, backoff: Backoff) -> usize {
+    fn find_or_add_vacant_slot(
+        &mut self,
+        options: &ConnOptions<'_>,
+        now: Millis,
+        backoff: Backoff,
+    ) -> usize {
         let free = |slot: &Slot| {
-            slot.leads_to(options) && slot.feeds.is_empty() && slot.pooled_until.is_none()
+            slot.matches_options(options)
+                && slot.feeds.is_empty()
+                && slot.in_read_pool_until.is_none()
         };
         if let Some(index) = self.slots.iter().position(free) {
             return index;
@@ -240,7 +255,9 @@ impl Conns {
             Side::Upstream => Direction::Read,
             Side::Downstream => Direction::Write,
         };
-        let path = self.paths.id_of(&PathKey { cluster: options.cluster.key.clone(), direction });
+        let path = self
+            .paced_paths
+            .find_or_add_path(&PathKey { cluster: options.cluster.key.clone(), direction });
         let new_slot = Slot::new(options, backoff, path);
         match self.slots.iter().position(|slot| slot.is_recyclable(now)) {
             Some(index) => {
@@ -254,7 +271,7 @@ impl Conns {
         }
     }
 
-    pub(crate) fn use_slot(&mut self, feed: FeedId, conn: ConnId) {
+    pub(crate) fn add_feed_to_slot(&mut self, feed: FeedId, conn: ConnId) {
         self.slots[conn.0 as usize].feeds.push(feed);
     }
 
@@ -266,14 +283,15 @@ impl Conns {
 
     /// Whether a request of this feed is in flight.
     pub(super) fn has_request_of(&self, feed: FeedId) -> bool {
-        self.waiting.values().any(|(_, waiter)| waiter.feed == feed)
+        self.pending_requests.values().any(|(_, waiter)| waiter.feed == feed)
     }
 
     /// Releases every slot that a feed holds, whether for its polls and sends or for queries to
     /// other nodes.
     pub(super) fn remove_feed(&mut self, feed: FeedId, out: &mut Vec<Output>) {
-        (0..self.slots.len()).for_each(|index| self.release_slot(feed, conn_of(index), out));
-        self.end_visits(feed, out);
+        (0..self.slots.len())
+            .for_each(|index| self.release_slot(feed, conn_id_of_index(index), out));
+        self.release_other_node_slots(feed, out);
     }
 
     /// Closes every slot of a source, even one that is being dialled. Returns true if all of them
@@ -283,10 +301,10 @@ impl Conns {
         for (index, slot) in
             self.slots.iter_mut().enumerate().filter(|(_, slot)| slot.source == *source)
         {
-            slot.pooled_until = None;
+            slot.in_read_pool_until = None;
             if matches!(slot.state, SlotState::Dialling | SlotState::Up { .. }) {
                 slot.state = SlotState::Closing { proven: false };
-                out.push(Output::Close { conn: conn_of(index) });
+                out.push(Output::Close { conn: conn_id_of_index(index) });
             }
             are_down &= matches!(slot.state, SlotState::Down { .. });
         }
@@ -295,9 +313,13 @@ impl Conns {
 
     /// Closes the slots of these sources, whose lease in etcd has expired, and dials none of them
     /// until the next call.
-    pub(super) fn fence(&mut self, sources: BTreeSet<SourceKey>, out: &mut Vec<Output>) {
+    pub(super) fn set_sources_without_lease(
+        &mut self,
+        sources: BTreeSet<SourceKey>,
+        out: &mut Vec<Output>,
+    ) {
         sources.iter().for_each(|source| _ = self.close_source(source, out));
-        self.fenced = sources;
+        self.sources_without_lease = sources;
     }
 
     /// Makes the slots of a removed source available to other sources. They must be down and
@@ -310,19 +332,19 @@ impl Conns {
     }
 
     /// Releases the slots that a feed held only to query other nodes.
-    pub(crate) fn end_visits(&mut self, feed: FeedId, out: &mut Vec<Output>) {
+    pub(crate) fn release_other_node_slots(&mut self, feed: FeedId, out: &mut Vec<Output>) {
         for index in 0..self.slots.len() {
             let visitors = &mut self.slots[index].visitors;
             if visitors.contains(&feed) {
                 visitors.retain(|visitor| *visitor != feed);
-                self.close_if_unwanted(conn_of(index), out);
+                self.close_if_unwanted(conn_id_of_index(index), out);
             }
         }
     }
 
     /// Closes the slot if no feed needs it and it is not in the read pool.
     pub(crate) fn close_if_unwanted(&mut self, conn: ConnId, out: &mut Vec<Output>) {
-        if !self.slot(conn).is_wanted() {
+        if !self.slot(conn).should_stay_open() {
             self.close_slot(conn, out);
         }
     }
@@ -342,8 +364,9 @@ impl Conns {
     /// Returns the error if every slot to this node has failed to connect and is waiting to retry.
     pub fn unreachable(&self, options: ConnOptions<'_>, now: Millis) -> Option<String> {
         let slots_to_node =
-            (0..self.slots.len()).filter(|index| self.slots[*index].leads_to(&options));
-        let mut reaches = slots_to_node.map(|index| self.reach(conn_of(index), now)).peekable();
+            (0..self.slots.len()).filter(|index| self.slots[*index].matches_options(&options));
+        let mut reaches =
+            slots_to_node.map(|index| self.reach(conn_id_of_index(index), now)).peekable();
         reaches.peek()?;
         let failed = |reach| if let Reach::Failed(why) = reach { Some(why) } else { None };
         reaches.map(failed).collect::<Option<Vec<String>>>()?.pop()
@@ -405,19 +428,19 @@ impl Conns {
     /// Whether the message counts in a topic lookup may be behind what a poll returns. That happens
     /// in a cluster of version 0.10, where another node than the primary may answer the lookup. A
     /// node without a replica of the partition may never count any message.
-    pub(crate) fn counters_lag(&self, conn: ConnId) -> bool {
+    pub(crate) fn may_topic_counts_lag(&self, conn: ConnId) -> bool {
         let is_cluster = self.nodes(conn).is_none_or(Nodes::are_several);
         self.slot(conn).capabilities.polls_primaries && is_cluster
     }
 
     /// Whether the server can be asked for a partition's primary.
     pub fn names_primaries(&self, conn: ConnId) -> bool {
-        self.slot(conn).names_primaries
+        self.slot(conn).can_report_primaries
     }
 
     /// Records that the server cannot be asked for a partition's primary.
     pub fn no_primaries(&mut self, conn: ConnId) {
-        self.slots[conn.0 as usize].names_primaries = false;
+        self.slots[conn.0 as usize].can_report_primaries = false;
     }
 
     /// Records that the round-trip time to this server is short, on every slot that leads there.
@@ -449,19 +472,19 @@ impl Conns {
 
     /// Closes the read pool's idle slots whose time is over, and dials the slots that are due.
     /// Returns when either is due next.
-    pub(crate) fn dial_due(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+    pub(crate) fn dial_due_slots(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
         let mut next: Option<Millis> = None;
         let mut wake_at = |at: Millis| next = Some(next.map_or(at, |next| next.min(at)));
         for index in 0..self.slots.len() {
             let slot = &mut self.slots[index];
-            if let Some(until) = slot.pooled_until.filter(|until| *until > now) {
+            if let Some(until) = slot.in_read_pool_until.filter(|until| *until > now) {
                 wake_at(until);
-            } else if slot.in_flight == 0 && slot.pooled_until.take().is_some() {
-                self.close_if_unwanted(conn_of(index), out);
+            } else if slot.requests_in_flight == 0 && slot.in_read_pool_until.take().is_some() {
+                self.close_if_unwanted(conn_id_of_index(index), out);
             }
             let slot = &mut self.slots[index];
             let SlotState::Down { dial_at } = slot.state else { continue };
-            if !slot.is_wanted() || self.fenced.contains(&slot.source) {
+            if !slot.should_stay_open() || self.sources_without_lease.contains(&slot.source) {
                 continue;
             }
             if dial_at > now {
@@ -471,7 +494,7 @@ impl Conns {
             slot.state = SlotState::Dialling;
             let cluster = slot.cluster.key.clone();
             let node = slot.node.clone();
-            out.push(Output::Connect { conn: conn_of(index), cluster, node });
+            out.push(Output::Connect { conn: conn_id_of_index(index), cluster, node });
         }
         next
     }
@@ -492,7 +515,7 @@ impl Conns {
         slot.set_down_cause(None);
         slot.place = Some(place);
         slot.roster = RosterState::Unasked;
-        slot.names_primaries = true;
+        slot.can_report_primaries = true;
     }
 
     /// Records the end of a connection, and schedules the next dial. The back-off is skipped only
@@ -505,7 +528,7 @@ impl Conns {
         rng: &mut fastrand::Rng,
     ) {
         let slot = &mut self.slots[conn.0 as usize];
-        let closed_by_us = !cause.is_fault();
+        let closed_by_us = !cause.is_unintended_close();
         let proven = matches!(
             slot.state,
             SlotState::Up { proven: true } | SlotState::Closing { proven: true }
@@ -513,7 +536,7 @@ impl Conns {
         let wait = if closed_by_us && proven { Duration::ZERO } else { slot.backoff.failed(rng) };
         slot.state = SlotState::Down { dial_at: now + wait };
         slot.set_down_cause((!closed_by_us).then_some(cause));
-        slot.pooled_until = None;
+        slot.in_read_pool_until = None;
     }
 
     /// Records that a request has succeeded on the connection, which resets its back-off.
@@ -540,13 +563,13 @@ impl Conns {
         conn: ConnId,
         request: Request,
         reply_limit: u64,
-        waiter: waiter::Waiter,
+        waiter: waiter::RequestOrigin,
         out: &mut Vec<Output>,
     ) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.waiting.insert(ticket, (conn, waiter));
-        self.slots[conn.0 as usize].in_flight += 1;
+        self.pending_requests.insert(ticket, (conn, waiter));
+        self.slots[conn.0 as usize].requests_in_flight += 1;
         out.push(Output::Request {
             conn,
             ticket,
@@ -566,16 +589,16 @@ impl Conns {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         let timeout = self.slot(conn).cluster.request_timeout;
-        self.pings.insert(ticket);
+        self.delay_pings_in_flight.insert(ticket);
         let request = Request::Ping;
-        let reply_limit = PING_REPLY;
+        let reply_limit = MAX_PING_REPLY_BYTES;
         out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
     }
 
     /// Handles the reply to a [`Conns::ping_before_poll`], and credits its delay to the poll, which
     /// has the next ticket. Returns false for the reply to any other request.
     pub(super) fn handle_ping_reply(&mut self, now: Now, ticket: Ticket, is_ok: bool) -> bool {
-        let is_ping = self.pings.remove(&ticket);
+        let is_ping = self.delay_pings_in_flight.remove(&ticket);
         if is_ping && is_ok {
             self.handle_reply_begun(now, Ticket(ticket.0 + 1));
         }
@@ -588,10 +611,10 @@ impl Conns {
     /// while it checks a password, and pacing would take that pause for congestion just when it
     /// should speed up.
     pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
-        if let Some(&(conn, waiter::Waiter { purpose: waiter::Purpose::Poll, .. })) =
-            self.waiting.get(&ticket)
-            && !self.slots.iter().any(Slot::is_joining_pool)
-            && let Some(window) = self.paths.window(self.slots[conn.0 as usize].path)
+        if let Some(&(conn, waiter::RequestOrigin { purpose: waiter::RequestPurpose::Poll, .. })) =
+            self.pending_requests.get(&ticket)
+            && !self.slots.iter().any(Slot::is_dialling_for_read_pool)
+            && let Some(window) = self.paced_paths.window(self.slots[conn.0 as usize].pacing_path)
         {
             window.handle_first_byte(now, ticket.0);
         }
@@ -602,38 +625,49 @@ impl Conns {
     }
 
     /// Tells pacing that a request has ended, so that its bytes no longer count as in flight.
-    pub(super) fn end_transfer(&mut self, now: Now, conn: ConnId, ticket: Ticket, is_ok: bool) {
+    pub(super) fn end_paced_transfer(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        ticket: Ticket,
+        is_ok: bool,
+    ) {
         let slot = &mut self.slots[conn.0 as usize];
-        let Some(window) = self.paths.window(slot.path) else { return };
+        let Some(window) = self.paced_paths.window(slot.pacing_path) else { return };
         match (slot.side, slot.round_trip.take()) {
             (Side::Upstream, _) => window.handle_last_byte(now, ticket.0),
             (Side::Downstream, Some(round_trip)) => window.handle_round_trip(ticket.0, round_trip),
             (Side::Downstream, None) => {}
         }
-        window.end(now, ticket.0, is_ok);
+        window.end_request(now, ticket.0, is_ok);
     }
 
     /// The ticket of the reply that is being delivered.
-    pub(crate) fn answered_ticket(&self) -> Option<Ticket> {
-        self.answered
+    pub(crate) fn ticket_being_delivered(&self) -> Option<Ticket> {
+        self.ticket_being_delivered
     }
 
     /// Ends the request with this ticket, and returns its slot and the recipient of its reply.
-    pub(crate) fn take_waiter(&mut self, ticket: Ticket) -> Option<(ConnId, waiter::Waiter)> {
-        if let Some(earlier) = self.answered.replace(ticket) {
-            self.no_primary.remove(&earlier);
+    pub(crate) fn take_pending_request(
+        &mut self,
+        ticket: Ticket,
+    ) -> Option<(ConnId, waiter::RequestOrigin)> {
+        if let Some(earlier) = self.ticket_being_delivered.replace(ticket) {
+            self.unreachable_primary_cause.remove(&earlier);
         }
-        self.waiting.remove(&ticket).inspect(|(conn, _)| self.slots[conn.0 as usize].in_flight -= 1)
+        self.pending_requests
+            .remove(&ticket)
+            .inspect(|(conn, _)| self.slots[conn.0 as usize].requests_in_flight -= 1)
     }
 
-    pub(super) fn handle_no_primary(&mut self, ticket: Ticket, cause: ConnFailure) {
-        self.no_primary.insert(ticket, cause);
+    pub(super) fn handle_unreachable_primary(&mut self, ticket: Ticket, cause: ConnFailure) {
+        self.unreachable_primary_cause.insert(ticket, cause);
     }
 
     /// If the request whose reply is being delivered could not reach its partition's primary,
     /// returns the reason. Such a request was certainly not executed.
-    pub(crate) fn no_primary(&self) -> Option<&ConnFailure> {
-        self.no_primary.get(&self.answered?)
+    pub(crate) fn unreachable_primary_cause(&self) -> Option<&ConnFailure> {
+        self.unreachable_primary_cause.get(&self.ticket_being_delivered?)
     }
 }
 
@@ -648,16 +682,16 @@ impl Slot {
             backoff,
             feeds: Vec::new(),
             visitors: Vec::new(),
-            pooled_until: None,
-            in_flight: 0,
+            in_read_pool_until: None,
+            requests_in_flight: 0,
             down_cause: None,
             failure: None,
             place: None,
             roster: RosterState::Unasked,
-            names_primaries: true,
+            can_report_primaries: true,
             is_near: false,
             capabilities: Capabilities::default(),
-            path,
+            pacing_path: path,
             round_trip: None,
         }
     }
@@ -705,17 +739,17 @@ impl Slot {
         self.place.as_ref()
     }
 
-    fn leads_to(&self, options: &ConnOptions<'_>) -> bool {
+    fn matches_options(&self, options: &ConnOptions<'_>) -> bool {
         (&self.source, self.side, self.node.as_ref())
             == (options.source, options.side, options.node)
     }
 
-    fn is_joining_pool(&self) -> bool {
-        self.pooled_until.is_some() && matches!(self.state, SlotState::Dialling)
+    fn is_dialling_for_read_pool(&self) -> bool {
+        self.in_read_pool_until.is_some() && matches!(self.state, SlotState::Dialling)
     }
 
-    fn is_wanted(&self) -> bool {
-        !self.feeds.is_empty() || !self.visitors.is_empty() || self.pooled_until.is_some()
+    fn should_stay_open(&self) -> bool {
+        !self.feeds.is_empty() || !self.visitors.is_empty() || self.in_read_pool_until.is_some()
     }
 
     /// Whether the slot may be recycled for another node or source: it is down, its back-off has
@@ -723,11 +757,11 @@ impl Slot {
     /// source.
     fn is_recyclable(&self, now: Millis) -> bool {
         let is_down = matches!(self.state, SlotState::Down { dial_at } if dial_at <= now);
-        let is_unused = !self.is_wanted() && self.in_flight == 0;
+        let is_unused = !self.should_stay_open() && self.requests_in_flight == 0;
         is_down && (self.node.is_some() || self.source.is_empty()) && is_unused
     }
 }
 
-fn conn_of(index: usize) -> ConnId {
+fn conn_id_of_index(index: usize) -> ConnId {
     ConnId(u32::try_from(index).unwrap_or(u32::MAX))
 }

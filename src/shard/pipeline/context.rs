@@ -7,44 +7,44 @@ use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::iggy_wire::run::Scanned;
 use crate::shard::event::Output;
-use crate::shard::mirror::lookups::Lookups;
+use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
-use crate::shard::mirror::send_claims::SendClaims;
-use crate::shard::mirror::throttle::Bucket;
+use crate::shard::mirror::send_claims::DestinationConnClaims;
+use crate::shard::mirror::throttle::ByteTokenBucket;
 use crate::time::{Millis, Now};
 
 /// The shard's resources that a feed may use.
 pub(crate) struct Ctx<'a> {
     pub now: Now,
-    pub out: &'a mut Vec<Output>,
+    pub outputs: &'a mut Vec<Output>,
     pub conns: &'a mut Conns,
     pub budget: &'a mut Budget,
-    pub lane: &'a mut Lane,
+    pub commit_lane: &'a mut Lane,
     pub rng: &'a mut fastrand::Rng,
     /// When the destination last acked a send of any feed of this source.
-    pub acked_at: &'a mut Option<Millis>,
+    pub source_last_acked_at: &'a mut Option<Millis>,
     /// The size limit of this source's mirror sends.
     pub send_limit: &'a mut SendLimit,
     /// The token bucket that limits this source's polls, if it has `max_bytes_per_second`.
-    pub bucket: &'a mut Bucket,
+    pub rate_limit_bucket: &'a mut ByteTokenBucket,
     /// The topic lookups that this source's feeds share.
-    pub lookups: &'a mut Lookups,
+    pub topic_lookups: &'a mut SharedTopicLookups,
     pub read_pool: &'a mut ReadPool,
-    pub send_claims: &'a mut SendClaims,
+    pub send_claims: &'a mut DestinationConnClaims,
     /// The feed is to finish its sends, save and stop. This changes only at the start of a turn.
     pub draining: bool,
     /// The operator has paused the feed's source. This changes only at the start of a turn.
     pub paused: bool,
     /// When the feed needs its next turn. The scheduler reads this only after a turn, which is
     /// enough because a turn follows every event.
-    pub wake_at: Option<Millis>,
+    pub next_turn_at: Option<Millis>,
     /// While a poll reply is delivered, the checksum verification that came with it, if any.
-    pub reply_scan: Option<Box<Scanned>>,
+    pub reply_verification: Option<Box<Scanned>>,
 }
 
 impl Ctx<'_> {
     /// Requests a turn at `at` or earlier.
-    pub fn wake(&mut self, at: Option<Millis>) {
-        self.wake_at = [self.wake_at, at].into_iter().flatten().min();
+    pub fn request_turn_at(&mut self, at: Option<Millis>) {
+        self.next_turn_at = [self.next_turn_at, at].into_iter().flatten().min();
     }
 }

@@ -37,18 +37,18 @@ impl AnyFeed {
         }
     }
 
-    /// Whether the feed has ended and can be dropped after [`AnyFeed::release`].
-    pub fn is_released(&self) -> bool {
+    /// Whether the feed has ended and can be dropped after [`AnyFeed::release_resources`].
+    pub fn can_be_dropped(&self) -> bool {
         match self {
-            AnyFeed::Mirror(feed) => feed.is_released(),
+            AnyFeed::Mirror(feed) => feed.has_ended_and_freed_memory(),
             AnyFeed::Routed(feed) => feed.is_ended(),
         }
     }
 
     /// Releases what an ended feed still holds.
-    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn release_resources(&mut self, ctx: &mut Ctx<'_>) {
         if let AnyFeed::Routed(feed) = self {
-            feed.release(ctx);
+            feed.release_resources(ctx);
         }
     }
 
@@ -83,12 +83,16 @@ impl AnyFeed {
     }
 
     /// Adds the feed's entry to a state file, if the feed has a position yet.
-    pub fn write_entry(&mut self, mirrors: &mut Vec<FeedState>, routed: &mut Vec<RoutedState>) {
+    pub fn append_state_entry(
+        &mut self,
+        mirrors: &mut Vec<FeedState>,
+        routed: &mut Vec<RoutedState>,
+    ) {
         match self {
             AnyFeed::Mirror(feed) => mirrors.extend(feed.entry().cloned()),
             AnyFeed::Routed(feed) => {
-                routed.extend(feed.entry());
-                routed.extend(feed.offsets());
+                routed.extend(feed.state_file_entry());
+                routed.extend(feed.begin_offsets_save());
             }
         }
     }
@@ -108,7 +112,7 @@ pub(super) struct ScheduledFeed {
     pub feed: AnyFeed,
     pub source: SourceKey,
     /// The earliest timer that is queued for the feed.
-    pub timer: Option<Millis>,
+    pub next_turn_at: Option<Millis>,
     /// Whether the feed was told to drain at its latest turn. An event that the feed handles before
     /// its next turn sees this value, not a newer one.
     pub draining: bool,
@@ -120,7 +124,7 @@ pub(super) struct ScheduledFeed {
 /// All feeds of a shard, by id.
 #[derive(Default)]
 pub(crate) struct Feeds {
-    all: BTreeMap<FeedId, ScheduledFeed>,
+    by_id: BTreeMap<FeedId, ScheduledFeed>,
     /// The ids of the routed feeds. They all get a turn whenever memory is freed, which happens at
     /// every ack, so finding them must not require a scan of `all`.
     routed: BTreeSet<FeedId>,
@@ -129,7 +133,7 @@ pub(crate) struct Feeds {
     early_mirror_events: BTreeMap<FeedId, Vec<MirrorEvent>>,
     /// The highest id of a routed feed so far. They are added in the order of their ids, so a
     /// higher id belongs to a feed that is yet to come.
-    pub(super) last_routed: Option<FeedId>,
+    pub(super) highest_routed_id: Option<FeedId>,
     /// Events of worker threads that arrived before their feed was added. The list is bounded,
     /// because each worker limits its unanswered events.
     pub(super) early_worker_events: Vec<(FeedId, WorkerEvent)>,
@@ -139,18 +143,18 @@ impl Feeds {
     pub(super) fn insert(&mut self, id: FeedId, source: SourceKey, feed: AnyFeed) {
         if matches!(feed, AnyFeed::Routed(_)) {
             self.routed.insert(id);
-            self.last_routed = self.last_routed.max(Some(id));
+            self.highest_routed_id = self.highest_routed_id.max(Some(id));
         }
-        self.all.insert(
+        self.by_id.insert(
             id,
-            ScheduledFeed { feed, source, timer: None, draining: false, paused: false },
+            ScheduledFeed { feed, source, next_turn_at: None, draining: false, paused: false },
         );
         for event in self.early_mirror_events.remove(&id).unwrap_or_default() {
-            self.handle_mirror(id, event);
+            self.handle_mirror_event(id, event);
         }
     }
 
-    pub(super) fn handle_mirror(&mut self, id: FeedId, event: MirrorEvent) {
+    pub(super) fn handle_mirror_event(&mut self, id: FeedId, event: MirrorEvent) {
         if let Some(feed) = self.mirror_mut(id) {
             return feed.handle_event(event);
         }
@@ -162,20 +166,20 @@ impl Feeds {
 
     pub(super) fn remove(&mut self, id: FeedId) -> Option<ScheduledFeed> {
         self.routed.remove(&id);
-        self.all.remove(&id)
+        self.by_id.remove(&id)
     }
 
-    pub(super) fn scheduled(&mut self, id: FeedId) -> Option<&mut ScheduledFeed> {
-        self.all.get_mut(&id)
+    pub(super) fn scheduled_feed_mut(&mut self, id: FeedId) -> Option<&mut ScheduledFeed> {
+        self.by_id.get_mut(&id)
     }
 
     pub fn get(&self, id: FeedId) -> Option<&AnyFeed> {
-        self.all.get(&id).map(|scheduled| &scheduled.feed)
+        self.by_id.get(&id).map(|scheduled| &scheduled.feed)
     }
 
     /// The ids of all feeds: first the mirror feeds, then the routed ones.
     pub fn ids(&self) -> impl Iterator<Item = FeedId> {
-        self.all.keys().copied().filter(|id| !self.routed.contains(id)).chain(self.routed_ids())
+        self.by_id.keys().copied().filter(|id| !self.routed.contains(id)).chain(self.routed_ids())
     }
 
     pub fn routed_ids(&self) -> impl Iterator<Item = FeedId> {
@@ -191,32 +195,35 @@ impl Feeds {
     }
 
     pub fn lag_times(&self, now: Now) -> LagTimes {
-        let routed = self.routed_ids().filter_map(|id| self.routed(id)).map(RoutedFeed::lag_as_of);
+        let routed = self
+            .routed_ids()
+            .filter_map(|id| self.routed(id))
+            .map(RoutedFeed::source_key_and_lag_time);
         let wall = |at| now.wall.0.saturating_sub(now.mono.since(at).as_micros() as u64);
         let mut times = LagTimes::default();
-        for (source, at) in self.mirrors().map(Feed::lag_as_of).chain(routed) {
+        for (source, at) in self.mirrors().map(Feed::source_and_lag_confirmed_at).chain(routed) {
             times.add(source.clone(), at.map(wall));
         }
         times
     }
 
     pub fn all_ended(&self) -> bool {
-        self.all.values().all(|scheduled| scheduled.feed.is_ended())
+        self.by_id.values().all(|scheduled| scheduled.feed.is_ended())
     }
 
     pub fn has_mirrors(&self) -> bool {
-        self.all.len() > self.routed.len()
+        self.by_id.len() > self.routed.len()
     }
 
     pub fn mirrors(&self) -> impl Iterator<Item = &Feed> {
-        self.all.values().filter_map(|scheduled| match &scheduled.feed {
+        self.by_id.values().filter_map(|scheduled| match &scheduled.feed {
             AnyFeed::Mirror(feed) => Some(&**feed),
             AnyFeed::Routed(_) => None,
         })
     }
 
     pub fn mirrors_mut(&mut self) -> impl Iterator<Item = &mut Feed> {
-        self.all.values_mut().filter_map(|scheduled| match &mut scheduled.feed {
+        self.by_id.values_mut().filter_map(|scheduled| match &mut scheduled.feed {
             AnyFeed::Mirror(feed) => Some(&mut **feed),
             AnyFeed::Routed(_) => None,
         })
@@ -228,7 +235,7 @@ impl Feeds {
     }
 
     pub fn mirror_mut(&mut self, id: FeedId) -> Option<&mut Feed> {
-        let AnyFeed::Mirror(feed) = &mut self.scheduled(id)?.feed else { return None };
+        let AnyFeed::Mirror(feed) = &mut self.scheduled_feed_mut(id)?.feed else { return None };
         Some(feed)
     }
 

@@ -23,25 +23,25 @@ type SourcesByKey = BTreeMap<SourceKey, ShardSource>;
 
 /// Reports that the pipeline has dropped a source, which will write no further state file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Removed {
+pub(crate) struct RemovedSource {
     pub source: SourceKey,
     pub feeds: Vec<FeedId>,
     /// Whether the source finished its sends and its last save before the deadline.
-    pub is_drained: bool,
+    pub was_drained_in_time: bool,
 }
 
 /// The feeds and sources that are being removed.
 #[derive(Default)]
-pub(crate) struct Removals {
+pub(crate) struct PendingRemovals {
     /// The feeds that are draining. Once a feed has stopped, the value is the generation of the
     /// save that it waits for.
-    feeds: BTreeMap<FeedId, Option<u64>>,
+    awaited_save_by_feed: BTreeMap<FeedId, Option<u64>>,
     sources: BTreeMap<SourceKey, SourceRemoval>,
     /// The feeds that are removed while their source stays.
-    released_feeds: BTreeSet<FeedId>,
+    feeds_removed_singly: BTreeSet<FeedId>,
     /// The numbers of successful and of failed saves of removed sources, so that the shard's
     /// counters never go down.
-    pub saves: (u64, u64),
+    pub saves_ok_and_failed: (u64, u64),
 }
 
 /// The removal of one source.
@@ -54,15 +54,15 @@ struct SourceRemoval {
 impl SourceRemoval {
     /// Whether to give up saving: the latest save has failed, no other is in flight, and the
     /// deadline has passed.
-    fn cannot_save(&self, source: &ShardSource) -> bool {
-        self.is_overdue && source.lane.failing() && source.lane.due_at().is_some()
+    fn should_give_up_saving(&self, source: &ShardSource) -> bool {
+        self.is_overdue && source.commit_lane.failing() && source.commit_lane.due_at().is_some()
     }
 }
 
-impl Removals {
+impl PendingRemovals {
     pub fn add_feed(&mut self, id: FeedId) {
-        self.feeds.insert(id, None);
-        self.released_feeds.insert(id);
+        self.awaited_save_by_feed.insert(id, None);
+        self.feeds_removed_singly.insert(id);
     }
 
     pub fn add_source(&mut self, key: SourceKey, deadline: Millis) {
@@ -70,20 +70,20 @@ impl Removals {
     }
 
     pub fn contains(&self, id: FeedId) -> bool {
-        self.feeds.contains_key(&id)
+        self.awaited_save_by_feed.contains_key(&id)
     }
 
     /// Tells the control thread that a feed is gone, unless it was removed together with its
     /// source.
-    pub(super) fn handle_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
+    pub(super) fn report_feed_dropped(&mut self, id: FeedId, out: &mut Vec<Output>) {
         out.extend(
-            self.released_feeds.take(&id).map(ShardMessage::Released).map(Output::ToControl),
+            self.feeds_removed_singly.take(&id).map(ShardMessage::Released).map(Output::ToControl),
         );
     }
 
     /// Starts to drain the feeds of the sources that are being removed. Closes a source's
     /// connections once its deadline has passed.
-    pub(super) fn begin_step(
+    pub(super) fn drain_removed_sources(
         &mut self,
         now: Millis,
         sources: &mut SourcesByKey,
@@ -93,9 +93,9 @@ impl Removals {
     ) {
         for (key, removal) in &mut self.sources {
             let Some(source) = sources.get_mut(key) else { continue };
-            source.lane.set_interval(Duration::ZERO);
+            source.commit_lane.set_interval(Duration::ZERO);
             for &id in &source.feeds {
-                if self.feeds.insert(id, None).is_none() {
+                if self.awaited_save_by_feed.insert(id, None).is_none() {
                     removal.feeds.push(id);
                     ready.push_back(id);
                 }
@@ -115,28 +115,28 @@ impl Removals {
         sources: &mut SourcesByKey,
         conns: &Conns,
     ) -> Option<FeedId> {
-        let id = self.feeds.iter_mut().find_map(|(&id, generation)| {
-            let ScheduledFeed { feed, source: key, .. } = feeds.scheduled(id)?;
+        let id = self.awaited_save_by_feed.iter_mut().find_map(|(&id, generation)| {
+            let ScheduledFeed { feed, source: key, .. } = feeds.scheduled_feed_mut(id)?;
             let source = sources.get_mut(key)?;
             let removal = self.sources.get(key);
-            let is_over =
-                feed.is_released() || removal.is_some_and(|removal| removal.cannot_save(source));
+            let is_over = feed.can_be_dropped()
+                || removal.is_some_and(|removal| removal.should_give_up_saving(source));
             if !is_over || conns.has_request_of(id) {
                 return None;
             }
-            let lane = &mut source.lane;
+            let lane = &mut source.commit_lane;
             let is_saved = removal.is_some() || {
                 let generation = *generation.get_or_insert_with(|| lane.barrier());
                 lane.reached(generation)
             };
             is_saved.then_some(id)
         })?;
-        self.feeds.remove(&id);
+        self.awaited_save_by_feed.remove(&id);
         Some(id)
     }
 
     /// Drops the sources that have no feed, save or connection left. Returns the next deadline.
-    pub(super) fn end_step(
+    pub(super) fn drop_finished_sources(
         &mut self,
         sources: &mut SourcesByKey,
         conns: &mut Conns,
@@ -148,18 +148,23 @@ impl Removals {
         }
         let is_over = |key: &SourceKey, removal: &mut SourceRemoval| {
             let Some(source) = sources.get(key) else { return true };
-            let is_saved = source.lane.is_quiet() || removal.cannot_save(source);
+            let is_saved = source.commit_lane.is_quiet() || removal.should_give_up_saving(source);
             source.feeds.is_empty() && conns.close_source(key, out) && is_saved
         };
         let over: Vec<_> = self.sources.extract_if(.., is_over).collect();
         for (key, SourceRemoval { is_overdue, feeds, .. }) in over {
             let (saves, failures) =
-                sources.remove(&key).map_or((0, 0), |source| source.lane.totals());
-            self.saves = (self.saves.0 + saves, self.saves.1 + failures);
+                sources.remove(&key).map_or((0, 0), |source| source.commit_lane.totals());
+            self.saves_ok_and_failed =
+                (self.saves_ok_and_failed.0 + saves, self.saves_ok_and_failed.1 + failures);
             conns.forget_source(&key);
             // If the source is added again, the control thread says again whether it is paused.
             paused.remove(&key);
-            out.push(Output::Removed(Removed { source: key, feeds, is_drained: !is_overdue }));
+            out.push(Output::Removed(RemovedSource {
+                source: key,
+                feeds,
+                was_drained_in_time: !is_overdue,
+            }));
         }
         self.sources
             .values()

@@ -29,10 +29,10 @@ use std::time::Duration;
 use self::budget::Budget;
 use self::conns::Conns;
 use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
-use self::leaving::Removals;
+use self::leaving::PendingRemovals;
 use self::paths::PacedPaths;
 use self::source::ShardSource;
-use self::waiter::Purpose;
+use self::waiter::RequestPurpose;
 use super::event::{
     ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
 };
@@ -51,11 +51,11 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::mirror::bottleneck::Usage;
+use crate::shard::mirror::bottleneck::ShardResourceUsage;
 use crate::shard::mirror::feed::Feed;
-use crate::shard::mirror::watch::{WatchCtx, Watches, loan_for};
+use crate::shard::mirror::watch::{IdleMonitorCtx, IdleTopicMonitors, reserve_use_for};
 use crate::shard::pipeline::context::Ctx;
-use crate::shard::routed::{RoutedFeed, RoutedSpec};
+use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
 use crate::status::bottleneck::Bottleneck;
 use crate::time::{Millis, Now};
 
@@ -80,16 +80,16 @@ pub struct Pipeline {
     pub(crate) feeds: Feeds,
     sources: BTreeMap<SourceKey, ShardSource>,
     /// The feeds that get a turn in this step.
-    ready: VecDeque<FeedId>,
-    timers: Timers,
-    watches: Watches,
+    ready_feeds: VecDeque<FeedId>,
+    timers: FeedTimers,
+    idle_topic_watches: IdleTopicMonitors,
     /// The sources that the operator has paused.
-    paused: BTreeSet<SourceKey>,
-    leaving: Removals,
+    paused_sources: BTreeSet<SourceKey>,
+    pending_removals: PendingRemovals,
     /// The daemon is stopping, so every feed finishes its sends and saves.
     draining: bool,
     /// The end of the drain has been reported to the control thread.
-    drained: bool,
+    has_reported_drained: bool,
 }
 
 impl Pipeline {
@@ -102,21 +102,21 @@ impl Pipeline {
             conns: Conns::default(),
             feeds: Feeds::default(),
             sources: BTreeMap::new(),
-            ready: VecDeque::new(),
-            timers: Timers::default(),
-            watches: Watches::default(),
-            paused: BTreeSet::new(),
-            leaving: Removals::default(),
+            ready_feeds: VecDeque::new(),
+            timers: FeedTimers::default(),
+            idle_topic_watches: IdleTopicMonitors::default(),
+            paused_sources: BTreeSet::new(),
+            pending_removals: PendingRemovals::default(),
             draining: false,
-            drained: false,
+            has_reported_drained: false,
         }
     }
 
     /// Creates a pipeline whose bytes in flight the control thread limits. `shards` is the number
     /// of shards that share each limit.
-    pub(crate) fn paced(config: PipelineConfig, shards: u16) -> Pipeline {
+    pub(crate) fn with_pacing(config: PipelineConfig, shards: u16) -> Pipeline {
         let mut pipeline = Pipeline::new(config);
-        pipeline.conns.paths = PacedPaths::paced(shards);
+        pipeline.conns.paced_paths = PacedPaths::with_pacing(shards);
         pipeline
     }
 
@@ -129,26 +129,38 @@ impl Pipeline {
         out: &mut Vec<Output>,
     ) -> Wake {
         inputs.for_each(|input| self.handle_input(now, input, out));
-        self.timers.handle_timeout(now.mono, &mut self.feeds, &mut self.ready);
-        self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready);
-        self.leaving.begin_step(now.mono, &mut self.sources, &mut self.conns, &mut self.ready, out);
-        self.take_turns(now, out);
-        while let Some(id) =
-            self.leaving.next_droppable_feed(&mut self.feeds, &mut self.sources, &self.conns)
-        {
+        self.timers.handle_timeout(now.mono, &mut self.feeds, &mut self.ready_feeds);
+        self.budget.fair_queue.handle_timeout(now.mono, &mut self.ready_feeds);
+        self.pending_removals.drain_removed_sources(
+            now.mono,
+            &mut self.sources,
+            &mut self.conns,
+            &mut self.ready_feeds,
+            out,
+        );
+        self.run_ready_feeds(now, out);
+        while let Some(id) = self.pending_removals.next_droppable_feed(
+            &mut self.feeds,
+            &mut self.sources,
+            &self.conns,
+        ) {
             self.drop_feed(now, id, out);
-            self.take_turns(now, out);
+            self.run_ready_feeds(now, out);
         }
         let memory_retry = self.budget.fair_queue.poll_timeout(now.mono);
-        let watch = self.with_watches(now, out, Watches::turn);
-        let leaving =
-            self.leaving.end_step(&mut self.sources, &mut self.conns, &mut self.paused, out);
+        let watch = self.with_idle_topic_watches(now, out, IdleTopicMonitors::turn);
+        let leaving = self.pending_removals.drop_finished_sources(
+            &mut self.sources,
+            &mut self.conns,
+            &mut self.paused_sources,
+            out,
+        );
         let saves = self.start_due_saves(now, out);
-        self.finish_drain(out);
-        let dials = if self.draining { None } else { self.conns.dial_due(now.mono, out) };
+        self.report_if_drained(out);
+        let dials = if self.draining { None } else { self.conns.dial_due_slots(now.mono, out) };
         let timer = self.timers.poll_timeout();
-        let queue_retry = self.budget.wait_queue.wake_at();
-        let paced = self.conns.paths.end_step(now.mono, out);
+        let queue_retry = self.budget.large_poll_queue.wake_at();
+        let paced = self.conns.paced_paths.send_due_reports(now.mono, out);
         [watch, leaving, saves, dials, timer, memory_retry, queue_retry, paced]
             .into_iter()
             .flatten()
@@ -161,7 +173,7 @@ impl Pipeline {
             let mut status = feed.snapshot(now, &self.conns);
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
-                status.condition = source.condition(status.condition, now);
+                status.condition = source.status_condition(status.condition, now);
             }
             Some(status)
         };
@@ -169,11 +181,13 @@ impl Pipeline {
     }
 
     /// Returns the status of every routed feed.
-    pub(crate) fn routed(&self, now: Now) -> Vec<RoutedSnapshot> {
+    pub(crate) fn routed_status_reports(&self, now: Now) -> Vec<RoutedSnapshot> {
         let status = |feed: &RoutedFeed| {
-            let mut status = feed.snapshot(now);
-            if let Some(source) = self.sources.get(&status.source).filter(|_| !feed.has_stopped()) {
-                status.condition = source.condition(status.condition, now);
+            let mut status = feed.status_report(now);
+            if let Some(source) =
+                self.sources.get(&status.source).filter(|_| !feed.has_stopped_polling())
+            {
+                status.condition = source.status_condition(status.condition, now);
             }
             status
         };
@@ -182,10 +196,14 @@ impl Pipeline {
 
     /// Samples what each mirror is waiting for, and returns the bottleneck of each mirror that has
     /// one.
-    pub(crate) fn bottlenecks(&mut self, now: Now, usage: &Usage) -> Vec<(SourceKey, Bottleneck)> {
+    pub(crate) fn bottlenecks(
+        &mut self,
+        now: Now,
+        usage: &ShardResourceUsage,
+    ) -> Vec<(SourceKey, Bottleneck)> {
         let Pipeline { sources, feeds, conns, .. } = self;
         let diagnose = |(key, source): (&SourceKey, &mut ShardSource)| {
-            Some((key.clone(), source.diagnose(now.mono, key, feeds, conns, usage)?))
+            Some((key.clone(), source.diagnose_bottleneck(now.mono, key, feeds, conns, usage)?))
         };
         sources.iter_mut().filter_map(diagnose).collect()
     }
@@ -203,8 +221,10 @@ impl Pipeline {
 
     /// Returns the numbers of successful and of failed saves of state files.
     pub fn saves(&self) -> (u64, u64) {
-        let lanes = self.sources.values().map(|source| source.lane.totals());
-        lanes.fold(self.leaving.saves, |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
+        let lanes = self.sources.values().map(|source| source.commit_lane.totals());
+        lanes.fold(self.pending_removals.saves_ok_and_failed, |sum, lane| {
+            (sum.0 + lane.0, sum.1 + lane.1)
+        })
     }
 
     fn handle_input(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
@@ -224,24 +244,25 @@ impl Pipeline {
             Input::Spilled { feed, result } => self.with_routed(now, feed, out, |feed, ctx| {
                 feed.handle_event(ctx, SourceEvent::Spilled(result));
             }),
-            Input::Worker(id, event) => self.handle_worker(now, id, event, out),
+            Input::Worker(id, event) => self.handle_worker_event(now, id, event, out),
             Input::Carry { plan, generation, entries } => {
-                self.source(&plan, generation).carry_entries(entries);
+                self.find_or_add_mirror_source(&plan, generation)
+                    .keep_entries_without_feed(entries);
             }
             Input::AddFeed(spec) => self.add_feed(now, *spec, out),
             Input::AddRouted(spec) => self.add_routed(now, *spec, out),
-            Input::AddCapture(spec) => self.add_routed(now, RoutedSpec::from(*spec), out),
+            Input::AddCapture(spec) => self.add_routed(now, RoutedFeedSpec::from(*spec), out),
             Input::Abandon { feed, order, range } => {
                 self.with_routed(now, feed, out, |feed, ctx| {
-                    feed.handle_abandon(ctx, order, range);
+                    feed.handle_abandon_command(ctx, order, range);
                 })
             }
-            Input::Snapshot(order) => {
-                self.with_routed(now, order.feed, out, |feed, ctx| feed.handle_snapshot(ctx, order))
-            }
+            Input::Snapshot(order) => self.with_routed(now, order.feed, out, |feed, ctx| {
+                feed.handle_snapshot_command(ctx, order)
+            }),
             Input::DestinationReady { feed, result } => {
                 self.with_mirror(now, feed, out, |feed, ctx| {
-                    feed.handle_recreated(ctx, result.err())
+                    feed.handle_destination_recreated(ctx, result.err())
                 })
             }
             Input::ReleaseDestination { feed } => {
@@ -254,34 +275,40 @@ impl Pipeline {
             }
             Input::OversizePermitGranted { feed } => self.handle_oversize_permit(now, feed, out),
             Input::Mirror(id, event) => {
-                self.feeds.handle_mirror(id, event);
-                self.ready.push_back(id);
+                self.feeds.handle_mirror_event(id, event);
+                self.ready_feeds.push_back(id);
             }
-            Input::Idle(source, event) => {
-                self.with_watches(now, out, |watches, cx| watches.handle_event(cx, source, event));
-            }
-            Input::Grant(grant) => self.conns.paths.handle_grant(&grant.0, grant.1),
+            Input::Idle(key, event) => self.with_idle_topic_watches(now, out, |watches, cx| {
+                watches.handle_event(cx, key, event)
+            }),
+            Input::Grant(grant) => self.conns.paced_paths.handle_grant(&grant.0, grant.1),
             Input::Pause { source, paused } => self.set_paused(source, paused),
             Input::Restart { source } => self.restart_source(now, &source, out),
             Input::Remove(source, timeout) => self.remove_source(source, now.mono + timeout),
             Input::Release(id) => {
-                self.leaving.add_feed(id);
-                self.ready.push_back(id);
+                self.pending_removals.add_feed(id);
+                self.ready_feeds.push_back(id);
             }
-            Input::Fence(sources) => self.conns.fence(sources, out),
+            Input::Fence(sources) => self.conns.set_sources_without_lease(sources, out),
             Input::Drain => {
                 self.draining = true;
-                self.ready.extend(self.feeds.ids());
+                self.ready_feeds.extend(self.feeds.ids());
             }
         }
     }
 
-    fn handle_worker(&mut self, now: Now, id: FeedId, event: WorkerEvent, out: &mut Vec<Output>) {
-        if Some(id) > self.feeds.last_routed {
+    fn handle_worker_event(
+        &mut self,
+        now: Now,
+        id: FeedId,
+        event: WorkerEvent,
+        out: &mut Vec<Output>,
+    ) {
+        if Some(id) > self.feeds.highest_routed_id {
             return self.feeds.early_worker_events.push((id, event));
         }
         // Several events in a row from one worker need only one turn of the feed.
-        self.ready.pop_back_if(|last| *last == id);
+        self.ready_feeds.pop_back_if(|last| *last == id);
         let event = SourceEvent::Worker(event);
         self.with_routed(now, id, out, |feed, ctx| feed.handle_event(ctx, event));
     }
@@ -290,9 +317,9 @@ impl Pipeline {
         self.conns.up(conn, place);
         self.conns.close_if_unwanted(conn, out);
         let slot = self.conns.slot(conn);
-        let pace = self.watches.pace_of(slot.source());
+        let pace = self.idle_topic_watches.idle_check_intervals(slot.source());
         out.extend(pace.map(|pace| Output::IdlePing(conn, pace.ping())));
-        self.ready.extend(slot.feeds.iter().chain(&slot.visitors).copied());
+        self.ready_feeds.extend(slot.feeds.iter().chain(&slot.visitors).copied());
     }
 
     fn handle_conn_down(
@@ -304,9 +331,11 @@ impl Pipeline {
     ) {
         self.conns.handle_down(conn, cause.clone(), now.mono, &mut self.rng);
         for id in self.conns.slot(conn).feeds.clone() {
-            self.deliver(now, id, out, |feed, ctx| feed.handle_conn_down(ctx, conn, cause));
+            self.call_feed_and_queue_turn(now, id, out, |feed, ctx| {
+                feed.handle_conn_down(ctx, conn, cause)
+            });
         }
-        self.ready.extend(self.conns.slot(conn).visitors.iter().copied());
+        self.ready_feeds.extend(self.conns.slot(conn).visitors.iter().copied());
     }
 
     fn handle_conn_event(&mut self, now: Now, event: ConnEvent, out: &mut Vec<Output>) {
@@ -314,11 +343,15 @@ impl Pipeline {
             ConnEvent::Capable(conn, capabilities) => {
                 self.conns.set_capabilities(conn, capabilities)
             }
-            ConnEvent::NoPrimary(ticket, cause) => self.conns.handle_no_primary(ticket, cause),
+            ConnEvent::NoPrimary(ticket, cause) => {
+                self.conns.handle_unreachable_primary(ticket, cause)
+            }
             ConnEvent::ReplyBegun(ticket) => self.conns.handle_reply_begun(now, ticket),
             ConnEvent::RoundTrip(conn, time) => self.conns.set_round_trip(conn, time),
             ConnEvent::Waited(id, waited) => {
-                self.with_watches(now, out, |watches, cx| watches.handle_waited(cx, id, waited));
+                self.with_idle_topic_watches(now, out, |watches, cx| {
+                    watches.handle_long_poll_reply(cx, id, waited)
+                });
             }
         }
     }
@@ -328,27 +361,27 @@ impl Pipeline {
         if self.feeds.get(feed).is_none() {
             out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed }));
         }
-        self.deliver(now, feed, out, AnyFeed::handle_oversize_permit);
+        self.call_feed_and_queue_turn(now, feed, out, AnyFeed::handle_oversize_permit);
     }
 
     fn set_paused(&mut self, source: SourceKey, is_paused: bool) {
-        self.ready.extend(self.feeds_of(&source));
+        self.ready_feeds.extend(self.feeds_of(&source));
         if is_paused {
-            self.paused.insert(source);
+            self.paused_sources.insert(source);
         } else {
-            self.paused.remove(&source);
+            self.paused_sources.remove(&source);
         }
     }
 
     /// Starts to drain a source. It is dropped when it has saved, or soon after the deadline.
     fn remove_source(&mut self, source: SourceKey, deadline: Millis) {
-        self.watches.remove_source(&source);
-        self.leaving.add_source(source, deadline);
+        self.idle_topic_watches.remove_source(&source);
+        self.pending_removals.add_source(source, deadline);
     }
 
     fn restart_source(&mut self, now: Now, source: &SourceKey, out: &mut Vec<Output>) {
         for feed in self.feeds_of(source) {
-            self.deliver(now, feed, out, AnyFeed::handle_restart);
+            self.call_feed_and_queue_turn(now, feed, out, AnyFeed::handle_restart);
         }
     }
 
@@ -359,25 +392,28 @@ impl Pipeline {
     fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Output>) {
         let id = spec.id;
         let key = spec.plan.key.clone();
-        self.source(&spec.plan, spec.generation).reclaim(&mut spec);
-        self.insert(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
+        self.find_or_add_mirror_source(&spec.plan, spec.generation)
+            .move_kept_entry_to_spec(&mut spec);
+        self.insert_feed(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
     }
 
-    fn add_routed(&mut self, now: Now, mut spec: RoutedSpec, out: &mut Vec<Output>) {
+    fn add_routed(&mut self, now: Now, mut spec: RoutedFeedSpec, out: &mut Vec<Output>) {
         let id = spec.id;
         let key = spec.plan.key.clone();
         // A routed source saves as often as the disk allows, because upstream can only forget what
         // is saved.
-        let new = || ShardSource::new(Duration::ZERO, spec.generation);
+        let new = || ShardSource::new(Duration::ZERO, spec.state_file_generation);
         let source = self.sources.entry(key.clone()).or_insert_with(new);
-        source.carried_routed = std::mem::take(&mut spec.carried);
-        self.insert(now, id, key, out, |ctx| AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx))));
+        source.routed_entries_without_feed = std::mem::take(&mut spec.entries_of_earlier_configs);
+        self.insert_feed(now, id, key, out, |ctx| {
+            AnyFeed::Routed(Box::new(RoutedFeed::new(spec, ctx)))
+        });
         for (id, event) in std::mem::take(&mut self.feeds.early_worker_events) {
-            self.handle_worker(now, id, event, out);
+            self.handle_worker_event(now, id, event, out);
         }
     }
 
-    fn insert(
+    fn insert_feed(
         &mut self,
         now: Now,
         id: FeedId,
@@ -388,27 +424,32 @@ impl Pipeline {
         let Some(source) = self.sources.get_mut(&key) else { return };
         source.feeds.push(id);
         self.budget.add_feed();
-        let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
+        let mut ctx =
+            source.feed_context(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
         self.feeds.insert(id, key, create(&mut ctx));
-        self.ready.push_back(id);
+        self.ready_feeds.push_back(id);
     }
 
     /// Removes a feed that has ended. Timers and wait queues may still hold its id, which is
     /// harmless: they skip unknown ids.
     fn drop_feed(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
         self.budget.remove_feed();
-        self.call_feed(now, id, out, AnyFeed::release);
+        self.call_feed(now, id, out, AnyFeed::release_resources);
         self.conns.remove_feed(id, out);
-        self.watches.remove_feed(id);
+        self.idle_topic_watches.remove_feed(id);
         // If the feed was still waiting for the oversize permit, this withdraws its request.
         out.push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: id }));
-        self.leaving.handle_dropped(id, out);
+        self.pending_removals.report_feed_dropped(id, out);
         let Some(ScheduledFeed { feed, source, .. }) = self.feeds.remove(id) else { return };
-        self.sources.entry(source).and_modify(|source| source.carry(id, feed));
+        self.sources.entry(source).and_modify(|source| source.keep_removed_feed_entries(id, feed));
     }
 
     /// The state that the feeds of this mirror share, which is created at the first call.
-    fn source(&mut self, plan: &Arc<MirrorPlan>, generation: u64) -> &mut ShardSource {
+    fn find_or_add_mirror_source(
+        &mut self,
+        plan: &Arc<MirrorPlan>,
+        generation: u64,
+    ) -> &mut ShardSource {
         let is_balanced = plan.partitions == Partitions::Balanced;
         let interval = if is_balanced { Duration::ZERO } else { plan.state_interval };
         self.sources
@@ -429,8 +470,8 @@ impl Pipeline {
         if self.conns.handle_ping_reply(now, ticket, result.is_ok()) {
             return;
         }
-        let Some((conn, waiter)) = self.conns.take_waiter(ticket) else { return };
-        self.conns.end_transfer(now, conn, ticket, result.is_ok());
+        let Some((conn, waiter)) = self.conns.take_pending_request(ticket) else { return };
+        self.conns.end_paced_transfer(now, conn, ticket, result.is_ok());
         let mut deliver_to_producer = |token, result: Result<Reply, Failure>| {
             if result.is_ok() {
                 self.conns.proven(conn);
@@ -440,12 +481,12 @@ impl Pipeline {
             });
         };
         match waiter.purpose {
-            Purpose::RoutedSend(queue) => deliver_to_producer(Token::Send(queue), result),
-            Purpose::RoutedTopic(topic) => deliver_to_producer(Token::Ensure(topic), result),
-            Purpose::VerifyNode => self.with_routed(now, waiter.feed, out, |feed, ctx| {
-                feed.handle_probe(ctx, conn, result);
+            RequestPurpose::RoutedSend(queue) => deliver_to_producer(Token::Send(queue), result),
+            RequestPurpose::RoutedTopic(topic) => deliver_to_producer(Token::Ensure(topic), result),
+            RequestPurpose::VerifyNode => self.with_routed(now, waiter.feed, out, |feed, ctx| {
+                feed.handle_node_identity_reply(ctx, conn, result);
             }),
-            Purpose::Roster | Purpose::UpstreamRoster => {
+            RequestPurpose::Roster | RequestPurpose::UpstreamRoster => {
                 self.with_mirror(now, waiter.feed, out, |feed, ctx| {
                     feed.handle_reply(ctx, conn, waiter, None)
                 });
@@ -458,28 +499,40 @@ impl Pipeline {
                     });
                 }
             }
-            Purpose::Watch | Purpose::ListTopics | Purpose::InactiveLookup => {
-                self.budget.reserve.give_back(waiter.feed, loan_for(waiter.purpose));
-                self.wake_waiting();
-                self.with_watches(now, out, |watches, cx| watches.handle_reply(cx, waiter, result));
+            RequestPurpose::Watch | RequestPurpose::ListTopics | RequestPurpose::InactiveLookup => {
+                self.budget.reserve.give_back(waiter.feed, reserve_use_for(waiter.purpose));
+                self.wake_memory_waiters();
+                self.with_idle_topic_watches(now, out, |watches, cx| {
+                    watches.handle_reply(cx, waiter, result)
+                });
             }
             _ => self.with_mirror(now, waiter.feed, out, |feed, ctx| {
-                ctx.reply_scan = scan;
+                ctx.reply_verification = scan;
                 feed.handle_reply(ctx, conn, waiter, Some(result));
             }),
         }
     }
 
-    fn with_watches<T>(
+    fn with_idle_topic_watches<T>(
         &mut self,
         now: Now,
         out: &mut Vec<Output>,
-        action: impl FnOnce(&mut Watches, &mut WatchCtx<'_>) -> T,
+        action: impl FnOnce(&mut IdleTopicMonitors, &mut IdleMonitorCtx<'_>) -> T,
     ) -> T {
-        let Pipeline { watches, feeds, conns, budget: Budget { reserve, .. }, ready, .. } = self;
+        let Pipeline {
+            idle_topic_watches: watches,
+            feeds,
+            conns,
+            budget: Budget { reserve, .. },
+            ready_feeds: ready,
+            ..
+        } = self;
         let now = now.mono;
         let draining = self.draining;
-        action(watches, &mut WatchCtx { now, feeds, conns, reserve, ready, out, draining })
+        action(
+            watches,
+            &mut IdleMonitorCtx { now, feeds, conns, reserve, ready_feeds: ready, out, draining },
+        )
     }
 
     /// Handles the end of a save. After a success, each feed learns which position is on disk.
@@ -494,9 +547,9 @@ impl Pipeline {
         let Some(source) = self.sources.get_mut(key) else { return };
         let is_ok = result.is_ok();
         source.save_error = result.err();
-        let saved = source.lane.finished(now.mono, generation, is_ok, &mut self.rng);
+        let saved = source.commit_lane.finished(now.mono, generation, is_ok, &mut self.rng);
         let feeds = source.feeds.clone();
-        self.ready.extend(feeds.iter().copied());
+        self.ready_feeds.extend(feeds.iter().copied());
         if let Some(save_error) = source.save_error.clone() {
             for feed in feeds {
                 self.with_routed(now, feed, out, |feed, ctx| {
@@ -506,7 +559,9 @@ impl Pipeline {
         }
         let Saved::Durable(positions) = saved else { return };
         for (id, position) in positions {
-            self.deliver(now, id, out, |feed, ctx| feed.handle_saved(ctx, position));
+            self.call_feed_and_queue_turn(now, id, out, |feed, ctx| {
+                feed.handle_saved(ctx, position)
+            });
         }
     }
 
@@ -518,7 +573,7 @@ impl Pipeline {
         out: &mut Vec<Output>,
         action: impl FnOnce(&mut Feed, &mut Ctx<'_>),
     ) {
-        self.deliver(now, id, out, |feed, ctx| {
+        self.call_feed_and_queue_turn(now, id, out, |feed, ctx| {
             if let AnyFeed::Mirror(feed) = feed {
                 action(feed, ctx);
             }
@@ -533,7 +588,7 @@ impl Pipeline {
         out: &mut Vec<Output>,
         action: impl FnOnce(&mut RoutedFeed, &mut Ctx<'_>),
     ) {
-        self.deliver(now, id, out, |feed, ctx| {
+        self.call_feed_and_queue_turn(now, id, out, |feed, ctx| {
             if let AnyFeed::Routed(feed) = feed {
                 action(feed, ctx);
             }
@@ -541,7 +596,7 @@ impl Pipeline {
     }
 
     /// Hands an event to a feed and queues the feed for a turn.
-    fn deliver(
+    fn call_feed_and_queue_turn(
         &mut self,
         now: Now,
         id: FeedId,
@@ -549,7 +604,7 @@ impl Pipeline {
         action: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) {
         self.call_feed(now, id, out, action);
-        self.ready.push_back(id);
+        self.ready_feeds.push_back(id);
     }
 
     /// Calls a feed with the shard's resources. Every call into an existing feed passes through
@@ -561,23 +616,24 @@ impl Pipeline {
         out: &mut Vec<Output>,
         action: impl FnOnce(&mut AnyFeed, &mut Ctx<'_>),
     ) -> Wake {
-        let scheduled = self.feeds.scheduled(id)?;
+        let scheduled = self.feeds.scheduled_feed_mut(id)?;
         let source = self.sources.get_mut(&scheduled.source)?;
-        let mut ctx = source.ctx(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
+        let mut ctx =
+            source.feed_context(now, out, &mut self.conns, &mut self.budget, &mut self.rng);
         ctx.draining = scheduled.draining;
         ctx.paused = scheduled.paused;
         action(&mut scheduled.feed, &mut ctx);
-        let wake_at = ctx.wake_at;
-        self.wake_waiting();
+        let wake_at = ctx.next_turn_at;
+        self.wake_memory_waiters();
         wake_at
     }
 
     /// Queues the feeds for which memory has become available.
-    fn wake_waiting(&mut self) {
-        self.ready.extend(self.budget.reserve.take_granted());
+    fn wake_memory_waiters(&mut self) {
+        self.ready_feeds.extend(self.budget.reserve.take_granted());
         if self.budget.take_freed() {
-            self.budget.fair_queue.handle_freed();
-            self.ready.extend(self.feeds.routed_ids());
+            self.budget.fair_queue.handle_memory_freed();
+            self.ready_feeds.extend(self.feeds.routed_ids());
         }
     }
 
@@ -586,44 +642,48 @@ impl Pipeline {
     /// Feeds that have been waiting for buffer memory go first, and again whenever the others have
     /// had their turns, so that they get memory that was just freed. Feeds that wait for pacing go
     /// last, because no other feed can take the room that is kept for them.
-    fn take_turns(&mut self, now: Now, out: &mut Vec<Output>) {
-        self.serve_wait_queue(now, out);
-        while let Some(feed) = self.ready.pop_front().or_else(|| self.conns.paths.poll_turn(now)) {
-            self.turn(now, feed, out);
-            if self.ready.is_empty() {
-                self.serve_wait_queue(now, out);
+    fn run_ready_feeds(&mut self, now: Now, out: &mut Vec<Output>) {
+        self.run_memory_waiters(now, out);
+        while let Some(feed) =
+            self.ready_feeds.pop_front().or_else(|| self.conns.paced_paths.pop_admitted_feed(now))
+        {
+            self.run_feed_turn(now, feed, out);
+            if self.ready_feeds.is_empty() {
+                self.run_memory_waiters(now, out);
             }
         }
     }
 
     /// Gives turns to the feeds that wait for memory: first to those that cannot read at all, then
     /// to those that wait until they can make one large poll.
-    fn serve_wait_queue(&mut self, now: Now, out: &mut Vec<Output>) {
-        while let Some(id) = self.budget.fair_queue.poll_offer() {
-            self.turn(now, id, out);
+    fn run_memory_waiters(&mut self, now: Now, out: &mut Vec<Output>) {
+        while let Some(id) = self.budget.fair_queue.next_waiter_to_retry() {
+            self.run_feed_turn(now, id, out);
         }
-        while let Some(id) = self.budget.wait_queue.front() {
-            self.turn(now, id, out);
+        while let Some(id) = self.budget.large_poll_queue.front() {
+            self.run_feed_turn(now, id, out);
             let wait = self.feeds.mirror(id).map(Feed::buffer_wait);
-            if !self.budget.wait_queue.advance(now.mono, wait) {
+            if !self.budget.large_poll_queue.advance_past_first_feed(now.mono, wait) {
                 return;
             }
         }
     }
 
-    fn turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
-        let Some(scheduled) = self.feeds.scheduled(id) else { return };
-        scheduled.draining = self.draining || self.leaving.contains(id);
-        scheduled.paused = self.paused.contains(&scheduled.source);
+    fn run_feed_turn(&mut self, now: Now, id: FeedId, out: &mut Vec<Output>) {
+        let Some(scheduled) = self.feeds.scheduled_feed_mut(id) else { return };
+        scheduled.draining = self.draining || self.pending_removals.contains(id);
+        scheduled.paused = self.paused_sources.contains(&scheduled.source);
         self.budget.fair_queue.begin_turn(id);
         let mut wake_at = self.call_feed(now, id, out, AnyFeed::turn);
         self.budget.fair_queue.end_turn(id);
-        let Some(scheduled) = self.feeds.scheduled(id) else { return };
+        let Some(scheduled) = self.feeds.scheduled_feed_mut(id) else { return };
         if let AnyFeed::Mirror(feed) = &mut scheduled.feed
-            && !feed.buffer_wait().is_starved()
+            && !feed.buffer_wait().has_no_room_to_poll()
         {
-            wake_at =
-                self.watches.watch_if_quiet(now.mono, &self.conns, feed.watched()).or(wake_at);
+            wake_at = self
+                .idle_topic_watches
+                .monitor_feed_if_idle(now.mono, &self.conns, feed.as_idle_feed_view())
+                .or(wake_at);
         }
         self.timers.set(now.mono, id, scheduled, wake_at);
     }
@@ -633,16 +693,16 @@ impl Pipeline {
         let mut next: Wake = None;
         for (key, source) in &mut self.sources {
             source.save_if_due(now, key, self.shard, &mut self.feeds, out);
-            next = [next, source.lane.due_at()].into_iter().flatten().min();
+            next = [next, source.commit_lane.due_at()].into_iter().flatten().min();
         }
         next
     }
 
     /// Tells the control thread, once, that every feed has ended and no save is left.
-    fn finish_drain(&mut self, out: &mut Vec<Output>) {
-        let quiet = || self.sources.values().all(|source| source.lane.is_quiet());
-        if self.draining && !self.drained && self.feeds.all_ended() && quiet() {
-            self.drained = true;
+    fn report_if_drained(&mut self, out: &mut Vec<Output>) {
+        let quiet = || self.sources.values().all(|source| source.commit_lane.is_quiet());
+        if self.draining && !self.has_reported_drained && self.feeds.all_ended() && quiet() {
+            self.has_reported_drained = true;
             out.push(Output::ToControl(ShardMessage::Drained));
         }
     }
@@ -650,15 +710,15 @@ impl Pipeline {
 
 /// The times at which the feeds want a turn, earliest first.
 #[derive(Default)]
-struct Timers(BinaryHeap<Reverse<(Millis, FeedId)>>);
+struct FeedTimers(BinaryHeap<Reverse<(Millis, FeedId)>>);
 
-impl Timers {
+impl FeedTimers {
     /// Schedules a turn for the feed at `wake`, but at least a millisecond from now. Does nothing
     /// if an earlier turn is already scheduled.
     fn set(&mut self, now: Millis, id: FeedId, feed: &mut ScheduledFeed, wake: Wake) {
         let at = wake.unwrap_or(Millis::NEVER).max(Millis(now.0 + 1));
-        if at < feed.timer.unwrap_or(Millis::NEVER) {
-            feed.timer = Some(at);
+        if at < feed.next_turn_at.unwrap_or(Millis::NEVER) {
+            feed.next_turn_at = Some(at);
             self.0.push(Reverse((at, id)));
         }
     }
@@ -671,8 +731,8 @@ impl Timers {
     fn handle_timeout(&mut self, now: Millis, feeds: &mut Feeds, ready: &mut VecDeque<FeedId>) {
         while let Some(&Reverse((at, id))) = self.0.peek().filter(|next| next.0.0 <= now) {
             self.0.pop();
-            if let Some(feed) = feeds.scheduled(id) {
-                feed.timer.take_if(|timer| *timer <= at);
+            if let Some(feed) = feeds.scheduled_feed_mut(id) {
+                feed.next_turn_at.take_if(|timer| *timer <= at);
             }
             ready.push_back(id);
         }
@@ -686,12 +746,14 @@ impl Pipeline {
     }
 
     pub(crate) fn routed_feed_mut(&mut self, id: FeedId) -> Option<&mut RoutedFeed> {
-        let AnyFeed::Routed(feed) = &mut self.feeds.scheduled(id)?.feed else { return None };
+        let AnyFeed::Routed(feed) = &mut self.feeds.scheduled_feed_mut(id)?.feed else {
+            return None;
+        };
         Some(feed)
     }
 
     pub(crate) fn carried_routed(&self, source: &str) -> &[crate::statefile::routed::RoutedState] {
-        &self.sources[source].carried_routed
+        &self.sources[source].routed_entries_without_feed
     }
 
     pub(crate) fn budget(&self) -> &Budget {
@@ -699,6 +761,6 @@ impl Pipeline {
     }
 
     pub(crate) fn lane_mut(&mut self, source: &str) -> Option<&mut crate::commit::lane::Lane> {
-        self.sources.get_mut(source).map(|source| &mut source.lane)
+        self.sources.get_mut(source).map(|source| &mut source.commit_lane)
     }
 }

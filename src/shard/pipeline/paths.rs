@@ -14,11 +14,11 @@ use crate::shard::mailbox::ShardMessage;
 use crate::time::{Millis, Now};
 
 /// How many connections a pipeline without pacing uses to read a backlog from a distant cluster.
-const UNPACED_CONNECTIONS: usize = 20;
+const UNPACED_READ_CONNECTIONS: usize = 20;
 
 /// Only polls of at least this size are preceded by a ping, which then adds less than 1 % of
 /// traffic.
-const PINGED_BYTES: u64 = 64 << 10;
+const MIN_POLL_BYTES_FOR_PING: u64 = 64 << 10;
 
 /// Identifies a path on one shard.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct PathId(usize);
 #[derive(Debug, Default)]
 pub(crate) struct PacedPaths {
     /// The number of shards in the daemon, or `None` if this pipeline is not paced.
-    shards: Option<u16>,
+    shard_count_if_paced: Option<u16>,
     keys: Vec<PathKey>,
     /// The window of each path, in the order of `keys`. It is empty without pacing.
     windows: Vec<InFlightWindow>,
@@ -35,18 +35,18 @@ pub(crate) struct PacedPaths {
 
 impl PacedPaths {
     /// Creates the paths of a paced shard, in a daemon with this many shards.
-    pub fn paced(shards: u16) -> PacedPaths {
-        PacedPaths { shards: Some(shards), ..PacedPaths::default() }
+    pub fn with_pacing(shards: u16) -> PacedPaths {
+        PacedPaths { shard_count_if_paced: Some(shards), ..PacedPaths::default() }
     }
 
     /// Returns the id of a path, and adds the path if it is new. Its window starts at the size that
     /// the control thread would grant first.
-    pub(super) fn id_of(&mut self, key: &PathKey) -> PathId {
+    pub(super) fn find_or_add_path(&mut self, key: &PathKey) -> PathId {
         if let Some(index) = self.keys.iter().position(|known| known == key) {
             return PathId(index);
         }
         let first_grant = |shards| PathController::new(key.direction, shards).grant(Millis(0), 0);
-        self.windows.extend(self.shards.map(first_grant).map(InFlightWindow::new));
+        self.windows.extend(self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new));
         self.keys.push(key.clone());
         PathId(self.keys.len() - 1)
     }
@@ -56,7 +56,7 @@ impl PacedPaths {
     }
 
     pub(super) fn handle_grant(&mut self, key: &PathKey, grant: Grant) {
-        let path = self.id_of(key);
+        let path = self.find_or_add_path(key);
         if let Some(window) = self.window(path) {
             window.handle_grant(grant);
         }
@@ -64,20 +64,26 @@ impl PacedPaths {
 
     /// Whether the feed may start a transfer of this size now. If not, it is queued until the path
     /// has room.
-    pub fn admit(&mut self, path: PathId, feed: FeedId, wanted_bytes: u64) -> bool {
-        self.window(path).is_none_or(|window| window.admit(feed, wanted_bytes))
+    pub fn admit_or_enqueue(&mut self, path: PathId, feed: FeedId, wanted_bytes: u64) -> bool {
+        self.window(path).is_none_or(|window| window.admit_or_enqueue(feed, wanted_bytes))
     }
 
     /// The most bytes that one request may carry. `side_by_side` is the number of requests that the
     /// feed could make concurrently.
-    pub fn allowance(&self, path: PathId, side_by_side: usize) -> u64 {
-        self.windows.get(path.0).map_or(u64::MAX, |window| window.allowance(side_by_side))
+    pub fn max_request_bytes(&self, path: PathId, side_by_side: usize) -> u64 {
+        self.windows.get(path.0).map_or(u64::MAX, |window| window.max_request_bytes(side_by_side))
     }
 
     /// Counts the request with this ticket as in flight until its reply.
-    pub fn begin(&mut self, path: PathId, now: Now, ticket: Ticket, transfer: PacedTransfer) {
+    pub fn begin_request(
+        &mut self,
+        path: PathId,
+        now: Now,
+        ticket: Ticket,
+        transfer: PacedTransfer,
+    ) {
         if let Some(window) = self.window(path) {
-            window.begin(now, ticket.0, transfer);
+            window.begin_request(now, ticket.0, transfer);
         }
     }
 
@@ -91,35 +97,40 @@ impl PacedPaths {
     }
 
     /// The number of connections over which this shard may read a backlog on this path.
-    pub fn connections(&self, path: PathId) -> usize {
-        self.grant(path).map_or(UNPACED_CONNECTIONS, |grant| grant.connections)
+    pub fn max_read_connections(&self, path: PathId) -> usize {
+        self.grant(path).map_or(UNPACED_READ_CONNECTIONS, |grant| grant.max_read_connections)
     }
 
     /// Whether to send a ping before a poll of this size. On a distant link the ping measures the
     /// network's delay, which the reply to a large poll would overstate.
-    pub fn wants_ping(&self, path: PathId, bytes: u64) -> bool {
-        bytes >= PINGED_BYTES && self.grant(path).is_some_and(|grant| grant.is_long)
+    pub fn should_ping_before_poll(&self, path: PathId, bytes: u64) -> bool {
+        bytes >= MIN_POLL_BYTES_FOR_PING
+            && self.grant(path).is_some_and(|grant| grant.has_long_round_trip)
     }
 
     /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
-    pub fn is_full(&self, path: PathId) -> bool {
-        self.grant(path).is_some_and(|grant| grant.is_full)
+    pub fn is_path_saturated(&self, path: PathId) -> bool {
+        self.grant(path).is_some_and(|grant| grant.is_path_saturated)
     }
 
     /// Whether the path is saturated because of the network link, and not because of the server.
-    pub fn is_link_full(&self, path: PathId) -> bool {
-        self.grant(path).is_some_and(|grant| grant.is_link_full)
+    pub fn is_link_saturated(&self, path: PathId) -> bool {
+        self.grant(path).is_some_and(|grant| grant.is_link_saturated)
     }
 
     /// Returns the next waiting feed for which a window has room. The caller must give it its turn
     /// before calling this again.
-    pub(super) fn poll_turn(&mut self, now: Now) -> Option<FeedId> {
-        self.windows.iter_mut().find_map(|window| window.poll_turn(now))
+    pub(super) fn pop_admitted_feed(&mut self, now: Now) -> Option<FeedId> {
+        self.windows.iter_mut().find_map(|window| window.pop_admitted_feed(now))
     }
 
     /// Sends the reports that are due to the control thread. Returns the time at which a waiting
     /// feed may get room even if no reply arrives.
-    pub(super) fn end_step(&mut self, now: Millis, out: &mut Vec<Output>) -> Option<Millis> {
+    pub(super) fn send_due_reports(
+        &mut self,
+        now: Millis,
+        out: &mut Vec<Output>,
+    ) -> Option<Millis> {
         for (key, window) in self.keys.iter().zip(&mut self.windows) {
             if let Some(report) = window.poll_report(now) {
                 let transfers = Box::new((key.clone(), report));

@@ -37,29 +37,29 @@ pub enum Use {
 /// of the requests that wait for one.
 #[derive(Debug, Default)]
 pub struct Reserve {
-    lent: u64,
-    loans: HashMap<(FeedId, Use), Loan>,
-    queue: BTreeMap<u64, (FeedId, Use)>,
-    last_position: u64,
-    granted: Vec<FeedId>,
+    allocated_bytes: u64,
+    allocations: HashMap<(FeedId, Use), ReserveAllocation>,
+    waiting_requests: BTreeMap<u64, (FeedId, Use)>,
+    last_queue_number: u64,
+    feeds_to_wake: Vec<FeedId>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Loan {
+struct ReserveAllocation {
     bytes: u64,
     /// The request's number in the queue while it waits, or `None` once the bytes are allocated.
-    position: Option<u64>,
+    queue_number_if_waiting: Option<u64>,
 }
 
 impl Reserve {
     /// The bytes that feeds have allocated from the reserve, which never exceed [`SHARD_RESERVE`].
     pub fn lent(&self) -> u64 {
-        self.lent
+        self.allocated_bytes
     }
 
     /// The number of requests that wait for memory from the reserve.
     pub fn waiting(&self) -> usize {
-        self.queue.len()
+        self.waiting_requests.len()
     }
 
     /// Requests `bytes` from the reserve, and returns whether they are allocated. If not, the feed
@@ -67,18 +67,21 @@ impl Reserve {
     /// when its turn has come.
     pub fn borrow(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
         assert!(bytes <= SHARD_RESERVE, "{bytes} bytes for {purpose:?} can never be lent");
-        match self.loans.get(&(feed, purpose)) {
-            Some(loan) if loan.bytes == bytes => return loan.position.is_none(),
+        match self.allocations.get(&(feed, purpose)) {
+            Some(loan) if loan.bytes == bytes => return loan.queue_number_if_waiting.is_none(),
             Some(_) => self.give_back(feed, purpose),
             None => {}
         }
-        if self.queue.is_empty() && self.fits(bytes) {
-            self.lend(feed, purpose, bytes);
+        if self.waiting_requests.is_empty() && self.fits(bytes) {
+            self.allocate(feed, purpose, bytes);
             return true;
         }
-        self.last_position += 1;
-        self.queue.insert(self.last_position, (feed, purpose));
-        self.loans.insert((feed, purpose), Loan { bytes, position: Some(self.last_position) });
+        self.last_queue_number += 1;
+        self.waiting_requests.insert(self.last_queue_number, (feed, purpose));
+        self.allocations.insert(
+            (feed, purpose),
+            ReserveAllocation { bytes, queue_number_if_waiting: Some(self.last_queue_number) },
+        );
         false
     }
 
@@ -86,64 +89,65 @@ impl Reserve {
     /// Returns false otherwise, and also if the feed already holds or awaits memory for this
     /// purpose.
     pub fn borrow_now(&mut self, feed: FeedId, purpose: Use, bytes: u64) -> bool {
-        let is_free = self.queue.is_empty() && self.fits(bytes);
-        if !is_free || self.loans.contains_key(&(feed, purpose)) {
+        let is_free = self.waiting_requests.is_empty() && self.fits(bytes);
+        if !is_free || self.allocations.contains_key(&(feed, purpose)) {
             return false;
         }
-        self.lend(feed, purpose, bytes);
+        self.allocate(feed, purpose, bytes);
         true
     }
 
     /// Frees the bytes that the feed has allocated for this purpose, or withdraws its request for
     /// them. It does nothing if the feed has neither.
     pub fn give_back(&mut self, feed: FeedId, purpose: Use) {
-        let Some(loan) = self.loans.remove(&(feed, purpose)) else { return };
-        match loan.position {
+        let Some(loan) = self.allocations.remove(&(feed, purpose)) else { return };
+        match loan.queue_number_if_waiting {
             Some(position) => {
-                self.queue.remove(&position);
+                self.waiting_requests.remove(&position);
             }
             None => {
                 assert!(
-                    loan.bytes <= self.lent,
+                    loan.bytes <= self.allocated_bytes,
                     "{} bytes come back for {purpose:?}, {} are lent",
                     loan.bytes,
-                    self.lent
+                    self.allocated_bytes
                 );
-                self.lent -= loan.bytes;
+                self.allocated_bytes -= loan.bytes;
             }
         }
-        self.grant_waiting();
+        self.allocate_to_waiters();
     }
 
     /// Returns the waiting feeds that have obtained their memory since the previous call.
     pub fn take_granted(&mut self) -> std::vec::Drain<'_, FeedId> {
-        self.granted.drain(..)
+        self.feeds_to_wake.drain(..)
     }
 
     fn fits(&self, bytes: u64) -> bool {
-        bytes <= SHARD_RESERVE - self.lent
+        bytes <= SHARD_RESERVE - self.allocated_bytes
     }
 
-    fn lend(&mut self, feed: FeedId, purpose: Use, bytes: u64) {
-        self.lent += bytes;
+    fn allocate(&mut self, feed: FeedId, purpose: Use, bytes: u64) {
+        self.allocated_bytes += bytes;
         assert!(
-            self.lent <= SHARD_RESERVE,
+            self.allocated_bytes <= SHARD_RESERVE,
             "{} bytes of a reserve of {SHARD_RESERVE} are lent",
-            self.lent
+            self.allocated_bytes
         );
-        self.loans.insert((feed, purpose), Loan { bytes, position: None });
+        self.allocations
+            .insert((feed, purpose), ReserveAllocation { bytes, queue_number_if_waiting: None });
     }
 
     /// Allocates memory to the requests at the front of the queue, as long as they fit.
-    fn grant_waiting(&mut self) {
-        while let Some((_, &(feed, purpose))) = self.queue.first_key_value() {
-            let Some(loan) = self.loans.get(&(feed, purpose)).copied() else { return };
+    fn allocate_to_waiters(&mut self) {
+        while let Some((_, &(feed, purpose))) = self.waiting_requests.first_key_value() {
+            let Some(loan) = self.allocations.get(&(feed, purpose)).copied() else { return };
             if !self.fits(loan.bytes) {
                 return;
             }
-            self.queue.pop_first();
-            self.lend(feed, purpose, loan.bytes);
-            self.granted.push(feed);
+            self.waiting_requests.pop_first();
+            self.allocate(feed, purpose, loan.bytes);
+            self.feeds_to_wake.push(feed);
         }
     }
 }
@@ -160,19 +164,20 @@ mod tests {
 
     /// Checks the invariants of the accounting.
     fn audit(reserve: &Reserve) {
-        let lent = reserve.loans.values().filter(|loan| loan.position.is_none());
-        assert_eq!(lent.map(|loan| loan.bytes).sum::<u64>(), reserve.lent);
-        assert!(reserve.lent <= SHARD_RESERVE);
+        let lent =
+            reserve.allocations.values().filter(|loan| loan.queue_number_if_waiting.is_none());
+        assert_eq!(lent.map(|loan| loan.bytes).sum::<u64>(), reserve.allocated_bytes);
+        assert!(reserve.allocated_bytes <= SHARD_RESERVE);
         let mut waiting = 0;
-        for (key, loan) in &reserve.loans {
-            if let Some(position) = loan.position {
-                assert_eq!(reserve.queue.get(&position), Some(key));
+        for (key, loan) in &reserve.allocations {
+            if let Some(position) = loan.queue_number_if_waiting {
+                assert_eq!(reserve.waiting_requests.get(&position), Some(key));
                 waiting += 1;
             }
         }
-        assert_eq!(waiting, reserve.queue.len());
-        if let Some((_, first)) = reserve.queue.first_key_value() {
-            assert!(!reserve.fits(reserve.loans[first].bytes), "the first waits for nothing");
+        assert_eq!(waiting, reserve.waiting_requests.len());
+        if let Some((_, first)) = reserve.waiting_requests.first_key_value() {
+            assert!(!reserve.fits(reserve.allocations[first].bytes), "the first waits for nothing");
         }
     }
 
@@ -192,7 +197,7 @@ mod tests {
         }
         (12..20).for_each(|n| reserve.give_back(FeedId(n), Use::Question));
         assert_eq!((reserve.lent(), reserve.waiting()), (0, 0));
-        assert!(reserve.loans.is_empty());
+        assert!(reserve.allocations.is_empty());
     }
 
     #[test]

@@ -12,11 +12,11 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
-use crate::shard::mirror::bottleneck::{Diagnosis, Sample, Usage};
-use crate::shard::mirror::lookups::Lookups;
+use crate::shard::mirror::bottleneck::{BottleneckDiagnosis, BottleneckSample, ShardResourceUsage};
+use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
-use crate::shard::mirror::send_claims::SendClaims;
-use crate::shard::mirror::throttle::Bucket;
+use crate::shard::mirror::send_claims::DestinationConnClaims;
+use crate::shard::mirror::throttle::ByteTokenBucket;
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
 use crate::status::bottleneck::Bottleneck;
@@ -26,46 +26,46 @@ use crate::time::{Millis, Now};
 /// The state that the feeds of one source share on this shard.
 pub(crate) struct ShardSource {
     /// Decides when the source's state file is saved.
-    pub lane: Lane,
+    pub commit_lane: Lane,
     /// Why the latest save failed.
     pub save_error: Option<SaveError>,
     pub feeds: Vec<FeedId>,
     /// When the latest send of any of its feeds was acked.
-    pub acked_at: Option<Millis>,
+    pub last_acked_at: Option<Millis>,
     send_limit: SendLimit,
-    bucket: Bucket,
-    lookups: Lookups,
+    rate_limit_bucket: ByteTokenBucket,
+    topic_lookups: SharedTopicLookups,
     read_pool: ReadPool,
-    send_claims: SendClaims,
-    diagnosis: Diagnosis,
+    send_claims: DestinationConnClaims,
+    bottleneck_diagnosis: BottleneckDiagnosis,
     /// The state file's entries for partitions that have no running feed. Every save writes them
     /// unchanged, so that a topic which returns to the configuration keeps its position.
-    carried: BTreeMap<(TopicName, TopicName, u32), FeedState>,
+    mirror_entries_without_feed: BTreeMap<(TopicName, TopicName, u32), FeedState>,
     /// The entries of a routed source that no running feed owns, such as that of a replication slot
     /// which the source used before. Every save writes them unchanged.
-    pub carried_routed: Vec<RoutedState>,
+    pub routed_entries_without_feed: Vec<RoutedState>,
 }
 
 impl ShardSource {
     pub fn new(interval: Duration, generation: u64) -> ShardSource {
         ShardSource {
-            lane: Lane::new(interval, generation),
+            commit_lane: Lane::new(interval, generation),
             save_error: None,
             feeds: Vec::new(),
-            acked_at: None,
+            last_acked_at: None,
             send_limit: SendLimit::default(),
-            carried: BTreeMap::new(),
-            bucket: Bucket::default(),
-            lookups: Lookups::default(),
+            mirror_entries_without_feed: BTreeMap::new(),
+            rate_limit_bucket: ByteTokenBucket::default(),
+            topic_lookups: SharedTopicLookups::default(),
             read_pool: ReadPool::default(),
-            send_claims: SendClaims::default(),
-            diagnosis: Diagnosis::default(),
-            carried_routed: Vec::new(),
+            send_claims: DestinationConnClaims::default(),
+            bottleneck_diagnosis: BottleneckDiagnosis::default(),
+            routed_entries_without_feed: Vec::new(),
         }
     }
 
     /// The context for a call into a feed of this source.
-    pub fn ctx<'a>(
+    pub fn feed_context<'a>(
         &'a mut self,
         now: Now,
         out: &'a mut Vec<Output>,
@@ -74,25 +74,32 @@ impl ShardSource {
         rng: &'a mut fastrand::Rng,
     ) -> Ctx<'a> {
         let ShardSource {
-            lane, acked_at, send_limit, bucket, lookups, read_pool, send_claims, ..
+            commit_lane: lane,
+            last_acked_at: acked_at,
+            send_limit,
+            rate_limit_bucket: bucket,
+            topic_lookups: lookups,
+            read_pool,
+            send_claims,
+            ..
         } = self;
         Ctx {
             now,
-            out,
+            outputs: out,
             conns,
             budget,
-            lane,
+            commit_lane: lane,
             rng,
-            acked_at,
+            source_last_acked_at: acked_at,
             send_limit,
-            bucket,
-            lookups,
+            rate_limit_bucket: bucket,
+            topic_lookups: lookups,
             read_pool,
             send_claims,
             draining: false,
             paused: false,
-            wake_at: None,
-            reply_scan: None,
+            next_turn_at: None,
+            reply_verification: None,
         }
     }
 
@@ -106,18 +113,19 @@ impl ShardSource {
         feeds: &mut Feeds,
         out: &mut Vec<Output>,
     ) {
-        let position = |id: &FeedId| Some((*id, feeds.scheduled(*id)?.feed.begin_save(now.mono)?));
+        let position =
+            |id: &FeedId| Some((*id, feeds.scheduled_feed_mut(*id)?.feed.begin_save(now.mono)?));
         let positions = || self.feeds.iter().filter_map(position).collect();
-        let Some(generation) = self.lane.start(now.mono, positions) else { return };
+        let Some(generation) = self.commit_lane.start(now.mono, positions) else { return };
         let mut mirrors = Vec::new();
         let mut routed = Vec::new();
         for id in &self.feeds {
-            if let Some(scheduled) = feeds.scheduled(*id) {
-                scheduled.feed.write_entry(&mut mirrors, &mut routed);
+            if let Some(scheduled) = feeds.scheduled_feed_mut(*id) {
+                scheduled.feed.append_state_entry(&mut mirrors, &mut routed);
             }
         }
-        mirrors.extend(self.carried.values().cloned());
-        routed.extend_from_slice(&self.carried_routed);
+        mirrors.extend(self.mirror_entries_without_feed.values().cloned());
+        routed.extend_from_slice(&self.routed_entries_without_feed);
         let source = key.clone();
         let saved_at = now.wall.0;
         let captures = Vec::new();
@@ -127,27 +135,27 @@ impl ShardSource {
     }
 
     /// Keeps the entries of a feed that was removed, so that later saves still hold them.
-    pub fn carry(&mut self, id: FeedId, mut feed: AnyFeed) {
+    pub fn keep_removed_feed_entries(&mut self, id: FeedId, mut feed: AnyFeed) {
         self.feeds.retain(|other| *other != id);
         let mut entries = Vec::new();
-        feed.write_entry(&mut entries, &mut self.carried_routed);
-        self.carry_entries(entries);
+        feed.append_state_entry(&mut entries, &mut self.routed_entries_without_feed);
+        self.keep_entries_without_feed(entries);
     }
 
-    pub fn carry_entries(&mut self, entries: Vec<FeedState>) {
+    pub fn keep_entries_without_feed(&mut self, entries: Vec<FeedState>) {
         let keyed = |entry: FeedState| {
             ((entry.upstream.clone(), entry.downstream.clone(), entry.partition), entry)
         };
-        self.carried.extend(entries.into_iter().map(keyed));
+        self.mirror_entries_without_feed.extend(entries.into_iter().map(keyed));
     }
 
     /// Hands the state file entry that was kept for a partition without a feed to that partition's
     /// new feed. If the partition had a feed on this shard before, the kept entry is newer than the
     /// one that the control thread read at start-up, and replaces it.
-    pub fn reclaim(&mut self, spec: &mut FeedSpec) {
+    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
-        if let Some(entry) = self.carried.remove(&key)
+        if let Some(entry) = self.mirror_entries_without_feed.remove(&key)
             && spec.saved.as_ref().is_none_or(|saved| saved.version() < entry.version())
         {
             spec.saved = Some(entry);
@@ -156,44 +164,52 @@ impl ShardSource {
 
     /// Samples what the source's mirror feeds are waiting for, and returns what limits their
     /// throughput.
-    pub fn diagnose(
+    pub fn diagnose_bottleneck(
         &mut self,
         now: Millis,
         key: &SourceKey,
         feeds: &Feeds,
         conns: &Conns,
-        usage: &Usage,
+        usage: &ShardResourceUsage,
     ) -> Option<Bottleneck> {
-        let is_capped = self.read_pool.is_capped(now);
-        let is_growing = self.read_pool.is_growing(now);
-        let mut sample = Sample { cpu: usage.cpu, is_capped, is_growing, ..Sample::default() };
-        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.awaited()) {
-            sample.feeds[awaited as usize] += 1;
+        let is_capped = self.read_pool.is_at_connection_limit(now);
+        let is_growing = self.read_pool.is_adding_connections(now);
+        let mut sample = BottleneckSample {
+            cpu_fraction: usage.cpu_fraction,
+            is_at_connection_limit: is_capped,
+            is_adding_connections: is_growing,
+            ..BottleneckSample::default()
+        };
+        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.wait_cause()) {
+            sample.feed_counts_by_wait_cause[awaited as usize] += 1;
         }
-        let counters = |side| conns.of_source(key, side).filter_map(|conn| usage.tcp.get(&conn));
+        let counters =
+            |side| conns.slots_of_source(key, side).filter_map(|conn| usage.tcp.get(&conn));
         counters(Side::Upstream).for_each(|counted| sample.upstream += *counted);
         counters(Side::Downstream).for_each(|counted| sample.downstream += *counted);
         let is_link_full = |side| {
-            let first = conns.of_source(key, side).next();
-            first.is_some_and(|conn| conns.paths.is_link_full(conns.slot(conn).path))
+            let first = conns.slots_of_source(key, side).next();
+            first.is_some_and(|conn| {
+                conns.paced_paths.is_link_saturated(conns.slot(conn).pacing_path)
+            })
         };
         sample.is_upstream_link_full = is_link_full(Side::Upstream);
         sample.is_downstream_link_full = is_link_full(Side::Downstream);
-        self.diagnosis.handle_sample(sample)
+        self.bottleneck_diagnosis.handle_sample(sample)
     }
 
     /// The condition that status shows for a feed whose own condition is `own`. If the state file
     /// cannot be written, that is shown instead.
-    pub fn condition(&self, own: Condition, now: Now) -> Condition {
+    pub fn status_condition(&self, own: Condition, now: Now) -> Condition {
         let Some(save_error) = &self.save_error else {
             return own.or_note(reason::SEND_LIMITED, || self.send_limit.detail(now.mono));
         };
-        Condition { since: own.since, ..save_failed(save_error, now) }
+        Condition { since: own.since, ..save_failure_condition(save_error, now) }
     }
 }
 
 /// The condition of a source whose state file cannot be written.
-pub(crate) fn save_failed(error: &SaveError, now: Now) -> Condition {
+pub(crate) fn save_failure_condition(error: &SaveError, now: Now) -> Condition {
     let is_full = matches!(error, SaveError::DiskFull { .. });
     condition(if is_full { reason::DISK_FULL } else { reason::SAVE_FAILED }, error.to_string(), now)
 }

@@ -8,18 +8,18 @@ use crate::fanout::queues::QueueId;
 
 /// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiter {
+pub(crate) struct RequestOrigin {
     /// The feed that made the request.
     pub feed: FeedId,
     /// The feed's attempt number when it made the request. A mirror feed counts up each time that
     /// it starts over, and ignores the replies to earlier attempts.
-    pub round: u32,
-    pub purpose: Purpose,
+    pub feed_attempt_number: u32,
+    pub purpose: RequestPurpose,
 }
 
 /// Why a feed made a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum RequestPurpose {
     /// To learn the upstream topic's creation time and partitions before a mirror resumes.
     UpstreamTopic,
     /// To learn the same about the destination topic.
@@ -65,11 +65,11 @@ pub(crate) enum Purpose {
     VerifyNode,
 }
 
-impl From<Token> for Purpose {
-    fn from(token: Token) -> Purpose {
+impl From<Token> for RequestPurpose {
+    fn from(token: Token) -> RequestPurpose {
         match token {
-            Token::Send(queue) => Purpose::RoutedSend(queue),
-            Token::Ensure(destination) => Purpose::RoutedTopic(destination),
+            Token::Send(queue) => RequestPurpose::RoutedSend(queue),
+            Token::Ensure(destination) => RequestPurpose::RoutedTopic(destination),
         }
     }
 }

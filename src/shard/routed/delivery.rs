@@ -20,7 +20,7 @@ use crate::status::reason;
 use crate::time::Millis;
 
 /// How long status keeps showing the note that messages may have been repeated.
-const POSSIBLE_REPEATS_SHOWN: Duration = Duration::from_secs(3600);
+const REPEAT_NOTE_DISPLAY_TIME: Duration = Duration::from_secs(3600);
 
 /// The state of a feed's batches from the moment they are sealed until they are acked and saved.
 pub(super) struct FeedDelivery {
@@ -31,12 +31,12 @@ pub(super) struct FeedDelivery {
     sender: RequestSender,
     /// Whether the feed has an entry in the state file, which it gets once its source has a
     /// position.
-    has_state_entry: bool,
+    has_state_file_entry: bool,
     last_error: String,
     /// Nothing is sent until the save with this generation is on disk.
-    awaited_save: Option<u64>,
+    awaited_save_generation: Option<u64>,
     /// When and why `exactly_once` last could not rule out that messages were repeated.
-    possible_repeats: Option<(Millis, String)>,
+    possible_repeats_note: Option<(Millis, String)>,
 }
 
 impl FeedDelivery {
@@ -53,31 +53,31 @@ impl FeedDelivery {
             plan,
             producer,
             barrier: Barrier::new(ctx.now.mono),
-            has_state_entry: saved.is_some(),
+            has_state_file_entry: saved.is_some(),
             state: saved.unwrap_or_default(),
             sender,
             last_error: String::new(),
-            awaited_save: None,
-            possible_repeats: None,
+            awaited_save_generation: None,
+            possible_repeats_note: None,
         }
     }
 
     /// Enables `exactly_once` if the plan asks for it. It continues from the destination offsets in
     /// the saved `entry`, unless those belong to another checkpoint or configuration.
-    pub fn restore_offsets(&mut self, ctx: &mut Ctx<'_>, entry: Option<&RoutedState>) {
+    pub fn restore_exactly_once(&mut self, ctx: &mut Ctx<'_>, entry: Option<&RoutedState>) {
         let saved = entry
-            .filter(|_| self.has_state_entry)
-            .and_then(|entry| offsets::decode(entry, &self.state));
+            .filter(|_| self.has_state_file_entry)
+            .and_then(|entry| offsets::decode_offsets_entry(entry, &self.state));
         let Some(scope) = self.plan.exactly_once else {
             // `exactly_once` was turned off. Remove its saved offsets before the first send,
             // because they would not account for the messages sent from now on.
-            self.awaited_save = saved.map(|_| self.save_now(ctx));
+            self.awaited_save_generation = saved.map(|_| self.request_immediate_save(ctx));
             return;
         };
         let offsets = match saved.filter(|(saved, _)| *saved == scope) {
             Some((_, offsets)) => offsets,
             None => {
-                if self.has_state_entry && !self.state.clean_stop {
+                if self.has_state_file_entry && !self.state.clean_stop {
                     let why = "the last run had other settings, and no orderly stop";
                     self.report_possible_repeats(ctx, why.to_owned());
                 }
@@ -88,19 +88,20 @@ impl FeedDelivery {
     }
 
     /// Tells `exactly_once` that a save begins, and returns the state-file entry with its offsets.
-    pub fn offsets(&mut self) -> Option<RoutedState> {
-        let exactly_once = self.producer.exactly_once.as_mut().filter(|_| self.has_state_entry)?;
+    pub fn begin_offsets_save(&mut self) -> Option<RoutedState> {
+        let exactly_once =
+            self.producer.exactly_once.as_mut().filter(|_| self.has_state_file_entry)?;
         let saved = exactly_once.begin_save(self.state.clean_stop);
-        Some(offsets::encode(self.plan.exactly_once?, &saved, &self.state))
+        Some(offsets::encode_offsets_entry(self.plan.exactly_once?, &saved, &self.state))
     }
 
-    /// The reason why messages may have been repeated within the last [`POSSIBLE_REPEATS_SHOWN`],
+    /// The reason why messages may have been repeated within the last [`REPEAT_NOTE_DISPLAY_TIME`],
     /// if any.
-    pub fn possible_repeats(&self, now: Millis) -> Option<&str> {
+    pub fn possible_repeats_note(&self, now: Millis) -> Option<&str> {
         let recent = self
-            .possible_repeats
+            .possible_repeats_note
             .as_ref()
-            .filter(|(at, _)| now.since(*at) < POSSIBLE_REPEATS_SHOWN);
+            .filter(|(at, _)| now.since(*at) < REPEAT_NOTE_DISPLAY_TIME);
         recent.map(|(_, why)| why.as_str())
     }
 
@@ -115,49 +116,53 @@ impl FeedDelivery {
         }
     }
 
-    pub fn has_state_entry(&self) -> bool {
-        self.has_state_entry
+    pub fn has_state_file_entry(&self) -> bool {
+        self.has_state_file_entry
     }
 
     pub fn last_error(&self) -> &str {
         &self.last_error
     }
 
-    pub fn unreachable(&self) -> Option<&ConnFailure> {
-        self.sender.unreachable()
+    pub fn cluster_connection_error(&self) -> Option<&ConnFailure> {
+        self.sender.cluster_connection_error()
     }
 
     /// The time since which no connection to the destination cluster has been up.
-    pub fn down_since(&self) -> Option<Millis> {
-        self.sender.down_since
+    pub fn destination_down_since(&self) -> Option<Millis> {
+        self.sender.destination_down_since
     }
 
     /// The error that keeps the feed from reaching the destination cluster, or the primary of one
     /// of its partitions.
     pub fn connection_error(&self) -> Option<&ConnFailure> {
-        self.unreachable().or(self.sender.no_primary())
+        self.cluster_connection_error().or(self.sender.unreachable_primary_error())
     }
 
     /// The time at which the next request is due. A request that is overdue sets no timer while it
     /// waits for a connection or for pacing, because those events give the feed a turn.
-    pub fn wake_at(&self, now: Millis) -> Option<Millis> {
-        let due = self.producer.wake_at().filter(|at| *at > now || self.down_since().is_none());
+    pub fn next_request_due_at(&self, now: Millis) -> Option<Millis> {
+        let due = self
+            .producer
+            .wake_at()
+            .filter(|at| *at > now || self.destination_down_since().is_none());
         let exactly_once = self.producer.exactly_once.as_ref().and_then(|state| state.wake_at(now));
         due.into_iter()
             .chain(exactly_once)
-            .filter(|at| *at > now || !self.sender.waits_for_path)
+            .filter(|at| *at > now || !self.sender.waits_for_pacing)
             .min()
     }
 
     /// Sends the producer's requests that are due, if `may_send`. Nothing is sent while saves fail,
     /// because a restart would repeat all of it.
-    pub fn send(&mut self, ctx: &mut Ctx<'_>, may_send: bool) {
+    pub fn send_due_requests(&mut self, ctx: &mut Ctx<'_>, may_send: bool) {
         self.producer.is_warm(ctx.now.mono);
         self.producer.handle_timeout(ctx.now.mono);
         self.log_notices(ctx);
-        self.awaited_save.take_if(|generation| ctx.lane.reached(*generation));
-        let may_send = may_send && !ctx.lane.failing() && self.awaited_save.is_none();
-        self.sender.send(ctx, &mut self.producer, may_send);
+        self.awaited_save_generation.take_if(|generation| ctx.commit_lane.reached(*generation));
+        let may_send =
+            may_send && !ctx.commit_lane.failing() && self.awaited_save_generation.is_none();
+        self.sender.send_due_requests(ctx, &mut self.producer, may_send);
         self.perform_exactly_once_requests(ctx);
     }
 
@@ -166,22 +171,22 @@ impl FeedDelivery {
     fn perform_exactly_once_requests(&mut self, ctx: &mut Ctx<'_>) {
         let batches = self.producer.batches();
         let Some(exactly_once) = &mut self.producer.exactly_once else { return };
-        exactly_once.handle_timeout(ctx.now.mono, self.barrier.acked(), batches);
+        exactly_once.handle_timeout(ctx.now.mono, self.barrier.acked_below(), batches);
         let (skipped, mut doubts) = (exactly_once.take_skipped(), exactly_once.take_doubts());
-        if exactly_once.take_save_request() && (self.has_state_entry || batches > 0) {
-            self.save_now(ctx);
+        if exactly_once.take_save_request() && (self.has_state_file_entry || batches > 0) {
+            self.request_immediate_save(ctx);
         }
         self.state.counters.messages += skipped.unwrap_or(0);
         // Messages that were found at the destination get no ack, so request a turn to move the
         // barrier past them.
-        ctx.wake(skipped.map(|_| ctx.now.mono));
+        ctx.request_turn_at(skipped.map(|_| ctx.now.mono));
         doubts.dedup();
         doubts.into_iter().for_each(|why| self.report_possible_repeats(ctx, why));
     }
 
     fn report_possible_repeats(&mut self, ctx: &mut Ctx<'_>, why: String) {
         self.log(ctx, true, format!("{}: {why}", reason::POSSIBLE_REPEATS.code));
-        self.possible_repeats = Some((ctx.now.mono, why));
+        self.possible_repeats_note = Some((ctx.now.mono, why));
     }
 
     pub fn handle_reply(
@@ -194,27 +199,37 @@ impl FeedDelivery {
         if let Some(text) = self.sender.handle_reply(ctx, conn, token, &reply) {
             self.log(ctx, false, text);
         }
-        if sender::is_error(&self.producer, token, &reply) {
+        if sender::counts_as_feed_error(&self.producer, token, &reply) {
             self.barrier.record_failure();
             self.state.counters.errors += 1;
         }
         self.producer.outcomes.set_time(ctx.now.wall);
         let before = self.producer.acked_so_far();
-        self.producer.answer(ctx.now.mono, token, reply.map_err(sender::send_failure), ctx.rng);
+        self.producer.answer(
+            ctx.now.mono,
+            token,
+            reply.map_err(sender::to_producer_failure),
+            ctx.rng,
+        );
         let (messages, bytes) = self.producer.acked_so_far();
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
         let record = |topic: &_, created_at| record_destination(known, topic, created_at);
-        if self.producer.compare_topics(ctx.now.mono, record) && self.has_state_entry {
-            self.save(ctx);
+        if self.producer.compare_topics(ctx.now.mono, record) && self.has_state_file_entry {
+            self.request_save(ctx);
         }
         self.log_notices(ctx);
     }
 
     /// Handles the reply to a topic lookup that verifies a node's identity. A node outside the
     /// configured addresses must show in this way that it belongs to the destination cluster.
-    pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
+    pub fn handle_node_identity_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        reply: Result<Reply, Failure>,
+    ) {
         let Some(node) = self.sender.leaders.handle_probe(ctx, conn, reply) else { return };
         self.count_error(format!("{} {}", node.address, node.why));
         self.log(ctx, true, format!("{} is left alone for a while: it {}", node.address, node.why));
@@ -226,35 +241,35 @@ impl FeedDelivery {
         }
         let closed_by_us = matches!(cause, ConnFailure::Closed | ConnFailure::TooLarge { .. });
         if !closed_by_us {
-            self.count_failure(cause.to_string());
+            self.count_stalling_error(cause.to_string());
         }
         self.sender.handle_conn_down(ctx, conn, (!closed_by_us).then_some(cause));
-        if self.unreachable().is_some_and(ConnFailure::is_dial_failure) {
+        if self.cluster_connection_error().is_some_and(ConnFailure::is_dial_failure) {
             self.producer.handle_outage();
         }
     }
 
     /// Drops the batch under construction and every batch that is not acked.
-    pub fn discard(&mut self, ctx: &Ctx<'_>) {
+    pub fn discard_unacked_batches(&mut self, ctx: &Ctx<'_>) {
         let last = self.producer.close(ctx.now.mono);
         self.producer.abandon(ctx.now.mono, last);
-        self.barrier.discard();
+        self.barrier.discard_unacked();
         self.producer.exactly_once.iter_mut().for_each(|state| state.rewind());
     }
 
     /// Marks the feed's state-file entry as changed, so that the commit lane includes it in its
     /// next save.
-    pub fn save(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn request_save(&mut self, ctx: &mut Ctx<'_>) {
         self.state.sequence += 1;
-        self.has_state_entry = true;
-        ctx.lane.mark();
+        self.has_state_file_entry = true;
+        ctx.commit_lane.mark();
     }
 
     /// Requests a save without the usual delay. Returns the generation that will contain the
     /// current entry.
-    pub fn save_now(&mut self, ctx: &mut Ctx<'_>) -> u64 {
-        self.save(ctx);
-        ctx.lane.barrier()
+    pub fn request_immediate_save(&mut self, ctx: &mut Ctx<'_>) -> u64 {
+        self.request_save(ctx);
+        ctx.commit_lane.barrier()
     }
 
     pub fn count_error(&mut self, detail: String) {
@@ -264,14 +279,14 @@ impl FeedDelivery {
 
     /// Counts an error that also prevented progress. Several of these in a row make status report a
     /// stall.
-    pub fn count_failure(&mut self, detail: String) {
+    pub fn count_stalling_error(&mut self, detail: String) {
         self.count_error(detail);
         self.barrier.record_failure();
     }
 
     pub fn log(&self, ctx: &mut Ctx<'_>, unusual: bool, text: String) {
         let source = self.plan.key.clone();
-        ctx.out.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
+        ctx.outputs.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
     }
 
     fn log_notices(&mut self, ctx: &mut Ctx<'_>) {
@@ -283,7 +298,7 @@ impl FeedDelivery {
                     self.last_error.clone_from(&text);
                     // An unreachable destination is reported by a warning of its own, so during an
                     // outage this line is only informational.
-                    self.log(ctx, self.unreachable().is_none(), text);
+                    self.log(ctx, self.cluster_connection_error().is_none(), text);
                 }
             }
         }

@@ -16,35 +16,37 @@ use crate::time::{Millis, Now};
 pub(super) struct RoutedHealth<'a> {
     pub plan: &'a DeliveryPlan,
     pub barrier: &'a Barrier,
-    pub policy: &'a CommitPolicy,
+    pub commit_policy: &'a CommitPolicy,
     pub producer: &'a Producer,
-    pub input: Input,
+    pub source_input: Input,
     /// The time since which the source has been waiting for memory for its next read.
-    pub starved_since: Option<Millis>,
+    pub waiting_for_memory_since: Option<Millis>,
     /// The time since which no connection to the destination has been up.
-    pub down_since: Option<Millis>,
-    pub unreachable: Option<&'a ConnFailure>,
+    pub destination_down_since: Option<Millis>,
+    pub connection_error: Option<&'a ConnFailure>,
     /// The reason why `exactly_once` may have repeated messages recently, if any.
-    pub possible_repeats: Option<&'a str>,
+    pub possible_repeats_reason: Option<&'a str>,
     pub last_error: &'a str,
 }
 
 impl RoutedHealth<'_> {
     /// The condition to show in status. It is the one that the feed `reported`, unless a save, a
     /// destination or the source has stalled since.
-    pub fn condition(&self, reported: &Condition, now: Now) -> Condition {
+    pub fn current_condition(&self, reported: &Condition, now: Now) -> Condition {
         let stall = match reported.status {
-            Status::Starting => self.save_stall(now.mono),
+            Status::Starting => self.detect_save_stall(now.mono),
             Status::Running => self
-                .save_stall(now.mono)
-                .or_else(|| self.delivery_stall(now.mono))
-                .or_else(|| self.source_stall(now.mono))
-                .or_else(|| Some((self.down_since?, reason::CONNECTING, String::new()))),
+                .detect_save_stall(now.mono)
+                .or_else(|| self.detect_delivery_stall(now.mono))
+                .or_else(|| self.detect_source_stall(now.mono))
+                .or_else(|| {
+                    Some((self.destination_down_since?, reason::CONNECTING, String::new()))
+                }),
             _ => None,
         };
         let Some((since, reason, detail)) = stall else {
-            let limit = || self.producer.send_limit(now.mono);
-            let possible_repeats = || self.possible_repeats.map(str::to_owned);
+            let limit = || self.producer.describe_send_limit(now.mono);
+            let possible_repeats = || self.possible_repeats_reason.map(str::to_owned);
             return reported
                 .clone()
                 .or_note(reason::POSSIBLE_REPEATS, possible_repeats)
@@ -55,30 +57,31 @@ impl RoutedHealth<'_> {
     }
 
     /// The time from `since` to `now`, if it exceeds `degraded_after`.
-    fn overdue_duration(&self, since: Millis, now: Millis) -> Option<Duration> {
+    fn elapsed_if_degraded(&self, since: Millis, now: Millis) -> Option<Duration> {
         Some(now.since(since)).filter(|waited| *waited > self.plan.degraded_after)
     }
 
-    fn save_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+    fn detect_save_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
         let since = self.barrier.saving_since()?;
-        let seconds = self.overdue_duration(since, now)?.as_secs();
+        let seconds = self.elapsed_if_degraded(since, now)?.as_secs();
         let detail = format!("waiting for state_dir: a save has not finished in {seconds} s");
         Some((since, reason::STALLED, detail))
     }
 
-    fn delivery_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
-        let (since, failures) = (self.barrier.moved_at(), self.barrier.failures());
+    fn detect_delivery_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+        let (since, failures) =
+            (self.barrier.last_progress_at(), self.barrier.failures_since_progress());
         let is_waiting = !self.producer.is_empty();
         let topic = self.producer.pinned_by().map(ToString::to_string).unwrap_or_default();
-        if let Some(detail) = self.producer.refused_message() {
+        if let Some(detail) = self.producer.describe_refused_message() {
             return Some((since, reason::MESSAGE_TOO_LARGE, detail));
         }
-        if let Some(cause) = self.unreachable {
-            let reason = cause.reason(reason::DESTINATION_UNREACHABLE);
+        if let Some(cause) = self.connection_error {
+            let reason = cause.status_reason(reason::DESTINATION_UNREACHABLE);
             if is_waiting {
                 return Some((since, reason, format!("{cause}; waiting for {topic}")));
             }
-            return Some((self.down_since.unwrap_or(since), reason, cause.to_string()));
+            return Some((self.destination_down_since.unwrap_or(since), reason, cause.to_string()));
         }
         if let Some(error) = self.producer.troubles(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };
@@ -86,7 +89,10 @@ impl RoutedHealth<'_> {
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
             let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
             let reason = match reason::of_destination(error.reason) {
-                hold_reason if is_failing(hold_reason) && self.producer.is_denied(&error.topic) => {
+                hold_reason
+                    if means_requests_are_failing(hold_reason)
+                        && self.producer.is_permission_denied(&error.topic) =>
+                {
                     reason::UNAUTHORIZED
                 }
                 hold_reason => hold_reason,
@@ -99,38 +105,38 @@ impl RoutedHealth<'_> {
                 "{failures} consecutive attempts made no progress, waiting for {topic}: {error}"
             )
         } else {
-            let seconds = self.overdue_duration(since, now)?.as_secs();
+            let seconds = self.elapsed_if_degraded(since, now)?.as_secs();
             format!("nothing was acked for {seconds} s, waiting for {topic}")
         };
         is_waiting.then_some((since, reason::STALLED, detail))
     }
 
-    fn source_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
-        if let Some((since, error)) = self.policy.degraded(now) {
+    fn detect_source_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
+        if let Some((since, error)) = self.commit_policy.degraded_since_and_error(now) {
             return Some((since, reason::COMMIT_FAILING, error.to_owned()));
         }
-        if let Some((since, detail)) = self.input.blocked
-            && self.overdue_duration(since, now).is_some()
+        if let Some((since, detail)) = self.source_input.blocked
+            && self.elapsed_if_degraded(since, now).is_some()
         {
             return Some((since, reason::STALLED, detail.to_owned()));
         }
-        let (since, what) = match (self.input.oversized, self.input.reading) {
+        let (since, what) = match (self.source_input.oversized, self.source_input.reading) {
             (Oversized::Announced { size, since }, None) => {
                 (since, format!("a change of {size} bytes"))
             }
-            _ => (self.starved_since?, "the next read".to_owned()),
+            _ => (self.waiting_for_memory_since?, "the next read".to_owned()),
         };
-        let since = since.max(self.barrier.moved_at());
+        let since = since.max(self.barrier.last_progress_at());
         let detail = format!(
             "{what} waits for room in max_buffered_bytes, or for the buffer for large messages: \
              see which source holds its rows"
         );
-        self.overdue_duration(since, now).map(|_| (since, reason::STALLED, detail))
+        self.elapsed_if_degraded(since, now).map(|_| (since, reason::STALLED, detail))
     }
 }
 
 /// Whether `hold_reason`, the reason why a destination's messages wait, means that its requests are
 /// failing.
-fn is_failing(hold_reason: Reason) -> bool {
+fn means_requests_are_failing(hold_reason: Reason) -> bool {
     [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code].contains(&hold_reason.code)
 }

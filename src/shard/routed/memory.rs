@@ -14,15 +14,15 @@ use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
 /// The free bytes that a feed needs in the budget before it appends more messages.
-const MIN_FREE_BYTES: u64 = 256 * 1024;
+const MIN_FREE_BYTES_TO_APPEND: u64 = 256 * 1024;
 /// A feed that had an ack within this time counts as making progress, and may take memory from the
 /// shard's shared pool.
-const RECENT_ACK: Duration = Duration::from_secs(2);
+const RECENT_ACK_MAX_AGE: Duration = Duration::from_secs(2);
 const _: () = assert!(MAX_INPUT <= OVERSIZE_PERMIT_BYTES);
 
 /// The state of the feed's claim on the oversize permit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum PermitState {
+enum OversizePermitState {
     None,
     Wanted,
     /// The permit is granted, and the source has not read the oversized message yet.
@@ -37,10 +37,10 @@ enum PermitState {
 pub(super) struct MemoryAccount {
     feed: FeedId,
     reservation: Reservation,
-    permit: PermitState,
-    acked_at: Millis,
+    oversize_permit: OversizePermitState,
+    last_ack_at: Millis,
     /// The time since which the source has been waiting for memory for its next read.
-    pub starved_since: Option<Millis>,
+    pub waiting_for_memory_since: Option<Millis>,
 }
 
 impl MemoryAccount {
@@ -48,69 +48,72 @@ impl MemoryAccount {
         MemoryAccount {
             feed,
             reservation: Reservation::default(),
-            permit: PermitState::None,
-            acked_at: now,
-            starved_since: None,
+            oversize_permit: OversizePermitState::None,
+            last_ack_at: now,
+            waiting_for_memory_since: None,
         }
     }
 
     pub fn record_ack(&mut self, now: Millis) {
-        self.acked_at = now;
+        self.last_ack_at = now;
     }
 
-    pub fn holds_permit(&self) -> bool {
-        !matches!(self.permit, PermitState::None | PermitState::Wanted)
+    pub fn holds_oversize_permit(&self) -> bool {
+        !matches!(self.oversize_permit, OversizePermitState::None | OversizePermitState::Wanted)
     }
 
     /// Whether the source's next message is the oversized one that the permit was granted for.
     pub fn has_oversized_input(&self) -> bool {
-        self.permit == PermitState::InSource
+        self.oversize_permit == OversizePermitState::InSource
     }
 
     /// Updates the permit's state when the oversized message arrives in the source's buffer, or
     /// when the source drops its input. A second oversized message that arrives meanwhile is
     /// charged to the shared pool.
-    pub fn track(&mut self, oversized: Oversized) {
-        match (&self.permit, oversized) {
-            (PermitState::Granted, Oversized::Received(_)) => self.permit = PermitState::InSource,
-            (PermitState::InSource, Oversized::None) => self.permit = PermitState::Granted,
+    pub fn track_oversized_message(&mut self, oversized: Oversized) {
+        match (&self.oversize_permit, oversized) {
+            (OversizePermitState::Granted, Oversized::Received(_)) => {
+                self.oversize_permit = OversizePermitState::InSource
+            }
+            (OversizePermitState::InSource, Oversized::None) => {
+                self.oversize_permit = OversizePermitState::Granted
+            }
             _ => {}
         }
     }
 
     /// Records that the oversized message was appended to these batches. The oversize permit is
     /// returned when they are acked.
-    pub fn appended(&mut self, batches: Range<BatchId>, bytes: u64) {
+    pub fn record_oversized_batches(&mut self, batches: Range<BatchId>, bytes: u64) {
         if self.has_oversized_input() {
-            self.permit = PermitState::InBatches(batches, bytes);
+            self.oversize_permit = OversizePermitState::InBatches(batches, bytes);
         }
     }
 
     /// Handles the grant of the oversize permit. The permit is returned at once if the message has
     /// meanwhile found room in the shared pool.
-    pub fn handle_permit(&mut self, ctx: &mut Ctx<'_>, input: &Input) {
-        self.permit = PermitState::Granted;
+    pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>, input: &Input) {
+        self.oversize_permit = OversizePermitState::Granted;
         ctx.budget.hold_slot(&mut self.reservation, Some(0));
         if !matches!(input.oversized, Oversized::Announced { .. }) || input.reading.is_some() {
-            self.return_permit(ctx);
+            self.return_oversize_permit(ctx);
         }
     }
 
     /// Returns the feed's whole reservation and the oversize permit. The next
-    /// [`MemoryAccount::account`] charges whatever the feed still holds.
-    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
+    /// [`MemoryAccount::charge_held_bytes`] charges whatever the feed still holds.
+    pub fn release_all_memory(&mut self, ctx: &mut Ctx<'_>) {
         ctx.budget.release(&mut self.reservation);
-        self.return_permit(ctx);
+        self.return_oversize_permit(ctx);
     }
 
     /// Charges the bytes that the producer and the source hold to the shard's budget.
-    pub fn account(&mut self, ctx: &mut Ctx<'_>, producer: &Producer, input: &Input) {
-        let bytes_under_permit = match (&self.permit, input.oversized) {
-            (PermitState::InSource, Oversized::Received(bytes)) => Some(bytes),
-            (PermitState::InSource, _) | (PermitState::Granted, Oversized::Announced { .. }) => {
-                Some(0)
-            }
-            (PermitState::InBatches(batches, bytes), _) => {
+    pub fn charge_held_bytes(&mut self, ctx: &mut Ctx<'_>, producer: &Producer, input: &Input) {
+        let bytes_under_permit = match (&self.oversize_permit, input.oversized) {
+            (OversizePermitState::InSource, Oversized::Received(bytes)) => Some(bytes),
+            (OversizePermitState::InSource, _)
+            | (OversizePermitState::Granted, Oversized::Announced { .. }) => Some(0),
+            (OversizePermitState::InBatches(batches, bytes), _) => {
                 (producer.holds(batches.clone()) || input.is_spilling).then_some(*bytes)
             }
             _ => None,
@@ -120,17 +123,22 @@ impl MemoryAccount {
         // Return the permit even if another oversized message follows, because other feeds may have
         // waited longer for it.
         if bytes_under_permit.is_none() {
-            self.return_permit(ctx);
+            self.return_oversize_permit(ctx);
         }
     }
 
-    pub fn has_room(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer, input: &Input) -> bool {
-        self.has_room_for(ctx, producer, input, MIN_FREE_BYTES)
+    pub fn has_room_to_append(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        producer: &mut Producer,
+        input: &Input,
+    ) -> bool {
+        self.has_room_for(ctx, producer, input, MIN_FREE_BYTES_TO_APPEND)
     }
 
     /// Reserves `bytes` for the source's next read, and returns whether that succeeded. If the
     /// shared pool cannot hold them, it requests the oversize permit.
-    pub fn reserve(
+    pub fn reserve_for_read(
         &mut self,
         ctx: &mut Ctx<'_>,
         producer: &mut Producer,
@@ -138,7 +146,7 @@ impl MemoryAccount {
         bytes: u64,
     ) -> bool {
         let is_oversized = matches!(input.oversized, Oversized::Announced { .. });
-        if is_oversized && self.permit == PermitState::Granted {
+        if is_oversized && self.oversize_permit == OversizePermitState::Granted {
             return true;
         }
         let is_making_progress = self.is_making_progress(ctx.now.mono, producer);
@@ -146,14 +154,17 @@ impl MemoryAccount {
             return ctx.budget.reserve(&mut self.reservation, bytes, is_making_progress);
         }
         if is_making_progress && bytes <= ctx.budget.ceiling() {
-            ctx.budget.wait_for(&self.reservation, bytes);
+            ctx.budget.enqueue_for_memory(&self.reservation, bytes);
         }
         // This feed has no pending ack that would free memory, and a stalled feed may hold the pool
         // indefinitely. Use the permit instead of waiting.
         let is_starved = is_oversized && producer.is_empty();
-        if (bytes > ctx.budget.ceiling() || is_starved) && self.permit == PermitState::None {
-            self.permit = PermitState::Wanted;
-            ctx.out.push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
+        if (bytes > ctx.budget.ceiling() || is_starved)
+            && self.oversize_permit == OversizePermitState::None
+        {
+            self.oversize_permit = OversizePermitState::Wanted;
+            ctx.outputs
+                .push(Output::ToControl(ShardMessage::OversizePermitWanted { feed: self.feed }));
         }
         false
     }
@@ -168,10 +179,10 @@ impl MemoryAccount {
         bytes: u64,
     ) -> bool {
         let is_making_progress = self.is_making_progress(ctx.now.mono, producer);
-        self.account(ctx, producer, input);
+        self.charge_held_bytes(ctx, producer, input);
         if ctx.budget.available(&self.reservation, is_making_progress) < bytes {
             producer.trim();
-            self.account(ctx, producer, input);
+            self.charge_held_bytes(ctx, producer, input);
         }
         ctx.budget.available(&self.reservation, is_making_progress) >= bytes
     }
@@ -179,14 +190,16 @@ impl MemoryAccount {
     /// Whether the feed is likely to free memory soon: it had an ack recently, or one of its
     /// destinations has nothing pending and so is probably healthy.
     fn is_making_progress(&self, now: Millis, producer: &Producer) -> bool {
-        now.since(self.acked_at) < RECENT_ACK || producer.is_empty() || producer.has_idle()
+        now.since(self.last_ack_at) < RECENT_ACK_MAX_AGE
+            || producer.is_empty()
+            || producer.has_idle()
     }
 
-    fn return_permit(&mut self, ctx: &mut Ctx<'_>) {
-        if self.holds_permit() {
-            self.permit = PermitState::None;
+    fn return_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
+        if self.holds_oversize_permit() {
+            self.oversize_permit = OversizePermitState::None;
             ctx.budget.hold_slot(&mut self.reservation, None);
-            ctx.out
+            ctx.outputs
                 .push(Output::ToControl(ShardMessage::OversizePermitReleased { feed: self.feed }));
         }
     }

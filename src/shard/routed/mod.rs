@@ -42,28 +42,28 @@ use crate::time::{Millis, Now};
 
 /// A source with a backlog asks to keep each batch open for some extra time. The interval between
 /// saves may then grow to this multiple of that time.
-const LINGERS_PER_SAVE: u32 = 4;
+const SAVE_INTERVAL_LINGER_FACTOR: u32 = 4;
 
 /// A routed source as the control thread hands it to its shard.
-pub(crate) struct RoutedSpec {
+pub(crate) struct RoutedFeedSpec {
     /// The feed's id, which no other mirror feed or routed feed in this process has.
     pub id: FeedId,
     pub plan: Arc<DeliveryPlan>,
     pub source: Box<dyn Source>,
     /// The delivery counters and the epoch from the newest state file, or `None` at the first
     /// start.
-    pub saved: Option<DeliveryState>,
+    pub saved_delivery_state: Option<DeliveryState>,
     /// The destination offsets that `exactly_once` saved in the state file, if any.
-    pub offsets: Option<RoutedState>,
+    pub saved_exactly_once_offsets: Option<RoutedState>,
     /// State-file entries from earlier configurations of this source. Every save writes them again,
     /// so that a return to such a configuration finds its position.
-    pub carried: Vec<RoutedState>,
+    pub entries_of_earlier_configs: Vec<RoutedState>,
     /// The highest generation number among the source's state files. New saves get higher numbers
     /// (I4).
-    pub generation: u64,
+    pub state_file_generation: u64,
 }
 
-impl std::fmt::Debug for RoutedSpec {
+impl std::fmt::Debug for RoutedFeedSpec {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.plan.key)
     }
@@ -100,26 +100,33 @@ pub(crate) struct RoutedFeed {
     id: FeedId,
     stage: RoutedStage,
     runner: SourceRunner,
-    policy: CommitPolicy,
+    commit_policy: CommitPolicy,
     /// The total of acked bytes when the last save began. The bytes acked since then would be sent
     /// again if the daemon were killed.
-    saved_bytes: u64,
+    acked_bytes_at_last_save: u64,
 }
 
 impl RoutedFeed {
-    pub fn new(spec: RoutedSpec, ctx: &mut Ctx<'_>) -> RoutedFeed {
-        let RoutedSpec { id, plan, source, saved, offsets, .. } = spec;
+    pub fn new(spec: RoutedFeedSpec, ctx: &mut Ctx<'_>) -> RoutedFeed {
+        let RoutedFeedSpec {
+            id,
+            plan,
+            source,
+            saved_delivery_state: saved,
+            saved_exactly_once_offsets: offsets,
+            ..
+        } = spec;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
         let policy = CommitPolicy::new(source.mode(), &plan);
         let (key, cluster) = (plan.key.clone(), plan.to.clone());
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
         let mut delivery = FeedDelivery::new(ctx, plan, dialer, saved);
-        delivery.restore_offsets(ctx, offsets.as_ref());
+        delivery.restore_exactly_once(ctx, offsets.as_ref());
         RoutedFeed {
             id,
             stage: RoutedStage::Backoff { until: ctx.now.mono },
-            policy,
-            saved_bytes: delivery.state.counters.bytes,
+            commit_policy: policy,
+            acked_bytes_at_last_save: delivery.state.counters.bytes,
             runner: SourceRunner::new(ctx.now, id, source, delivery, backoff),
         }
     }
@@ -127,31 +134,35 @@ impl RoutedFeed {
     /// Runs one turn of the feed: commits, polls the source, seals a batch, sends, and passes acks
     /// on, as far as the current stage allows.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.answer_saved(ctx);
-        self.commit(ctx);
+        self.runner.answer_saved_commands(ctx);
+        self.commit_upstream(ctx);
         self.update_stage(ctx);
         if self.stage == RoutedStage::Running {
-            self.run(ctx, SourceRunner::poll_source);
+            self.run_source_step(ctx, SourceRunner::poll_source);
         }
         if !self.is_ended() {
             self.runner.seal_if_due(ctx);
-            self.send(ctx);
-            self.runner.pass_acked_batches(ctx);
-            ctx.wake(self.runner.delivery.wake_at(ctx.now.mono));
+            self.send_due_requests(ctx);
+            self.runner.advance_ack_barrier(ctx);
+            ctx.request_turn_at(self.runner.delivery.next_request_due_at(ctx.now.mono));
         }
         let may_read = self.stage == RoutedStage::Running;
-        self.run(ctx, |runner, ctx| runner.account(ctx, may_read));
-        self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.handle_timeout(cx)));
+        self.run_source_step(ctx, |runner, ctx| {
+            runner.charge_memory_and_grant_reads(ctx, may_read)
+        });
+        self.run_source_step(ctx, |runner, ctx| {
+            runner.call_source(ctx, |source, cx| source.handle_timeout(cx))
+        });
         // The source may have finished a commit during the calls above. If so, request another turn
         // to handle its result.
-        ctx.wake(self.runner.commit_result.as_ref().map(|_| ctx.now.mono));
+        ctx.request_turn_at(self.runner.commit_result.as_ref().map(|_| ctx.now.mono));
         if let RoutedStage::Backoff { until }
         | RoutedStage::Draining { until }
         | RoutedStage::Failing { until } = self.stage
         {
-            ctx.wake(Some(until));
+            ctx.request_turn_at(Some(until));
         }
-        self.pace_saves(ctx);
+        self.adjust_save_interval(ctx);
     }
 
     /// Whether the feed has finished, after an orderly stop or an error.
@@ -161,19 +172,19 @@ impl RoutedFeed {
 
     /// Whether an error or an orderly stop has ended the polling of the source. Only an operator
     /// can restart it.
-    pub fn has_stopped(&self) -> bool {
+    pub fn has_stopped_polling(&self) -> bool {
         matches!(self.stage, RoutedStage::Failing { .. } | RoutedStage::Ended)
     }
 
     /// Closes the source's connections and frees its buffers, when an ended feed is removed.
-    pub fn release(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.rewind(ctx);
-        self.runner.stop(ctx, Stop::Suspend);
-        self.runner.memory.release(ctx);
+    pub fn release_resources(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.rewind_to_acked(ctx);
+        self.runner.stop_source(ctx, Stop::Suspend);
+        self.runner.memory.release_all_memory(ctx);
     }
 
     pub fn handle_event(&mut self, ctx: &mut Ctx<'_>, event: SourceEvent) {
-        self.run(ctx, |runner, ctx| runner.handle_event(ctx, event));
+        self.run_source_step(ctx, |runner, ctx| runner.handle_event(ctx, event));
     }
 
     pub fn handle_reply(
@@ -189,18 +200,23 @@ impl RoutedFeed {
         self.runner.delivery.handle_reply(ctx, conn, token, reply);
     }
 
-    pub fn handle_probe(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, reply: Result<Reply, Failure>) {
-        self.runner.delivery.handle_probe(ctx, conn, reply);
+    pub fn handle_node_identity_reply(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        reply: Result<Reply, Failure>,
+    ) {
+        self.runner.delivery.handle_node_identity_reply(ctx, conn, reply);
     }
 
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
-        if !self.has_stopped() {
+        if !self.has_stopped_polling() {
             self.runner.delivery.handle_conn_down(ctx, conn, cause);
         }
     }
 
     pub fn handle_oversize_permit(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.memory.handle_permit(ctx, &self.runner.source.input());
+        self.runner.memory.handle_oversize_permit(ctx, &self.runner.source.input());
     }
 
     /// Handles an operator's restart command: the source starts again from its acked position, even
@@ -211,35 +227,39 @@ impl RoutedFeed {
         {
             return;
         }
-        self.runner.rewind(ctx);
-        self.runner.stop(ctx, Stop::Suspend);
-        self.runner.backoff.reset();
-        self.policy.reset();
-        self.runner.report(reason::CONNECTING, String::new(), ctx.now);
-        self.start(ctx);
+        self.runner.rewind_to_acked(ctx);
+        self.runner.stop_source(ctx, Stop::Suspend);
+        self.runner.restart_backoff.reset();
+        self.commit_policy.reset();
+        self.runner.set_condition(reason::CONNECTING, String::new(), ctx.now);
+        self.start_source(ctx);
     }
 
-    pub fn handle_abandon(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
-        match self.command_refusal(ctx) {
-            Some(why) => runner::answer(ctx, command, Err(Refused::Conflict(why.into()))),
-            None => self.runner.abandon(ctx, command, range),
+    pub fn handle_abandon_command(&mut self, ctx: &mut Ctx<'_>, command: u64, range: Abandon) {
+        match self.reason_to_refuse_commands(ctx) {
+            Some(why) => {
+                runner::answer_admin_command(ctx, command, Err(Refused::Conflict(why.into())))
+            }
+            None => self.runner.handle_abandon_command(ctx, command, range),
         }
     }
 
-    pub fn handle_snapshot(&mut self, ctx: &mut Ctx<'_>, order: SnapshotOrder) {
+    pub fn handle_snapshot_command(&mut self, ctx: &mut Ctx<'_>, order: SnapshotOrder) {
         // The request must be saved, which is impossible until the feed has an entry in the state
         // file.
-        let is_new = !self.runner.delivery.has_state_entry();
+        let is_new = !self.runner.delivery.has_state_file_entry();
         let too_early = is_new.then_some("the source has not started yet: wait until it runs");
-        match self.command_refusal(ctx).or(too_early) {
-            Some(why) => runner::answer(ctx, order.number, Err(Refused::Conflict(why.into()))),
-            None => self.runner.snapshot(ctx, order.number, order.request),
+        match self.reason_to_refuse_commands(ctx).or(too_early) {
+            Some(why) => {
+                runner::answer_admin_command(ctx, order.number, Err(Refused::Conflict(why.into())))
+            }
+            None => self.runner.request_table_snapshot(ctx, order.number, order.request),
         }
     }
 
     /// The reason why an operator's command cannot be accepted at the moment, if there is one.
-    fn command_refusal(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
-        match (ctx.draining, self.has_stopped()) {
+    fn reason_to_refuse_commands(&self, ctx: &Ctx<'_>) -> Option<&'static str> {
+        match (ctx.draining, self.has_stopped_polling()) {
             (true, _) => Some("the daemon is stopping"),
             (_, true) => {
                 Some("the source has stopped: first remove the cause that its status names")
@@ -252,23 +272,23 @@ impl RoutedFeed {
     /// save covers, or `None` if the feed has no entry in the file yet.
     pub fn begin_save(&mut self, now: Millis) -> Option<u64> {
         let delivery = &mut self.runner.delivery;
-        self.saved_bytes = delivery.state.counters.bytes;
-        delivery.has_state_entry().then(|| delivery.barrier.begin_save(now))
+        self.acked_bytes_at_last_save = delivery.state.counters.bytes;
+        delivery.has_state_file_entry().then(|| delivery.barrier.begin_save(now))
     }
 
     /// The feed's entry for the state file, if it has one yet.
-    pub fn entry(&mut self) -> Option<RoutedState> {
+    pub fn state_file_entry(&mut self) -> Option<RoutedState> {
         let SourceRunner { delivery, source, .. } = &mut self.runner;
         let entry =
             || RoutedState { delivery: delivery.state.clone(), checkpoint: source.checkpoint() };
-        delivery.has_state_entry().then(entry)
+        delivery.has_state_file_entry().then(entry)
     }
 
     /// The state-file entry with the destination offsets of `exactly_once`. It is saved together
-    /// with [`RoutedFeed::entry`].
-    pub fn offsets(&mut self) -> Option<RoutedState> {
-        self.runner.report_covered_messages();
-        self.runner.delivery.offsets()
+    /// with [`RoutedFeed::state_file_entry`].
+    pub fn begin_offsets_save(&mut self) -> Option<RoutedState> {
+        self.runner.report_checkpointed_messages();
+        self.runner.delivery.begin_offsets_save()
     }
 
     /// Handles the completion of the latest save: its checkpoint is on disk, so the source may
@@ -281,145 +301,147 @@ impl RoutedFeed {
             .iter_mut()
             .for_each(|exactly_once| exactly_once.handle_saved());
         if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
-            self.runner.stages.save.add(took);
+            self.runner.stage_latencies.save.add(took);
             self.runner.source.saved();
         }
-        self.commit(ctx);
+        self.commit_upstream(ctx);
     }
 
     /// Counts a failed save. The commit lane retries the save, whatever the source's mode is.
     pub fn handle_save_error(&mut self, ctx: &Ctx<'_>, error: &SaveError) {
         self.runner.delivery.barrier.end_save(ctx.now.mono, false);
-        self.runner.delivery.count_failure(error.to_string());
+        self.runner.delivery.count_stalling_error(error.to_string());
     }
 
     /// The key of the feed's source, and the time up to which the source's lag includes everything
     /// that was written upstream.
-    pub fn lag_as_of(&self) -> (&SourceKey, Option<Millis>) {
+    pub fn source_key_and_lag_time(&self) -> (&SourceKey, Option<Millis>) {
         (&self.runner.delivery.plan.key, self.runner.source.lag_as_of())
     }
 
-    pub fn snapshot(&self, now: Now) -> RoutedSnapshot {
+    pub fn status_report(&self, now: Now) -> RoutedSnapshot {
         let SourceRunner { source, delivery, .. } = &self.runner;
         let FeedDelivery { plan, producer, barrier, state, .. } = delivery;
         let (unreachable, last_error) = (delivery.connection_error(), delivery.last_error());
-        let (policy, input) = (&self.policy, source.input());
-        let starved_since = self.runner.memory.starved_since;
+        let (policy, input) = (&self.commit_policy, source.input());
+        let starved_since = self.runner.memory.waiting_for_memory_since;
         let health = RoutedHealth {
             plan,
             barrier,
-            policy,
+            commit_policy: policy,
             producer,
-            input,
-            starved_since,
-            down_since: delivery.down_since(),
-            unreachable,
-            possible_repeats: delivery.possible_repeats(now.mono),
+            source_input: input,
+            waiting_for_memory_since: starved_since,
+            destination_down_since: delivery.destination_down_since(),
+            connection_error: unreachable,
+            possible_repeats_reason: delivery.possible_repeats_note(now.mono),
             last_error,
         };
         RoutedSnapshot {
             id: self.id,
             source: plan.key.clone(),
-            condition: health.condition(&self.runner.condition, now),
+            condition: health.current_condition(&self.runner.condition, now),
             status: source.status(now.mono),
             held_by: producer.pinned_by().cloned(),
-            pending_batches: barrier.pending(),
+            pending_batches: barrier.unacked_batches(),
             pending_bytes: producer.pending_bytes() as u64,
             counters: state.counters,
-            stages: self.runner.stages.clone(),
+            stages: self.runner.stage_latencies.clone(),
             outlet: producer.counters(),
             outcomes: producer.outcomes.clone(),
             destinations: producer.destinations(),
             last_error: last_error.into(),
-            failures: barrier.failures(),
+            failures: barrier.failures_since_progress(),
             last_abandon_at: state.last_abandon_at,
             epoch: state.epoch,
         }
     }
 
     /// Runs a step that calls the source, and handles the source's error.
-    fn run(
+    fn run_source_step(
         &mut self,
         ctx: &mut Ctx<'_>,
         step: impl FnOnce(&mut SourceRunner, &mut Ctx<'_>) -> Result<(), SourceError>,
     ) {
         if let Err(error) = step(&mut self.runner, ctx) {
-            self.handle_error(ctx, error);
+            self.handle_source_error(ctx, error);
         }
     }
 
-    fn enter(&mut self, stage: RoutedStage) {
+    fn enter_stage(&mut self, stage: RoutedStage) {
         self.stage = stage;
-        self.runner.is_idle = matches!(stage, RoutedStage::Paused | RoutedStage::Ended);
+        self.runner.is_paused_or_ended = matches!(stage, RoutedStage::Paused | RoutedStage::Ended);
     }
 
     /// Changes the stage if the daemon is stopping, an operator has paused or resumed the source,
     /// or the stage's deadline has passed.
     fn update_stage(&mut self, ctx: &mut Ctx<'_>) {
         match self.stage {
-            RoutedStage::Closing { generation, until } if ctx.lane.reached(generation) => {
+            RoutedStage::Closing { generation, until } if ctx.commit_lane.reached(generation) => {
                 match self.runner.delivery.barrier.is_committing() && ctx.now.mono < until {
-                    true => ctx.wake(Some(until)),
-                    false => self.close(ctx),
+                    true => ctx.request_turn_at(Some(until)),
+                    false => self.finish_orderly_stop(ctx),
                 }
             }
             RoutedStage::Closing { .. } | RoutedStage::Ended => {}
-            RoutedStage::Failing { until } => self.finish_failing(ctx, until),
+            RoutedStage::Failing { until } => self.end_once_delivered(ctx, until),
             RoutedStage::Draining { until } => self.finish_draining(ctx, until),
             _ if ctx.draining => {
                 let until = ctx.now.mono + self.runner.delivery.plan.commit_stop_grace;
-                self.runner.report(reason::DRAINING, String::new(), ctx.now);
-                self.runner.stop(ctx, Stop::Drain);
-                self.enter(RoutedStage::Draining { until });
+                self.runner.set_condition(reason::DRAINING, String::new(), ctx.now);
+                self.runner.stop_source(ctx, Stop::Drain);
+                self.enter_stage(RoutedStage::Draining { until });
                 self.finish_draining(ctx, until);
             }
             RoutedStage::Paused if ctx.paused => {}
             _ if ctx.paused => self.pause(ctx),
             RoutedStage::Backoff { until } if ctx.now.mono < until => {}
-            RoutedStage::Backoff { .. } | RoutedStage::Paused => self.start(ctx),
+            RoutedStage::Backoff { .. } | RoutedStage::Paused => self.start_source(ctx),
             RoutedStage::Running => {}
         }
     }
 
-    fn start(&mut self, ctx: &mut Ctx<'_>) {
-        self.enter(RoutedStage::Running);
-        self.run(ctx, |runner, ctx| runner.call(ctx, |source, cx| source.start(cx)));
+    fn start_source(&mut self, ctx: &mut Ctx<'_>) {
+        self.enter_stage(RoutedStage::Running);
+        self.run_source_step(ctx, |runner, ctx| {
+            runner.call_source(ctx, |source, cx| source.start(cx))
+        });
     }
 
-    fn send(&mut self, ctx: &mut Ctx<'_>) {
+    fn send_due_requests(&mut self, ctx: &mut Ctx<'_>) {
         let may_send = match self.stage {
             RoutedStage::Paused | RoutedStage::Closing { .. } => false,
             RoutedStage::Failing { .. } => !ctx.paused,
             _ => true,
         };
-        self.runner.delivery.send(ctx, may_send);
+        self.runner.delivery.send_due_requests(ctx, may_send);
     }
 
     /// Lets the source commit the saved checkpoint upstream. If the commit fails, the
     /// [`CommitPolicy`] decides between a retry and a stop.
-    fn commit(&mut self, ctx: &mut Ctx<'_>) {
-        self.handle_committed(ctx);
-        if self.policy.may_commit(ctx.now.mono)
+    fn commit_upstream(&mut self, ctx: &mut Ctx<'_>) {
+        self.handle_commit_result(ctx);
+        if self.commit_policy.may_commit(ctx.now.mono)
             && let Some(durable) = self.runner.delivery.barrier.begin_commit()
         {
-            self.policy.set_mode(self.runner.source.mode());
-            self.runner.call(ctx, |source, cx| source.commit(cx, durable));
-            self.handle_committed(ctx);
+            self.commit_policy.set_mode(self.runner.source.mode());
+            self.runner.call_source(ctx, |source, cx| source.commit(cx, durable));
+            self.handle_commit_result(ctx);
         }
-        ctx.wake(self.policy.retry_at().filter(|at| *at > ctx.now.mono));
+        ctx.request_turn_at(self.commit_policy.commit_retry_at().filter(|at| *at > ctx.now.mono));
     }
 
-    fn handle_committed(&mut self, ctx: &mut Ctx<'_>) {
+    fn handle_commit_result(&mut self, ctx: &mut Ctx<'_>) {
         match self.runner.commit_result.take() {
             None => {}
-            Some(Ok(())) => self.policy.reset(),
+            Some(Ok(())) => self.commit_policy.reset(),
             Some(Err(error))
-                if self.policy.handle_failure(ctx.now.mono, error.clone(), ctx.rng) =>
+                if self.commit_policy.handle_failure(ctx.now.mono, error.clone(), ctx.rng) =>
             {
                 self.runner.delivery.count_error(error);
             }
             Some(Err(error)) => {
-                self.handle_error(ctx, SourceError::Fatal(reason::COMMIT_FAILED, error));
+                self.handle_source_error(ctx, SourceError::Fatal(reason::COMMIT_FAILED, error));
             }
         }
     }
@@ -427,19 +449,19 @@ impl RoutedFeed {
     /// Saves less often while the source works through a backlog. It does so only while the unsaved
     /// and the pending bytes together stay below `max_in_flight_batches` full batches, which limits
     /// how much is sent again if the daemon is killed.
-    fn pace_saves(&self, ctx: &mut Ctx<'_>) {
+    fn adjust_save_interval(&self, ctx: &mut Ctx<'_>) {
         let FeedDelivery { plan, producer, state, .. } = &self.runner.delivery;
-        let unsaved = state.counters.bytes.saturating_sub(self.saved_bytes);
+        let unsaved = state.counters.bytes.saturating_sub(self.acked_bytes_at_last_save);
         let may_wait = unsaved + (producer.pending_bytes() as u64) < plan.window_bytes()
             && self.runner.condition.status == Status::Running;
-        let lingers = if may_wait { LINGERS_PER_SAVE } else { 0 };
-        ctx.lane.set_interval(self.runner.extra_linger() * lingers);
+        let lingers = if may_wait { SAVE_INTERVAL_LINGER_FACTOR } else { 0 };
+        ctx.commit_lane.set_interval(self.runner.extra_linger() * lingers);
     }
 
     #[cold]
-    fn handle_error(&mut self, ctx: &mut Ctx<'_>, error: SourceError) {
+    fn handle_source_error(&mut self, ctx: &mut Ctx<'_>, error: SourceError) {
         let has_ended_or_closes =
-            self.has_stopped() || matches!(self.stage, RoutedStage::Closing { .. });
+            self.has_stopped_polling() || matches!(self.stage, RoutedStage::Closing { .. });
         let runner = &mut self.runner;
         let is_bad_message = matches!(error, SourceError::BadMessage(..));
         match error {
@@ -447,39 +469,39 @@ impl RoutedFeed {
             // would start it again.
             _ if has_ended_or_closes => {}
             SourceError::Retry(reason, detail) => {
-                runner.delivery.count_failure(detail.clone());
-                runner.report(reason, detail, ctx.now);
-                runner.stop(ctx, Stop::Suspend);
-                let until = ctx.now.mono + runner.backoff.failed(ctx.rng);
-                self.enter(RoutedStage::Backoff { until });
+                runner.delivery.count_stalling_error(detail.clone());
+                runner.set_condition(reason, detail, ctx.now);
+                runner.stop_source(ctx, Stop::Suspend);
+                let until = ctx.now.mono + runner.restart_backoff.failed(ctx.rng);
+                self.enter_stage(RoutedStage::Backoff { until });
             }
             SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail) => {
                 runner.delivery.count_error(detail.clone());
                 runner.condition = condition(reason, detail, ctx.now);
-                runner.stop(ctx, Stop::Fail);
+                runner.stop_source(ctx, Stop::Fail);
                 if !is_bad_message {
-                    return self.end(ctx);
+                    return self.end_after_error(ctx);
                 }
                 // Deliver and save the batches before the bad message first. Otherwise every
                 // restart would repeat those that were partly sent.
-                runner.delivery.save(ctx);
+                runner.delivery.request_save(ctx);
                 let until = ctx.now.mono + runner.delivery.plan.commit_stop_grace;
-                self.enter(RoutedStage::Failing { until });
-                self.finish_failing(ctx, until);
+                self.enter_stage(RoutedStage::Failing { until });
+                self.end_once_delivered(ctx, until);
             }
         }
     }
 
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.report(reason::PAUSED, String::new(), ctx.now);
-        self.runner.stop(ctx, Stop::Suspend);
+        self.runner.set_condition(reason::PAUSED, String::new(), ctx.now);
+        self.runner.stop_source(ctx, Stop::Suspend);
         // Only one feed of the daemon can hold the oversize permit. A paused feed must not keep it,
         // so it drops the oversized message and reads it again later.
-        if self.runner.memory.holds_permit() {
-            self.runner.rewind(ctx);
-            self.runner.memory.release(ctx);
+        if self.runner.memory.holds_oversize_permit() {
+            self.runner.rewind_to_acked(ctx);
+            self.runner.memory.release_all_memory(ctx);
         }
-        self.enter(RoutedStage::Paused);
+        self.enter_stage(RoutedStage::Paused);
     }
 
     /// Finishes the partly sent batches during a drain. Sends start only in the first half of the
@@ -489,7 +511,7 @@ impl RoutedFeed {
         let now = ctx.now.mono;
         let send_until = if ctx.paused { now } else { now + until.since(now) / 2 };
         self.runner.delivery.producer.drain(send_until);
-        self.send(ctx);
+        self.send_due_requests(ctx);
         self.runner.delivery.producer.outstanding() > 0
     }
 
@@ -497,10 +519,10 @@ impl RoutedFeed {
         if self.send_while_draining(ctx, until) && ctx.now.mono < until {
             return;
         }
-        self.runner.pass_acked_batches(ctx);
+        self.runner.advance_ack_barrier(ctx);
         let delivery = &mut self.runner.delivery;
-        if !delivery.has_state_entry() {
-            return self.close(ctx);
+        if !delivery.has_state_file_entry() {
+            return self.finish_orderly_stop(ctx);
         }
         if delivery.producer.is_half_done() && delivery.producer.exactly_once.is_none() {
             let text =
@@ -508,36 +530,36 @@ impl RoutedFeed {
             delivery.log(ctx, true, text.to_owned());
         }
         delivery.state.clean_stop = delivery.producer.is_empty();
-        let generation = delivery.save_now(ctx);
-        self.enter(RoutedStage::Closing { generation, until });
+        let generation = delivery.request_immediate_save(ctx);
+        self.enter_stage(RoutedStage::Closing { generation, until });
     }
 
-    fn close(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.stop(ctx, Stop::Close);
-        self.runner.memory.release(ctx);
-        self.runner.report(reason::DRAINED, String::new(), ctx.now);
-        self.enter(RoutedStage::Ended);
+    fn finish_orderly_stop(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.stop_source(ctx, Stop::Close);
+        self.runner.memory.release_all_memory(ctx);
+        self.runner.set_condition(reason::DRAINED, String::new(), ctx.now);
+        self.enter_stage(RoutedStage::Ended);
     }
 
-    fn finish_failing(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
-        self.runner.pass_acked_batches(ctx);
+    fn end_once_delivered(&mut self, ctx: &mut Ctx<'_>, until: Millis) {
+        self.runner.advance_ack_barrier(ctx);
         let is_waiting = match (ctx.draining, ctx.paused) {
             (true, _) => self.send_while_draining(ctx, until),
             (false, true) => self.runner.delivery.producer.outstanding() > 0,
             (false, false) => !self.runner.delivery.producer.is_empty(),
         };
         if !is_waiting || ctx.now.mono >= until {
-            self.end(ctx);
+            self.end_after_error(ctx);
         }
     }
 
     /// Ends the feed after an error, and frees its buffers for other feeds.
-    fn end(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner.rewind(ctx);
-        self.runner.memory.release(ctx);
-        self.enter(RoutedStage::Ended);
-        if self.runner.delivery.has_state_entry() {
-            self.runner.delivery.save(ctx);
+    fn end_after_error(&mut self, ctx: &mut Ctx<'_>) {
+        self.runner.rewind_to_acked(ctx);
+        self.runner.memory.release_all_memory(ctx);
+        self.enter_stage(RoutedStage::Ended);
+        if self.runner.delivery.has_state_file_entry() {
+            self.runner.delivery.request_save(ctx);
         }
     }
 }

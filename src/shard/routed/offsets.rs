@@ -9,25 +9,36 @@ use crate::fanout::producer::exactly_once::ReadBackOffsets;
 use crate::ingest::source::CheckpointFormat;
 use crate::statefile::routed::{DeliveryState, OFFSETS_KIND, RoutedState};
 
-const FORMAT: CheckpointFormat = CheckpointFormat { kind: OFFSETS_KIND, version: 1 };
+const OFFSETS_CHECKPOINT_FORMAT: CheckpointFormat =
+    CheckpointFormat { kind: OFFSETS_KIND, version: 1 };
 
 /// Encodes the offsets as an entry that belongs to the source's entry `owner`. `scope` is the value
 /// of the plan's `exactly_once`, which identifies the settings that the offsets are valid for.
-pub(super) fn encode(scope: u64, offsets: &ReadBackOffsets, owner: &DeliveryState) -> RoutedState {
+pub(super) fn encode_offsets_entry(
+    scope: u64,
+    offsets: &ReadBackOffsets,
+    owner: &DeliveryState,
+) -> RoutedState {
     let DeliveryState { epoch, sequence, clean_stop, .. } = *owner;
     let partitions: usize = offsets.starts.values().map(|starts| starts.len()).sum();
     RoutedState {
         delivery: DeliveryState { epoch, sequence, clean_stop, ..DeliveryState::default() },
-        checkpoint: FORMAT
+        checkpoint: OFFSETS_CHECKPOINT_FORMAT
             .encode(&(scope, offsets), format!("partitions to read back: {partitions}")),
     }
 }
 
 /// Decodes the scope and the offsets. Returns `None` if `entry` is unreadable, or was not saved
 /// together with the source's entry `owner`.
-pub(super) fn decode(entry: &RoutedState, owner: &DeliveryState) -> Option<(u64, ReadBackOffsets)> {
+pub(super) fn decode_offsets_entry(
+    entry: &RoutedState,
+    owner: &DeliveryState,
+) -> Option<(u64, ReadBackOffsets)> {
     let version = |state: &DeliveryState| (state.epoch, state.sequence);
-    FORMAT.decode(&entry.checkpoint).ok().filter(|_| version(&entry.delivery) == version(owner))
+    OFFSETS_CHECKPOINT_FORMAT
+        .decode(&entry.checkpoint)
+        .ok()
+        .filter(|_| version(&entry.delivery) == version(owner))
 }
 
 #[cfg(test)]
@@ -51,12 +62,12 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen_and_offsets_of_another_save_are_ignored() {
-        let entry = encode(1, &offsets(), &owner(2, 9));
+        let entry = encode_offsets_entry(1, &offsets(), &owner(2, 9));
         let Checkpoint::Opaque(saved) = &entry.checkpoint else { panic!("{entry:?}") };
         assert_eq!((&*saved.kind, saved.version, &*saved.bytes), ("exactly_once", 1, GOLDEN));
-        assert_eq!(decode(&entry, &owner(2, 9)), Some((1, offsets())));
-        assert_eq!(decode(&entry, &owner(2, 10)), None);
-        assert_eq!(decode(&entry, &owner(3, 9)), None);
+        assert_eq!(decode_offsets_entry(&entry, &owner(2, 9)), Some((1, offsets())));
+        assert_eq!(decode_offsets_entry(&entry, &owner(2, 10)), None);
+        assert_eq!(decode_offsets_entry(&entry, &owner(3, 9)), None);
     }
 
     #[test]
@@ -64,7 +75,7 @@ mod tests {
         let (source, feeds, captures) = ("shop".into(), Vec::new(), Vec::new());
         let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
         let unit = Unit::of_source(&state.source);
-        let file = Some(StateFile::new(state, [encode(1, &offsets(), &owner(0, 1))]));
+        let file = Some(StateFile::new(state, [encode_offsets_entry(1, &offsets(), &owner(0, 1))]));
         let record = Record { file, ..Record::default() };
         assert_eq!(Record::decode(&unit, &record.encode()), Ok(record));
     }

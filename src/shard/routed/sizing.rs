@@ -17,26 +17,26 @@ use crate::time::Now;
 
 /// The most connections to use on a short path. More of them help only on a long path, where TCP's
 /// window limits each one.
-const NEARBY_CONNECTIONS: usize = 4;
+const MAX_SHORT_PATH_CONNECTIONS: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct SendSizer {
     /// The size of a full batch, in bytes.
-    batch_bytes: u64,
+    max_batch_bytes: u64,
     /// The size of the largest send that the configuration allows, in bytes.
     max_send_bytes: u64,
-    size: SendSize,
+    adaptive_send_size: SendSize,
     /// Whether the latest send failed in a way that its size may have caused. Sends are then split
     /// into parts of at most two batches.
-    has_failed: bool,
-    outstanding: BTreeMap<QueueId, TimedSend>,
+    last_send_may_be_too_large: bool,
+    outstanding_sends: BTreeMap<QueueId, TimedSend>,
 }
 
 #[derive(Debug)]
 struct TimedSend {
-    at: Now,
+    sent_at: Now,
     bytes: u64,
-    is_probe: bool,
+    measures_base_delay: bool,
 }
 
 impl SendSizer {
@@ -44,61 +44,78 @@ impl SendSizer {
         let (batch_bytes, max_send_bytes) =
             (plan.max_batch_bytes.into(), plan.max_send_bytes.into());
         SendSizer {
-            batch_bytes,
+            max_batch_bytes: batch_bytes,
             max_send_bytes,
-            size: SendSize::default(),
-            has_failed: false,
-            outstanding: BTreeMap::new(),
+            adaptive_send_size: SendSize::default(),
+            last_send_may_be_too_large: false,
+            outstanding_sends: BTreeMap::new(),
         }
     }
 
     /// The size limits for the next send, when pacing allows it `allowance` bytes. A batch above
     /// the allowance is split only if the path is full, because there it would add to the queueing
     /// delay.
-    pub fn bounds(&self, allowance: u64, is_path_full: bool) -> SendBounds {
-        let merged = self.size.bytes().max(self.batch_bytes).min(self.max_send_bytes);
-        let split = match self.max_send_bytes > self.batch_bytes {
-            true if self.size.wants_probe() && !is_path_full => SMALL as usize,
-            true if self.has_failed => 2 * self.batch_bytes as usize,
+    pub fn next_send_bounds(&self, allowance: u64, is_path_full: bool) -> SendBounds {
+        let merged =
+            self.adaptive_send_size.bytes().max(self.max_batch_bytes).min(self.max_send_bytes);
+        let split = match self.max_send_bytes > self.max_batch_bytes {
+            true if self.adaptive_send_size.wants_probe() && !is_path_full => SMALL as usize,
+            true if self.last_send_may_be_too_large => 2 * self.max_batch_bytes as usize,
             _ => usize::MAX,
         };
         SendBounds {
-            merged: merged.min(allowance) as usize,
-            split: if is_path_full { split.min(allowance as usize) } else { split },
-            window_factor: (merged / self.batch_bytes.max(1)).max(1) as usize,
+            max_merged_bytes: merged.min(allowance) as usize,
+            split_above_bytes: if is_path_full { split.min(allowance as usize) } else { split },
+            send_window_multiplier: (merged / self.max_batch_bytes.max(1)).max(1) as usize,
         }
     }
 
-    pub fn outstanding(&self) -> usize {
-        self.outstanding.len()
+    pub fn outstanding_sends(&self) -> usize {
+        self.outstanding_sends.len()
     }
 
     /// The number of connections over which the outstanding sends should be spread.
-    pub fn connections(&self) -> usize {
-        let fills_long_path = self.size.delay().is_some_and(|delay| delay >= LONG_PATH)
-            && self.outstanding.values().any(|sent| sent.bytes > SMALL);
-        self.outstanding.len().min(if fills_long_path { usize::MAX } else { NEARBY_CONNECTIONS })
+    pub fn wanted_connection_count(&self) -> usize {
+        let fills_long_path =
+            self.adaptive_send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
+                && self.outstanding_sends.values().any(|sent| sent.bytes > SMALL);
+        self.outstanding_sends.len().min(if fills_long_path {
+            usize::MAX
+        } else {
+            MAX_SHORT_PATH_CONNECTIONS
+        })
     }
 
-    pub fn handle_send(&mut self, now: Now, queue: QueueId, bytes: usize, is_path_full: bool) {
-        let is_probe = self.size.wants_probe() && !is_path_full;
-        self.outstanding.insert(queue, TimedSend { at: now, bytes: bytes as u64, is_probe });
+    pub fn record_send_start(
+        &mut self,
+        now: Now,
+        queue: QueueId,
+        bytes: usize,
+        is_path_full: bool,
+    ) {
+        let is_probe = self.adaptive_send_size.wants_probe() && !is_path_full;
+        self.outstanding_sends.insert(
+            queue,
+            TimedSend { sent_at: now, bytes: bytes as u64, measures_base_delay: is_probe },
+        );
     }
 
     pub fn handle_reply(&mut self, now: Now, queue: QueueId, failure: Option<&Failure>) {
-        let Some(TimedSend { at, bytes, is_probe }) = self.outstanding.remove(&queue) else {
+        let Some(TimedSend { sent_at: at, bytes, measures_base_delay: is_probe }) =
+            self.outstanding_sends.remove(&queue)
+        else {
             return;
         };
         match failure {
-            None => self.size.handle_reply(bytes, now.since(at), is_probe),
-            Some(Failure::TimedOut) => self.size.restart(),
+            None => self.adaptive_send_size.handle_reply(bytes, now.since(at), is_probe),
+            Some(Failure::TimedOut) => self.adaptive_send_size.restart(),
             Some(&Failure::Refused(code)) if ServerError { code }.is_too_large() => {
-                self.size.handle_too_large(bytes);
+                self.adaptive_send_size.handle_too_large(bytes);
             }
             // Other failures leave the send size unchanged. After a connection reset, the same size
             // must be tried again to find out whether it exceeds the server's frame limit.
             Some(_) => return,
         }
-        self.has_failed = failure.is_some();
+        self.last_send_may_be_too_large = failure.is_some();
     }
 }

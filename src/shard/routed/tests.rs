@@ -46,7 +46,7 @@ impl RoutedFeed {
     }
 
     pub fn holds_permit(&self) -> bool {
-        self.runner.memory.holds_permit()
+        self.runner.memory.holds_oversize_permit()
     }
 
     pub fn extra_linger(&self) -> Duration {
@@ -164,14 +164,14 @@ impl Shard {
         let (id, plan) = (FeedId(0), DeliveryPlan::of(&plan.captures[0]));
         let (commits, cancelled) = Default::default();
         let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
-        let spec = RoutedSpec {
+        let spec = RoutedFeedSpec {
             id,
             plan,
             source,
-            saved: None,
-            offsets: None,
-            carried: Vec::new(),
-            generation: 0,
+            saved_delivery_state: None,
+            saved_exactly_once_offsets: None,
+            entries_of_earlier_configs: Vec::new(),
+            state_file_generation: 0,
         };
         let pipeline = Pipeline::new(PipelineConfig { shard: 0, buffer_limit: 64 << 20, seed: 7 });
         let inputs = vec![Input::AddRouted(Box::new(spec))];
@@ -223,7 +223,8 @@ impl Shard {
     }
 
     fn condition(&self) -> (Status, &'static str) {
-        let Condition { status, reason, .. } = self.pipeline.routed(self.now).remove(0).condition;
+        let Condition { status, reason, .. } =
+            self.pipeline.routed_status_reports(self.now).remove(0).condition;
         (status, reason)
     }
 }
@@ -288,7 +289,10 @@ fn an_opaque_source_stops_at_its_first_failed_commit_until_it_is_restarted() {
     shard.run_until(600);
     assert_eq!(shard.source().commits.len(), 1);
     assert_eq!(shard.condition(), (Status::Error, "commit_failed"));
-    assert_eq!(shard.pipeline.routed(shard.now)[0].condition.detail, "upstream refuses");
+    assert_eq!(
+        shard.pipeline.routed_status_reports(shard.now)[0].condition.detail,
+        "upstream refuses"
+    );
     shard.source().fails = false;
     shard.inputs.push(Input::Restart { source: "test".into() });
     shard.run_until(601);

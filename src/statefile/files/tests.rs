@@ -5,7 +5,9 @@ use proptest::test_runner::RngSeed;
 use twox_hash::{XxHash3_64, XxHash3_128};
 
 use super::super::archive::{BodyV6, BodyV7};
-use super::super::format::{BLOCK, Fault, HEADER_LEN, LATEST, decode, decode_up_to};
+use super::super::format::{
+    BLOCK, Fault, HEADER_LEN, LATEST_VERSION, decode, decode_up_to_version,
+};
 use super::super::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use super::super::routed::DeliveryCounters;
 use super::super::samples::{any_state, full_state};
@@ -40,13 +42,13 @@ fn entry(kind: &str, sequence: u64) -> OpaqueState {
 fn full_file() -> StateFile {
     StateFile {
         state: full_state(),
-        opaque: vec![entry("random", 3), entry("file", 4)],
+        opaque_entries: vec![entry("random", 3), entry("file", 4)],
         snapshots: Vec::new(),
     }
 }
 
 fn body(file: &StateFile) -> Vec<u8> {
-    let body = BodyV6::new(&file.state, &file.opaque);
+    let body = BodyV6::new(&file.state, &file.opaque_entries);
     rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap().to_vec()
 }
 
@@ -90,10 +92,10 @@ proptest! {
 
     #[test]
     fn every_field_survives(state in any_state(), opaque in any_entries()) {
-        let file = StateFile { state, opaque, snapshots: Vec::new() };
+        let file = StateFile { state, opaque_entries: opaque, snapshots: Vec::new() };
         let image = file.encode();
-        prop_assert_eq!(image[8], if file.opaque.is_empty() { 5 } else { 6 });
-        prop_assert_eq!(decode_up_to(LATEST, &image, "x").unwrap(), file);
+        prop_assert_eq!(image[8], if file.opaque_entries.is_empty() { 5 } else { 6 });
+        prop_assert_eq!(decode_up_to_version(LATEST_VERSION, &image, "x").unwrap(), file);
     }
 
     #[test]
@@ -101,8 +103,9 @@ proptest! {
         let mut body = body(&full_file());
         let at = body.len() - back;
         body[at] = to;
-        if let Ok(file) = decode_up_to(LATEST, &sealed(&body), "x") {
-            prop_assert_eq!(decode_up_to(LATEST, &file.encode(), "x").unwrap(), file);
+        if let Ok(file) = decode_up_to_version(LATEST_VERSION, &sealed(&body), "x") {
+            let decoded = decode_up_to_version(LATEST_VERSION, &file.encode(), "x");
+            prop_assert_eq!(decoded.unwrap(), file);
         }
     }
 }
@@ -110,7 +113,7 @@ proptest! {
 #[test]
 fn version_6_files_stay_readable_and_writable() {
     assert!(full_file().encode() == GOLDEN, "the bytes of version 6 changed: that needs a 7");
-    assert_eq!(decode_up_to(LATEST, GOLDEN, NAME).unwrap(), full_file());
+    assert_eq!(decode_up_to_version(LATEST_VERSION, GOLDEN, NAME).unwrap(), full_file());
 }
 
 #[test]
@@ -144,18 +147,19 @@ fn invalid_entries_are_refused() {
     ];
     for (expected, change) in changes {
         let mut file = full_file();
-        change(&mut file.opaque);
-        let fault = decode_up_to(LATEST, &sealed(&body(&file)), NAME).unwrap_err().fault;
+        change(&mut file.opaque_entries);
+        let fault =
+            decode_up_to_version(LATEST_VERSION, &sealed(&body(&file)), NAME).unwrap_err().fault;
         assert!(fault.to_string().contains(expected), "{fault}");
     }
     let mut largest = full_file();
-    largest.opaque[0].checkpoint.bytes = vec![7; 1 << 20];
-    assert_eq!(decode_up_to(LATEST, &largest.encode(), NAME).unwrap(), largest);
+    largest.opaque_entries[0].checkpoint.bytes = vec![7; 1 << 20];
+    assert_eq!(decode_up_to_version(LATEST_VERSION, &largest.encode(), NAME).unwrap(), largest);
 }
 
 #[test]
 fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
-    let mut other = StateFile { opaque: vec![entry("random", 9)], ..full_file() };
+    let mut other = StateFile { opaque_entries: vec![entry("random", 9)], ..full_file() };
     other.state.shard = 1;
     let mut files = StateFiles::default();
     files.add("orders", 1, "orders.1.state".into(), Ok(&other.encode()));
@@ -166,7 +170,8 @@ fn the_newest_entry_of_each_kind_wins_and_a_rewrite_keeps_all() {
     assert!(files.newest_opaque("audit").is_empty());
 
     let state = SourceState { feeds: Vec::new(), ..full_state() };
-    let rewritten = decode_up_to(LATEST, &files.of("orders").rewrite(&state), NAME).unwrap();
+    let rewritten =
+        decode_up_to_version(LATEST_VERSION, &files.of("orders").rewrite(&state), NAME).unwrap();
     assert_eq!(rewritten, StateFile { state, ..full_file() });
 }
 
@@ -199,8 +204,8 @@ fn file_with_snapshots() -> StateFile {
 fn version_7_files_stay_readable_and_writable() {
     let file = file_with_snapshots();
     assert!(file.encode() == GOLDEN_V7, "the bytes of version 7 changed: that needs an 8");
-    assert_eq!(decode_up_to(LATEST, GOLDEN_V7, NAME).unwrap(), file);
-    let refused = decode_up_to(6, GOLDEN_V7, NAME).unwrap_err().fault;
+    assert_eq!(decode_up_to_version(LATEST_VERSION, GOLDEN_V7, NAME).unwrap(), file);
+    let refused = decode_up_to_version(6, GOLDEN_V7, NAME).unwrap_err().fault;
     assert_eq!(refused, Fault::NewerVersion { seen: 7, known: 6 });
 }
 
@@ -229,9 +234,13 @@ fn invalid_snapshots_are_refused() {
     for change in changes {
         let mut file = file_with_snapshots();
         change(&mut file.snapshots);
-        let body = BodyV7::new(BodyV6::new(&file.state, &file.opaque), &file.snapshots);
-        let image = format::seal(LATEST, 1, &rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap());
-        let fault = decode_up_to(LATEST, &image, NAME).unwrap_err().fault;
+        let body = BodyV7::new(BodyV6::new(&file.state, &file.opaque_entries), &file.snapshots);
+        let image = format::add_header_and_padding(
+            LATEST_VERSION,
+            1,
+            &rkyv::to_bytes::<rkyv::rancor::Error>(&body).unwrap(),
+        );
+        let fault = decode_up_to_version(LATEST_VERSION, &image, NAME).unwrap_err().fault;
         assert!(matches!(fault, Fault::Inconsistent { .. }), "{fault}");
     }
 }

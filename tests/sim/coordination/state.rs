@@ -65,7 +65,7 @@ impl Position {
             let (sequence, needed) = (entry.sequence, entry.downstream_created_at);
             return Position { sequence, needed, is_clean: entry.clean_stop };
         }
-        let entry = record.file.as_ref().and_then(|file| file.opaque.first());
+        let entry = record.file.as_ref().and_then(|file| file.opaque_entries.first());
         entry.map_or(Position::default(), |entry| {
             let DeliveryState { sequence, clean_stop, .. } = entry.delivery;
             Position { sequence, needed: sequence, is_clean: clean_stop }

@@ -252,7 +252,7 @@ impl ExactlyOnce {
     ) -> Option<ProducerRequest> {
         self.release(cx);
         match self.poll_send(cx) {
-            Some(send) => Some(ProducerRequest::of_send(send, cx.destinations)),
+            Some(send) => Some(ProducerRequest::from_send(send, cx.destinations)),
             None if cx.queues.is_draining() => None,
             None => self.poll_read(cx, tokens),
         }
@@ -274,7 +274,7 @@ impl ExactlyOnce {
             }
         };
         let Some(Asked { partition, .. }) = self.asked.remove(&dest) else { return false };
-        tokens.release(dest);
+        tokens.release_request_token(dest);
         let record = cx.destinations.at_mut(dest);
         if let Some(failure) = reply.as_ref().err().filter(|it| it.counts()) {
             let right = if partition.is_some() { Right::Poll } else { Right::ReadTopic };
@@ -324,7 +324,7 @@ impl ExactlyOnce {
             };
             if is_done {
                 topic.release();
-                cx.destinations.at_mut(*dest).is_held = false;
+                cx.destinations.at_mut(*dest).is_held_by_exactly_once = false;
                 cx.queues.refresh(cx.now, cx.destinations, *dest);
             }
             !is_done
@@ -341,18 +341,18 @@ impl ExactlyOnce {
             let topic = self.topics.entry(key).or_default();
             topic.dest.get_or_insert_with(|| (send.dest, record.topic.clone()));
             if !topic.is_ready(id) {
-                (topic.wanted, record.is_held) = (Some((id, queue)), true);
+                (topic.wanted, record.is_held_by_exactly_once) = (Some((id, queue)), true);
                 self.waiting.insert(send.dest, key);
-                cx.queues.take_back(cx.now, cx.destinations, queue, &[]);
+                cx.queues.requeue_undelivered(cx.now, cx.destinations, queue, &[]);
                 continue;
             }
-            let parts = cx.queues.parts(queue);
+            let parts = cx.queues.outstanding_batch_counts(queue);
             let found =
                 topic.has_found().then(|| topic.take_found(&mut self.shared, &send, &parts));
             if let Some(found) = found.filter(|found| found.contains(&true)) {
                 self.skipped += found.iter().filter(|is_found| **is_found).count() as u64;
                 self.quiet_periods = 0;
-                cx.queues.take_back(cx.now, cx.destinations, queue, &found);
+                cx.queues.requeue_undelivered(cx.now, cx.destinations, queue, &found);
                 continue;
             }
             let partition = topic.partitions.get_mut(&id)?;
@@ -376,7 +376,8 @@ impl ExactlyOnce {
             let topic = self.topics.get_mut(key)?;
             let is_single = topic.polls_singly();
             // A topic without facts is being looked up, with the same token.
-            let is_free = cx.destinations.at(dest).facts.is_some() && !tokens.is_outstanding(dest);
+            let is_free =
+                cx.destinations.at(dest).facts.is_some() && !tokens.has_outstanding_request(dest);
             if !is_free || cx.now < topic.due_at(self.shared.settle) || is_single && has_single {
                 continue;
             }
@@ -385,7 +386,7 @@ impl ExactlyOnce {
             let own = partition.and_then(|id| topic.partitions.get(&id)?.queue);
             let queue = own.or(topic.wanted.map(|(_, queue)| queue));
             self.asked.insert(dest, Asked { partition, queue, is_single });
-            tokens.claim(dest);
+            tokens.reserve_request_token(dest);
             // A reply above the limit closes its connection.
             let suspect = partition.is_some() || cx.destinations.at(dest).is_suspect();
             return Some(ProducerRequest { token: Token::Ensure(dest), request, suspect });

@@ -114,7 +114,8 @@ impl World {
 
     fn close(&mut self, events: &[(&'static str, u128)]) {
         let mut batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
-        let route = batch.bind("public", "t", &[("topic", false), ("stream", false)]).unwrap();
+        let route =
+            batch.bind_table_route("public", "t", &[("topic", false), ("stream", false)]).unwrap();
         for (topic, number) in events {
             let Ok(()) = batch.append(&route, Event(topic, *number));
         }

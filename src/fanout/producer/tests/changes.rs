@@ -34,7 +34,7 @@ fn merged_and_single_groups_are_split_until_the_destination_takes_them() {
         assert_eq!(world.ids("s/a"), Vec::from_iter(1..=800));
         let producer = &world.producer;
         assert_eq!((producer.complete(), producer.pending_bytes()), (producer.batches(), 0));
-        assert!(producer.send_limit(world.now).is_some());
+        assert!(producer.describe_send_limit(world.now).is_some());
         assert_eq!(world.told().matches("sends are limited to").count(), 1);
     }
 }
@@ -48,10 +48,13 @@ fn a_message_above_the_limit_is_named_and_holds_only_what_follows_it() {
     world.producer.close(world.now);
     run_limited(&mut world, 100_000);
     assert_eq!((world.ids("s/a"), world.producer.complete()), (vec![1], 0));
-    let named = world.producer.refused_message().expect("a message");
+    let named = world.producer.describe_refused_message().expect("a message");
     assert!(named.contains("id 2 for partition 0 of s/a"), "{named}");
     world.later(1);
-    assert_eq!((world.ids("s/a"), world.producer.refused_message()), (vec![1, 2, 3], None));
+    assert_eq!(
+        (world.ids("s/a"), world.producer.describe_refused_message()),
+        (vec![1, 2, 3], None)
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn avro_of(schema: &str) -> PayloadEncoding {
 /// The bytes in hexadecimal.
 fn encoded(encoding: &PayloadEncoding, payload: &[u8]) -> Result<String, String> {
     let mut out = Vec::new();
-    encode(encoding, payload, ORIGIN_US, &mut out).map_err(|error| error.to_string())?;
+    encode_payload(encoding, payload, ORIGIN_US, &mut out).map_err(|error| error.to_string())?;
     Ok(out.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -91,7 +91,7 @@ proptest! {
     ) {
         let json = format!("[{items}null]");
         let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
-        prop_assert_eq!(value(&compact(&json).unwrap()), value(&json));
+        prop_assert_eq!(value(&compact_json(&json).unwrap()), value(&json));
     }
 
     #[test]

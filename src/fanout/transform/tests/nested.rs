@@ -1,6 +1,6 @@
 //! Paths in the field transforms, and payloads that they cannot read.
 
-use super::super::scan::MAX_ARRAYS;
+use super::super::scan::MAX_NESTED_ARRAYS;
 use super::*;
 
 const DELETE: &str = "delete_fields.paths = [\"c.email\", [\"a.b\", \"x\"]]";
@@ -10,7 +10,7 @@ fn refusal(rig: &Rig, payload: &[u8]) -> Option<ScanError> {
     let message = Bytes(2, payload);
     let Ok(mut it) =
         TransformedMessage::new(&rig.route, message, &mut TransformBuffers::default(), |_, _| {});
-    let cause = it.decisions.refused?.cause;
+    let cause = it.decisions.unreadable_and_refused?.cause;
     assert_eq!(SourceMessage::payload(&&mut it), Some(&b"null"[..]));
     Some(cause)
 }
@@ -77,7 +77,9 @@ fn a_payload_in_which_the_field_could_hide_is_refused() {
         assert!(refusal(&fields, payload).is_some() && refusal(&paths, payload).is_some());
     }
     assert_eq!(refusal(&paths, b"{\"c\":{\"\xe9\":0,\"email\":1}}"), Some(ScanError::BadKey));
-    for (arrays, cause) in [(MAX_ARRAYS, None), (MAX_ARRAYS + 1, Some(ScanError::TooManyArrays))] {
+    for (arrays, cause) in
+        [(MAX_NESTED_ARRAYS, None), (MAX_NESTED_ARRAYS + 1, Some(ScanError::TooManyArrays))]
+    {
         let payload = format!(r#"{{"c":{}{{}}{}}}"#, "[".repeat(arrays), "]".repeat(arrays));
         assert_eq!(refusal(&paths, payload.as_bytes()), cause);
     }
@@ -107,7 +109,10 @@ fn a_field_cannot_hide_behind_a_failed_split_or_unwrap_or_in_a_string() {
     let mut alone = Rig::new("split = {}");
     let mut batch = BatchWriter::new(&mut alone.producer, usize::MAX, false);
     let Ok(()) = batch.append(&alone.route, Bytes(2, b"[1,NaN]"));
-    assert_eq!(alone.producer.scratch.unreadable, UnreadableCounts { passed: 1, refused: 0 });
+    assert_eq!(
+        alone.producer.transform_buffers.unreadable_counts,
+        UnreadableCounts { passed_unchanged: 1, refused_messages: 0 }
+    );
 }
 
 /// A row whose key has all its columns, with the text that names its place.
@@ -180,12 +185,17 @@ fn a_refused_message_follows_the_admission_policy() {
         let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
         let Ok(()) = batch.append(&rig.route, Bytes(1, b"text"));
         assert_eq!(rig.producer.open_messages(), written, "{policy}");
-        assert_eq!(rig.producer.scratch.unreadable, UnreadableCounts { passed: 0, refused: 1 });
+        assert_eq!(
+            rig.producer.transform_buffers.unreadable_counts,
+            UnreadableCounts { passed_unchanged: 0, refused_messages: 1 }
+        );
         rig.producer.close(Default::default());
         let troubles = rig.producer.troubles(Default::default());
         assert_eq!(troubles.len(), held, "{policy}");
         assert!(
-            troubles.iter().all(|it| it.reason == UNREADABLE && it.detail.contains("not JSON"))
+            troubles
+                .iter()
+                .all(|it| it.reason == UNREADABLE_PAYLOAD_REASON && it.detail.contains("not JSON"))
         );
     }
 }

@@ -9,17 +9,18 @@ use crate::iggy_wire::build::{encode_header, encode_typed};
 /// The id, the topic, the payload and the partition request of each message that one becomes.
 fn messages(rig: &mut Rig, message: Bytes<'_>) -> Vec<(u128, String, String, PartitionRequest)> {
     let Rig { producer, route } = rig;
-    let Ok(mut it) = TransformedMessage::new(route, message, &mut producer.scratch, |_, _| {});
+    let Ok(mut it) =
+        TransformedMessage::new(route, message, &mut producer.transform_buffers, |_, _| {});
     let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
     while has_message {
-        let (route, mut message) = (it.route, &mut it);
+        let (route, mut message) = (it.route_after_transforms, &mut it);
         let topic = match producer.route(route, &message) {
             Routed::Destination(dest, _) => producer.destinations.at(dest).topic.topic.to_string(),
             _ => "held".to_owned(),
         };
         let payload = String::from_utf8_lossy(message.payload().unwrap()).into_owned();
         all.push((message.identity().0, topic, payload, route.wish(&message)));
-        has_message = it.next_element(&mut producer.scratch, |_, _| {});
+        has_message = it.advance_to_next_element(&mut producer.transform_buffers, |_, _| {});
     }
     all
 }
@@ -59,15 +60,22 @@ fn equal_elements_have_distinct_ids_that_repeat_with_their_message() {
 
 #[test]
 fn an_array_with_too_many_elements_is_refused_whole() {
-    let max = max_messages(0);
+    let max = max_messages_per_payload(0);
     let array = |count: usize| format!("[{}0]", "0,".repeat(count - 1));
-    let find =
-        |count| split::elements(array(count).as_bytes(), &[], max, &mut JsonScanner::default());
+    let find = |count| {
+        split::array_element_ranges(array(count).as_bytes(), &[], max, &mut JsonScanner::default())
+    };
     assert_eq!(find(max).unwrap().unwrap().len(), max);
     let mut rig = Rig::new("split = {}");
     let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
     let Ok(()) = batch.append(&rig.route, Bytes(2, array(max + 1).as_bytes()));
-    assert_eq!((rig.producer.open_messages(), rig.producer.scratch.unreadable.refused), (1, 1));
+    assert_eq!(
+        (
+            rig.producer.open_messages(),
+            rig.producer.transform_buffers.unreadable_counts.refused_messages
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -86,8 +94,11 @@ fn a_field_is_the_partition_key_with_or_without_a_mapping() {
 }
 
 fn selected(selector: &Selector, payload: &[u8], headers: &[u8]) -> Option<String> {
-    let parts = MessageParts { payload, headers, has_forms: false };
-    parts.select(selector, &mut JsonScanner::default()).ok()?.map(|value| value.to_string())
+    let parts = MessageParts { payload, headers, may_be_web_form: false };
+    parts
+        .read_selected_value(selector, &mut JsonScanner::default())
+        .ok()?
+        .map(|value| value.to_string())
 }
 
 #[test]

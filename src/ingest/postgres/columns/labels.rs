@@ -26,56 +26,60 @@ use crate::pg_wire::oid;
 use crate::pg_wire::pgoutput::Column;
 
 /// Iggy's codes for the types of header values.
-const KIND_RAW: u8 = 1;
-const KIND_STRING: u8 = 2;
+const HEADER_KIND_RAW: u8 = 1;
+const HEADER_KIND_STRING: u8 = 2;
 
 /// The columns of one table that supply a message's user headers (`header_columns`) and its id
 /// (`id_column`).
 #[derive(Default)]
-pub(crate) struct ColumnLabels {
-    headers: Vec<HeaderColumn>,
+pub(crate) struct HeaderAndIdColumns {
+    header_columns: Vec<HeaderColumn>,
     /// The index and the type OID of `id_column`.
-    id: Option<(usize, u32)>,
+    id_from_column: Option<(usize, u32)>,
     has_seen_null_id: Cell<bool>,
     warnings: RefCell<Vec<String>>,
 }
 
 struct HeaderColumn {
-    index: usize,
-    key: String,
+    column_index: usize,
+    header_name: String,
     /// The name of the substitute header, `tidegate_omitted_<column>`. It is sent if the column's
     /// value is empty, too long or unknown, and its value says which.
-    omitted_key: String,
-    has_seen_long: Cell<bool>,
+    omission_header_name: String,
+    has_warned_of_long_value: Cell<bool>,
 }
 
-impl ColumnLabels {
-    pub fn new(rules: &ColumnRules, relation: &Relation) -> ColumnLabels {
+impl HeaderAndIdColumns {
+    pub fn new(rules: &ColumnRules, relation: &Relation) -> HeaderAndIdColumns {
         let find = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let header = |name: &String| {
             let (key, omitted_key) = (name.clone(), format!("tidegate_omitted_{name}"));
             Some(HeaderColumn {
-                index: find(name)?,
-                key,
-                omitted_key,
-                has_seen_long: Cell::new(false),
+                column_index: find(name)?,
+                header_name: key,
+                omission_header_name: omitted_key,
+                has_warned_of_long_value: Cell::new(false),
             })
         };
         let id = rules.id.as_ref().and_then(find);
-        ColumnLabels {
-            headers: rules.headers.iter().filter_map(header).collect(),
-            id: id.map(|index| (index, relation.columns[index].base_oid)),
-            ..ColumnLabels::default()
+        HeaderAndIdColumns {
+            header_columns: rules.headers.iter().filter_map(header).collect(),
+            id_from_column: id.map(|index| (index, relation.columns[index].base_oid)),
+            ..HeaderAndIdColumns::default()
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.headers.is_empty() && self.id.is_none()
+        self.header_columns.is_empty() && self.id_from_column.is_none()
     }
 
     /// Wraps the `message` of `row`, so that it gets the headers and the id from the row's columns.
-    pub fn attach<'r, M>(&'r self, row: &'r Row<'r, 'r>, message: M) -> Labelled<'r, M> {
-        Labelled { labels: self, row, message }
+    pub fn wrap_message<'r, M>(
+        &'r self,
+        row: &'r Row<'r, 'r>,
+        message: M,
+    ) -> MessageWithColumnHeaders<'r, M> {
+        MessageWithColumnHeaders { header_and_id_columns: self, row, message }
     }
 
     /// Takes the warnings since the last call. Each kind of warning is produced only once.
@@ -86,10 +90,11 @@ impl ColumnLabels {
     /// The message id from `id_column`, for an INSERT only. If later changes of the row had the
     /// same id, consumers would drop them as duplicates. That includes an UPDATE of the key that is
     /// sent as an INSERT.
-    pub(crate) fn id(&self, row: &Row<'_, '_>) -> Option<u128> {
-        let (index, type_oid) = self.id.filter(|_| row.op == Op::Insert && row.old.is_none())?;
+    pub(crate) fn id_from_column(&self, row: &Row<'_, '_>) -> Option<u128> {
+        let (index, type_oid) =
+            self.id_from_column.filter(|_| row.op == Op::Insert && row.old.is_none())?;
         if let Column::Text(text) = row.column(index)? {
-            return Some(id_of(type_oid, text));
+            return Some(message_id_from_value(type_oid, text));
         }
         if !self.has_seen_null_id.replace(true) {
             self.warnings.borrow_mut().push(format!(
@@ -101,30 +106,34 @@ impl ColumnLabels {
     }
 
     pub(crate) fn write_headers(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
-        for header in self.headers.iter().filter(|_| row.op != Op::Truncate) {
-            let why = match row.column(header.index) {
+        for header in self.header_columns.iter().filter(|_| row.op != Op::Truncate) {
+            let why = match row.column(header.column_index) {
                 Some(Column::Null) => continue,
                 Some(Column::Text(b"")) => "empty",
                 Some(Column::Text(text)) => {
-                    let kind = if str::from_utf8(text).is_ok() { KIND_STRING } else { KIND_RAW };
-                    if encode_typed(out, &header.key, kind, text) {
+                    let kind = if str::from_utf8(text).is_ok() {
+                        HEADER_KIND_STRING
+                    } else {
+                        HEADER_KIND_RAW
+                    };
+                    if encode_typed(out, &header.header_name, kind, text) {
                         continue;
                     }
-                    self.warn_of_long(header, row);
+                    self.warn_of_long_header_value(header, row);
                     "too_long"
                 }
                 _ => "unknown",
             };
-            encode_header(out, &header.omitted_key, why);
+            encode_header(out, &header.omission_header_name, why);
         }
     }
 
-    fn warn_of_long(&self, header: &HeaderColumn, row: &Row<'_, '_>) {
-        if !header.has_seen_long.replace(true) {
+    fn warn_of_long_header_value(&self, header: &HeaderColumn, row: &Row<'_, '_>) {
+        if !header.has_warned_of_long_value.replace(true) {
             self.warnings.borrow_mut().push(format!(
                 "header_columns: {:?} of a row of {} exceeds the 255 bytes of a header; such rows \
                  have the header {} instead",
-                header.key, row.relation.table, header.omitted_key
+                header.header_name, row.relation.table, header.omission_header_name
             ));
         }
     }
@@ -132,7 +141,7 @@ impl ColumnLabels {
 
 /// Derives a message id from the text of a column value, by using an integer or a UUID as a number,
 /// and hashing any other value. The result is never 0.
-pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
+pub(crate) fn message_id_from_value(type_oid: u32, text: &[u8]) -> u128 {
     let number = match type_oid {
         oid::INT2 | oid::INT4 | oid::INT8 => str::from_utf8(text)
             .ok()
@@ -147,18 +156,18 @@ pub(crate) fn id_of(type_oid: u32, text: &[u8]) -> u128 {
 }
 
 /// A row's message with the headers and the id of its columns.
-pub(crate) struct Labelled<'r, M> {
-    labels: &'r ColumnLabels,
+pub(crate) struct MessageWithColumnHeaders<'r, M> {
+    header_and_id_columns: &'r HeaderAndIdColumns,
     row: &'r Row<'r, 'r>,
     message: M,
 }
 
-impl<M: SourceMessage> SourceMessage for Labelled<'_, M> {
+impl<M: SourceMessage> SourceMessage for MessageWithColumnHeaders<'_, M> {
     type Error = M::Error;
 
     fn identity(&mut self) -> (u128, u64) {
         let (id, origin_us) = self.message.identity();
-        (self.labels.id(self.row).unwrap_or(id), origin_us)
+        (self.header_and_id_columns.id_from_column(self.row).unwrap_or(id), origin_us)
     }
 
     fn position(&mut self) -> MessagePosition {
@@ -175,7 +184,7 @@ impl<M: SourceMessage> SourceMessage for Labelled<'_, M> {
 
     fn write_headers(&mut self, out: &mut Vec<u8>) {
         self.message.write_headers(out);
-        self.labels.write_headers(out, self.row);
+        self.header_and_id_columns.write_headers(out, self.row);
     }
 
     fn key(&self) -> Vec<u8> {
@@ -195,7 +204,7 @@ impl<M: SourceMessage> SourceMessage for Labelled<'_, M> {
     }
 }
 
-impl<M: SourceMessage> Columns for Labelled<'_, M> {
+impl<M: SourceMessage> Columns for MessageWithColumnHeaders<'_, M> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.message.text(index)
     }

@@ -7,38 +7,39 @@ use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_poll::sql::REWRITTEN;
 use crate::pg_wire::ServerError;
 
-const WITHHELD: &str = "the text is withheld because it may quote an excluded column";
+const WITHHELD_TEXT_NOTICE: &str = "the text is withheld because it may quote an excluded column";
 
 /// The SQLSTATE classes whose messages describe the session, the statement or the server, and are
 /// safe to show. Other classes, such as constraint violations, may quote data.
-const WITHOUT_VALUES: &[&str] =
+const SQLSTATE_CLASSES_WITHOUT_DATA: &[&str] =
     &["08", "0A", "25", "28", "3D", "3F", "40", "42", "53", "54", "55", "57", "58", "XX"];
 /// The server routine that executes RAISE. A trigger chooses both the SQLSTATE and the text of such
 /// an error, so it may quote data in any class.
-const RAISE: &str = "exec_stmt_raise";
+const PLPGSQL_RAISE_ROUTINE: &str = "exec_stmt_raise";
 
 /// Removes any text that may quote a row from the error in a session's event, if columns are
 /// excluded.
-pub(crate) fn event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
+pub(crate) fn redact_event(rules: &ColumnRules, mut event: PgEvent) -> PgEvent {
     let is_of_stream = matches!(event, PgEvent::CopyEnded(_));
     if let PgEvent::Answer(Err(error)) | PgEvent::CopyEnded(Some(error)) = &mut event
         && !rules.lists.is_empty()
     {
-        server_error(error, is_of_stream);
+        redact_server_error(error, is_of_stream);
     }
     event
 }
 
 /// Replaces the text of an error that may quote a row. If the error ended the replication stream,
 /// the LSN of its change is kept, because the advice for skipping the change needs it.
-fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
-    let is_raised = error.routine.as_deref() == Some(RAISE);
-    if !is_raised && WITHOUT_VALUES.iter().any(|class| error.code.starts_with(class)) {
+fn redact_server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
+    let is_raised = error.routine.as_deref() == Some(PLPGSQL_RAISE_ROUTINE);
+    if !is_raised && SQLSTATE_CLASSES_WITHOUT_DATA.iter().any(|class| error.code.starts_with(class))
+    {
         return;
     }
     error.message = match error.message.contains(REWRITTEN) {
         true => REWRITTEN.to_owned(),
-        false => format!("{WITHHELD}; see the server's log"),
+        false => format!("{WITHHELD_TEXT_NOTICE}; see the server's log"),
     };
     let change = error.where_.as_deref().and_then(change_lsn).map(|lsn| format!("LSN {lsn}"));
     error.detail = None;
@@ -48,9 +49,9 @@ fn server_error(ServerError(error): &mut ServerError, is_of_stream: bool) {
 
 /// Removes the quoted test_decoding line from an error of the replication stream, because the line
 /// may contain the value of an excluded column.
-pub(crate) fn stream_error(mut error: StreamError) -> StreamError {
+pub(crate) fn redact_stream_error(mut error: StreamError) -> StreamError {
     if let StreamError::Line { error, .. } = &mut error {
-        WITHHELD.clone_into(&mut error.seen);
+        WITHHELD_TEXT_NOTICE.clone_into(&mut error.seen);
     }
     error
 }

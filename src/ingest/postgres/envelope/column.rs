@@ -13,7 +13,7 @@ use crate::pg_wire::value::json_least;
 
 /// How a column's value is treated when `payload_format` is a JSON format.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ColumnContent {
+enum JsonColumnTreatment {
     /// The value is the text of a JSON document, and is sent as it is.
     Document,
     /// The value is converted to JSON, as it would be inside an envelope.
@@ -23,22 +23,22 @@ enum ColumnContent {
     Unknown,
 }
 
-impl ColumnContent {
-    fn of(column: &RelationColumn) -> ColumnContent {
+impl JsonColumnTreatment {
+    fn of_column(column: &RelationColumn) -> JsonColumnTreatment {
         match column.base_oid {
             oid::TEXT | oid::VARCHAR | oid::BPCHAR | oid::NAME | oid::BYTEA => {
-                ColumnContent::Document
+                JsonColumnTreatment::Document
             }
-            _ if !column.form.is_opaque() => ColumnContent::Value,
-            oid::JSON | oid::JSONB => ColumnContent::Document,
-            base if oid::of_oid(base).is_none() => ColumnContent::Unknown,
-            _ => ColumnContent::Value,
+            _ if !column.form.is_opaque() => JsonColumnTreatment::Value,
+            oid::JSON | oid::JSONB => JsonColumnTreatment::Document,
+            base if oid::of_oid(base).is_none() => JsonColumnTreatment::Unknown,
+            _ => JsonColumnTreatment::Value,
         }
     }
 }
 
 impl Envelope {
-    pub(super) fn column(
+    pub(super) fn write_column_payload(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
@@ -55,7 +55,7 @@ impl Envelope {
                 lsn: row.tx.final_lsn,
             });
         };
-        let json = is_json(format);
+        let json = is_json_format(format);
         let value = match row.column(index) {
             None => return Ok(Rendered::Nothing(NoPayload::NoRow)),
             Some(Column::Unchanged) => return Ok(Rendered::Nothing(NoPayload::Unchanged)),
@@ -64,18 +64,18 @@ impl Envelope {
         };
         let before = out.len();
         let mut odd_values = 0;
-        let written = match json.then(|| ColumnContent::of(definition)) {
-            None => verbatim(out, definition.type_oid, value, format),
-            Some(ColumnContent::Document) if value != Column::Null => {
-                document(out, definition.base_oid, value)
+        let written = match json.then(|| JsonColumnTreatment::of_column(definition)) {
+            None => write_unconverted_value(out, definition.type_oid, value, format),
+            Some(JsonColumnTreatment::Document) if value != Column::Null => {
+                write_json_document(out, definition.base_oid, value)
             }
-            Some(ColumnContent::Unknown)
-                if put_object_or_array(out, definition.base_oid, value) =>
+            Some(JsonColumnTreatment::Unknown)
+                if try_write_object_or_array(out, definition.base_oid, value) =>
             {
                 Ok(())
             }
             _ => {
-                odd_values = self.write_value(out, definition, value);
+                odd_values = self.write_json_value(out, definition, value);
                 Ok(())
             }
         };
@@ -113,10 +113,14 @@ pub(super) fn min_column_payload_len(
         return 0;
     };
     match value {
-        _ if is_json(format) && ColumnContent::of(definition) == ColumnContent::Value => {
+        _ if is_json_format(format)
+            && JsonColumnTreatment::of_column(definition) == JsonColumnTreatment::Value =>
+        {
             json_least(definition.form, value)
         }
-        Column::Text(text) if is_json(format) && text.starts_with(b"\\x") => text.len() / 2 - 1,
+        Column::Text(text) if is_json_format(format) && text.starts_with(b"\\x") => {
+            text.len() / 2 - 1
+        }
         // The text of a bytea has `\x` and two hexadecimal digits for each byte.
         Column::Text(text)
             if definition.type_oid == oid::BYTEA && format != PayloadFormat::Text =>
@@ -128,21 +132,25 @@ pub(super) fn min_column_payload_len(
     }
 }
 
-fn is_json(format: PayloadFormat) -> bool {
+fn is_json_format(format: PayloadFormat) -> bool {
     matches!(format, PayloadFormat::JsonDirect | PayloadFormat::Jsonb)
 }
 
 /// Appends the JSON document that a column of text or bytes holds.
-fn document(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> Result<(), &'static str> {
+fn write_json_document(
+    out: &mut Vec<u8>,
+    type_oid: u32,
+    value: Column<'_>,
+) -> Result<(), &'static str> {
     const EXPECTED: &str = "a JSON document";
     let start = out.len();
     match value {
         // Decode the value as bytea. No JSON begins with `\x`, and a domain over bytea may have an
         // unknown type.
-        Column::Text(text) if !is_text(type_oid) && text.starts_with(b"\\x") => {
-            put_bytea(out, text).map_err(|_| EXPECTED)?;
+        Column::Text(text) if !is_text_type(type_oid) && text.starts_with(b"\\x") => {
+            write_decoded_bytea(out, text).map_err(|_| EXPECTED)?;
         }
-        _ => verbatim(out, type_oid, value, PayloadFormat::Raw)?,
+        _ => write_unconverted_value(out, type_oid, value, PayloadFormat::Raw)?,
     }
     let is_json = |text: &str| serde_json::from_str::<IgnoredAny>(text).is_ok();
     std::str::from_utf8(&out[start..]).is_ok_and(is_json).then_some(()).ok_or(EXPECTED)
@@ -150,9 +158,9 @@ fn document(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> Result<(), &
 
 /// Appends the value and returns true if it is a JSON object or array. Scalars do not count,
 /// because an enum's label such as `1` or `true` is not meant as JSON.
-fn put_object_or_array(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> bool {
+fn try_write_object_or_array(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> bool {
     let start = out.len();
-    let is_put = document(out, type_oid, value).is_ok()
+    let is_put = write_json_document(out, type_oid, value).is_ok()
         && matches!(out[start..].trim_ascii_start().first(), Some(b'{' | b'['));
     if !is_put {
         out.truncate(start);
@@ -161,7 +169,7 @@ fn put_object_or_array(out: &mut Vec<u8>, type_oid: u32, value: Column<'_>) -> b
 }
 
 /// Appends a value without converting it to JSON. A bytea is decoded if the format asks for bytes.
-fn verbatim(
+fn write_unconverted_value(
     out: &mut Vec<u8>,
     type_oid: u32,
     value: Column<'_>,
@@ -170,7 +178,7 @@ fn verbatim(
     let bytes = type_oid == oid::BYTEA;
     match (value, format) {
         (Column::Text(text), PayloadFormat::Bytea | PayloadFormat::Raw) if bytes => {
-            put_bytea(out, text)
+            write_decoded_bytea(out, text)
         }
         (_, PayloadFormat::Bytea) if !bytes => Err("a column of type bytea"),
         (Column::Text(text), _) => {
@@ -178,7 +186,7 @@ fn verbatim(
             Ok(())
         }
         // For bytea and the text types, the binary format is the content itself.
-        (Column::Binary(raw), _) if bytes || is_text(type_oid) => {
+        (Column::Binary(raw), _) if bytes || is_text_type(type_oid) => {
             out.extend_from_slice(raw);
             Ok(())
         }
@@ -186,12 +194,12 @@ fn verbatim(
     }
 }
 
-fn is_text(type_oid: u32) -> bool {
+fn is_text_type(type_oid: u32) -> bool {
     matches!(type_oid, oid::TEXT | oid::VARCHAR | oid::BPCHAR | oid::NAME | oid::JSON | oid::XML)
 }
 
 /// Decodes a bytea from its text format, such as `\x00ff`, and appends the bytes.
-pub(crate) fn put_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), &'static str> {
+pub(crate) fn write_decoded_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), &'static str> {
     const EXPECTED: &str = "bytea in hexadecimal: \\x and two digits a byte";
     let digits = text.strip_prefix(b"\\x").ok_or(EXPECTED)?;
     if digits.len() % 2 != 0 {
@@ -199,13 +207,14 @@ pub(crate) fn put_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), &'static s
     }
     out.reserve(digits.len() / 2);
     for pair in digits.chunks_exact(2) {
-        let (high, low) = (nibble(pair[0]).ok_or(EXPECTED)?, nibble(pair[1]).ok_or(EXPECTED)?);
+        let (high, low) =
+            (hex_digit_value(pair[0]).ok_or(EXPECTED)?, hex_digit_value(pair[1]).ok_or(EXPECTED)?);
         out.push(high << 4 | low);
     }
     Ok(())
 }
 
-fn nibble(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     match digit {
         b'0'..=b'9' => Some(digit - b'0'),
         b'a'..=b'f' => Some(digit - b'a' + 10),

@@ -12,7 +12,7 @@ mod value;
 use std::io::Write;
 
 use self::value::DebeziumTypes;
-use super::open_bracket;
+use super::replace_comma_with_bracket;
 use crate::config::CapturePlan;
 use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::pg_wire::Lsn;
@@ -22,56 +22,56 @@ use crate::pg_wire::value::json_string;
 
 /// Writes rows and logical messages as Debezium change events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Debezium {
-    name: String,
-    database: String,
-    types: DebeziumTypes,
+pub(crate) struct DebeziumEventWriter {
+    source_name: String,
+    database_name: String,
+    type_converter: DebeziumTypes,
     /// The WAL position of the change that is being read.
-    change: Lsn,
+    current_change_lsn: Lsn,
 }
 
 /// The fields of an event's `source` object that differ between events.
-struct EventSource<'a> {
+struct DebeziumSourceFields<'a> {
     schema: &'a str,
     table: &'a str,
-    time_us: i64,
-    tx: Option<TxHead>,
+    event_time_us: i64,
+    transaction: Option<TxHead>,
     /// The WAL position of the change, or `None` for a row of a snapshot.
     lsn: Option<Lsn>,
 }
 
-impl Debezium {
-    pub fn new(plan: &CapturePlan) -> Debezium {
-        Debezium {
-            name: plan.key.to_string(),
-            database: plan.postgres.database.clone(),
-            types: DebeziumTypes::new(plan.numeric_as_string),
-            change: Lsn::INVALID,
+impl DebeziumEventWriter {
+    pub fn new(plan: &CapturePlan) -> DebeziumEventWriter {
+        DebeziumEventWriter {
+            source_name: plan.key.to_string(),
+            database_name: plan.postgres.database.clone(),
+            type_converter: DebeziumTypes::new(plan.numeric_as_string),
+            current_change_lsn: Lsn::INVALID,
         }
     }
 
     /// Records the name of a type. Types from extensions have no fixed OID, so they are recognized
     /// by name.
-    pub fn learn_type(&mut self, oid: u32, name: &str) {
-        self.types.learn(oid, name);
+    pub fn record_type_name(&mut self, oid: u32, name: &str) {
+        self.type_converter.learn(oid, name);
     }
 
     /// Notes the WAL position of a CopyData message, and any type that it announces. Call it before
     /// `Stream::message` decodes the message, so that the row's event gets this WAL position.
-    pub fn observe(&mut self, body: &[u8]) {
+    pub fn note_lsn_and_type(&mut self, body: &[u8]) {
         let Ok(Replication::Data { start, data, .. }) = replication::parse(body) else { return };
-        self.change = start;
+        self.current_change_lsn = start;
         if data.first() == Some(&b'Y')
             && let Ok(Message::Type { id, name, .. }) = pgoutput::decode(data, false)
         {
-            self.learn_type(id, name);
+            self.record_type_name(id, name);
         }
     }
 
     /// Whether an UPDATE changes the primary key, and so becomes a delete event and a create event.
     /// It is false if the replica identity is an index, or all columns, because those need not be
     /// the primary key.
-    pub fn changes_key(update: &Row<'_, '_>) -> bool {
+    pub fn changes_primary_key(update: &Row<'_, '_>) -> bool {
         let columns = &update.relation.columns;
         let is_primary = match update.relation.identity {
             b'f' => columns.iter().any(|column| !column.key),
@@ -84,7 +84,7 @@ impl Debezium {
     /// Appends the event for a row, without the columns in `strip`. Returns the number of values
     /// that did not match their type's format.
     #[inline(never)]
-    pub(super) fn row(
+    pub(super) fn write_row_event(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
@@ -99,13 +99,16 @@ impl Debezium {
         let old = row.old.map(|(_, old)| old).filter(|_| row.op != Op::Insert);
         out.extend_from_slice(b"{\"before\":");
         let mut malformed_values =
-            self.object(out, row, old, |at| strip.contains(&at) && is_same(at));
+            self.write_row_object(out, row, old, |at| strip.contains(&at) && is_same(at));
         out.extend_from_slice(b",\"after\":");
-        malformed_values += self.object(out, row, row.new, |at| strip.contains(&at));
+        malformed_values += self.write_row_object(out, row, row.new, |at| strip.contains(&at));
         let (schema, table) = (row.relation.schema.as_str(), row.relation.name.as_str());
         let time_us = row.tx.commit_time_us;
-        let (tx, lsn) = (!is_snapshot).then_some((row.tx, self.change)).unzip();
-        self.source(out, &EventSource { schema, table, time_us, tx, lsn });
+        let (tx, lsn) = (!is_snapshot).then_some((row.tx, self.current_change_lsn)).unzip();
+        self.write_source_object(
+            out,
+            &DebeziumSourceFields { schema, table, event_time_us: time_us, transaction: tx, lsn },
+        );
         let op = match row.op {
             _ if is_snapshot => 'r',
             Op::Insert => 'c',
@@ -115,13 +118,13 @@ impl Debezium {
         };
         // Writing into a Vec does not fail.
         let _ = write!(out, ",\"transaction\":null,\"op\":\"{op}\",\"ts_ms\":{}", time_us / 1000);
-        put_finer_times(out, time_us);
+        write_ts_us_and_ts_ns(out, time_us);
         out.push(b'}');
         malformed_values
     }
 
     /// Returns the event for a logical message.
-    pub fn message(
+    pub fn logical_message_event(
         &self,
         prefix: &str,
         content: &[u8],
@@ -131,7 +134,16 @@ impl Debezium {
     ) -> Vec<u8> {
         let mut out = Vec::with_capacity(content.len() / 3 * 4 + 1024);
         let _ = write!(out, "{{\"op\":\"m\",\"ts_ms\":{}", time_us / 1000);
-        self.source(&mut out, &EventSource { schema: "", table: "", time_us, tx, lsn: Some(lsn) });
+        self.write_source_object(
+            &mut out,
+            &DebeziumSourceFields {
+                schema: "",
+                table: "",
+                event_time_us: time_us,
+                transaction: tx,
+                lsn: Some(lsn),
+            },
+        );
         out.extend_from_slice(b",\"message\":{\"prefix\":");
         json_string(&mut out, prefix.as_bytes());
         out.extend_from_slice(b",\"content\":");
@@ -142,7 +154,7 @@ impl Debezium {
 
     /// Appends a row as a JSON object, or `null`. If only the key of an old row was sent, its other
     /// columns are null.
-    fn object<'a>(
+    fn write_row_object<'a>(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, 'a>,
@@ -163,21 +175,22 @@ impl Debezium {
                 Column::Unchanged => row.unchanged_value(at).unwrap_or(value),
                 known => known,
             };
-            malformed_values += u32::from(!self.types.put(out, column, value));
+            malformed_values += u32::from(!self.type_converter.put(out, column, value));
         }
-        open_bracket(out, start, b'{');
+        replace_comma_with_bracket(out, start, b'{');
         out.push(b'}');
         malformed_values
     }
 
-    fn source(&self, out: &mut Vec<u8>, origin: &EventSource<'_>) {
-        let EventSource { schema, table, time_us, tx, lsn } = *origin;
+    fn write_source_object(&self, out: &mut Vec<u8>, origin: &DebeziumSourceFields<'_>) {
+        let DebeziumSourceFields { schema, table, event_time_us: time_us, transaction: tx, lsn } =
+            *origin;
         let version = env!("CARGO_PKG_VERSION");
         let _ = write!(out, r#","source":{{"version":"{version}","connector":"postgresql""#);
-        put_text(out, "name", &self.name);
+        write_string_member(out, "name", &self.source_name);
         let snapshot = if lsn.is_some() { "false" } else { "incremental" };
         let _ = write!(out, r#","ts_ms":{},"snapshot":"{snapshot}""#, time_us / 1000);
-        put_text(out, "db", &self.database);
+        write_string_member(out, "db", &self.database_name);
         let _ = match lsn {
             Some(Lsn(lsn)) => {
                 let commit = tx.map_or(lsn.saturating_sub(1), |tx| tx.final_lsn.0);
@@ -185,25 +198,25 @@ impl Debezium {
             }
             None => write!(out, r#","sequence":null"#),
         };
-        put_finer_times(out, time_us);
-        put_text(out, "schema", schema);
-        put_text(out, "table", table);
-        put_number(out, "txId", tx.map(|tx| tx.xid.into()));
-        put_number(out, "lsn", lsn.map(|lsn| lsn.0));
+        write_ts_us_and_ts_ns(out, time_us);
+        write_string_member(out, "schema", schema);
+        write_string_member(out, "table", table);
+        write_number_member(out, "txId", tx.map(|tx| tx.xid.into()));
+        write_number_member(out, "lsn", lsn.map(|lsn| lsn.0));
         out.extend_from_slice(b",\"xmin\":null}");
     }
 }
 
-fn put_finer_times(out: &mut Vec<u8>, time_us: i64) {
+fn write_ts_us_and_ts_ns(out: &mut Vec<u8>, time_us: i64) {
     let _ = write!(out, r#","ts_us":{time_us},"ts_ns":{}"#, time_us.saturating_mul(1000));
 }
 
-fn put_text(out: &mut Vec<u8>, key: &str, text: &str) {
+fn write_string_member(out: &mut Vec<u8>, key: &str, text: &str) {
     let _ = write!(out, ",\"{key}\":");
     json_string(out, text.as_bytes());
 }
 
-fn put_number(out: &mut Vec<u8>, key: &str, number: Option<u64>) {
+fn write_number_member(out: &mut Vec<u8>, key: &str, number: Option<u64>) {
     let _ = match number {
         Some(number) => write!(out, ",\"{key}\":{number}"),
         None => write!(out, ",\"{key}\":null"),

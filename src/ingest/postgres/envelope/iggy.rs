@@ -7,7 +7,7 @@
 
 use serde_json::Value;
 
-use super::{Envelope, open_bracket};
+use super::{Envelope, replace_comma_with_bracket};
 use crate::ingest::postgres::relation::RelationColumn;
 use crate::ingest::postgres::row::Row;
 use crate::pg_wire::oid;
@@ -15,37 +15,37 @@ use crate::pg_wire::pgoutput::{Column, Tuple};
 use crate::pg_wire::value::{json_from_text, json_string};
 
 /// The OID of `text[]`.
-const TEXT_ARRAY: u32 = 1009;
+const TEXT_ARRAY_OID: u32 = 1009;
 
 /// Whether the rows are captured or polled, which Iggy's source formats differently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum IggyRows {
+pub(crate) enum IggyConnectorFormat {
     Captured,
     /// The rows are polled from a table, whose name is given as the configuration spells it.
     Polled(String),
 }
 
-impl IggyRows {
-    pub(super) fn put_table(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
+impl IggyConnectorFormat {
+    pub(super) fn write_table_name(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) {
         match self {
-            IggyRows::Captured => json_string(out, row.relation.name.as_bytes()),
-            IggyRows::Polled(table) => json_string(out, table.as_bytes()),
+            IggyConnectorFormat::Captured => json_string(out, row.relation.name.as_bytes()),
+            IggyConnectorFormat::Polled(table) => json_string(out, table.as_bytes()),
         }
     }
 }
 
 impl Envelope {
-    pub(super) fn iggy_record(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
-        out.extend_from_slice(&self.shared.head);
+    pub(super) fn write_iggy_payload(&self, out: &mut Vec<u8>, row: &Row<'_, '_>, strip: &[usize]) {
+        out.extend_from_slice(&self.shared_row_parts.payload_prefix);
         let is_nested = !self.options.include_metadata;
         let (before, after) = if is_nested { (r#"{"data":"#, "}") } else { ("", "") };
         out.extend_from_slice(before.as_bytes());
         let old = row.old.map(|(_, old)| old);
-        self.iggy_object(out, row, row.new.or(old), row.new.is_none(), strip);
+        self.write_iggy_row_object(out, row, row.new.or(old), row.new.is_none(), strip);
         out.extend_from_slice(after.as_bytes());
         out.extend_from_slice(b",\"old_data\":");
         match row.new.and(old) {
-            Some(old) => self.iggy_object(out, row, Some(old), true, &[]),
+            Some(old) => self.write_iggy_row_object(out, row, Some(old), true, &[]),
             None => out.extend_from_slice(b"null"),
         }
         out.push(b'}');
@@ -53,7 +53,7 @@ impl Envelope {
 
     /// Appends a row as a JSON object. NULLs are left out of an old row, which also omits the
     /// columns outside its key.
-    fn iggy_object(
+    fn write_iggy_row_object(
         &self,
         out: &mut Vec<u8>,
         row: &Row<'_, '_>,
@@ -68,39 +68,42 @@ impl Envelope {
                 continue;
             }
             column.put_key(out);
-            let is_put = match (value, &self.iggy) {
-                (Column::Text(text), _) if self.is_numeric_string(column) => put_string(out, text),
-                (Column::Text(text), Some(IggyRows::Captured)) => {
-                    put_captured(out, column.type_oid, text)
+            let is_put = match (value, &self.iggy_connector_format) {
+                (Column::Text(text), _) if self.writes_numeric_as_string(column) => {
+                    write_json_string(out, text)
                 }
-                (Column::Text(text), _) => self.put_polled(out, column.base_oid, text),
+                (Column::Text(text), Some(IggyConnectorFormat::Captured)) => {
+                    try_write_captured_value(out, column.type_oid, text)
+                }
+                (Column::Text(text), _) => self.try_write_polled_value(out, column.base_oid, text),
                 _ => false,
             };
             if !is_put {
-                self.write_value(out, column, value);
+                self.write_json_value(out, column, value);
             }
         }
-        open_bracket(out, start, b'{');
+        replace_comma_with_bracket(out, start, b'{');
         out.push(b'}');
     }
 
-    fn is_numeric_string(&self, column: &RelationColumn) -> bool {
-        self.values.numeric_as_string && column.base_oid == oid::NUMERIC
+    fn writes_numeric_as_string(&self, column: &RelationColumn) -> bool {
+        self.json_value_options.numeric_as_string && column.base_oid == oid::NUMERIC
     }
 
     /// Appends a value of a polled row. Returns false if the caller must write it as in the other
     /// envelopes.
-    fn put_polled(&self, out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
+    fn try_write_polled_value(&self, out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
         let element = oid::element_of(type_oid);
-        let Some(convert) = conversion(element.unwrap_or(type_oid)) else {
-            return json_from_text(out, type_oid, text, self.values).is_ok();
+        let Some(convert) = polled_value_conversion(element.unwrap_or(type_oid)) else {
+            return json_from_text(out, type_oid, text, self.json_value_options).is_ok();
         };
         let value = if element.is_some() {
             let mut strings = Vec::new();
-            let parsed = json_from_text(&mut strings, TEXT_ARRAY, text, self.values).ok();
+            let parsed =
+                json_from_text(&mut strings, TEXT_ARRAY_OID, text, self.json_value_options).ok();
             parsed
                 .and_then(|()| serde_json::from_slice(&strings).ok())
-                .map(|array| convert_elements(array, convert))
+                .map(|array| convert_array_elements(array, convert))
         } else {
             str::from_utf8(text).ok().map(convert)
         };
@@ -108,14 +111,14 @@ impl Envelope {
     }
 }
 
-fn put_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
+fn write_json_string(out: &mut Vec<u8>, text: &[u8]) -> bool {
     json_string(out, text);
     true
 }
 
 /// Appends a value of a captured row, or returns false if the caller must write it as in the other
 /// envelopes. A domain is not resolved to its base type, and so becomes a string.
-fn put_captured(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
+fn try_write_captured_value(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
     match type_oid {
         oid::BOOL | oid::INT2 | oid::INT4 | oid::INT8 | oid::OID => false,
         oid::FLOAT4 | oid::FLOAT8 | oid::NUMERIC => {
@@ -123,11 +126,11 @@ fn put_captured(out: &mut Vec<u8>, type_oid: u32, text: &[u8]) -> bool {
             let float = || word.parse().ok().and_then(serde_json::Number::from_f64);
             match word.parse::<i64>().ok().map(serde_json::Number::from).or_else(float) {
                 Some(number) => serde_json::to_writer(out, &number).is_ok(),
-                None => put_string(out, text),
+                None => write_json_string(out, text),
             }
         }
-        oid::BIT | oid::VARBIT => put_string(out, &[b"B'", text, b"'"].concat()),
-        _ => put_string(out, text),
+        oid::BIT | oid::VARBIT => write_json_string(out, &[b"B'", text, b"'"].concat()),
+        _ => write_json_string(out, text),
     }
 }
 
@@ -135,26 +138,26 @@ type ValueConversion = fn(&str) -> Value;
 
 /// The conversion for a type whose polled values Iggy's source writes differently from our
 /// envelopes. A number that is not finite becomes null.
-fn conversion(type_oid: u32) -> Option<ValueConversion> {
+fn polled_value_conversion(type_oid: u32) -> Option<ValueConversion> {
     Some(match type_oid {
         oid::FLOAT4 => {
             |text| text.parse::<f32>().map_or(Value::Null, |float| f64::from(float).into())
         }
         oid::FLOAT8 | oid::NUMERIC => |text| text.parse::<f64>().map_or(Value::Null, Value::from),
-        oid::TIME | oid::TIMESTAMP => |text| with_fraction(text, 3).into(),
-        oid::TIMETZ => |text| with_minutes(with_fraction(text, 3)).into(),
-        oid::TIMESTAMPTZ => {
-            |text| with_minutes(with_fraction(text, 3)).replacen(' ', "T", 1).into()
-        }
-        oid::INTERVAL => |text| interval(text).into(),
+        oid::TIME | oid::TIMESTAMP => |text| pad_second_fraction(text, 3).into(),
+        oid::TIMETZ => |text| add_zone_offset_minutes(pad_second_fraction(text, 3)).into(),
+        oid::TIMESTAMPTZ => |text| {
+            add_zone_offset_minutes(pad_second_fraction(text, 3)).replacen(' ', "T", 1).into()
+        },
+        oid::INTERVAL => |text| format_iggy_interval(text).into(),
         _ => return None,
     })
 }
 
-fn convert_elements(value: Value, convert: ValueConversion) -> Value {
+fn convert_array_elements(value: Value, convert: ValueConversion) -> Value {
     match value {
         Value::Array(items) => {
-            items.into_iter().map(|item| convert_elements(item, convert)).collect()
+            items.into_iter().map(|item| convert_array_elements(item, convert)).collect()
         }
         Value::String(text) => convert(&text),
         other => other,
@@ -162,7 +165,7 @@ fn convert_elements(value: Value, convert: ValueConversion) -> Value {
 }
 
 /// Pads the fraction of a second to a multiple of `digits`.
-fn with_fraction(text: &str, digits: usize) -> String {
+fn pad_second_fraction(text: &str, digits: usize) -> String {
     let Some((whole, rest)) = text.split_once('.') else { return text.to_owned() };
     let (fraction, zone) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
     let width = fraction.len().next_multiple_of(digits);
@@ -170,15 +173,15 @@ fn with_fraction(text: &str, digits: usize) -> String {
 }
 
 /// Appends `:00` to a time zone offset, whose minutes the server leaves out if they are 0.
-fn with_minutes(text: String) -> String {
+fn add_zone_offset_minutes(text: String) -> String {
     let is_hours = matches!(text.as_bytes(), [.., b'+' | b'-', _, _]);
     if is_hours { text + ":00" } else { text }
 }
 
 /// Formats an interval as Iggy's source does: like the server, but without plus signs, and with a
 /// singular unit after -1.
-fn interval(text: &str) -> String {
-    let text = with_fraction(text, 6).replace('+', "");
+fn format_iggy_interval(text: &str) -> String {
+    let text = pad_second_fraction(text, 6).replace('+', "");
     let words: Vec<&str> = text.split(' ').collect();
     let pairs = words.chunks(2).map(|pair| match pair {
         ["-1", unit] => format!("-1 {}", unit.trim_end_matches('s')),

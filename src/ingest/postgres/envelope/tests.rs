@@ -473,17 +473,17 @@ fn headers_read_back_with_their_kinds() {
 fn timestamps_and_positions_are_written_without_the_formatter_as_with_it() {
     for micros in [0, 1, 951_782_400_000_000, 1_078_012_799_999_999, 253_402_300_799_999_999] {
         let mut out = Vec::new();
-        put_timestamp(&mut out, micros);
+        write_rfc3339_timestamp(&mut out, micros);
         let expected = crate::time::UnixMicros(micros as u64).to_string();
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
     for micros in [-1, i64::MIN, i64::MAX] {
         let mut out = Vec::new();
-        put_timestamp(&mut out, micros);
+        write_rfc3339_timestamp(&mut out, micros);
         assert_eq!(out.len(), 27, "whatever a server says");
     }
     for lsn in [0, 1, 0xffff_ffff, 0x1_0000_0000, 0x16_b374_d848, u64::MAX] {
         let mut room = [0; 17];
-        assert_eq!(lsn_text(Lsn(lsn), &mut room), Lsn(lsn).to_string().as_bytes());
+        assert_eq!(format_lsn(Lsn(lsn), &mut room), Lsn(lsn).to_string().as_bytes());
     }
 }

@@ -5,7 +5,7 @@ use crate::config::column_rules::tests::parse;
 use crate::config::{TableName, Tables};
 use crate::iggy_wire::build::{encode_header, encode_typed};
 use crate::ingest::pg_io::PgEvent;
-use crate::ingest::postgres::columns::labels::id_of;
+use crate::ingest::postgres::columns::labels::message_id_from_value;
 use crate::ingest::postgres::columns::redact;
 use crate::ingest::postgres::relation::{ColumnDraft, Relations};
 use crate::ingest::postgres::row::{Op, TxHead};
@@ -36,23 +36,26 @@ impl Capture {
     /// Numbers the columns by their places, where `-` stands for a dropped one.
     fn set_up(&mut self, table: &str, columns: &str) -> Result<(), String> {
         let name = TableName::parse(table).unwrap();
-        let filter = self.selector.rules.filter(std::slice::from_ref(&name));
+        let filter = self.selector.column_rules.filter(std::slice::from_ref(&name));
         let present = (1u16..).zip(columns.split(' ')).filter(|(_, name)| *name != "-");
         let (numbers, columns) =
             present.map(|(number, name)| (number, (name.to_owned(), name != "generated"))).unzip();
         let (ancestors, partitions, shape) = Default::default();
         let table =
             TableColumns { oid: 7, name, ancestors, partitions, shape, filter, columns, numbers };
-        if let Some(finding) = self.selector.guard.history.validate(&self.selector.rules, &table) {
+        if let Some(finding) =
+            self.selector.exclusion_guard.history.validate(&self.selector.column_rules, &table)
+        {
             return Err(finding.found);
         }
-        self.selector.learn(vec![table], Lsn(BEFORE), Lsn(1));
+        self.selector.record_table_definitions(vec![table], Lsn(BEFORE), Lsn(1));
         Ok(())
     }
 
     /// Before the set-up of a start with these keys.
     fn restart(self, keys: &str) -> Capture {
-        let selector = ColumnSelector::new(parse(keys).unwrap(), true, self.selector.guarded());
+        let selector =
+            ColumnSelector::new(parse(keys).unwrap(), true, self.selector.column_history_to_save());
         Capture { selector, ..self }
     }
 
@@ -69,7 +72,7 @@ impl Capture {
         columns.split(' ').for_each(|name| values.text(name.as_bytes()).unwrap());
         let old = Some((OldKind::Full, values.tuple()));
         let update = Row { old, ..row(&relation, Op::Update, &values, lsn) };
-        let row = match self.selector.select(&update) {
+        let row = match self.selector.without_excluded_columns(&update) {
             Ok((row, _)) => row,
             Err(SourceError::Retry(..)) => return "set-up".to_owned(),
             Err(_) => return "stop".to_owned(),
@@ -79,7 +82,7 @@ impl Capture {
             assert!(tuple.iter().eq(names.iter().map(|name| Column::Text(name.as_bytes()))));
         }
         let sent = names.join(" ");
-        if self.selector.finish().is_empty() { sent } else { format!("{sent}, warning") }
+        if self.selector.finish_row().is_empty() { sent } else { format!("{sent}, warning") }
     }
 }
 
@@ -137,7 +140,7 @@ fn the_columns_of_an_old_change_are_recognized_by_their_places() {
 fn former_columns_are_saved_in_a_frozen_form_until_their_changes_are_acked() {
     let mut capture = Capture::new(EXCLUDED);
     capture.set_up("users", "id ssn title - added").unwrap();
-    let mut saved = capture.selector.guarded();
+    let mut saved = capture.selector.column_history_to_save();
     let columns = saved[0].columns.iter().map(|it| (&*it.name, it.number, it.is_sent));
     let former: Vec<_> = columns.skip(4).collect();
     assert_eq!(former, [("name", 0x8003, true), ("", 0x8004, false)]);
@@ -145,7 +148,7 @@ fn former_columns_are_saved_in_a_frozen_form_until_their_changes_are_acked() {
     saved[0].missing_at = 1;
     capture.selector = ColumnSelector::new(parse(EXCLUDED).unwrap(), true, saved);
     capture.set_up("users", "id ssn title - added").unwrap();
-    let saved = capture.selector.guarded();
+    let saved = capture.selector.column_history_to_save();
     assert_eq!((saved[0].columns.len(), saved[0].missing_at), (4, 0));
 }
 
@@ -178,7 +181,13 @@ fn a_start_refuses_an_excluded_column_under_other_names() {
         let result = Capture::new(before).restart(keys).set_up(table, columns);
         assert_eq!(result.is_ok(), is_accepted, "{keys}: {table} ({columns}): {result:?}");
     }
-    assert!(Capture::new(pattern).restart("id_column = 'id'").selector.guarded().is_empty());
+    assert!(
+        Capture::new(pattern)
+            .restart("id_column = 'id'")
+            .selector
+            .column_history_to_save()
+            .is_empty()
+    );
 }
 
 #[test]
@@ -193,7 +202,7 @@ fn a_start_knows_an_excluded_column_that_an_earlier_build_saved_without_a_number
         ("note pan card", false),
     ] {
         let mut capture = Capture::new(keys);
-        let mut saved = capture.selector.guarded();
+        let mut saved = capture.selector.column_history_to_save();
         let column =
             |(name, is_sent): (&str, _)| GuardedColumn { name: name.into(), number: 0, is_sent };
         saved[0].columns.extend([("note", true), ("card", false)].map(column));
@@ -208,11 +217,11 @@ fn a_dropped_table_sends_only_what_it_has_sent_until_its_changes_are_acked() {
     let mut capture = Capture::new(EXCLUDED);
     for _ in 0..2 {
         capture = capture.restart(EXCLUDED);
-        capture.selector.learn(Vec::new(), Lsn(BEFORE), Lsn(1));
+        capture.selector.record_table_definitions(Vec::new(), Lsn(BEFORE), Lsn(1));
         assert_eq!(capture.sent((7, "users"), "id tax name", BEFORE), "id name, warning");
     }
-    assert!(capture.selector.learn(Vec::new(), Lsn(AFTER), Lsn(BEFORE)));
-    assert!(capture.selector.guarded().is_empty());
+    assert!(capture.selector.record_table_definitions(Vec::new(), Lsn(AFTER), Lsn(BEFORE)));
+    assert!(capture.selector.column_history_to_save().is_empty());
 }
 
 #[test]
@@ -236,7 +245,7 @@ fn ids_are_frozen() {
         (oid::TEXT, "42", 0xb080_ccd4_4c71_63e9_1217_cb28_c0ef_2191),
         (oid::VARCHAR, "order-42", 0xd303_ab4e_cd50_1a89_fbc3_5a92_d7ec_0b0a),
     ] {
-        assert_eq!(id_of(type_oid, text.as_bytes()), id, "{text}");
+        assert_eq!(message_id_from_value(type_oid, text.as_bytes()), id, "{text}");
     }
 }
 
@@ -244,7 +253,7 @@ fn ids_are_frozen() {
 fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
     let keys = "header_columns = ['a', 'absent']\nid_column = 'a'";
     let relation = Capture::new(keys).define(7, "users", "a");
-    let labels = ColumnLabels::new(&parse(keys).unwrap(), &relation);
+    let labels = HeaderAndIdColumns::new(&parse(keys).unwrap(), &relation);
     let (longest, too_long) = ([b'x'; 255], [b'x'; 256]);
     for (value, kind, omitted) in [
         (Column::Text(&longest), 2, ""),
@@ -263,10 +272,13 @@ fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
             _ => encode_header(&mut expected, "tidegate_omitted_a", omitted),
         };
         assert_eq!(seen, expected, "{value:?}");
-        assert_eq!(labels.id(&row(&relation, Op::Update, &values, AFTER)), None);
-        let id = labels.id(&row(&relation, Op::Insert, &values, AFTER));
+        assert_eq!(labels.id_from_column(&row(&relation, Op::Update, &values, AFTER)), None);
+        let id = labels.id_from_column(&row(&relation, Op::Insert, &values, AFTER));
         let old = Some((OldKind::Key, values.tuple()));
-        assert_eq!(labels.id(&Row { old, ..row(&relation, Op::Insert, &values, AFTER) }), None);
+        assert_eq!(
+            labels.id_from_column(&Row { old, ..row(&relation, Op::Insert, &values, AFTER) }),
+            None
+        );
         assert_eq!(id.is_some(), matches!(value, Column::Text(_)));
     }
     assert_eq!(labels.take_warnings().len(), 2, "one for the id and one for the header");
@@ -277,7 +289,7 @@ fn errors_about_data_lose_their_text() {
     let shown = |keys: &str, code: &str| {
         let body = format!("SERROR\0C{code}\0Mmessage secret\0Ddetail secret\0Wsecret\0\0");
         let answer = PgEvent::Answer(Err(ServerError::parse(body.as_bytes()).unwrap()));
-        match redact::event(&parse(keys).unwrap(), answer) {
+        match redact::redact_event(&parse(keys).unwrap(), answer) {
             PgEvent::Answer(Err(error)) => format!("{error:?}").contains("secret"),
             _ => panic!("another event"),
         }
@@ -288,5 +300,5 @@ fn errors_about_data_lose_their_text() {
     let error = test_decoding::parse(b"no line has a secret").unwrap_err();
     let error = StreamError::Line { start: Lsn(1), error };
     assert!(error.to_string().contains("secret"));
-    assert!(!redact::stream_error(error).to_string().contains("secret"));
+    assert!(!redact::redact_stream_error(error).to_string().contains("secret"));
 }

@@ -33,7 +33,7 @@ impl SchemaRoutes {
         if !self.tables.has_schema(schema) {
             return;
         }
-        producer.forget(schema);
+        producer.forget_routing_columns(schema);
         if self.fixed.iter().any(|table| table.is(schema, name)) {
             return;
         }

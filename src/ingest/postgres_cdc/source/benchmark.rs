@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::encoder::RowEncoder;
-use super::reader::{ReplicationReader, StreamReadError, StreamSignal};
+use super::reader::{NonRowEvent, ReplicationReader, StreamReadError};
 use crate::config::{CapturePlan, DeliveryPlan};
 use crate::fanout::Failure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
@@ -38,7 +38,7 @@ impl RoutingBenchmark {
         while messages.has_next() {
             let mut batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
             match self.reader.read(&mut batch, &mut self.encoder, &mut messages) {
-                Ok(Some(StreamSignal::Spill(_))) => {
+                Ok(Some(NonRowEvent::Spill(_))) => {
                     return Err("a transaction in pieces".to_owned());
                 }
                 Ok(_) => {}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::moved::{MovedRow, ORDINAL_FLAG};
+use super::moved::{MOVED_ROW_ORDINAL_BIT, MovedRowDelete};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
 use crate::fanout::naming::shortened;
@@ -14,9 +14,10 @@ use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
 use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres::columns::labels::ColumnLabels;
+use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
 use crate::ingest::postgres::envelope::{
-    Debezium, Envelope, EnvelopeError, EnvelopeOptions, IggyRows, NoPayload, Rendered,
+    DebeziumEventWriter, Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload,
+    Rendered,
 };
 use crate::ingest::postgres::errors::unroutable;
 use crate::ingest::postgres::naming;
@@ -35,23 +36,23 @@ use crate::status::reason;
 
 /// The most routes that are cached, so that memory stays bounded (invariant I5). The cache is
 /// emptied when it reaches this size.
-const MAX_ROUTES: usize = 65_536;
+const MAX_CACHED_ROUTES: usize = 65_536;
 
 /// Routes captured rows and appends them to a batch as messages.
 pub(super) struct RowEncoder {
     renderer: RowRenderer,
-    routes: HashMap<u32, Arc<BoundRoute>>,
-    pub rules: Arc<ColumnRules>,
+    routes_by_relation_version: HashMap<u32, Arc<BoundRoute>>,
+    pub column_rules: Arc<ColumnRules>,
     /// Removes excluded columns and adds headers from columns. It is `None` if there are no column
     /// rules.
-    selector: Option<Box<ColumnSelector>>,
+    column_selector: Option<Box<ColumnSelector>>,
     /// The relation version of the previous row and its route, which saves a lookup for the next
     /// row. It stays `None` if the source has column rules, such as `exclude_columns`.
     current_route: Option<(u32, Arc<BoundRoute>)>,
     /// Whether UPDATE or DELETE is captured, so that tables need a replica identity.
     needs_replica_identity: bool,
-    partitions_by_identity: bool,
-    has_oids: bool,
+    partitions_by_row_key: bool,
+    decoder_reports_oids: bool,
     schema_routes: SchemaRoutes,
     /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
     /// the old one (`on_row_moved`).
@@ -60,29 +61,34 @@ pub(super) struct RowEncoder {
     pub has_new_routes: bool,
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
     /// the decoder reports table OIDs.
-    pub new_tables: Vec<KnownTable>,
+    pub unsaved_new_tables: Vec<KnownTable>,
     /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
     /// skipped.
-    pub abandoned_transaction: Option<Lsn>,
+    pub abandoned_commit_lsn: Option<Lsn>,
     /// The transaction of the last row that was appended, and the row's index in that transaction.
-    pub last_row: Option<(TxHead, u64)>,
+    pub last_appended_row: Option<(TxHead, u64)>,
     /// The number of rows that yielded no message, because their `payload_column` had no value.
-    pub without_payload: u64,
-    warned_causes: HashSet<(NoPayload, Op)>,
+    pub rows_without_payload: u64,
+    warned_no_payload_causes: HashSet<(NoPayload, Op)>,
 }
 
 /// Writes the payload, the headers and the id of a row's message.
 struct RowRenderer {
     envelope: Envelope,
-    ids: RowIds,
-    odd_values: u64,
-    has_held_row: bool,
+    id_generator: RowIds,
+    malformed_value_count: u64,
+    has_row_held_by_admission: bool,
 }
 
 impl RowRenderer {
     fn new(options: EnvelopeOptions) -> RowRenderer {
         let ids = RowIds::new(0, Timelines::only(0));
-        RowRenderer { envelope: Envelope::new(options), ids, odd_values: 0, has_held_row: false }
+        RowRenderer {
+            envelope: Envelope::new(options),
+            id_generator: ids,
+            malformed_value_count: 0,
+            has_row_held_by_admission: false,
+        }
     }
 }
 
@@ -94,81 +100,95 @@ impl RowEncoder {
                 include_metadata: plan.include_metadata,
                 numeric_as_string: plan.numeric_as_string,
             }),
-            routes: HashMap::new(),
-            rules: Arc::default(),
-            selector: None,
+            routes_by_relation_version: HashMap::new(),
+            column_rules: Arc::default(),
+            column_selector: None,
             current_route: None,
             needs_replica_identity: plan.operations.update || plan.operations.delete,
-            partitions_by_identity: plan.routing.partition_by == PartitionBy::Identity,
-            has_oids: plan.decoder == Decoder::PgOutput,
+            partitions_by_row_key: plan.routing.partition_by == PartitionBy::Identity,
+            decoder_reports_oids: plan.decoder == Decoder::PgOutput,
             schema_routes: SchemaRoutes::new(plan),
             deletes_moved_rows: false,
             has_new_routes: false,
-            new_tables: Vec::new(),
-            abandoned_transaction: None,
-            last_row: None,
-            without_payload: 0,
-            warned_causes: HashSet::new(),
+            unsaved_new_tables: Vec::new(),
+            abandoned_commit_lsn: None,
+            last_appended_row: None,
+            rows_without_payload: 0,
+            warned_no_payload_causes: HashSet::new(),
         }
     }
 
-    pub fn use_debezium_envelope(&mut self, debezium: Debezium) {
+    pub fn use_debezium_envelope(&mut self, debezium: DebeziumEventWriter) {
         self.renderer.envelope = self.renderer.envelope.clone().with_debezium(debezium);
     }
 
-    pub fn debezium(&mut self) -> Option<&mut Debezium> {
+    pub fn debezium_writer(&mut self) -> Option<&mut DebeziumEventWriter> {
         self.renderer.envelope.debezium.as_deref_mut()
     }
 
     /// The message id for a logical message, derived like that of a row.
-    pub fn id(&mut self, lsn: Lsn, ordinal: u64) -> u128 {
-        self.renderer.ids.id(lsn, ordinal)
+    pub fn logical_message_id(&mut self, lsn: Lsn, ordinal: u64) -> u128 {
+        self.renderer.id_generator.id(lsn, ordinal)
     }
 
     pub fn use_iggy_envelope(&mut self) {
-        self.renderer.envelope = self.renderer.envelope.clone().with_iggy(Some(IggyRows::Captured));
+        self.renderer.envelope = self
+            .renderer
+            .envelope
+            .clone()
+            .with_iggy_connector_format(Some(IggyConnectorFormat::Captured));
     }
 
-    pub fn set_ids(&mut self, ids: RowIds) {
-        self.renderer.ids = ids;
+    pub fn set_id_generator(&mut self, ids: RowIds) {
+        self.renderer.id_generator = ids;
     }
 
     pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
-        let selector = || Box::new(ColumnSelector::new(rules.clone(), self.has_oids, saved));
-        self.selector = (!rules.is_empty()).then(selector);
-        self.rules = rules;
+        let selector =
+            || Box::new(ColumnSelector::new(rules.clone(), self.decoder_reports_oids, saved));
+        self.column_selector = (!rules.is_empty()).then(selector);
+        self.column_rules = rules;
     }
 
     /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
-    /// the column information for the checkpoint ([`RowEncoder::guarded`]) has changed.
-    pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
-        let Some(selector) = &mut self.selector else { return false };
+    /// the column information for the checkpoint ([`RowEncoder::column_history_to_save`]) has
+    /// changed.
+    pub fn record_table_definitions(
+        &mut self,
+        tables: Vec<TableColumns>,
+        as_of: Lsn,
+        acked: Lsn,
+    ) -> bool {
+        let Some(selector) = &mut self.column_selector else { return false };
         // Cached routes refer to indexes among the columns that are sent, and those may have
         // changed.
-        self.routes.clear();
-        selector.learn(tables, as_of, acked)
+        self.routes_by_relation_version.clear();
+        selector.record_table_definitions(tables, as_of, acked)
     }
 
     /// The column information to save for the tables that have `include_columns` or
     /// `exclude_columns`.
-    pub fn guarded(&self) -> Vec<GuardedTable> {
-        self.selector.as_ref().map(|selector| selector.guarded()).unwrap_or_default()
+    pub fn column_history_to_save(&self) -> Vec<GuardedTable> {
+        self.column_selector
+            .as_ref()
+            .map(|selector| selector.column_history_to_save())
+            .unwrap_or_default()
     }
 
     /// The number of values that were sent as the server's text, because they did not have the
     /// format of their type.
-    pub fn odd_values(&self) -> u64 {
-        self.renderer.odd_values
+    pub fn malformed_value_count(&self) -> u64 {
+        self.renderer.malformed_value_count
     }
 
-    pub fn mark_held(&mut self) {
-        self.renderer.has_held_row = true;
+    pub fn note_row_held_by_admission(&mut self) {
+        self.renderer.has_row_held_by_admission = true;
     }
 
     /// Whether a row was held back since the last call, because its destination topic may not be
     /// used until an operator decides.
-    pub fn take_held(&mut self) -> bool {
-        std::mem::take(&mut self.renderer.has_held_row)
+    pub fn take_has_held_row(&mut self) -> bool {
+        std::mem::take(&mut self.renderer.has_row_held_by_admission)
     }
 
     /// Appends a row to the batch. If `oversized_bytes` is given, it is the size of a row that was
@@ -180,28 +200,28 @@ impl RowEncoder {
         row: &Row<'_, '_>,
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
-        if self.abandoned_transaction == Some(row.tx.final_lsn) {
+        if self.abandoned_commit_lsn == Some(row.tx.final_lsn) {
             return Ok(());
         }
         if self.current_route.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
-            if self.selector.is_some() {
+            if self.column_selector.is_some() {
                 // The `?` and the separate `Ok` are deliberate. Returning the result directly would
                 // make the fast path pass its result through memory too.
-                self.append_selected(batch, row, oversized_bytes)?;
+                self.append_with_column_rules(batch, row, oversized_bytes)?;
                 return Ok(());
             }
-            self.switch_to(batch, row)?;
+            self.set_current_route(batch, row)?;
         }
         let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
         if let Some(size) = oversized_bytes {
-            batch.refuse(route, message, size as usize);
+            batch.refuse_oversized(route, message, size as usize);
         } else if let Err(declined) = batch.append(route, message) {
-            self.handle_declined(batch, row, declined)?;
+            self.handle_missing_payload(batch, row, declined)?;
         }
         // This is reached only on success. A row that stops the source is not recorded, and so is
         // read again.
-        self.last_row = Some((row.tx, row.ordinal));
+        self.last_appended_row = Some((row.tx, row.ordinal));
         Ok(())
     }
 
@@ -209,28 +229,28 @@ impl RowEncoder {
     /// `header_columns`.
     #[cold]
     #[inline(never)]
-    fn append_selected(
+    fn append_with_column_rules(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
-        self.with_selection(batch, row, |encoder, batch, row, labels| {
-            let route = encoder.route_of(batch, row)?;
-            let message = labels.attach(row, RowMessage::new(row, &mut encoder.renderer));
+        self.with_filtered_row(batch, row, |encoder, batch, row, labels| {
+            let route = encoder.route_for_row(batch, row)?;
+            let message = labels.wrap_message(row, RowMessage::new(row, &mut encoder.renderer));
             if let Some(size) = oversized_bytes {
-                batch.refuse(&route, message, size as usize);
+                batch.refuse_oversized(&route, message, size as usize);
             } else if let Err(declined) = batch.append(&route, message) {
-                encoder.handle_declined(batch, row, declined)?;
+                encoder.handle_missing_payload(batch, row, declined)?;
             }
-            encoder.last_row = Some((row.tx, row.ordinal));
+            encoder.last_appended_row = Some((row.tx, row.ordinal));
             Ok(())
         })
     }
 
     /// Calls `then` with a copy of `row` that lacks the excluded columns, and with the row's header
     /// and id columns.
-    fn with_selection(
+    fn with_filtered_row(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
@@ -238,116 +258,119 @@ impl RowEncoder {
             &mut Self,
             &mut BatchWriter<'_>,
             &Row<'_, '_>,
-            &ColumnLabels,
+            &HeaderAndIdColumns,
         ) -> Result<(), SourceError>,
     ) -> Result<(), SourceError> {
-        let Some(mut selector) = self.selector.take() else {
-            return then(self, batch, row, &ColumnLabels::default());
+        let Some(mut selector) = self.column_selector.take() else {
+            return then(self, batch, row, &HeaderAndIdColumns::default());
         };
-        let result = selector.select(row).and_then(|(row, labels)| {
+        let result = selector.without_excluded_columns(row).and_then(|(row, labels)| {
             let result = then(self, batch, &row, labels);
             labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
             result
         });
-        selector.finish().into_iter().for_each(|text| batch.producer().tell(text));
-        self.selector = Some(selector);
+        selector.finish_row().into_iter().for_each(|text| batch.producer().tell(text));
+        self.column_selector = Some(selector);
         result
     }
 
     /// If `update` moves its row to another destination or key, appends a DELETE for the old one.
     /// The DELETE comes first, so that the row survives if both messages reach the same partition.
     #[inline(never)]
-    pub fn delete_old(
+    pub fn delete_if_row_moved(
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        if update.old.is_none() || self.abandoned_transaction == Some(update.tx.final_lsn) {
+        if update.old.is_none() || self.abandoned_commit_lsn == Some(update.tx.final_lsn) {
             return Ok(());
         }
-        self.with_selection(batch, update, RowEncoder::append_moved)
+        self.with_filtered_row(batch, update, RowEncoder::append_delete_for_move)
     }
 
-    fn append_moved(
+    fn append_delete_for_move(
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
-        labels: &ColumnLabels,
+        labels: &HeaderAndIdColumns,
     ) -> Result<(), SourceError> {
-        let route = &self.route_of(batch, update)?;
+        let route = &self.route_for_row(batch, update)?;
         let row = Row { op: Op::Delete, new: None, ..*update };
         // Without the old routing values, the old destination is unknown. A warning about such a
         // replica identity was logged when the route was computed.
-        let is_known = route.columns_read().all(|(index, _)| row.column(index).is_some());
-        if !is_known || !batch.has_left(route, &row, update) {
+        let is_known =
+            route.columns_read_by_routing().all(|(index, _)| row.column(index).is_some());
+        if !is_known || !batch.update_moves_row(route, &row, update) {
             return Ok(());
         }
-        let message = MovedRow(RowMessage::new(&row, &mut self.renderer));
-        if let Err(declined) = batch.append(route, labels.attach(&row, message)) {
+        let message = MovedRowDelete(RowMessage::new(&row, &mut self.renderer));
+        if let Err(declined) = batch.append(route, labels.wrap_message(&row, message)) {
             // Ignore an old value that does not fit `payload_format`. It was never sent, and must
             // not block the UPDATE that corrects it.
-            self.handle_declined(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
+            self.handle_missing_payload(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
         }
         Ok(())
     }
 
-    fn switch_to(
+    fn set_current_route(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        self.current_route = Some((row.relation.version, self.route_of(batch, row)?));
+        self.current_route = Some((row.relation.version, self.route_for_row(batch, row)?));
         Ok(())
     }
 
-    fn route_of(
+    fn route_for_row(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
     ) -> Result<Arc<BoundRoute>, SourceError> {
-        match self.routes.get(&row.relation.version) {
+        match self.routes_by_relation_version.get(&row.relation.version) {
             Some(route) => Ok(route.clone()),
-            None => self.bind(batch, row.relation, row.tx.final_lsn),
+            None => self.compute_and_cache_route(batch, row.relation, row.tx.final_lsn),
         }
     }
 
     /// Appends an UPDATE of the primary key as a DELETE and an INSERT, as Debezium does. The DELETE
     /// needs a message id of its own, which is derived by setting the top bit of the row's ordinal.
     #[inline(never)]
-    pub fn replace_key(
+    pub fn append_primary_key_change(
         &mut self,
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
-        let (last, ordinal) = (self.last_row, update.ordinal | ORDINAL_FLAG);
+        let (last, ordinal) = (self.last_appended_row, update.ordinal | MOVED_ROW_ORDINAL_BIT);
         self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
-        self.last_row = last;
+        self.last_appended_row = last;
         self.append(batch, &Row { op: Op::Insert, ..*update }, None)
     }
 
     /// Computes and caches the route for a version of a table, and warns if its replica identity is
     /// unsuitable. `lsn` is the commit LSN of the first row with this version of the table.
     #[cold]
-    fn bind(
+    fn compute_and_cache_route(
         &mut self,
         batch: &mut BatchWriter<'_>,
         relation: &Relation,
         lsn: Lsn,
     ) -> Result<Arc<BoundRoute>, SourceError> {
-        if self.routes.len() >= MAX_ROUTES {
-            self.routes.clear();
+        if self.routes_by_relation_version.len() >= MAX_CACHED_ROUTES {
+            self.routes_by_relation_version.clear();
         }
         let columns: Vec<(&str, bool)> =
             relation.columns.iter().map(|column| (&*column.name, column.key)).collect();
         let (schema, name) = relation.configured();
         self.schema_routes.prepare(batch.producer(), relation);
-        let route =
-            batch.bind(schema, name, &columns).map_err(|error| unroutable(schema, name, &error))?;
+        let route = batch
+            .bind_table_route(schema, name, &columns)
+            .map_err(|error| unroutable(schema, name, &error))?;
         let conversion = |index: usize| naming::conversion(relation.columns[index].base_oid);
-        let route = Arc::new(route.with_conversions(conversion));
+        let route = Arc::new(route.with_name_conversions(conversion));
         let is_unknown = |index: usize| relation.identity != b'f' && !relation.columns[index].key;
         if self.deletes_moved_rows
-            && let Some((_, column)) = route.columns_read().find(|(index, _)| is_unknown(*index))
+            && let Some((_, column)) =
+                route.columns_read_by_routing().find(|(index, _)| is_unknown(*index))
         {
             batch.producer().tell(format!(
                 "row_move_identity: changes of {} from {lsn} on lack the old value of {column:?}, \
@@ -355,12 +378,12 @@ impl RowEncoder {
                 relation.table
             ));
         }
-        if self.has_oids {
+        if self.decoder_reports_oids {
             let (schema, name, custody) = (schema.into(), name.into(), CaptureStatus::Captured);
             let table = KnownTable { oid: relation.oid, schema, name, since: lsn.0, custody };
-            self.new_tables.push(table);
+            self.unsaved_new_tables.push(table);
         }
-        self.routes.insert(relation.version, route.clone());
+        self.routes_by_relation_version.insert(relation.version, route.clone());
         self.has_new_routes = true;
         if !relation.can_identify() && self.needs_replica_identity {
             batch.producer().tell(format!(
@@ -371,7 +394,7 @@ impl RowEncoder {
             ));
         }
         let is_full = relation.identity == b'f' && columns.iter().all(|(_, is_key)| *is_key);
-        if self.partitions_by_identity && is_full && columns.len() > 1 {
+        if self.partitions_by_row_key && is_full && columns.len() > 1 {
             batch.producer().tell(format!(
                 "row_key: rows of {} are partitioned by all their columns, so the changes of one \
                  row can arrive out of order; if its primary key has fewer columns, restart the \
@@ -385,7 +408,7 @@ impl RowEncoder {
     /// Handles a row for which the envelope wrote no payload. A missing value is counted, with one
     /// warning for each cause and operation. An invalid value stops the source.
     #[cold]
-    fn handle_declined(
+    fn handle_missing_payload(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
@@ -393,21 +416,21 @@ impl RowEncoder {
     ) -> Result<(), SourceError> {
         let why = declined
             .map_err(|error| SourceError::BadMessage(reason::PAYLOAD_COLUMN, error.to_string()))?;
-        self.without_payload += 1;
+        self.rows_without_payload += 1;
         // Deleting rows from an outbox table is normal, so a DELETE without a payload does not
         // count as dropped.
         if why != NoPayload::NoRow {
-            let cause = || format!("{} has no message, since {why}", describe(row));
+            let cause = || format!("{} has no message, since {why}", describe_row(row));
             batch.producer().outcomes.record(
                 (MessageOutcome::Dropped, "without_payload"),
                 1,
                 cause,
             );
         }
-        if self.warned_causes.insert((why, row.op)) {
+        if self.warned_no_payload_causes.insert((why, row.op)) {
             batch.producer().tell(format!(
                 "without_payload: {} has no message, since {why}; further ones are only counted",
-                describe(row)
+                describe_row(row)
             ));
         }
         Ok(())
@@ -415,11 +438,11 @@ impl RowEncoder {
 }
 
 #[cold]
-fn describe(row: &Row<'_, '_>) -> String {
-    if row.is_of_snapshot() {
+fn describe_row(row: &Row<'_, '_>) -> String {
+    if row.is_from_table_snapshot() {
         return format!("a row of the snapshot of {}", row.relation.table);
     }
-    let number = (row.ordinal & !ORDINAL_FLAG) + 1;
+    let number = (row.ordinal & !MOVED_ROW_ORDINAL_BIT) + 1;
     let (op, table) = (row.op.as_str(), &row.relation.table);
     let TxHead { xid, final_lsn, .. } = row.tx;
     format!("row {number} ({op} in {table}) of transaction {xid}, committed at {final_lsn}")
@@ -431,20 +454,20 @@ pub(super) struct RowMessage<'r, 's, 'a> {
     renderer: &'r mut RowRenderer,
     /// Whether the payload has been written. Writing it also prepares the headers, which then only
     /// need to be copied.
-    is_rendered: bool,
+    is_payload_written: bool,
 }
 
 impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
     #[inline(always)]
     fn new(row: &'r Row<'s, 'a>, renderer: &'r mut RowRenderer) -> Self {
-        RowMessage { row, renderer, is_rendered: false }
+        RowMessage { row, renderer, is_payload_written: false }
     }
 
     /// The message id and the origin time. `flag` is set in the row's ordinal first, which gives a
     /// second message for the same row its own id.
     #[inline(always)]
-    pub fn identity_with(&mut self, flag: u64) -> (u128, u64) {
-        let id = self.renderer.ids.id(self.row.tx.final_lsn, self.row.ordinal | flag);
+    pub fn id_and_origin_time(&mut self, flag: u64) -> (u128, u64) {
+        let id = self.renderer.id_generator.id(self.row.tx.final_lsn, self.row.ordinal | flag);
         (id, u64::try_from(self.row.tx.commit_time_us).unwrap_or(0))
     }
 
@@ -452,10 +475,10 @@ impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
     /// the commit time, because a server that was restored from a copy of its disk writes different
     /// commits at the same LSNs.
     #[inline(always)]
-    pub fn position_with(&mut self, flag: u64) -> MessagePosition {
-        let (id, time_us) = self.identity_with(flag);
+    pub fn dedup_key_with_flag(&mut self, flag: u64) -> MessagePosition {
+        let (id, time_us) = self.id_and_origin_time(flag);
         let hash = id ^ (u128::from(time_us) << 1);
-        if self.row.is_of_snapshot() {
+        if self.row.is_from_table_snapshot() {
             MessagePosition::unstable(hash)
         } else {
             MessagePosition::stable(hash)
@@ -469,12 +492,12 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
 
     #[inline(always)]
     fn identity(&mut self) -> (u128, u64) {
-        self.identity_with(0)
+        self.id_and_origin_time(0)
     }
 
     #[inline(always)]
     fn position(&mut self) -> MessagePosition {
-        self.position_with(0)
+        self.dedup_key_with_flag(0)
     }
 
     #[inline(always)]
@@ -485,18 +508,18 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
     ) -> Result<(), LeftOut<Self::Error>> {
         match self.renderer.envelope.render(out, self.row, stripped) {
             Ok(Rendered::Payload { odd_values }) => {
-                self.renderer.odd_values += u64::from(odd_values);
-                self.is_rendered = true;
+                self.renderer.malformed_value_count += u64::from(odd_values);
+                self.is_payload_written = true;
                 Ok(())
             }
-            other => Rendered::into_payload(other).map(drop),
+            other => Rendered::into_batch_writer_result(other).map(drop),
         }
     }
 
     #[inline(always)]
     fn write_headers(&mut self, out: &mut Vec<u8>) {
-        match self.is_rendered {
-            true => self.renderer.envelope.headers_of_rendered(out),
+        match self.is_payload_written {
+            true => self.renderer.envelope.append_cached_headers(out),
             false => self.renderer.envelope.headers(out, self.row),
         }
     }
@@ -507,17 +530,17 @@ impl SourceMessage for RowMessage<'_, '_, '_> {
 
     fn describe(&self) -> String {
         match self.key().as_slice() {
-            b"null" => describe(self.row),
+            b"null" => describe_row(self.row),
             key => self.describe_with_key(&shortened(key)),
         }
     }
 
     fn describe_with_key(&self, key: &str) -> String {
-        format!("{}, key {key}", describe(self.row))
+        format!("{}, key {key}", describe_row(self.row))
     }
 
     fn mark_held(&mut self) {
-        self.renderer.has_held_row = true;
+        self.renderer.has_row_held_by_admission = true;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::status::reason::{self, Reason};
 /// The error for a transaction that cannot be read, whose `finding` advises the operator to skip
 /// it. The feed delivers the earlier transactions before it stops, because advancing the
 /// replication slot would skip them too.
-fn unreadable_transaction(finding: &Finding) -> SourceError {
+fn unreadable_transaction_error(finding: &Finding) -> SourceError {
     let (reason, detail) =
         finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
     SourceError::BadMessage(reason, detail)
@@ -24,28 +24,28 @@ fn unreadable_transaction(finding: &Finding) -> SourceError {
 /// Classifies the errors of the replication stream. An error that keeps recurring at the same
 /// position stops the source.
 #[derive(Default)]
-pub(super) struct StreamErrors {
-    poison: Poison,
+pub(super) struct StreamErrorClassifier {
+    recurring_error_counter: Poison,
     /// Whether a column's type had no binary format, so that later replication streams must request
     /// text values.
-    pub needs_text: bool,
+    pub needs_text_format: bool,
     /// Whether columns are excluded. Errors must then not quote a test_decoding line, which could
     /// contain their values.
-    pub hides_values: bool,
+    pub must_redact_values: bool,
 }
 
-impl StreamErrors {
+impl StreamErrorClassifier {
     /// Classifies the error with which the server refused START_REPLICATION or ended the stream.
-    pub fn of_server(
+    pub fn classify_server_error(
         &mut self,
         slot: &str,
         error: &ServerError,
         at: Lsn,
         skip: SkipTarget,
     ) -> SourceError {
-        let recurring = self.poison.count_server_error(error, at, skip);
+        let recurring = self.recurring_error_counter.count_server_error(error, at, skip);
         if let Some(finding) = recurring.or_else(|| of_encoding_error(slot, error, skip)) {
-            return unreadable_transaction(&finding);
+            return unreadable_transaction_error(&finding);
         }
         match of_stream_error(slot, error) {
             StreamFailure::Stop(finding) => refused(finding),
@@ -56,16 +56,21 @@ impl StreamErrors {
     }
 
     /// Classifies a message of the replication stream that cannot be decoded or accepted.
-    pub fn of_message(&mut self, error: &StreamError, at: Lsn, skip: SkipTarget) -> SourceError {
-        let detail = match self.hides_values {
-            true => redact::stream_error(error.clone()).to_string(),
+    pub fn classify_decoding_error(
+        &mut self,
+        error: &StreamError,
+        at: Lsn,
+        skip: SkipTarget,
+    ) -> SourceError {
+        let detail = match self.must_redact_values {
+            true => redact::redact_stream_error(error.clone()).to_string(),
             false => error.to_string(),
         };
-        self.needs_text |= matches!(error, StreamError::NoBinaryForm { .. });
+        self.needs_text_format |= matches!(error, StreamError::NoBinaryForm { .. });
         match error {
             _ if error.is_transient() => {
-                match self.poison.count_decoding_error(&detail, at, skip) {
-                    Some(finding) => unreadable_transaction(&finding),
+                match self.recurring_error_counter.count_decoding_error(&detail, at, skip) {
+                    Some(finding) => unreadable_transaction_error(&finding),
                     None => SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail),
                 }
             }

@@ -27,14 +27,14 @@ mod tests;
 use std::sync::Arc;
 
 use self::encoder::RowEncoder;
-use self::errors::StreamErrors;
-use self::logical::LogicalMessages;
-use self::names::NameCheck;
+use self::errors::StreamErrorClassifier;
+use self::logical::LogicalMessageRouter;
+use self::names::TableNameCheck;
 use self::progress::WalProgress;
 use self::reader::{ReplicationReader, StreamReadError};
 use self::replication::CaptureStream;
-use self::sessions::{CaptureQuery, CaptureSessions};
-use self::slot::SavedSlot;
+use self::sessions::{CaptureQueryPurpose, CaptureSessions};
+use self::slot::SavedReplicationSlot;
 use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
@@ -45,7 +45,7 @@ use crate::config::{CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dial
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::postgres::columns::redact;
-use crate::ingest::postgres::envelope::Debezium;
+use crate::ingest::postgres::envelope::DebeziumEventWriter;
 use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::relation::Domain;
@@ -91,16 +91,16 @@ enum CapturePhase {
 /// Captures the changes of one database.
 pub(crate) struct PostgresCdc {
     plan: Arc<CapturePlan>,
-    row_moves: Option<RowMoves>,
+    row_move_policy: Option<RowMoves>,
     phase: CapturePhase,
-    capture: CaptureStream,
+    capture_stream: CaptureStream,
     /// The result of the last set-up.
-    setup: Option<SetupDone>,
-    domains: Vec<Domain>,
+    last_setup_result: Option<SetupDone>,
+    domain_types: Vec<Domain>,
     /// The warnings and notes about the server that the last set-up logged, so that a reconnect
     /// does not log them again.
     logged_findings: Vec<Finding>,
-    names: NameCheck,
+    table_name_check: TableNameCheck,
 }
 
 impl PostgresCdc {
@@ -114,65 +114,79 @@ impl PostgresCdc {
     ) -> PostgresCdc {
         let mut capture = CaptureStream {
             sessions: CaptureSessions::new(id, plan.clone()),
-            slot: SavedSlot::new(plan.clone(), saved, accept_gap),
-            progress: WalProgress::default(),
+            saved_slot_state: SavedReplicationSlot::new(plan.clone(), saved, accept_gap),
+            wal_progress: WalProgress::default(),
             reader: ReplicationReader::new(&plan),
             encoder: RowEncoder::new(&plan),
-            errors: StreamErrors::default(),
+            error_classifier: StreamErrorClassifier::default(),
             snapshots: TableSnapshots::new(id, plan.clone()),
-            shapes: Default::default(),
-            must_seal: false,
+            table_definition_check: Default::default(),
+            must_seal_batch: false,
         };
-        capture.progress.rewind(capture.slot.position());
+        capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
         let (row_moves, setup, domains, logged_findings, names) = Default::default();
         let phase = CapturePhase::Stopped;
-        PostgresCdc { plan, row_moves, phase, capture, setup, domains, logged_findings, names }
+        PostgresCdc {
+            plan,
+            row_move_policy: row_moves,
+            phase,
+            capture_stream: capture,
+            last_setup_result: setup,
+            domain_types: domains,
+            logged_findings,
+            table_name_check: names,
+        }
     }
 
     /// Applies the setting `on_row_moved`, which says whether an UPDATE that moves a row to another
     /// destination or key also sends a DELETE to the old one.
-    pub fn with_moves(mut self, row_moves: RowMoves) -> PostgresCdc {
+    pub fn with_row_move_policy(mut self, row_moves: RowMoves) -> PostgresCdc {
         let captured = self.plan.operations;
-        self.capture.encoder.deletes_moved_rows =
+        self.capture_stream.encoder.deletes_moved_rows =
             row_moves.deletes_old() && captured.update && captured.delete;
-        PostgresCdc { row_moves: Some(row_moves), ..self }
+        PostgresCdc { row_move_policy: Some(row_moves), ..self }
     }
 
     /// Applies the settings `envelope`, which chooses the payload format, and `message_prefixes`,
     /// which chooses the logical messages to deliver.
-    pub fn use_formats(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
-        let CaptureStream { reader, encoder, .. } = &mut self.capture;
+    pub fn use_envelope_and_prefixes(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
+        let CaptureStream { reader, encoder, .. } = &mut self.capture_stream;
         match delivery.dialect {
             Dialect::Own => {}
             Dialect::Iggy => encoder.use_iggy_envelope(),
-            Dialect::Debezium => encoder.use_debezium_envelope(Debezium::new(&self.plan)),
+            Dialect::Debezium => {
+                encoder.use_debezium_envelope(DebeziumEventWriter::new(&self.plan))
+            }
         }
         if !prefixes.is_empty() || delivery.dialect == Dialect::Debezium {
-            reader.logical = Some(Box::new(LogicalMessages::new(prefixes, &delivery.by_prefix)));
+            reader.logical_message_router =
+                Some(Box::new(LogicalMessageRouter::new(prefixes, &delivery.by_prefix)));
         }
     }
 
     pub fn use_column_rules(&mut self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) {
-        self.capture.errors.hides_values = !rules.lists.is_empty();
-        self.capture.encoder.use_column_rules(rules, saved);
+        self.capture_stream.error_classifier.must_redact_values = !rules.lists.is_empty();
+        self.capture_stream.encoder.use_column_rules(rules, saved);
     }
 
     pub fn use_imported_slot(&mut self) {
-        self.capture.slot.is_imported = true;
+        self.capture_stream.saved_slot_state.is_from_iggy_connector = true;
     }
 
     pub fn use_slot_options(&mut self, options: &CaptureOptions) {
-        self.capture.slot.is_failover = options.failover;
-        self.capture.slot.lease = options.lease;
+        self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
+        self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
-    pub fn use_snapshots(&mut self, saved: SavedSnapshots, options: &CaptureOptions) {
-        self.capture.snapshots.restore(saved, options);
+    pub fn restore_snapshots(&mut self, saved: SavedSnapshots, options: &CaptureOptions) {
+        self.capture_stream.snapshots.restore(saved, options);
     }
 
-    fn stream_input(&self) -> Input {
-        self.capture.reader.input(self.is_streaming() && self.names.checked_at.is_some())
+    fn replication_input_state(&self) -> Input {
+        self.capture_stream
+            .reader
+            .input_state(self.is_streaming() && self.table_name_check.last_verified_lsn.is_some())
     }
 
     fn is_streaming(&self) -> bool {
@@ -180,27 +194,33 @@ impl PostgresCdc {
     }
 
     /// Connects the sessions that are down, and begins set-up once both are up.
-    fn dial(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
-        if !matches!(self.phase, CapturePhase::Dialling) || !self.capture.sessions.dial(cx) {
+    fn connect_and_begin_setup(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
+        if !matches!(self.phase, CapturePhase::Dialling)
+            || !self.capture_stream.sessions.connect_missing_sessions(cx)
+        {
             return Ok(());
         }
-        let mut options = self.capture.slot.setup_options();
-        let needs_text = self.capture.errors.needs_text || self.capture.snapshots.queue.has_work();
+        let mut options = self.capture_stream.saved_slot_state.setup_options();
+        let needs_text = self.capture_stream.error_classifier.needs_text_format
+            || self.capture_stream.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
-        let setup = Setup::new(options).with_moves(self.row_moves.clone());
-        let setup = setup.with_lease(self.capture.slot.lease);
-        let encoder = &self.capture.encoder;
-        let setup = setup.with_columns(encoder.rules.clone(), encoder.guarded());
-        let setup = setup.with_imported_slot(self.capture.slot.is_imported);
-        let setup = Box::new(setup.with_types(self.capture.encoder.debezium().is_some()));
-        let from = self.capture.slot.position().end_lsn;
+        let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
+        let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
+        let encoder = &self.capture_stream.encoder;
+        let setup =
+            setup.with_columns(encoder.column_rules.clone(), encoder.column_history_to_save());
+        let setup =
+            setup.with_imported_slot(self.capture_stream.saved_slot_state.is_from_iggy_connector);
+        let setup =
+            Box::new(setup.with_types(self.capture_stream.encoder.debezium_writer().is_some()));
+        let from = self.capture_stream.saved_slot_state.acked_position().end_lsn;
         self.phase = CapturePhase::SettingUp { setup, from, timer: None };
         cx.request(Action::Report(reason::SETTING_UP, String::new()));
-        self.set_up(cx, Setup::begin)
+        self.advance_setup(cx, Setup::begin)
     }
 
     /// Passes an input to the set-up state machine, and performs the step that it returns.
-    fn set_up(
+    fn advance_setup(
         &mut self,
         cx: &mut SourceCtx<'_>,
         input: impl FnOnce(&mut Setup) -> Step,
@@ -210,10 +230,10 @@ impl PostgresCdc {
         match input(setup) {
             Step::Ask(query) => {
                 let session = match query.on {
-                    Session::Query => &mut self.capture.sessions.query,
-                    Session::Replication => &mut self.capture.sessions.replication,
+                    Session::Query => &mut self.capture_stream.sessions.query_session,
+                    Session::Replication => &mut self.capture_stream.sessions.replication_session,
                 };
-                session.query(cx, CaptureQuery::Setup, query.sql);
+                session.query(cx, CaptureQueryPurpose::Setup, query.sql);
                 *timer = query.within.map(|within| (cx.now.mono + within, Setup::overdue as _));
             }
             Step::Wait { after, why } => {
@@ -222,16 +242,17 @@ impl PostgresCdc {
             }
             Step::Pending { why } => cx.request(Action::Report(reason::CAPTURE_WAITING, why)),
             Step::Ready(mut done) => {
-                if let Some(logical) = &self.capture.reader.logical {
-                    done.config_hash = logical.config_hash(done.config_hash);
+                if let Some(logical) = &self.capture_stream.reader.logical_message_router {
+                    done.config_hash = logical.mix_into_config_hash(done.config_hash);
                 }
-                if let Some(debezium) = self.capture.encoder.debezium() {
-                    setup.types().for_each(|(oid, name)| debezium.learn_type(oid, name));
+                if let Some(debezium) = self.capture_stream.encoder.debezium_writer() {
+                    setup.types().for_each(|(oid, name)| debezium.record_type_name(oid, name));
                 }
                 let from = *from;
-                self.domains = setup.domains();
+                self.domain_types = setup.domains();
                 let tables = setup.take_table_columns();
-                let must_save = self.capture.learn_tables(tables, done.wal_end, from);
+                let must_save =
+                    self.capture_stream.record_table_definitions(tables, done.wal_end, from);
                 return self.finish_setup(cx, *done, from, must_save);
             }
             Step::Refused(refusal) => return Err(refused(*refusal.0)),
@@ -256,32 +277,37 @@ impl PostgresCdc {
         }
         // If the server's WAL history has changed, the LSN of the transaction being abandoned could
         // belong to another transaction, so cancel the operator's abandon command.
-        if self
-            .capture
-            .encoder
-            .abandoned_transaction
-            .is_some_and(|lsn| !self.capture.slot.has_same_wal_at(&done, from, lsn))
-        {
-            self.capture
+        if self.capture_stream.encoder.abandoned_commit_lsn.is_some_and(|lsn| {
+            !self.capture_stream.saved_slot_state.has_same_wal_at(&done, from, lsn)
+        }) {
+            self.capture_stream
                 .cancel_abandon(cx, "the server's WAL history differs from the one that was read");
         }
-        let CaptureStream { slot, progress, encoder, snapshots, .. } = &mut self.capture;
-        let (pending, continues) = (progress.pending(), slot.continues(&done, from));
-        let had_new_tables = !encoder.new_tables.is_empty();
-        slot.add_tables(&mut encoder.new_tables);
-        let must_save = slot.reconcile(cx, progress, &done, from)? || had_new_tables || save;
+        let CaptureStream {
+            saved_slot_state: slot,
+            wal_progress: progress,
+            encoder,
+            snapshots,
+            ..
+        } = &mut self.capture_stream;
+        let (pending, continues) =
+            (progress.unacked_batch_count(), slot.continues_without_break(&done, from));
+        let had_new_tables = !encoder.unsaved_new_tables.is_empty();
+        slot.add_known_tables(&mut encoder.unsaved_new_tables);
+        let must_save =
+            slot.apply_setup_result(cx, progress, &done, from)? || had_new_tables || save;
         if !continues {
             snapshots.queue.start_over();
-        } else if progress.pending() < pending {
+        } else if progress.unacked_batch_count() < pending {
             snapshots.rewind(cx);
         }
         let mut system_id = done.system_id;
-        if sabotage::is(Sabotage::AckedResentAnew) && progress.pending() > 0 {
-            slot.discard(cx, progress);
+        if sabotage::is(Sabotage::AckedResentAnew) && progress.unacked_batch_count() > 0 {
+            slot.discard_unacked_batches(cx, progress);
             system_id += 1;
         }
-        encoder.set_ids(RowIds::new(system_id, done.timelines.clone()));
-        self.setup = Some(done);
+        encoder.set_id_generator(RowIds::new(system_id, done.timelines.clone()));
+        self.last_setup_result = Some(done);
         self.phase = CapturePhase::Saving;
         match must_save {
             true => cx.request(Action::SaveNow),
@@ -291,94 +317,118 @@ impl PostgresCdc {
     }
 
     fn start_replication(&mut self, cx: &mut SourceCtx<'_>) {
-        if let (CapturePhase::Saving, Some(setup)) = (&self.phase, &self.setup) {
+        if let (CapturePhase::Saving, Some(setup)) = (&self.phase, &self.last_setup_result) {
             let sql = setup.start_sql.clone();
-            self.capture.sessions.replication.query(cx, CaptureQuery::StartReplication, sql);
+            self.capture_stream.sessions.replication_session.query(
+                cx,
+                CaptureQueryPurpose::StartReplication,
+                sql,
+            );
             self.phase = CapturePhase::Starting;
         }
     }
 
-    fn open_stream(&mut self, cx: &mut SourceCtx<'_>) {
-        let (CapturePhase::Starting, Some(setup)) = (&self.phase, &self.setup) else { return };
-        let CaptureStream { sessions, slot, progress, reader, snapshots, .. } = &mut self.capture;
+    fn begin_streaming(&mut self, cx: &mut SourceCtx<'_>) {
+        let (CapturePhase::Starting, Some(setup)) = (&self.phase, &self.last_setup_result) else {
+            return;
+        };
+        let CaptureStream {
+            sessions,
+            saved_slot_state: slot,
+            wal_progress: progress,
+            reader,
+            snapshots,
+            ..
+        } = &mut self.capture_stream;
         snapshots.open_stream(setup);
-        let position = progress.read_until();
-        reader.restart(cx, position, setup);
-        reader.stream.learn_domains(&self.domains);
-        reader.stream.remember(&slot.entry.tables);
-        self.names.checked_at = Some(position.end_lsn);
+        let position = progress.last_sealed_position();
+        reader.restart_at_position(cx, position, setup);
+        reader.stream_decoder.record_domain_types(&self.domain_types);
+        reader.stream_decoder.remember(&slot.capture_state.tables);
+        self.table_name_check.last_verified_lsn = Some(position.end_lsn);
         // test_decoding would not reveal that a table was renamed while the source was stopped, so
         // verify the table names before reading.
-        if slot.uses_test_decoding() && !slot.entry.tables.is_empty() {
-            self.names.checked_at = None;
-            sessions.monitor_now(cx.now.mono);
+        if slot.uses_test_decoding() && !slot.capture_state.tables.is_empty() {
+            self.table_name_check.last_verified_lsn = None;
+            sessions.schedule_slot_query_now(cx.now.mono);
         }
-        progress.open_stream(cx.now.mono, setup, slot.durable(), slot.lease);
+        progress.start_status_updates(
+            cx.now.mono,
+            setup,
+            slot.durable_lsn(),
+            slot.group_lease_duration,
+        );
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
-        sessions.replication.command(cx, PgCommand::Watch(silence));
+        sessions.replication_session.command(cx, PgCommand::Watch(silence));
         self.phase = CapturePhase::Streaming;
         cx.request(Action::Report(reason::RUNNING, String::new()));
-        cx.info(format!("streaming from slot {:?} at {}", slot.entry.slot, position.end_lsn));
+        cx.info(format!(
+            "streaming from slot {:?} at {}",
+            slot.capture_state.slot, position.end_lsn
+        ));
     }
 
-    fn handle_pg(
+    fn handle_postgres_event(
         &mut self,
         cx: &mut SourceCtx<'_>,
         conn: PgConnId,
         event: PgEvent,
     ) -> CaptureResult {
-        let event = redact::event(&self.capture.encoder.rules, event);
+        let event = redact::redact_event(&self.capture_stream.encoder.column_rules, event);
         let is_streaming = self.is_streaming();
-        let capture = &mut self.capture;
+        let capture = &mut self.capture_stream;
         if capture.snapshots.owns(conn) {
-            let links = (&mut capture.sessions.query, &mut capture.encoder);
+            let links = (&mut capture.sessions.query_session, &mut capture.encoder);
             return capture.snapshots.handle_pg(cx, event, links);
         }
-        let (session, is_query) = capture.sessions.of(conn);
+        let (session, is_query) = capture.sessions.session_of_connection(conn);
         match event {
             PgEvent::Down(cause) => {
                 session.handle_down();
-                return self.handle_down(cx, is_query, &cause);
+                return self.handle_session_lost(cx, is_query, &cause);
             }
             _ if session.is_closed() => {}
             PgEvent::Up(server) => {
                 session.handle_up(server);
                 if is_query {
-                    capture.progress.confirm.iter_mut().for_each(Confirm::server_runs);
+                    capture.wal_progress.status_updates.iter_mut().for_each(Confirm::server_runs);
                     // Query the replication slot at once. Whatever closed the previous session,
                     // such as an idle timeout, might close this one before the next periodic query.
-                    capture.sessions.monitor_now(cx.now.mono);
+                    capture.sessions.schedule_slot_query_now(cx.now.mono);
                 }
-                return self.dial(cx);
+                return self.connect_and_begin_setup(cx);
             }
             PgEvent::Answer(answer) => {
                 let Some(query) = session.answered() else { return Ok(()) };
                 let from = if is_query { Session::Query } else { Session::Replication };
-                return self.handle_answer(cx, query, from, answer);
+                return self.handle_query_result(cx, query, from, answer);
             }
             PgEvent::CopyStarted => {
                 session.answered();
-                self.open_stream(cx);
+                self.begin_streaming(cx);
             }
             PgEvent::Notice(notice) if failover::is_wait_notice(&notice) => {
-                if capture.slot.awaited_standby.is_none() {
-                    capture.sessions.monitor_now(cx.now.mono);
+                if capture.saved_slot_state.awaited_standby.is_none() {
+                    capture.sessions.schedule_slot_query_now(cx.now.mono);
                 }
             }
             PgEvent::Notice(notice) => {
                 cx.warn(format!("notice from the server: {notice}"));
                 return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
             }
-            PgEvent::Chunk(chunk) => capture.reader.buffer.handle_chunk(chunk),
-            PgEvent::TooLarge { size } => capture.reader.buffer.handle_too_large(cx.now.mono, size),
+            PgEvent::Chunk(chunk) => capture.reader.read_buffer.handle_chunk(chunk),
+            PgEvent::TooLarge { size } => {
+                capture.reader.read_buffer.handle_too_large(cx.now.mono, size)
+            }
             PgEvent::Skipped { size, head } if is_streaming => {
                 let CaptureStream { reader, encoder, snapshots, .. } = capture;
-                let read = reader.handle_skipped(&mut cx.batch, encoder, snapshots, &head, size);
-                let signal = read.map_err(|error| capture.fail(error))?;
-                return capture.handle_signal(cx, signal);
+                let read =
+                    reader.handle_oversized_message(&mut cx.batch, encoder, snapshots, &head, size);
+                let signal = read.map_err(|error| capture.classify_read_error(error))?;
+                return capture.handle_non_row_event(cx, signal);
             }
             PgEvent::Skipped { .. } => {}
-            PgEvent::CopyEnded(Some(error)) => return Err(capture.stream_error(&error)),
+            PgEvent::CopyEnded(Some(error)) => return Err(capture.classify_server_error(&error)),
             PgEvent::CopyEnded(None) => {
                 let detail = "the server ended the stream; it may be shutting down".to_owned();
                 return Err(SourceError::Retry(reason::UPSTREAM_ENDED_STREAM, detail));
@@ -387,76 +437,91 @@ impl PostgresCdc {
         Ok(())
     }
 
-    fn handle_answer(
+    fn handle_query_result(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        query: CaptureQuery,
+        query: CaptureQueryPurpose,
         from: Session,
         answer: QueryResult,
     ) -> CaptureResult {
         match query {
-            CaptureQuery::Setup => self.set_up(cx, |setup| setup.answer(from, answer)),
-            CaptureQuery::StartReplication => {
-                answer.map(drop).map_err(|error| self.capture.stream_error(&error))
+            CaptureQueryPurpose::Setup => {
+                self.advance_setup(cx, |setup| setup.answer(from, answer))
             }
-            CaptureQuery::Slot => {
+            CaptureQueryPurpose::StartReplication => {
+                answer.map(drop).map_err(|error| self.capture_stream.classify_server_error(&error))
+            }
+            CaptureQueryPurpose::Slot => {
                 if let (true, Ok(rows)) = (self.is_streaming(), &answer) {
-                    self.capture.slot.review_standbys(cx, failover::awaited_standby(rows));
+                    self.capture_stream
+                        .saved_slot_state
+                        .update_awaited_standby(cx, failover::awaited_standby(rows));
                 }
                 let slot = answer.ok().and_then(|rows| Watch::read(&rows).ok().flatten());
-                slot.iter().for_each(|slot| self.capture.progress.observe_wal_end(slot.wal_end));
-                self.capture.sessions.handle_slot(cx, slot);
+                slot.iter().for_each(|slot| {
+                    self.capture_stream.wal_progress.observe_wal_end(slot.wal_end)
+                });
+                self.capture_stream.sessions.handle_replication_slot_status(cx, slot);
                 Ok(())
             }
             _ if !self.is_streaming() => Ok(()),
-            CaptureQuery::TableNames => self.names.handle_answer(cx, &mut self.capture, answer),
-            CaptureQuery::Shape => self.capture.shapes.handle_answer(answer),
-            CaptureQuery::Tables => {
-                self.capture.snapshots.handle_tables(cx, answer);
+            CaptureQueryPurpose::TableNames => {
+                self.table_name_check.handle_catalog_result(cx, &mut self.capture_stream, answer)
+            }
+            CaptureQueryPurpose::Shape => {
+                self.capture_stream.table_definition_check.handle_answer(answer)
+            }
+            CaptureQueryPurpose::Tables => {
+                self.capture_stream.snapshots.handle_tables(cx, answer);
                 Ok(())
             }
-            CaptureQuery::Watermark(chunk) => {
-                self.capture.snapshots.handle_watermark(cx, chunk, answer);
+            CaptureQueryPurpose::Watermark(chunk) => {
+                self.capture_stream.snapshots.handle_watermark(cx, chunk, answer);
                 Ok(())
             }
-            CaptureQuery::CommitLog => {
+            CaptureQueryPurpose::CommitLog => {
                 let rows = answer.map_err(|error| {
                     refused(Finding::of_error("querying rolled-back subtransactions", &error))
                 })?;
-                let result = self.capture.reader.handle_commit_log(&rows);
-                result.map_err(|error| self.capture.fail(StreamReadError::Stream(error)))
+                let result = self.capture_stream.reader.handle_aborted_subxids(&rows);
+                result.map_err(|error| {
+                    self.capture_stream.classify_read_error(StreamReadError::Stream(error))
+                })
             }
         }
     }
 
-    fn handle_down(
+    fn handle_session_lost(
         &mut self,
         cx: &mut SourceCtx<'_>,
         is_query: bool,
         cause: &PgConnError,
     ) -> CaptureResult {
-        let capture = &mut self.capture;
+        let capture = &mut self.capture_stream;
         match (&self.phase, cause.server()) {
-            _ if *cause == PgConnError::Closed => return self.dial(cx),
+            _ if *cause == PgConnError::Closed => return self.connect_and_begin_setup(cx),
             // Losing the query session does not interrupt the replication stream.
             (CapturePhase::Streaming | CapturePhase::Draining, error) if is_query => {
-                if capture.reader.awaits_commit_log() {
+                if capture.reader.awaits_aborted_subxids() {
                     cx.request(Action::CountError(cause.to_string()));
                 }
                 // Reconnect soon. If the server accepts the new session, it is not shutting down.
-                capture.sessions.monitor_soon(cx.now.mono);
-                if let (Some(confirm), Some(error)) = (&mut capture.progress.confirm, error)
+                capture.sessions.schedule_slot_query_soon(cx.now.mono);
+                if let (Some(confirm), Some(error)) =
+                    (&mut capture.wal_progress.status_updates, error)
                     && matches!(error.code.as_str(), "57P01" | "57P02" | "57P03")
                 {
                     confirm.server_stops(cx.now.mono);
                 }
             }
             (CapturePhase::Stopped, _) if cx.is_idle => {
-                capture.sessions.handle_monitor_error(cx, cause)
+                capture.sessions.handle_slot_monitor_error(cx, cause)
             }
             (CapturePhase::Stopped | CapturePhase::Draining, _) => {}
-            (CapturePhase::Streaming, Some(error)) => return Err(capture.stream_error(error)),
-            _ => return Err(capture.slot.disconnected(cause)),
+            (CapturePhase::Streaming, Some(error)) => {
+                return Err(capture.classify_server_error(error));
+            }
+            _ => return Err(capture.saved_slot_state.classify_connection_error(cause)),
         }
         Ok(())
     }
@@ -468,34 +533,39 @@ impl Source for PostgresCdc {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
-        self.capture.slot.load_routes(cx.batch.producer());
+        self.capture_stream.saved_slot_state.load_routing_columns(cx.batch.producer());
         self.phase = CapturePhase::Dialling;
-        self.dial(cx)
+        self.connect_and_begin_setup(cx)
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        if self.is_streaming() { self.capture.poll(cx) } else { Ok(Polled::Idle) }
+        if self.is_streaming() { self.capture_stream.poll(cx) } else { Ok(Polled::Idle) }
     }
 
     fn handle_event(&mut self, cx: &mut SourceCtx<'_>, event: SourceEvent) -> CaptureResult {
         match event {
-            SourceEvent::Pg(conn, event) => return self.handle_pg(cx, conn, event),
+            SourceEvent::Pg(conn, event) => return self.handle_postgres_event(cx, conn, event),
             SourceEvent::Worker(_) => {}
             SourceEvent::Saved => self.start_replication(cx),
             SourceEvent::Credit { linger } => {
-                let stream = self.stream_input();
-                if !self.capture.snapshots.take_credit(cx, &stream) {
-                    let read = self.capture.reader.buffer.handle_credit(linger);
-                    self.capture.sessions.replication.command(cx, read);
+                let stream = self.replication_input_state();
+                if !self.capture_stream.snapshots.take_credit(cx, &stream) {
+                    let read = self.capture_stream.reader.read_buffer.handle_credit(linger);
+                    self.capture_stream.sessions.replication_session.command(cx, read);
                 }
             }
             SourceEvent::Spilled(result) => {
                 // Ignore the result if the replication stream that requested this operation on a
                 // spill file has already ended.
                 let result = if self.is_streaming() { result } else { Ok(Vec::new()) };
-                let replayed = self.capture.reader.handle_spilled(result.as_deref().unwrap_or(&[]));
+                let replayed = self
+                    .capture_stream
+                    .reader
+                    .handle_spill_completion(result.as_deref().unwrap_or(&[]));
                 result.map_err(|why| SourceError::Retry(reason::SPILL_FAILED, why))?;
-                replayed.map_err(|error| self.capture.fail(StreamReadError::Stream(error)))?;
+                replayed.map_err(|error| {
+                    self.capture_stream.classify_read_error(StreamReadError::Stream(error))
+                })?;
             }
         }
         Ok(())
@@ -504,82 +574,103 @@ impl Source for PostgresCdc {
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {
         // Copy new routing columns into the checkpoint at the end of every turn. A save always
         // follows a turn, so it has the routing columns of all rows that it covers.
-        if std::mem::take(&mut self.capture.encoder.has_new_routes) {
-            self.capture.slot.store_routes(cx.batch.producer());
+        if std::mem::take(&mut self.capture_stream.encoder.has_new_routes) {
+            self.capture_stream.saved_slot_state.store_routing_columns(cx.batch.producer());
         }
         match self.phase {
             CapturePhase::SettingUp { timer: Some((at, due)), .. } if at <= cx.now.mono => {
-                self.set_up(cx, due)?;
+                self.advance_setup(cx, due)?;
             }
-            CapturePhase::Streaming | CapturePhase::Draining => self.capture.handle_timeout(cx)?,
+            CapturePhase::Streaming | CapturePhase::Draining => {
+                self.capture_stream.handle_timeout(cx)?
+            }
             _ => {}
         }
         if let CapturePhase::SettingUp { timer: Some((at, _)), .. } = self.phase {
             cx.request(Action::Wake(at));
         }
         if self.is_streaming() || cx.is_idle {
-            let slot = &self.capture.slot;
-            self.capture.sessions.monitor(cx, || slot.catalog_sql());
+            let slot = &self.capture_stream.saved_slot_state;
+            self.capture_stream.sessions.query_slot_if_due(cx, || slot.catalog_sql());
         }
-        if self.is_streaming() { self.capture.run_snapshots(cx) } else { Ok(()) }
+        if self.is_streaming() { self.capture_stream.run_snapshots(cx) } else { Ok(()) }
     }
 
     fn unsealed(&self) -> Unsealed {
-        let CaptureStream { progress, reader, encoder, snapshots, .. } = &self.capture;
-        let has_moved =
-            encoder.last_row.is_some() || progress.has_unsealed() || snapshots.queue.has_moved();
+        let CaptureStream { wal_progress: progress, reader, encoder, snapshots, .. } =
+            &self.capture_stream;
+        let has_moved = encoder.last_appended_row.is_some()
+            || progress.has_commit_since_last_batch()
+            || snapshots.queue.has_moved();
         Unsealed {
-            moves_position: has_moved && encoder.abandoned_transaction.is_none(),
-            event_time: reader.stream.commit_time_us().map(|time| time.try_into().unwrap_or(0)),
-            linger: reader.linger(),
+            moves_position: has_moved && encoder.abandoned_commit_lsn.is_none(),
+            event_time: reader
+                .stream_decoder
+                .commit_time_us()
+                .map(|time| time.try_into().unwrap_or(0)),
+            linger: reader.extra_linger_time(),
         }
     }
 
     fn input(&self) -> Input {
-        self.capture.snapshots.input(self.stream_input())
+        self.capture_stream.snapshots.input(self.replication_input_state())
     }
 
     fn sealed(&mut self, id: BatchId, messages: u64) {
-        let CaptureStream { progress, reader, encoder, .. } = &mut self.capture;
+        let CaptureStream { wal_progress: progress, reader, encoder, .. } =
+            &mut self.capture_stream;
         let last = encoder
-            .last_row
+            .last_appended_row
             .take()
-            .and_then(|(tx, row)| reader.stream.index_with_messages(tx, row));
-        progress.seal(id, last, messages);
-        self.capture.snapshots.queue.sealed(id);
+            .and_then(|(tx, row)| reader.stream_decoder.index_among_rows_and_messages(tx, row));
+        progress.record_sealed_batch(id, last, messages);
+        self.capture_stream.snapshots.queue.sealed(id);
     }
 
     fn acked(&mut self, below: BatchId) {
-        while let Some((end, transactions)) = self.capture.progress.pop_acked(below) {
-            self.capture.slot.entry.counters.transactions += transactions;
-            self.capture.slot.set_position(end);
+        while let Some((end, transactions)) =
+            self.capture_stream.wal_progress.pop_acked_batch(below)
+        {
+            self.capture_stream.saved_slot_state.capture_state.counters.transactions +=
+                transactions;
+            self.capture_stream.saved_slot_state.set_acked_position(end);
         }
-        self.capture.snapshots.queue.acked(below);
+        self.capture_stream.snapshots.queue.acked(below);
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        self.capture.slot.add_tables(&mut self.capture.encoder.new_tables);
-        let snapshots = self.capture.snapshots.queue.checkpoint();
-        let guarded = self.capture.encoder.guarded();
-        Checkpoint::Slot(Box::new(self.capture.slot.checkpoint()), snapshots, guarded)
+        self.capture_stream
+            .saved_slot_state
+            .add_known_tables(&mut self.capture_stream.encoder.unsaved_new_tables);
+        let snapshots = self.capture_stream.snapshots.queue.checkpoint();
+        let guarded = self.capture_stream.encoder.column_history_to_save();
+        Checkpoint::Slot(
+            Box::new(self.capture_stream.saved_slot_state.checkpoint()),
+            snapshots,
+            guarded,
+        )
     }
 
     /// Confirms the latest checkpoint to the server. The batch number in [`Durable`] is not used,
     /// because keepalives move the position without a batch. The latest checkpoint is always the
     /// saved one here, since this commit never fails and so runs right after its save.
     fn commit(&mut self, cx: &mut SourceCtx<'_>, _: Durable) {
-        self.capture.commit(cx);
+        self.capture_stream.commit(cx);
         cx.request(Action::Committed(Ok(())));
     }
 
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
-        let capture = &mut self.capture;
+        let capture = &mut self.capture_stream;
         capture.cancel_abandon(cx, "the source begins again from its saved position");
-        capture.encoder.last_row = None;
+        capture.encoder.last_appended_row = None;
         capture.snapshots.rewind(cx);
-        capture.progress.rewind(capture.slot.position());
-        if let Some(setup) = &self.setup {
-            capture.reader.restart(cx, capture.slot.position(), setup);
+        capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
+        if let Some(setup) = &self.last_setup_result {
+            capture.reader.restart_at_position(
+                cx,
+                capture.saved_slot_state.acked_position(),
+                setup,
+            );
         }
     }
 
@@ -589,17 +680,17 @@ impl Source for PostgresCdc {
             Stop::Fail => "the source stopped",
             Stop::Suspend => "the session with the database ended before the transaction's end",
         };
-        self.capture.cancel_abandon(cx, cause);
-        self.capture.snapshots.close_stream(cx);
+        self.capture_stream.cancel_abandon(cx, cause);
+        self.capture_stream.snapshots.close_stream(cx);
         match why {
             Stop::Drain => return self.phase = CapturePhase::Draining,
-            Stop::Close => self.capture.close(cx),
+            Stop::Close => self.capture_stream.end_replication_stream(cx),
             Stop::Suspend | Stop::Fail => {}
         }
         self.phase = CapturePhase::Stopped;
-        self.capture.sessions.close(cx);
-        self.capture.reader.reset();
-        self.capture.progress.close_stream();
+        self.capture_stream.sessions.close(cx);
+        self.capture_stream.reader.discard_buffered_input();
+        self.capture_stream.wal_progress.stop_status_updates();
     }
 
     fn abandon(
@@ -608,53 +699,61 @@ impl Source for PostgresCdc {
         oldest: u64,
         through: Option<u64>,
     ) -> Result<(), String> {
-        self.capture.abandon(cx, Lsn(oldest), through.map(Lsn))
+        self.capture_stream.abandon_unacked_batches(cx, Lsn(oldest), through.map(Lsn))
     }
 
     fn snapshot(&mut self, cx: &mut SourceCtx<'_>, request: SnapshotRequest) -> Result<(), String> {
-        self.capture.snapshots.request(cx, request)
+        self.capture_stream.snapshots.request(cx, request)
     }
 
     fn lag_as_of(&self) -> Option<Millis> {
         // Report no lag until the tables that need a snapshot are known. Otherwise the capture
         // could seem caught up before its snapshots have begun.
-        self.capture
+        self.capture_stream
             .sessions
-            .wal_end_as_of
-            .filter(|_| !self.capture.snapshots.queue.awaits_tables())
+            .wal_end_queried_at
+            .filter(|_| !self.capture_stream.snapshots.queue.awaits_tables())
     }
 
     fn status(&self, now: Millis) -> SourceStatus {
-        status_of(&self.capture, now)
+        capture_status(&self.capture_stream, now)
     }
 }
 
 /// Collects a capture's positions and counters for status and metrics.
-fn status_of(capture: &CaptureStream, now: Millis) -> SourceStatus {
-    let CaptureStream { sessions, slot, progress, reader, encoder, .. } = capture;
-    let entry = &slot.entry;
+fn capture_status(capture: &CaptureStream, now: Millis) -> SourceStatus {
+    let CaptureStream {
+        sessions,
+        saved_slot_state: slot,
+        wal_progress: progress,
+        reader,
+        encoder,
+        ..
+    } = capture;
+    let entry = &slot.capture_state;
     let figures = SlotStatus {
         slot: entry.slot.as_str().into(),
         database: entry.database.as_str().into(),
         position: entry.end_lsn,
         position_rows: entry.unfinished.map_or(0, |unfinished| unfinished.ordinal),
-        durable_position: slot.durable().0,
-        received: progress.received().0,
-        confirmed: progress.confirmed().0,
-        upstream_end: progress.wal_end().0,
-        lag_bytes: progress.wal_end().0.saturating_sub(entry.end_lsn),
-        oldest_pending: progress.oldest_pending().map(|lsn| lsn.0),
-        wal: sessions.slot(now),
-        wal_headroom: sessions.headroom(now),
-        stream: reader.stream.counters(),
-        without_payload: encoder.without_payload,
-        odd_values: encoder.odd_values(),
+        durable_position: slot.durable_lsn().0,
+        received: progress.last_received_commit_end().0,
+        confirmed: progress.reported_flush_lsn().0,
+        upstream_end: progress.server_wal_end().0,
+        lag_bytes: progress.server_wal_end().0.saturating_sub(entry.end_lsn),
+        oldest_pending: progress.oldest_unacked_lsn().map(|lsn| lsn.0),
+        wal: sessions.latest_slot_status(now),
+        wal_headroom: sessions.slot_invalidation_estimate(now),
+        stream: reader.stream_decoder.counters(),
+        without_payload: encoder.rows_without_payload,
+        odd_values: encoder.malformed_value_count(),
         gaps: entry.gaps.clone(),
         transactions: entry.counters.transactions,
         gap_count: entry.counters.gaps,
         snapshots: capture.snapshots.status(now),
     };
-    let (position, durable_position) = (Lsn(entry.end_lsn).to_string(), slot.durable().to_string());
+    let (position, durable_position) =
+        (Lsn(entry.end_lsn).to_string(), slot.durable_lsn().to_string());
     SourceStatus {
         position,
         durable_position,

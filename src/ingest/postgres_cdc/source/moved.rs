@@ -18,20 +18,20 @@ use crate::iggy_wire::build::encode_header;
 
 /// The bit that is set in the row's ordinal (its index in the transaction) to derive the id of the
 /// DELETE. No transaction has so many rows, so the id differs from that of every row.
-pub(super) const ORDINAL_FLAG: u64 = 1 << 63;
+pub(super) const MOVED_ROW_ORDINAL_BIT: u64 = 1 << 63;
 
 /// Presents the old row of an UPDATE as a DELETE, with its own id and the header `tidegate_moved`.
-pub(super) struct MovedRow<'r, 's, 'a>(pub RowMessage<'r, 's, 'a>);
+pub(super) struct MovedRowDelete<'r, 's, 'a>(pub RowMessage<'r, 's, 'a>);
 
-impl<'r, 's, 'a> SourceMessage for MovedRow<'r, 's, 'a> {
+impl<'r, 's, 'a> SourceMessage for MovedRowDelete<'r, 's, 'a> {
     type Error = <RowMessage<'r, 's, 'a> as SourceMessage>::Error;
 
     fn identity(&mut self) -> (u128, u64) {
-        self.0.identity_with(ORDINAL_FLAG)
+        self.0.id_and_origin_time(MOVED_ROW_ORDINAL_BIT)
     }
 
     fn position(&mut self) -> MessagePosition {
-        self.0.position_with(ORDINAL_FLAG)
+        self.0.dedup_key_with_flag(MOVED_ROW_ORDINAL_BIT)
     }
 
     fn write_payload(
@@ -64,7 +64,7 @@ impl<'r, 's, 'a> SourceMessage for MovedRow<'r, 's, 'a> {
     }
 }
 
-impl Columns for MovedRow<'_, '_, '_> {
+impl Columns for MovedRowDelete<'_, '_, '_> {
     fn text(&self, index: usize) -> Option<&[u8]> {
         self.0.text(index)
     }

@@ -12,15 +12,15 @@ use crate::pg_wire::query::Rows;
 use crate::status::reason;
 
 #[derive(Default)]
-pub(super) struct NameCheck {
+pub(super) struct TableNameCheck {
     /// The position at which the table names were last verified. Nothing is read from the
     /// replication stream while it is `None`.
-    pub checked_at: Option<Lsn>,
+    pub last_verified_lsn: Option<Lsn>,
 }
 
-impl NameCheck {
+impl TableNameCheck {
     /// Stops the source if a captured table was renamed or has left the publication.
-    pub fn handle_answer(
+    pub fn handle_catalog_result(
         &mut self,
         cx: &mut SourceCtx<'_>,
         capture: &mut CaptureStream,
@@ -29,38 +29,40 @@ impl NameCheck {
         // The query timed out on a table that DDL has locked. The next periodic query will try
         // again.
         let is_locked = answer.as_ref().is_err_and(|error| error.code == "55P03");
-        if is_locked && self.checked_at.is_some() {
+        if is_locked && self.last_verified_lsn.is_some() {
             return Ok(());
         }
-        let CaptureStream { slot, progress, reader, encoder, .. } = capture;
+        let CaptureStream {
+            saved_slot_state: slot, wal_progress: progress, reader, encoder, ..
+        } = capture;
         let mut read = |rows: Vec<Rows>| {
-            slot.review_members(cx, &rows)?;
-            if slot.names().sql(&slot.entry.tables).is_none() {
+            slot.check_publication_members(cx, &rows)?;
+            if slot.table_name_query().sql(&slot.capture_state.tables).is_none() {
                 return Ok(None);
             }
-            let mut holders = slot.tables_with_configured_name(&rows, progress.wal_end())?;
+            let mut holders = slot.tables_with_configured_name(&rows, progress.server_wal_end())?;
             if !holders.is_empty() {
-                encoder.new_tables.append(&mut holders);
-                slot.add_tables(&mut encoder.new_tables);
+                encoder.unsaved_new_tables.append(&mut holders);
+                slot.add_known_tables(&mut encoder.unsaved_new_tables);
                 cx.request(Action::Save);
-                reader.stream.remember(&slot.entry.tables);
+                reader.stream_decoder.remember(&slot.capture_state.tables);
             }
-            slot.names().missed(&rows)
+            slot.table_name_query().missed(&rows)
         };
         let missed = answer.map_err(|error| error.to_string());
         let missed = match missed.and_then(|rows| read(rows).map_err(|odd| odd.to_string())) {
             Ok(missed) => missed,
             Err(why) => {
                 let detail = format!("query_failed: querying the table names: {why}");
-                if self.checked_at.is_none() {
+                if self.last_verified_lsn.is_none() {
                     return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
                 }
                 cx.warn(detail);
                 return Ok(());
             }
         };
-        let position = slot.position().end_lsn;
-        let checked_at = self.checked_at.replace(position);
+        let position = slot.acked_position().end_lsn;
+        let checked_at = self.last_verified_lsn.replace(position);
         match missed {
             Some(Missed::Unpublished(finding)) => Err(refused(finding)),
             Some(Missed::Renamed { oid, was, now }) => {
@@ -69,12 +71,17 @@ impl NameCheck {
                 if let Some(first) = checked_at.filter(|first| *first < position) {
                     detail += "; test_decoding does not report renames: copy by hand what was \
                         written to it until now";
-                    slot.record_gap(cx, first, position, format!("rows of {now}, which was {was}"));
+                    slot.record_gap_and_count_loss(
+                        cx,
+                        first,
+                        position,
+                        format!("rows of {now}, which was {was}"),
+                    );
                 }
-                let (reason, detail) = slot.mark_disputed(oid, &now, &detail);
+                let (reason, detail) = slot.mark_renamed_out_of_config(oid, &now, &detail);
                 Err(SourceError::Fatal(reason, detail))
             }
-            None => slot.check_dropped(),
+            None => slot.check_unresolved_renames(),
         }
     }
 }

@@ -14,15 +14,15 @@ use crate::time::Millis;
 /// A batch that is sealed but not acked yet, with the WAL position at its end.
 struct UnackedBatch {
     id: BatchId,
-    end: Position,
+    end_position: Position,
     /// A lower bound on the start of the last transaction that has rows in the batch.
     last_transaction_start: Lsn,
-    messages: u64,
-    transactions: u64,
+    message_count: u64,
+    ended_transaction_count: u64,
 }
 
 /// Which undelivered batches an operator's abandon command gives up.
-pub(super) enum Abandonable {
+pub(super) enum AbandonExtent {
     /// The command covers all batches through this one, whose last transaction ends at this LSN.
     Through(BatchId, Lsn),
     /// The command covers all batches, and also the unread rest of the transaction with this commit
@@ -35,180 +35,191 @@ pub(super) enum Abandonable {
 pub(super) struct WalProgress {
     /// Decides when to send Postgres a standby status update, and with which LSN. It is `None`
     /// unless a replication stream is open.
-    pub confirm: Option<Confirm>,
+    pub status_updates: Option<Confirm>,
     /// The last flush LSN that was reported to the server on the previous replication stream.
-    confirmed: Lsn,
+    reported_flush_lsn: Lsn,
     /// The end of the last complete transaction that was read.
-    received: Lsn,
+    last_received_commit_end: Lsn,
     /// The end of the server's WAL as it was last reported. It is never below what has been read.
-    wal_end: Lsn,
+    server_wal_end: Lsn,
     config_hash: u64,
-    sealed: VecDeque<UnackedBatch>,
+    unacked_batches: VecDeque<UnackedBatch>,
     /// The position at the end of the last sealed batch.
-    read_until: Position,
+    last_sealed_position: Position,
     /// The number of transactions that have ended since the last batch was sealed.
-    transactions: u64,
+    commits_since_last_batch: u64,
     /// The end of the transaction that precedes the latest one with captured rows.
     last_transaction_start: Lsn,
 }
 
 impl WalProgress {
     /// Forgets everything that was read after `acked`.
-    pub fn rewind(&mut self, acked: Position) {
-        self.discard(acked);
-        self.received = acked.end_lsn;
-        self.wal_end = acked.end_lsn;
+    pub fn rewind_to_acked(&mut self, acked: Position) {
+        self.discard_unacked_batches(acked);
+        self.last_received_commit_end = acked.end_lsn;
+        self.server_wal_end = acked.end_lsn;
         self.last_transaction_start = acked.end_lsn;
     }
 
     /// Forgets the sealed batches. The next one starts at `position`.
-    pub fn discard(&mut self, position: Position) {
-        self.sealed.clear();
-        self.read_until = position;
-        self.transactions = 0;
+    pub fn discard_unacked_batches(&mut self, position: Position) {
+        self.unacked_batches.clear();
+        self.last_sealed_position = position;
+        self.commits_since_last_batch = 0;
     }
 
-    pub fn received(&self) -> Lsn {
-        self.received
+    pub fn last_received_commit_end(&self) -> Lsn {
+        self.last_received_commit_end
     }
 
-    pub fn wal_end(&self) -> Lsn {
-        self.wal_end
+    pub fn server_wal_end(&self) -> Lsn {
+        self.server_wal_end
     }
 
     /// The position after the last sealed batch, from which a new replication stream continues.
-    pub fn read_until(&self) -> Position {
-        self.read_until
+    pub fn last_sealed_position(&self) -> Position {
+        self.last_sealed_position
     }
 
     /// The flush LSN that the server was last told.
-    pub fn confirmed(&self) -> Lsn {
-        self.confirm.as_ref().map_or(self.confirmed, Confirm::told)
+    pub fn reported_flush_lsn(&self) -> Lsn {
+        self.status_updates.as_ref().map_or(self.reported_flush_lsn, Confirm::told)
     }
 
     /// The number of sealed batches that are not acked.
-    pub fn pending(&self) -> usize {
-        self.sealed.len()
+    pub fn unacked_batch_count(&self) -> usize {
+        self.unacked_batches.len()
     }
 
     /// The LSN by which status and the abandon command identify the oldest unacked batch.
-    pub fn oldest_pending(&self) -> Option<Lsn> {
-        let end = self.sealed.front()?.end;
+    pub fn oldest_unacked_lsn(&self) -> Option<Lsn> {
+        let end = self.unacked_batches.front()?.end_position;
         Some(end.unfinished.map_or(end.end_lsn, |unfinished| unfinished.final_lsn))
     }
 
     /// The number of messages in unacked batches that reach beyond the WAL position `end`.
-    pub fn messages_beyond(&self, end: Lsn) -> u64 {
-        let beyond = self.sealed.iter().filter(|batch| !batch.end.lies_before(end));
-        beyond.map(|batch| batch.messages).sum()
+    pub fn unacked_messages_beyond(&self, end: Lsn) -> u64 {
+        let beyond =
+            self.unacked_batches.iter().filter(|batch| !batch.end_position.lies_before(end));
+        beyond.map(|batch| batch.message_count).sum()
     }
 
-    pub fn open_stream(
+    pub fn start_status_updates(
         &mut self,
         now: Millis,
         setup: &SetupDone,
         durable: Lsn,
         lease: Option<std::time::Duration>,
     ) {
-        self.wal_end = setup.wal_end.max(self.received);
+        self.server_wal_end = setup.wal_end.max(self.last_received_commit_end);
         self.config_hash = setup.config_hash;
         let timeout = setup.wal_sender_timeout.into_iter().chain(lease).min();
         let mut confirm = Confirm::new(ConfirmOptions::new(timeout), durable, now);
-        confirm.ended(self.received);
-        self.confirm = Some(confirm);
+        confirm.ended(self.last_received_commit_end);
+        self.status_updates = Some(confirm);
     }
 
-    pub fn close_stream(&mut self) {
-        self.confirmed = self.confirmed();
-        self.confirm = None;
+    pub fn stop_status_updates(&mut self) {
+        self.reported_flush_lsn = self.reported_flush_lsn();
+        self.status_updates = None;
     }
 
     pub fn observe_wal_end(&mut self, wal_end: Lsn) {
-        self.wal_end = self.wal_end.max(wal_end);
+        self.server_wal_end = self.server_wal_end.max(wal_end);
     }
 
     /// Records the end of a transaction. `has_rows` says whether it has rows in the batch under
     /// construction. Returns whether it also has rows in an earlier batch.
     pub fn handle_commit(&mut self, end_lsn: Lsn, has_rows: bool) -> bool {
-        let spans_batches = self.read_until.unfinished.is_some();
+        let spans_batches = self.last_sealed_position.unfinished.is_some();
         if has_rows || spans_batches {
-            self.last_transaction_start = self.received;
+            self.last_transaction_start = self.last_received_commit_end;
         }
-        self.received = self.received.max(end_lsn);
+        self.last_received_commit_end = self.last_received_commit_end.max(end_lsn);
         self.observe_wal_end(end_lsn);
-        self.transactions += 1;
-        if let Some(confirm) = &mut self.confirm {
+        self.commits_since_last_batch += 1;
+        if let Some(confirm) = &mut self.status_updates {
             confirm.ended(end_lsn);
         }
         spans_batches
     }
 
     /// Whether a transaction has ended since the last batch was sealed.
-    pub fn has_unsealed(&self) -> bool {
-        self.read_until.end_lsn < self.received
+    pub fn has_commit_since_last_batch(&self) -> bool {
+        self.last_sealed_position.end_lsn < self.last_received_commit_end
     }
 
     /// Records the position at the end of a sealed batch. `last` is the batch's last row if that
     /// row's transaction has not ended yet.
-    pub fn seal(&mut self, id: BatchId, last: Option<(TxHead, u64)>, messages: u64) {
+    pub fn record_sealed_batch(&mut self, id: BatchId, last: Option<(TxHead, u64)>, messages: u64) {
         let end = match last {
             Some((tx, _)) if sabotage::is(Sabotage::LsnPerRow) => {
                 Position::at(Lsn(tx.final_lsn.0 + 1))
             }
-            Some((tx, ordinal)) => tx.position_after(self.received, ordinal, self.config_hash),
+            Some((tx, ordinal)) => {
+                tx.position_after(self.last_received_commit_end, ordinal, self.config_hash)
+            }
             // The batch has only rows of a table snapshot. Keep the previous position, which may be
             // inside a transaction.
-            None if self.received <= self.read_until.end_lsn => self.read_until,
-            None => Position::at(self.received),
+            None if self.last_received_commit_end <= self.last_sealed_position.end_lsn => {
+                self.last_sealed_position
+            }
+            None => Position::at(self.last_received_commit_end),
         };
         self.observe_wal_end(last.map_or(Lsn::INVALID, |(tx, _)| tx.final_lsn));
         let (last_transaction_start, transactions) =
-            (self.last_transaction_start, std::mem::take(&mut self.transactions));
-        self.read_until = end;
-        self.sealed.push_back(UnackedBatch {
+            (self.last_transaction_start, std::mem::take(&mut self.commits_since_last_batch));
+        self.last_sealed_position = end;
+        self.unacked_batches.push_back(UnackedBatch {
             id,
-            end,
+            end_position: end,
             last_transaction_start,
-            messages,
-            transactions,
+            message_count: messages,
+            ended_transaction_count: transactions,
         });
     }
 
     /// Removes the oldest batch if its number is less than `below`. Returns its end position and
     /// the number of transactions that ended in it.
-    pub fn pop_acked(&mut self, below: BatchId) -> Option<(Position, u64)> {
-        let batch = self.sealed.pop_front_if(|batch| batch.id < below)?;
-        Some((batch.end, batch.transactions))
+    pub fn pop_acked_batch(&mut self, below: BatchId) -> Option<(Position, u64)> {
+        let batch = self.unacked_batches.pop_front_if(|batch| batch.id < below)?;
+        Some((batch.end_position, batch.ended_transaction_count))
     }
 
     /// Moves the positions forward to `to`, after a keepalive has shown that no transaction ends
     /// before it. A position inside the next transaction keeps its count of that transaction's
     /// rows.
-    pub fn skip_to(&mut self, to: Lsn) {
-        self.received = self.received.max(to);
-        let sealed = self.sealed.iter_mut().map(|batch| &mut batch.end);
-        sealed.chain([&mut self.read_until]).for_each(|end| end.skip_to(to));
+    pub fn advance_to_keepalive_lsn(&mut self, to: Lsn) {
+        self.last_received_commit_end = self.last_received_commit_end.max(to);
+        let sealed = self.unacked_batches.iter_mut().map(|batch| &mut batch.end_position);
+        sealed.chain([&mut self.last_sealed_position]).for_each(|end| end.skip_to(to));
     }
 
     /// Validates an abandon command and returns its extent. It always ends with a whole
     /// transaction: the one that contains `through`, or else the last one that was read.
-    pub fn abandonable(&self, oldest: Lsn, through: Option<Lsn>) -> Result<Abandonable, String> {
-        let stuck =
-            self.oldest_pending().ok_or("no batch is pending: every row that was read is acked")?;
+    pub fn abandon_extent(
+        &self,
+        oldest: Lsn,
+        through: Option<Lsn>,
+    ) -> Result<AbandonExtent, String> {
+        let stuck = self
+            .oldest_unacked_lsn()
+            .ok_or("no batch is pending: every row that was read is acked")?;
         if stuck != oldest {
             return Err(format!("the stuck position is {stuck}, not {oldest} any more"));
         }
-        let mut whole = self.sealed.iter().filter(|batch| batch.end.unfinished.is_none());
+        let mut whole =
+            self.unacked_batches.iter().filter(|batch| batch.end_position.unfinished.is_none());
         let found = match through {
-            Some(lsn) => whole.find(|batch| batch.end.end_lsn >= lsn),
+            Some(lsn) => whole.find(|batch| batch.end_position.end_lsn >= lsn),
             None => whole.next_back(),
         };
-        let Some(UnackedBatch { id, end, last_transaction_start, .. }) = found else {
-            let open = self.sealed.back().and_then(|batch| batch.end.unfinished);
+        let Some(UnackedBatch { id, end_position: end, last_transaction_start, .. }) = found else {
+            let open = self.unacked_batches.back().and_then(|batch| batch.end_position.unfinished);
             let open = open.filter(|open| through.is_none_or(|lsn| lsn <= open.final_lsn));
             let open =
                 open.ok_or("the transaction that holds that position has not been read yet")?;
-            return Ok(Abandonable::Unfinished(open.final_lsn));
+            return Ok(AbandonExtent::Unfinished(open.final_lsn));
         };
         match through.filter(|lsn| lsn <= last_transaction_start) {
             Some(through) => Err(format!(
@@ -216,7 +227,7 @@ impl WalProgress {
                  abandoned only with them: the earliest LSN to abandon through is {}",
                 end.end_lsn
             )),
-            None => Ok(Abandonable::Through(*id, end.end_lsn)),
+            None => Ok(AbandonExtent::Through(*id, end.end_lsn)),
         }
     }
 }
@@ -228,13 +239,13 @@ mod tests {
     #[test]
     fn rows_on_their_way_keep_their_count_and_their_position_follows_a_keepalive() {
         let mut progress = WalProgress::default();
-        progress.rewind(Position::at(Lsn(200)));
+        progress.rewind_to_acked(Position::at(Lsn(200)));
         let tx = TxHead { xid: 7, final_lsn: Lsn(400), commit_time_us: 0 };
-        progress.seal(0, Some((tx, 9)), 10);
-        progress.skip_to(Lsn(300));
+        progress.record_sealed_batch(0, Some((tx, 9)), 10);
+        progress.advance_to_keepalive_lsn(Lsn(300));
         let expected = tx.position_after(Lsn(300), 9, 0);
-        let oldest = progress.pop_acked(1);
+        let oldest = progress.pop_acked_batch(1);
         assert_eq!(oldest, Some((expected, 0)), "300 may be told, nothing may be below it");
-        assert_eq!(progress.read_until(), expected, "a new stream repeats none of them");
+        assert_eq!(progress.last_sealed_position(), expected, "a new stream repeats none of them");
     }
 }

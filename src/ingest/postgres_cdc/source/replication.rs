@@ -8,11 +8,11 @@
 use bytes::Bytes;
 
 use super::encoder::RowEncoder;
-use super::errors::StreamErrors;
-use super::progress::{Abandonable, WalProgress};
-use super::reader::{ReaderStep, ReplicationReader, StreamReadError, StreamSignal};
-use super::sessions::{CaptureQuery, CaptureSessions};
-use super::slot::SavedSlot;
+use super::errors::StreamErrorClassifier;
+use super::progress::{AbandonExtent, WalProgress};
+use super::reader::{NonRowEvent, ReaderStep, ReplicationReader, StreamReadError};
+use super::sessions::{CaptureQueryPurpose, CaptureSessions};
+use super::slot::SavedReplicationSlot;
 use super::snapshots::TableSnapshots;
 use crate::config::TableName;
 use crate::ingest::io::{Action, SourceCtx};
@@ -34,76 +34,92 @@ use crate::status::reason;
 /// A row is *held* if its destination topic may not be used until an operator decides. Its batch is
 /// normally sealed at the end of its transaction, so that the operator can abandon that transaction
 /// without later ones. This stops when this many batches are unacked.
-const MAX_SEPARATE_BATCHES: usize = 1024;
+const MAX_BATCHES_FOR_HELD_ROWS: usize = 1024;
 
 /// Everything that a capture needs while its replication stream is open.
 pub(super) struct CaptureStream {
     pub sessions: CaptureSessions,
-    pub slot: SavedSlot,
-    pub progress: WalProgress,
+    pub saved_slot_state: SavedReplicationSlot,
+    pub wal_progress: WalProgress,
     pub reader: ReplicationReader,
     pub encoder: RowEncoder,
-    pub errors: StreamErrors,
+    pub error_classifier: StreamErrorClassifier,
     pub snapshots: TableSnapshots,
-    pub shapes: Shapes,
+    pub table_definition_check: Shapes,
     /// Whether the open batch must be sealed before the next row is appended.
-    pub must_seal: bool,
+    pub must_seal_batch: bool,
 }
 
 impl CaptureStream {
     /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
     /// the column information in the checkpoint has changed.
-    pub fn learn_tables(&mut self, tables: Vec<TableColumns>, as_of: Lsn, acked: Lsn) -> bool {
-        self.shapes = Shapes::new(&tables);
-        self.snapshots.learn_tables(&self.encoder.rules, &tables);
-        self.encoder.learn_tables(tables, as_of, acked)
+    pub fn record_table_definitions(
+        &mut self,
+        tables: Vec<TableColumns>,
+        as_of: Lsn,
+        acked: Lsn,
+    ) -> bool {
+        self.table_definition_check = Shapes::new(&tables);
+        self.snapshots.learn_tables(&self.encoder.column_rules, &tables);
+        self.encoder.record_table_definitions(tables, as_of, acked)
     }
 
     /// Classifies the error with which the server refused START_REPLICATION or ended the stream.
-    pub fn stream_error(&mut self, error: &ServerError) -> SourceError {
+    pub fn classify_server_error(&mut self, error: &ServerError) -> SourceError {
         let change = error.0.where_.as_deref().and_then(change_lsn);
-        let change = change.filter(|_| !self.slot.uses_test_decoding());
-        let skip = SkipTarget::narrowest(self.reader.stream.lsn_after_open_transaction(), change);
-        self.errors.of_server(&self.slot.entry.slot, error, self.progress.received(), skip)
+        let change = change.filter(|_| !self.saved_slot_state.uses_test_decoding());
+        let skip =
+            SkipTarget::narrowest(self.reader.stream_decoder.lsn_after_open_transaction(), change);
+        self.error_classifier.classify_server_error(
+            &self.saved_slot_state.capture_state.slot,
+            error,
+            self.wal_progress.last_received_commit_end(),
+            skip,
+        )
     }
 
     /// Appends rows until the batch must be sealed or the input is used up.
     pub fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        let polled = self.append(cx);
-        self.snapshots.reach(self.progress.received());
+        let polled = self.append_available_rows(cx);
+        self.snapshots.reach(self.wal_progress.last_received_commit_end());
         polled
     }
 
-    fn append(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
+    fn append_available_rows(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
         let is_snapshot_running = self.snapshots.is_watching();
         loop {
-            if std::mem::take(&mut self.must_seal) {
+            if std::mem::take(&mut self.must_seal_batch) {
                 return Ok(Polled::Seal);
             }
             if cx.batch.should_yield() {
                 return Ok(Polled::More);
             }
-            for described in [self.reader.stream.described().take(), self.snapshots.begun.take()] {
-                described.into_iter().for_each(|oid| self.shapes.handle_described(oid));
+            for described in [
+                self.reader.stream_decoder.last_described_table_oid().take(),
+                self.snapshots.begun.take(),
+            ] {
+                described
+                    .into_iter()
+                    .for_each(|oid| self.table_definition_check.handle_described(oid));
             }
-            if let Some(sql) = self.shapes.question() {
-                self.sessions.query.query_once(cx, CaptureQuery::Shape, sql);
+            if let Some(sql) = self.table_definition_check.question() {
+                self.sessions.query_session.query_once(cx, CaptureQueryPurpose::Shape, sql);
                 return Ok(Polled::Idle);
             }
             if is_snapshot_running && self.snapshots.append(cx, &mut self.encoder)? {
                 continue;
             }
             let watcher = is_snapshot_running.then_some(&mut self.snapshots);
-            let next = self.reader.next(cx, &mut self.encoder, watcher);
-            match next.map_err(|error| self.fail(error))? {
+            let next = self.reader.next_step(cx, &mut self.encoder, watcher);
+            match next.map_err(|error| self.classify_read_error(error))? {
                 ReaderStep::Yield(polled) => return Ok(polled),
                 ReaderStep::Query(sql) => {
                     // If the query session is down, the periodic check of the replication slot
                     // reconnects it, and this query is sent then.
-                    self.sessions.query.query_once(cx, CaptureQuery::CommitLog, sql);
+                    self.sessions.query_session.query_once(cx, CaptureQueryPurpose::CommitLog, sql);
                     return Ok(Polled::Idle);
                 }
-                ReaderStep::Replayed(signal) => self.handle_signal(cx, signal)?,
+                ReaderStep::Replayed(signal) => self.handle_non_row_event(cx, signal)?,
                 ReaderStep::Chunk(chunk) if is_snapshot_running => {
                     self.read_chunk::<true>(cx, &chunk)?
                 }
@@ -128,30 +144,30 @@ impl CaptureStream {
             };
             match read {
                 Ok(None) => {}
-                Ok(signal) => self.handle_signal(cx, signal)?,
-                Err(error) => return Err(self.fail(error)),
+                Ok(signal) => self.handle_non_row_event(cx, signal)?,
+                Err(error) => return Err(self.classify_read_error(error)),
             }
-            let stream = &mut self.reader.stream;
-            let must_pause = stream.has_more() || stream.described().is_some();
-            if self.must_seal || cx.batch.should_yield() || must_pause {
-                self.reader.buffer.put_back(chunk.slice_ref(messages.rest()));
+            let stream = &mut self.reader.stream_decoder;
+            let must_pause = stream.has_more() || stream.last_described_table_oid().is_some();
+            if self.must_seal_batch || cx.batch.should_yield() || must_pause {
+                self.reader.read_buffer.put_back(chunk.slice_ref(messages.rest()));
                 break;
             }
         }
         Ok(())
     }
 
-    pub fn handle_signal(
+    pub fn handle_non_row_event(
         &mut self,
         cx: &mut SourceCtx<'_>,
-        signal: Option<StreamSignal>,
+        signal: Option<NonRowEvent>,
     ) -> Result<(), SourceError> {
         match signal {
-            Some(StreamSignal::Commit { final_lsn, end_lsn, has_rows }) => {
-                let spans_batches = self.progress.handle_commit(end_lsn, has_rows);
+            Some(NonRowEvent::Commit { final_lsn, end_lsn, has_rows }) => {
+                let spans_batches = self.wal_progress.handle_commit(end_lsn, has_rows);
                 if self
                     .encoder
-                    .abandoned_transaction
+                    .abandoned_commit_lsn
                     .take_if(|skipped| final_lsn >= *skipped)
                     .is_some()
                 {
@@ -160,72 +176,87 @@ impl CaptureStream {
                 // End the batch after a transaction that spans batches, or that has a row whose
                 // topic may not be used yet. An operator can then abandon it without the
                 // transactions that follow.
-                let is_held = self.encoder.take_held();
-                self.must_seal =
-                    spans_batches || is_held && self.progress.pending() < MAX_SEPARATE_BATCHES;
+                let is_held = self.encoder.take_has_held_row();
+                self.must_seal_batch = spans_batches
+                    || is_held
+                        && self.wal_progress.unacked_batch_count() < MAX_BATCHES_FOR_HELD_ROWS;
             }
-            Some(StreamSignal::Keepalive { wal_end, reply_requested }) => {
-                self.progress.observe_wal_end(wal_end);
+            Some(NonRowEvent::Keepalive { wal_end, reply_requested }) => {
+                self.wal_progress.observe_wal_end(wal_end);
                 let (now, is_between) = (cx.now.mono, self.is_between_transactions());
                 if is_between {
                     self.snapshots.reach(wal_end);
                 }
-                if let Some(confirm) = &mut self.progress.confirm {
+                if let Some(confirm) = &mut self.wal_progress.status_updates {
                     let verdict = confirm.keepalive(now, wal_end, reply_requested, is_between);
-                    self.perform_verdict(cx, verdict)?;
+                    self.perform_status_decision(cx, verdict)?;
                 }
             }
-            Some(StreamSignal::Spill(op)) => self.reader.spill(cx, op),
+            Some(NonRowEvent::Spill(op)) => self.reader.request_spill_operation(cx, op),
             // Seal the batch after an oversized row. Its transaction then spans batches, so its
             // commit ends a batch too.
-            Some(StreamSignal::Oversized) => self.must_seal = true,
+            Some(NonRowEvent::Oversized) => self.must_seal_batch = true,
             None => {}
         }
         Ok(())
     }
 
     #[cold]
-    pub fn fail(&mut self, error: StreamReadError) -> SourceError {
+    pub fn classify_read_error(&mut self, error: StreamReadError) -> SourceError {
         match error {
             StreamReadError::Row(error) => error,
             StreamReadError::Stream(error) => {
                 if let StreamError::Renamed { oid, table, was, lsn } = &error {
-                    self.slot.add_tables(&mut self.encoder.new_tables);
-                    if let Some(retry) = self.slot.left_schema(*oid, was, table, *lsn) {
+                    self.saved_slot_state.add_known_tables(&mut self.encoder.unsaved_new_tables);
+                    if let Some(retry) =
+                        self.saved_slot_state.retry_if_table_left_schema(*oid, was, table, *lsn)
+                    {
                         return retry;
                     }
                     let (schema, name) = table.split_once('.').unwrap_or_default();
                     let now = TableName { schema: schema.into(), name: name.into() };
-                    let (reason, detail) = self.slot.mark_disputed(*oid, &now, &error.to_string());
+                    let (reason, detail) = self.saved_slot_state.mark_renamed_out_of_config(
+                        *oid,
+                        &now,
+                        &error.to_string(),
+                    );
                     return SourceError::BadMessage(reason, detail);
                 }
-                let skip =
-                    SkipTarget::narrowest(self.reader.stream.lsn_after_open_transaction(), None);
-                self.errors.of_message(&error, self.progress.received(), skip)
+                let skip = SkipTarget::narrowest(
+                    self.reader.stream_decoder.lsn_after_open_transaction(),
+                    None,
+                );
+                self.error_classifier.classify_decoding_error(
+                    &error,
+                    self.wal_progress.last_received_commit_end(),
+                    skip,
+                )
             }
         }
     }
 
     /// Sends Postgres a standby status update if one is due, and sets the timer for the next.
     pub fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        let Some(verdict) = self.confirm().map(|confirm| confirm.tick(cx.now.mono)) else {
+        let Some(verdict) = self.status_update_state().map(|confirm| confirm.tick(cx.now.mono))
+        else {
             return Ok(());
         };
-        self.perform_verdict(cx, verdict)?;
-        cx.actions.extend(self.confirm().map(|confirm| Action::Wake(confirm.wake_at())));
+        self.perform_status_decision(cx, verdict)?;
+        cx.actions
+            .extend(self.status_update_state().map(|confirm| Action::Wake(confirm.wake_at())));
         Ok(())
     }
 
     /// Continues the table snapshots. Whenever the replication slot is queried, it also queries
     /// which tables need a snapshot.
     pub fn run_snapshots(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        let query = &mut self.sessions.query;
-        if query.outstanding() == Some(&CaptureQuery::Slot)
+        let query = &mut self.sessions.query_session;
+        if query.outstanding() == Some(&CaptureQueryPurpose::Slot)
             && let Some(sql) = self.snapshots.tables_sql()
         {
-            query.query_once(cx, CaptureQuery::Tables, sql);
+            query.query_once(cx, CaptureQueryPurpose::Tables, sql);
         }
-        match self.encoder.abandoned_transaction {
+        match self.encoder.abandoned_commit_lsn {
             Some(_) => Ok(()),
             None => self.snapshots.handle_timeout(cx, query),
         }
@@ -233,49 +264,52 @@ impl CaptureStream {
 
     /// Lets the server release WAL up to the durable position.
     pub fn commit(&mut self, cx: &mut SourceCtx<'_>) {
-        self.slot.mark_durable();
-        let durable = self.slot.durable();
-        match self.confirm().map(|confirm| confirm.durable(cx.now.mono, durable)) {
+        self.saved_slot_state.mark_durable();
+        let durable = self.saved_slot_state.durable_lsn();
+        match self.status_update_state().map(|confirm| confirm.durable(cx.now.mono, durable)) {
             // If the server is shutting down, nothing is done here. `handle_timeout` gets the same
             // decision at the end of this turn, and closes the session.
             None | Some(Verdict::CloseForShutdown { .. }) => {}
-            Some(verdict) => drop(self.perform_verdict(cx, verdict)),
+            Some(verdict) => drop(self.perform_status_decision(cx, verdict)),
         }
     }
 
     /// Sends the final status update and ends the replication stream.
-    pub fn close(&mut self, cx: &mut SourceCtx<'_>) {
-        if self.progress.confirm.is_some() {
-            let flushed = self.slot.durable();
-            self.send_status(
+    pub fn end_replication_stream(&mut self, cx: &mut SourceCtx<'_>) {
+        if self.wal_progress.status_updates.is_some() {
+            let flushed = self.saved_slot_state.durable_lsn();
+            self.send_status_update(
                 cx,
-                Status { written: self.progress.received().max(flushed), flushed },
+                Status {
+                    written: self.wal_progress.last_received_commit_end().max(flushed),
+                    flushed,
+                },
             );
-            self.sessions.replication.command(cx, PgCommand::Write(copy_done().to_vec()));
+            self.sessions.replication_session.command(cx, PgCommand::Write(copy_done().to_vec()));
         }
     }
 
     /// Handles an operator's abandon command: gives up the pending batches through the end of a
     /// transaction, and records them as a gap.
-    pub fn abandon(
+    pub fn abandon_unacked_batches(
         &mut self,
         cx: &mut SourceCtx<'_>,
         oldest: Lsn,
         through: Option<Lsn>,
     ) -> Result<(), String> {
-        match self.progress.abandonable(oldest, through)? {
-            Abandonable::Through(batch, end) => {
+        match self.wal_progress.abandon_extent(oldest, through)? {
+            AbandonExtent::Through(batch, end) => {
                 if sabotage::is(Sabotage::StaleWatermarkAfterAbandon) {
-                    while self.progress.pop_acked(batch + 1).is_some() {}
+                    while self.wal_progress.pop_acked_batch(batch + 1).is_some() {}
                 }
                 self.snapshots.abandon(cx, batch);
                 cx.request(Action::Abandon(batch));
-                self.record_abandoned(cx, end);
+                self.record_abandoned_gap(cx, end);
             }
-            Abandonable::Unfinished(final_lsn) => {
-                self.progress.discard(self.slot.position());
+            AbandonExtent::Unfinished(final_lsn) => {
+                self.wal_progress.discard_unacked_batches(self.saved_slot_state.acked_position());
                 self.snapshots.rewind(cx);
-                self.encoder.abandoned_transaction = Some(final_lsn);
+                self.encoder.abandoned_commit_lsn = Some(final_lsn);
                 cx.request(Action::Discard);
             }
         }
@@ -285,65 +319,70 @@ impl CaptureStream {
     /// Fails an abandon command that is still waiting for the end of its transaction. That
     /// transaction will be read again.
     pub fn cancel_abandon(&mut self, cx: &mut SourceCtx<'_>, why: &str) {
-        if self.encoder.abandoned_transaction.take().is_some() {
-            self.progress.rewind(self.slot.position());
+        if self.encoder.abandoned_commit_lsn.take().is_some() {
+            self.wal_progress.rewind_to_acked(self.saved_slot_state.acked_position());
             cx.request(Action::Abandoned(Err(why.into())));
         }
     }
 
     #[cold]
     fn finish_abandon(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
-        self.progress.discard(Position::at(end));
-        self.record_abandoned(cx, end);
-        self.slot.set_position(Position::at(end));
+        self.wal_progress.discard_unacked_batches(Position::at(end));
+        self.record_abandoned_gap(cx, end);
+        self.saved_slot_state.set_acked_position(Position::at(end));
         cx.request(Action::Moved);
     }
 
-    fn record_abandoned(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
-        let first = self.slot.position().end_lsn;
+    fn record_abandoned_gap(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
+        let first = self.saved_slot_state.acked_position().end_lsn;
         // Add the gap to the checkpoint without counting it as a loss, because the feed counts the
         // loss when it answers the operator's command.
-        self.slot.add_gap(cx, first, end, "given up by the operator".into());
+        self.saved_slot_state.add_gap_to_checkpoint(
+            cx,
+            first,
+            end,
+            "given up by the operator".into(),
+        );
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
         ))));
     }
 
     fn is_between_transactions(&self) -> bool {
-        self.reader.stream.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
+        self.reader.stream_decoder.is_between() || sabotage::is(Sabotage::KeepaliveInTransaction)
     }
 
     /// The state machine that decides the standby status updates, if a replication stream is open.
     /// It is first told whether a transaction is partly received.
-    fn confirm(&mut self) -> Option<&mut Confirm> {
+    fn status_update_state(&mut self) -> Option<&mut Confirm> {
         let is_inside = !self.is_between_transactions();
-        let confirm = self.progress.confirm.as_mut()?;
+        let confirm = self.wal_progress.status_updates.as_mut()?;
         confirm.set_inside(is_inside);
         Some(confirm)
     }
 
-    fn perform_verdict(
+    fn perform_status_decision(
         &mut self,
         cx: &mut SourceCtx<'_>,
         verdict: Verdict,
     ) -> Result<(), SourceError> {
         match verdict {
             Verdict::Nothing => {}
-            Verdict::Send(status) => self.send_status(cx, status),
+            Verdict::Send(status) => self.send_status_update(cx, status),
             Verdict::Advance { to, status } => {
-                self.progress.skip_to(to);
-                let mut position = self.slot.position();
+                self.wal_progress.advance_to_keepalive_lsn(to);
+                let mut position = self.saved_slot_state.acked_position();
                 position.skip_to(to);
-                self.slot.set_position(position);
+                self.saved_slot_state.set_acked_position(position);
                 cx.actions.extend([Action::Save, Action::Moved]);
-                status.into_iter().for_each(|status| self.send_status(cx, status));
+                status.into_iter().for_each(|status| self.send_status_update(cx, status));
             }
             Verdict::CloseForShutdown { unconfirmed } => {
                 let detail = format!(
                     "the server's shutdown waits for the changes after {} ({unconfirmed} bytes of \
                      WAL read so far), which cannot be delivered now; the capture closed its \
                      connection so that the server can stop",
-                    self.slot.durable()
+                    self.saved_slot_state.durable_lsn()
                 );
                 cx.warn(detail.clone());
                 return Err(SourceError::Retry(reason::UPSTREAM_STOPPING, detail));
@@ -352,10 +391,14 @@ impl CaptureStream {
         Ok(())
     }
 
-    fn send_status(&mut self, cx: &mut SourceCtx<'_>, Status { written, flushed }: Status) {
+    fn send_status_update(&mut self, cx: &mut SourceCtx<'_>, Status { written, flushed }: Status) {
         let now = i64::try_from(cx.now.wall.0).unwrap_or(i64::MAX) - POSTGRES_EPOCH_US;
-        let asks = self.progress.confirm.as_mut().is_some_and(|confirm| confirm.asks(cx.now.mono));
+        let asks = self
+            .wal_progress
+            .status_updates
+            .as_mut()
+            .is_some_and(|confirm| confirm.asks(cx.now.mono));
         let frame = status_update(written, flushed, flushed, now, asks);
-        self.sessions.replication.command(cx, PgCommand::Write(frame));
+        self.sessions.replication_session.command(cx, PgCommand::Write(frame));
     }
 }

@@ -31,18 +31,18 @@ use crate::status::reason::{self, Reason};
 
 /// The capture's saved state for its replication slot. It is updated as batches are acked, and
 /// copied into each checkpoint.
-pub(super) struct SavedSlot {
+pub(super) struct SavedReplicationSlot {
     plan: Arc<CapturePlan>,
-    pub entry: CaptureState,
-    membership: PublicationMembers,
-    roster: SchemaRoster,
-    partitions: TablePartitions,
+    pub capture_state: CaptureState,
+    publication_members: PublicationMembers,
+    tables_by_schema: SchemaRoster,
+    table_partitions: TablePartitions,
     /// The end of the server's WAL when set-up last ran.
     setup_wal_end: Lsn,
     /// Whether the latest catalog query found that a schema in `tables` was renamed.
     has_renamed_schema: bool,
     /// Whether the previous catalog query found the publication empty.
-    was_empty: bool,
+    was_publication_empty: bool,
     /// Whether the saved state has a position, either from the state file or from set-up.
     has_position: bool,
     /// Whether the operator has accepted missing changes with `--accept-gap`. It applies to the
@@ -50,23 +50,27 @@ pub(super) struct SavedSlot {
     accept_gap: bool,
     /// Whether the replication slot was taken over from Iggy's connector. It must then exist even
     /// though there is no saved position.
-    pub is_imported: bool,
+    pub is_from_iggy_connector: bool,
     /// Whether `failover = true`, so that the replication slot is synchronized to standbys.
-    pub is_failover: bool,
+    pub is_failover_slot: bool,
     /// The duration of the etcd lease of the group of daemons that shares this capture, if there is
     /// one.
-    pub lease: Option<std::time::Duration>,
+    pub group_lease_duration: Option<std::time::Duration>,
     /// Set while the server delays the replication stream until a standby has received the WAL. The
     /// finding names that standby.
     pub awaited_standby: Option<Finding>,
     /// The end LSN in the latest checkpoint, which may not be on disk yet.
     checkpoint_lsn: Lsn,
     /// The end LSN in the checkpoint that is on disk.
-    durable: Lsn,
+    durable_lsn: Lsn,
 }
 
-impl SavedSlot {
-    pub fn new(plan: Arc<CapturePlan>, saved: Option<CaptureState>, accept_gap: bool) -> SavedSlot {
+impl SavedReplicationSlot {
+    pub fn new(
+        plan: Arc<CapturePlan>,
+        saved: Option<CaptureState>,
+        accept_gap: bool,
+    ) -> SavedReplicationSlot {
         let has_position = saved.is_some();
         let mut entry = saved.unwrap_or_else(|| CaptureState {
             slot: plan.slot.clone(),
@@ -79,72 +83,84 @@ impl SavedSlot {
         let membership = PublicationMembers::take(&mut entry.tables);
         let roster = SchemaRoster::take(&mut entry.tables);
         let partitions = TablePartitions::take(&mut entry.tables);
-        SavedSlot {
+        SavedReplicationSlot {
             plan,
-            entry,
-            membership,
-            roster,
-            partitions,
+            capture_state: entry,
+            publication_members: membership,
+            tables_by_schema: roster,
+            table_partitions: partitions,
             setup_wal_end: Lsn::INVALID,
             has_renamed_schema: false,
-            was_empty: false,
+            was_publication_empty: false,
             has_position,
             accept_gap,
-            is_imported: false,
-            is_failover: false,
-            lease: None,
+            is_from_iggy_connector: false,
+            is_failover_slot: false,
+            group_lease_duration: None,
             awaited_standby: None,
             checkpoint_lsn: durable,
-            durable,
+            durable_lsn: durable,
         }
     }
 
     /// The acked position.
-    pub fn position(&self) -> Position {
-        let unfinished = self.entry.unfinished.map(|saved| {
+    pub fn acked_position(&self) -> Position {
+        let unfinished = self.capture_state.unfinished.map(|saved| {
             let UnfinishedState { final_lsn, xid, ordinal, config_hash } = saved;
             Unfinished { final_lsn: Lsn(final_lsn), xid, ordinal, config_hash }
         });
-        Position { end_lsn: Lsn(self.entry.end_lsn), unfinished }
+        Position { end_lsn: Lsn(self.capture_state.end_lsn), unfinished }
     }
 
-    pub fn set_position(&mut self, position: Position) {
-        self.entry.end_lsn = position.end_lsn.0;
-        self.entry.unfinished = position.unfinished.map(|open| {
+    pub fn set_acked_position(&mut self, position: Position) {
+        self.capture_state.end_lsn = position.end_lsn.0;
+        self.capture_state.unfinished = position.unfinished.map(|open| {
             let Unfinished { final_lsn, xid, ordinal, config_hash } = open;
             UnfinishedState { final_lsn: final_lsn.0, xid, ordinal, config_hash }
         });
     }
 
     pub fn checkpoint(&mut self) -> CaptureState {
-        self.checkpoint_lsn = Lsn(self.entry.end_lsn);
-        let mut entry = self.entry.clone().consistent();
-        entry.tables.extend(self.membership.saved().chain(self.roster.saved()));
-        entry.tables.extend(self.partitions.saved());
+        self.checkpoint_lsn = Lsn(self.capture_state.end_lsn);
+        let mut entry = self.capture_state.clone().consistent();
+        entry.tables.extend(self.publication_members.saved().chain(self.tables_by_schema.saved()));
+        entry.tables.extend(self.table_partitions.saved());
         entry
     }
 
     /// Records that the latest checkpoint has been saved.
     pub fn mark_durable(&mut self) {
-        self.durable = self.checkpoint_lsn;
+        self.durable_lsn = self.checkpoint_lsn;
     }
 
-    pub fn durable(&self) -> Lsn {
-        self.durable
+    pub fn durable_lsn(&self) -> Lsn {
+        self.durable_lsn
     }
 
     /// Adds a gap to the checkpoint, and counts it as a loss.
-    pub fn record_gap(&mut self, cx: &mut SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
+    pub fn record_gap_and_count_loss(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        first: Lsn,
+        last: Lsn,
+        why: String,
+    ) {
         cx.record(
             (MessageOutcome::Lost, "gap"),
             1,
             &format!("changes from {first} to {last}: {why}"),
         );
-        self.add_gap(cx, first, last, why);
+        self.add_gap_to_checkpoint(cx, first, last, why);
     }
 
-    pub fn add_gap(&mut self, cx: &SourceCtx<'_>, first: Lsn, last: Lsn, why: String) {
-        self.entry.record_gap(LsnGap {
+    pub fn add_gap_to_checkpoint(
+        &mut self,
+        cx: &SourceCtx<'_>,
+        first: Lsn,
+        last: Lsn,
+        why: String,
+    ) {
+        self.capture_state.record_gap(LsnGap {
             first: first.0,
             last: last.0,
             found_at: cx.now.wall.0,
@@ -158,47 +174,51 @@ impl SavedSlot {
     }
 
     pub fn setup_options(&self) -> SetupOptions {
-        let CaptureState { system_id, timeline, end_lsn, .. } = self.entry;
+        let CaptureState { system_id, timeline, end_lsn, .. } = self.capture_state;
         SetupOptions {
-            database: self.has_position.then(|| self.entry.database.clone()),
+            database: self.has_position.then(|| self.capture_state.database.clone()),
             saved: self.has_position.then_some(Saved {
                 system_id,
                 timeline,
                 end_lsn: Lsn(end_lsn),
             }),
             accept_gap: self.accept_gap,
-            failover: self.is_failover,
-            known: self.entry.tables.clone(),
-            known_by: Some(self.entry.publication.clone()),
+            failover: self.is_failover_slot,
+            known: self.capture_state.tables.clone(),
+            known_by: Some(self.capture_state.publication.clone()),
             ..SetupOptions::of(&self.plan)
         }
     }
 
     /// Whether the replication stream continues without a break: on the same server, without a gap,
     /// and at `from`, which was the acked position when this set-up began.
-    pub fn continues(&self, done: &SetupDone, from: Lsn) -> bool {
-        self.entry.system_id == done.system_id && done.start_at == from && done.gap.is_none()
+    pub fn continues_without_break(&self, done: &SetupDone, from: Lsn) -> bool {
+        self.capture_state.system_id == done.system_id
+            && done.start_at == from
+            && done.gap.is_none()
     }
 
     /// Whether an `lsn` that was read before this set-up certainly refers to the same WAL record on
     /// the server.
     pub fn has_same_wal_at(&self, done: &SetupDone, from: Lsn, lsn: Lsn) -> bool {
-        self.continues(done, from) && done.timeline == self.entry.timeline && lsn <= done.wal_end
+        self.continues_without_break(done, from)
+            && done.timeline == self.capture_state.timeline
+            && lsn <= done.wal_end
     }
 
     /// Adopts the result of a set-up. `from` is the acked position when set-up began; acks may have
     /// moved it since. Returns whether the state must be saved before anything is read.
-    pub fn reconcile(
+    pub fn apply_setup_result(
         &mut self,
         cx: &mut SourceCtx<'_>,
         progress: &mut WalProgress,
         done: &SetupDone,
         from: Lsn,
     ) -> Result<bool, SourceError> {
-        let is_new_epoch = self.has_position && !self.continues(done, from);
+        let is_new_epoch = self.has_position && !self.continues_without_break(done, from);
         let is_reset = is_new_epoch || !self.has_position;
         if !is_reset {
-            self.discard_beyond_fork(cx, progress, done)?;
+            self.discard_beyond_timeline_fork(cx, progress, done)?;
         }
         if let Some(gap) = &done.gap {
             self.record_accepted_gap(cx, gap);
@@ -206,18 +226,19 @@ impl SavedSlot {
         self.setup_wal_end = done.wal_end;
         self.has_renamed_schema = false;
         if done.slot_created || self.plan.tables.schemas().next().is_none() {
-            self.roster = SchemaRoster::default();
+            self.tables_by_schema = SchemaRoster::default();
         }
-        let has_other_tables = self.review_tables(cx, done) | self.release_members(cx, done);
+        let has_other_tables =
+            self.reconcile_known_tables(cx, done) | self.release_unpublished_tables(cx, done);
         if is_new_epoch {
             cx.request(Action::NewEpoch);
         }
         if is_reset {
-            self.set_position(Position::at(done.start_at));
-            self.discard(cx, progress);
+            self.set_acked_position(Position::at(done.start_at));
+            self.discard_unacked_batches(cx, progress);
         }
-        self.warn_of_renumbering(cx);
-        let (entry, decoder) = (&mut self.entry, self.plan.decoder.as_str());
+        self.warn_of_changed_message_ids(cx);
+        let (entry, decoder) = (&mut self.capture_state, self.plan.decoder.as_str());
         // Forget the position inside a transaction if the configuration has changed, because other
         // settings number the rows differently.
         entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);
@@ -244,38 +265,38 @@ impl SavedSlot {
     fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
         let is_same = |saved: &mut LsnGap| is_publication_gap(saved) && saved.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
-        if let Some(earlier) = self.entry.gaps.pop_if(is_same) {
-            self.entry.counters.gaps = self.entry.counters.gaps.saturating_sub(1);
+        if let Some(earlier) = self.capture_state.gaps.pop_if(is_same) {
+            self.capture_state.counters.gaps = self.capture_state.counters.gaps.saturating_sub(1);
             first = first.min(Lsn(earlier.first));
             last = last.max(Lsn(earlier.last));
         }
-        self.record_gap(cx, first, last, gap.why.clone());
+        self.record_gap_and_count_loss(cx, first, last, gap.why.clone());
     }
 
     /// Stops tracking the tables that have left the publication, if the operator accepts their
     /// loss. It forgets all of the publication's tables if the publication was replaced or the
     /// replication slot is new. Returns whether a gap was recorded.
-    fn release_members(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
+    fn release_unpublished_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let is_replaced =
-            self.entry.publication != self.plan.publication || self.uses_test_decoding();
+            self.capture_state.publication != self.plan.publication || self.uses_test_decoding();
         let may_release = (self.accept_gap || is_replaced) && done.gap.is_none();
-        let gap = may_release.then(|| self.membership.release(done.wal_end)).flatten();
+        let gap = may_release.then(|| self.publication_members.release(done.wal_end)).flatten();
         if is_replaced || done.slot_created {
-            self.membership = PublicationMembers::default();
+            self.publication_members = PublicationMembers::default();
         }
-        gap.map(|(first, last, why)| self.record_gap(cx, first, last, why)).is_some()
+        gap.map(|(first, last, why)| self.record_gap_and_count_loss(cx, first, last, why)).is_some()
     }
 
     /// The periodic query for the members of the publication and the names of the tables.
     pub fn catalog_sql(&self) -> Option<String> {
-        let names = self.names().sql(&self.entry.tables);
-        let by_schema = lineage::by_schema(&self.entry.tables, &self.plan.tables);
-        let inventory = self.selection().sql(self.roster.oids().chain(by_schema));
+        let names = self.table_name_query().sql(&self.capture_state.tables);
+        let by_schema = lineage::by_schema(&self.capture_state.tables, &self.plan.tables);
+        let inventory = self.schema_selection().sql(self.tables_by_schema.oids().chain(by_schema));
         if self.uses_test_decoding() && inventory.is_none() {
             return names;
         }
-        let members =
-            (!self.uses_test_decoding()).then(|| self.membership.sql(&self.plan.publication));
+        let members = (!self.uses_test_decoding())
+            .then(|| self.publication_members.sql(&self.plan.publication));
         let partitions =
             (!self.uses_test_decoding()).then(|| TablePartitions::sql(&self.plan.publication));
         let statements: Vec<String> =
@@ -283,29 +304,29 @@ impl SavedSlot {
         Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
     }
 
-    fn selection(&self) -> SchemaSelection<'_> {
+    fn schema_selection(&self) -> SchemaSelection<'_> {
         let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
         SchemaSelection { tables, decoder: *decoder, publication }
     }
 
     /// Reports the tables that have left or joined the configured schemas. Returns the finding that
     /// prevents a whole schema from being captured, if there is one.
-    fn review_schemas(
+    fn check_configured_schemas(
         &mut self,
         cx: &mut SourceCtx<'_>,
         rows: &[Rows],
     ) -> Result<Option<Finding>, Finding> {
-        let Some(inventory) = self.selection().read(rows)? else { return Ok(None) };
-        let position = Lsn(self.entry.end_lsn);
-        let changes = self.roster.review(&inventory, &self.plan.tables, position);
+        let Some(inventory) = self.schema_selection().read(rows)? else { return Ok(None) };
+        let position = Lsn(self.capture_state.end_lsn);
+        let changes = self.tables_by_schema.review(&inventory, &self.plan.tables, position);
         changes.warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
         if let Some((first, last, why)) = changes.gap {
-            self.record_gap(cx, first, last, why);
+            self.record_gap_and_count_loss(cx, first, last, why);
         }
         // Forget dropped tables only when the acked position has reached the end that the WAL had
         // at set-up, because their earlier changes may still arrive.
         if position >= self.setup_wal_end {
-            lineage::forget_dropped(&mut self.entry.tables, &self.plan.tables, &inventory);
+            lineage::forget_dropped(&mut self.capture_state.tables, &self.plan.tables, &inventory);
         }
         if changes.must_save {
             cx.request(Action::Save);
@@ -313,7 +334,7 @@ impl SavedSlot {
         let mut missing = inventory.schemas.iter().filter(|schema| schema.oid.is_none());
         self.has_renamed_schema = missing
             .clone()
-            .any(|schema| inventory.successor(&schema.name, &self.entry.tables).is_some());
+            .any(|schema| inventory.successor(&schema.name, &self.capture_state.tables).is_some());
         let missing = missing.find_map(|schema| schema.missing(Level::Wait));
         Ok(inventory.unpublished(&self.plan.publication).or(missing))
     }
@@ -321,7 +342,13 @@ impl SavedSlot {
     /// Handles a row that arrives under a new name, if its table was captured through a pattern
     /// such as `sales.*`. Only the catalog shows whether the table has left the schema or the
     /// schema was renamed, so it returns an error that runs set-up again.
-    pub fn left_schema(&mut self, oid: u32, was: &str, now: &str, lsn: Lsn) -> Option<SourceError> {
+    pub fn retry_if_table_left_schema(
+        &mut self,
+        oid: u32,
+        was: &str,
+        now: &str,
+        lsn: Lsn,
+    ) -> Option<SourceError> {
         let name_in = |schema: &str| {
             let entry = TableName::of_schema(schema).to_string();
             Some((schema.to_owned(), was.strip_prefix(entry.strip_suffix('*')?)?.to_owned()))
@@ -329,7 +356,7 @@ impl SavedSlot {
         let (schema, name) = self.plan.tables.schemas().find_map(name_in)?;
         let table =
             KnownTable { oid, schema, name, since: lsn.0, custody: CaptureStatus::Captured };
-        self.add_tables(&mut vec![table]);
+        self.add_known_tables(&mut vec![table]);
         let detail = format!(
             "changes of {was} arrive under the name {now}; the capture queries its schema again"
         );
@@ -338,19 +365,29 @@ impl SavedSlot {
 
     /// Compares the publication's tables with the previous query. It reports those that are
     /// missing, and records a gap for those that have returned.
-    pub fn review_members(&mut self, cx: &mut SourceCtx<'_>, rows: &[Rows]) -> Result<(), Finding> {
-        let of_schemas = self.review_schemas(cx, rows)?;
-        if let Some(warnings) = self.partitions.review(rows, &self.plan.tables)? {
+    pub fn check_publication_members(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        rows: &[Rows],
+    ) -> Result<(), Finding> {
+        let of_schemas = self.check_configured_schemas(cx, rows)?;
+        if let Some(warnings) = self.table_partitions.review(rows, &self.plan.tables)? {
             warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
             cx.request(Action::Save);
         }
         let CapturePlan { publication, tables, .. } = &*self.plan;
-        let review = self.membership.review(rows, publication, tables, Lsn(self.entry.end_lsn))?;
+        let review = self.publication_members.review(
+            rows,
+            publication,
+            tables,
+            Lsn(self.capture_state.end_lsn),
+        )?;
         let empty = reason::PUBLICATION_EMPTY;
         let is_empty = review.finding.as_ref().is_some_and(|finding| finding.code == empty.code);
         // Report an empty publication only at the second query in a row, because the last rows of
         // dropped tables may still be in the replication stream.
-        let is_early = !std::mem::replace(&mut self.was_empty, is_empty) && *tables != Tables::All;
+        let is_early =
+            !std::mem::replace(&mut self.was_publication_empty, is_empty) && *tables != Tables::All;
         let (reason, detail) = match of_schemas.or(review.finding.filter(|_| !is_early)) {
             Some(finding) if finding.code == empty.code => finding.condition(empty),
             Some(finding) => finding.condition(reason::TABLE_UNPUBLISHED),
@@ -358,7 +395,7 @@ impl SavedSlot {
         };
         cx.request(Action::Report(reason, detail));
         if let Some((first, last, why)) = review.gap {
-            self.record_gap(cx, first, last, why);
+            self.record_gap_and_count_loss(cx, first, last, why);
         }
         if review.has_changed {
             cx.request(Action::Save);
@@ -368,7 +405,7 @@ impl SavedSlot {
 
     /// Updates the status when the server starts or stops delaying the replication stream for a
     /// standby.
-    pub fn review_standbys(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
+    pub fn update_awaited_standby(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
         if self.awaited_standby != awaited {
             self.awaited_standby = awaited;
             let (reason, detail) = self.streaming_condition();
@@ -384,26 +421,26 @@ impl SavedSlot {
     }
 
     /// Classifies the error with which a session failed to open, or ended.
-    pub fn disconnected(&self, cause: &PgConnError) -> SourceError {
+    pub fn classify_connection_error(&self, cause: &PgConnError) -> SourceError {
         let standby = failover::of_connection(&self.plan.postgres, cause);
-        standby.filter(|_| self.is_failover).map_or_else(|| disconnected(cause), refused)
+        standby.filter(|_| self.is_failover_slot).map_or_else(|| disconnected(cause), refused)
     }
 
     /// Drops the batches that are not acked, so that they are read again.
-    pub fn discard(&self, cx: &mut SourceCtx<'_>, progress: &mut WalProgress) {
-        progress.rewind(self.position());
+    pub fn discard_unacked_batches(&self, cx: &mut SourceCtx<'_>, progress: &mut WalProgress) {
+        progress.rewind_to_acked(self.acked_position());
         cx.request(Action::Discard);
     }
 
     /// Discards what was read beyond the point where the WAL of a promoted or restored server
     /// diverges. Set-up validates only the saved position, and not the batches in flight.
-    fn discard_beyond_fork(
+    fn discard_beyond_timeline_fork(
         &mut self,
         cx: &mut SourceCtx<'_>,
         progress: &mut WalProgress,
         done: &SetupDone,
     ) -> Result<(), SourceError> {
-        let (timeline, position) = (self.entry.timeline, self.position());
+        let (timeline, position) = (self.capture_state.timeline, self.acked_position());
         let end = done.timelines.end_of(timeline).unwrap_or(Lsn::INVALID).min(done.wal_end);
         if position.end_lsn > end {
             let detail = format!(
@@ -417,9 +454,9 @@ impl SavedSlot {
         // the shared WAL, so allow one byte more.
         let reach = Lsn(end.0.saturating_add(u64::from(self.uses_test_decoding())));
         if !position.lies_before(reach) {
-            self.entry.unfinished = None;
+            self.capture_state.unfinished = None;
         }
-        let read = progress.read_until();
+        let read = progress.last_sealed_position();
         if !read.lies_before(reach) {
             let text = format!(
                 "timeline_left: timeline {timeline} was read up to {}, but the server is now on \
@@ -427,9 +464,9 @@ impl SavedSlot {
                  again, and up to {} messages were sent for transactions that no longer exist",
                 read.end_lsn,
                 done.timeline,
-                progress.messages_beyond(end)
+                progress.unacked_messages_beyond(end)
             );
-            self.discard(cx, progress);
+            self.discard_unacked_batches(cx, progress);
             cx.request(Action::CountError(text.clone()));
             cx.warn(text);
         }
@@ -439,52 +476,57 @@ impl SavedSlot {
     /// Warns that repeated rows may get new message ids after a change of the publication. An id
     /// contains the row's ordinal in its transaction, and another publication may send other rows
     /// of that transaction.
-    fn warn_of_renumbering(&self, cx: &mut SourceCtx<'_>) {
-        let (was, now) = (&self.entry.publication, &self.plan.publication);
-        let repeats = !self.entry.clean_stop || self.entry.unfinished.is_some();
+    fn warn_of_changed_message_ids(&self, cx: &mut SourceCtx<'_>) {
+        let (was, now) = (&self.capture_state.publication, &self.plan.publication);
+        let repeats = !self.capture_state.clean_stop || self.capture_state.unfinished.is_some();
         if repeats && was != now && !self.uses_test_decoding() {
             cx.warn(format!(
                 "publication_changed: rows after {} may have been sent through publication \
                  {was:?}, and {now:?} can give them other message ids; consumers must not \
                  deduplicate by id within a transaction (header lsn) from which they received rows \
                  before this start",
-                Lsn(self.entry.end_lsn)
+                Lsn(self.capture_state.end_lsn)
             ));
         }
     }
 
     /// Tells the router which routing columns the tables had before this start.
-    pub fn load_routes(&self, producer: &mut Producer) {
-        let tables = self.entry.routed.iter().cloned();
+    pub fn load_routing_columns(&self, producer: &mut Producer) {
+        let tables = self.capture_state.routed.iter().cloned();
         producer.remember(tables.map(|table| ((table.schema, table.name), table.columns)));
     }
 
     /// Copies the router's routing columns into the saved state.
-    pub fn store_routes(&mut self, producer: &Producer) {
+    pub fn store_routing_columns(&mut self, producer: &Producer) {
         let tables = producer.routed().take(MAX_ROUTED).map(|((schema, name), columns)| {
             RoutedTable { schema: schema.clone(), name: name.clone(), columns }
         });
-        self.entry.routed = tables.collect();
+        self.capture_state.routed = tables.collect();
     }
 
     /// Moves `tables` into the saved list of known tables. A table becomes known when its first row
     /// arrives, or when it is created or renamed with a name that the configuration lists.
-    pub fn add_tables(&mut self, tables: &mut Vec<KnownTable>) {
+    pub fn add_known_tables(&mut self, tables: &mut Vec<KnownTable>) {
         for table in tables.drain(..) {
-            lineage::meet(&mut self.entry.tables, &self.plan.tables, table);
+            lineage::meet(&mut self.capture_state.tables, &self.plan.tables, table);
         }
     }
 
     /// Records the tables that set-up found, and stops tracking the renamed ones whose loss the
     /// operator accepts. Returns whether the saved list has changed.
-    fn review_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
-        let before = self.entry.tables.clone();
-        lineage::review(&mut self.entry.tables, &self.plan.tables, &done.facts, self.durable);
+    fn reconcile_known_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
+        let before = self.capture_state.tables.clone();
+        lineage::review(
+            &mut self.capture_state.tables,
+            &self.plan.tables,
+            &done.facts,
+            self.durable_lsn,
+        );
         for was in &before {
             let now = done.facts.iter().find(|fact| fact.oid == was.oid);
             let renamed = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));
             let is_left_out = match (was.custody, now) {
-                (CaptureStatus::Disputed, None) => self.release(was),
+                (CaptureStatus::Disputed, None) => self.accept_loss_of_renamed_table(was),
                 // The table has its old name again, but test_decoding's lines under the other name
                 // were not captured.
                 (CaptureStatus::Disputed, Some(_)) => {
@@ -494,7 +536,7 @@ impl SavedSlot {
             };
             if is_left_out {
                 let why = format!("rows of what was {}.{}, under any name", was.schema, was.name);
-                self.record_gap(cx, done.start_at, done.wal_end, why);
+                self.record_gap_and_count_loss(cx, done.start_at, done.wal_end, why);
             }
             // A table that is renamed within a captured schema is still captured, and needs no
             // handling.
@@ -507,14 +549,14 @@ impl SavedSlot {
                 self.handle_rename(cx, was, &now.schema, &now.name);
             }
         }
-        before != self.entry.tables
+        before != self.capture_state.tables
     }
 
     /// Whether the loss of a renamed table is accepted, either by `--accept-gap` or by its removal
     /// from the configuration. In the first case it marks the table as `Released`, so that its
     /// rename no longer stops the source.
-    fn release(&mut self, was: &KnownTable) -> bool {
-        match self.entry.tables.iter_mut().find(|table| *table == was) {
+    fn accept_loss_of_renamed_table(&mut self, was: &KnownTable) -> bool {
+        match self.capture_state.tables.iter_mut().find(|table| *table == was) {
             Some(table) if self.accept_gap => {
                 table.custody = CaptureStatus::Released;
                 true
@@ -537,7 +579,7 @@ impl SavedSlot {
             producer.routed().find(|(table, _)| (&table.0, &table.1) == (&was.schema, &was.name));
         let has = had.map(|(_, columns)| ((schema.to_owned(), name.to_owned()), columns));
         producer.remember(has);
-        self.store_routes(producer);
+        self.store_routing_columns(producer);
         let text = format!("{}.{} is captured as {schema}.{name} now", was.schema, was.name);
         match self.uses_test_decoding() {
             true => cx.warn(format!(
@@ -551,13 +593,18 @@ impl SavedSlot {
     /// Marks a table as `Disputed`: it was renamed to a name that the setting `tables` does not
     /// include, so an operator must decide whether it is still captured. Returns the reason and the
     /// advice with which the source stops.
-    pub fn mark_disputed(&mut self, oid: u32, now: &TableName, seen: &str) -> (Reason, String) {
-        for table in &mut self.entry.tables {
+    pub fn mark_renamed_out_of_config(
+        &mut self,
+        oid: u32,
+        now: &TableName,
+        seen: &str,
+    ) -> (Reason, String) {
+        for table in &mut self.capture_state.tables {
             if table.oid == oid && table.custody == CaptureStatus::Captured {
                 table.custody = CaptureStatus::Disputed;
             }
         }
-        let known = &self.entry.tables;
+        let known = &self.capture_state.tables;
         let Some(at) = known.iter().rposition(|table| table.oid == oid) else {
             return (reason::TABLE_RENAMED, seen.to_owned());
         };
@@ -567,7 +614,7 @@ impl SavedSlot {
         with_fix(reason::TABLE_RENAMED, seen, &fix)
     }
 
-    pub fn names(&self) -> Names<'_> {
+    pub fn table_name_query(&self) -> Names<'_> {
         let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
         Names { tables, decoder: *decoder, publication }
     }
@@ -578,7 +625,7 @@ impl SavedSlot {
         rows: &[Rows],
         wal_end: Lsn,
     ) -> Result<Vec<KnownTable>, Finding> {
-        let known: HashSet<u32> = self.entry.tables.iter().map(|table| table.oid).collect();
+        let known: HashSet<u32> = self.capture_state.tables.iter().map(|table| table.oid).collect();
         let mut holders = Names::holders(rows, wal_end)?;
         holders.retain(|holder| !known.contains(&holder.oid));
         Ok(holders)
@@ -587,14 +634,14 @@ impl SavedSlot {
     /// Stops the source if a table was renamed to a name that is not configured and was then
     /// dropped, because test_decoding's lines for it may still arrive. If a configured schema was
     /// renamed, it returns an error that runs set-up again, and set-up then refuses to continue.
-    pub fn check_dropped(&self) -> Result<(), SourceError> {
+    pub fn check_unresolved_renames(&self) -> Result<(), SourceError> {
         if self.has_renamed_schema {
             let detail = "a schema in `tables` was renamed; the capture queries the catalog again"
                 .to_owned();
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
         }
         let disputed =
-            self.entry.tables.iter().find(|table| table.custody == CaptureStatus::Disputed);
+            self.capture_state.tables.iter().find(|table| table.custody == CaptureStatus::Disputed);
         disputed.filter(|_| self.uses_test_decoding()).map_or(
             Ok(()),
             |KnownTable { schema, name, .. }| {

@@ -148,7 +148,7 @@ impl World {
     }
 
     fn snapshot(&self, id: u32, now: Now) -> CaptureSnapshot {
-        self.capture(id).snapshot(now).into_capture().expect("a slot")
+        self.capture(id).status_report(now).into_capture().expect("a slot")
     }
 
     fn reason(&self, id: u32) -> &'static str {
@@ -166,7 +166,8 @@ impl World {
     }
 
     fn abandon(&mut self, id: u32, through: Option<u64>) -> Option<Answer> {
-        let oldest = self.cdc(id).capture.progress.oldest_pending().map_or(0, |lsn| lsn.0);
+        let oldest =
+            self.cdc(id).capture_stream.wal_progress.oldest_unacked_lsn().map_or(0, |lsn| lsn.0);
         let range = Abandon { oldest, through };
         self.tell(FromControl::Abandon { feed: FeedId(id), order: 1, range });
         self.answers.pop()
@@ -282,7 +283,7 @@ impl World {
                 if sql.starts_with("TIMELINE_HISTORY")
                     && let Some(end) = self.acked.take()
                 {
-                    self.cdc_mut().capture.slot.entry.end_lsn = end;
+                    self.cdc_mut().capture_stream.saved_slot_state.capture_state.end_lsn = end;
                 }
                 let on =
                     if conn.0.is_multiple_of(2) { Session::Query } else { Session::Replication };
@@ -348,7 +349,7 @@ fn what_comes_back_from_a_file_is_in_batches_of_the_usual_size() {
         world.bring(0, messages);
     }
     // 8 MB of messages, of which 1 MiB is a batch.
-    let pending = world.cdc(0).capture.progress.pending();
+    let pending = world.cdc(0).capture_stream.wal_progress.unacked_batch_count();
     assert!((6..=12).contains(&pending), "{pending} batches");
 }
 
@@ -359,7 +360,7 @@ fn what_the_server_was_told_is_shown_when_the_session_is_gone() {
     let told = shown(&world);
     assert_eq!(told, 0x3000);
     world.lose(0);
-    assert!(world.cdc(0).capture.progress.confirm.is_none());
+    assert!(world.cdc(0).capture_stream.wal_progress.status_updates.is_none());
     assert_eq!(shown(&world), told);
 }
 
@@ -372,14 +373,15 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
         ordinal: 3,
         config_hash: hash,
     };
-    let hash = world.cdc(0).setup.as_ref().expect("a set-up").config_hash;
+    let hash = world.cdc(0).last_setup_result.as_ref().expect("a set-up").config_hash;
     let entry = |world: &mut World, hash| {
-        world.cdc_mut().capture.slot.entry.unfinished = Some(unfinished(hash));
+        world.cdc_mut().capture_stream.saved_slot_state.capture_state.unfinished =
+            Some(unfinished(hash));
     };
     entry(&mut world, hash);
     world.restart(0);
     assert_eq!(
-        world.cdc(0).capture.slot.entry.unfinished,
+        world.cdc(0).capture_stream.saved_slot_state.capture_state.unfinished,
         Some(unfinished(hash)),
         "nothing changed"
     );
@@ -388,7 +390,10 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     world.pass(5_000);
     world.pass(5_000);
     assert_eq!(
-        (world.cdc(0).capture.slot.entry.end_lsn, world.cdc(0).capture.slot.entry.unfinished),
+        (
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.unfinished
+        ),
         (0x4000, None)
     );
     let saved = world.saved.as_ref().expect("a save");
@@ -396,7 +401,7 @@ fn a_half_done_transaction_that_does_not_come_again_stops_neither_saves_nor_the_
     // The rows were counted under other settings.
     entry(&mut world, hash + 1);
     world.restart(0);
-    assert_eq!(world.cdc(0).capture.slot.entry.unfinished, None);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.unfinished, None);
 }
 
 #[test]
@@ -415,7 +420,7 @@ fn a_refused_source_that_was_mended_runs_again_by_a_restart() {
     assert!(world.cdc(0).is_streaming(), "{}", world.reason(0));
     assert_eq!((world.starts.len(), world.logins), (starts + 1, logins + 4));
     world.bring(0, &transactions(&[0x3800]));
-    assert_eq!(world.cdc(0).capture.progress.pending(), 1);
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.unacked_batch_count(), 1);
 }
 
 #[test]
@@ -461,7 +466,7 @@ fn a_gap_is_accepted_at_the_start_and_never_later_in_the_same_run() {
     world.lose(0);
     world.pass(60_000);
     assert!(world.capture(0).is_ended() && world.reason(0) == "slot_missing");
-    assert!(world.cdc(0).capture.slot.entry.gaps.is_empty());
+    assert!(world.cdc(0).capture_stream.saved_slot_state.capture_state.gaps.is_empty());
 }
 
 #[test]
@@ -568,7 +573,7 @@ fn rows_under_another_name_are_held_and_the_position_stays() {
     world.bring(0, &[begin(0x5800), data(&renamed), data(&insert), commit(0x5800, 0x5820)]);
     assert_eq!(world.reason(0), "table_renamed");
     assert!(world.capture(0).is_ended());
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3000);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn, 0x3000);
 }
 
 #[test]

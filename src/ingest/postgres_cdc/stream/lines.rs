@@ -9,7 +9,7 @@ use crate::pg_wire::test_decoding::{self, Line};
 impl Stream {
     /// Handles one line of test_decoding's output.
     #[inline(never)]
-    pub(super) fn decode_line<'a>(
+    pub(super) fn handle_test_decoding_line<'a>(
         &mut self,
         start: Lsn,
         data: &'a [u8],
@@ -18,19 +18,24 @@ impl Stream {
         match (self.phase, data.first()) {
             // Buffer a change without parsing it. It is parsed once, when the transaction commits.
             (StreamPhase::Lines { xid }, Some(b't')) => {
-                let append = self.spool.append(xid, data)?;
+                let append = self.uncommitted_changes.append(xid, data)?;
                 return Ok(append.map_or(Item::Nothing, Item::Spill));
             }
             (StreamPhase::Lines { xid }, Some(b'C')) => {
                 if let Line::Commit { xid: seen } = test_decoding::parse(data).map_err(line)? {
                     if seen.is_some_and(|seen| seen != xid) {
-                        return Err(self.out_of_order("another transaction's commit", "its own"));
+                        return Err(
+                            self.out_of_order_error("another transaction's commit", "its own")
+                        );
                     }
                     let commit_time_us =
                         commit_time(data).ok_or(StreamError::NoCommitTime { start })?;
                     self.phase = StreamPhase::BetweenTransactions;
-                    self.begin(TxHead { xid, final_lsn: start, commit_time_us }, start)?;
-                    self.replay = Some(self.spool.take(xid));
+                    self.begin_transaction(
+                        TxHead { xid, final_lsn: start, commit_time_us },
+                        start,
+                    )?;
+                    self.buffered_commit_reader = Some(self.uncommitted_changes.take(xid));
                     return Ok(Item::Nothing);
                 }
             }
@@ -40,7 +45,7 @@ impl Stream {
             Line::Begin { xid } => {
                 self.expect_between_transactions("the begin of a transaction")?;
                 let xid = xid.ok_or(StreamError::NoXid { start })?;
-                self.spool.begin(xid)?;
+                self.uncommitted_changes.begin(xid)?;
                 self.phase = StreamPhase::Lines { xid };
             }
             Line::Message { .. } => self.counters.logical_messages += 1,
@@ -50,30 +55,30 @@ impl Stream {
                 let gid = String::from_utf8_lossy(&name).into_owned();
                 return Err(StreamError::TwoPhase { gid, start });
             }
-            _ => return Err(self.out_of_order("a line", "a message type that is valid here")),
+            _ => return Err(self.out_of_order_error("a line", "a message type that is valid here")),
         }
         Ok(Item::Nothing)
     }
 
     /// Parses a test_decoding line that was buffered until its transaction committed.
-    pub(super) fn replayed_line(
+    pub(super) fn decode_buffered_line(
         &mut self,
         range: std::ops::Range<usize>,
     ) -> Result<Item<'_, '_>, StreamError> {
         let StreamPhase::Transaction(tx) = &mut self.phase else { return Ok(Item::Nothing) };
-        let Some(replay) = &mut self.replay else { return Ok(Item::Nothing) };
+        let Some(replay) = &mut self.buffered_commit_reader else { return Ok(Item::Nothing) };
         let data = replay.bytes().get(range).unwrap_or_default();
-        let start = tx.head.final_lsn;
+        let start = tx.header.final_lsn;
         let line = |error| StreamError::Line { start, error };
         match test_decoding::parse(data).map_err(line)? {
             Line::Change(change) => {
-                let number = tx.next(&mut self.counters);
-                let known = self.lines.learn(&mut self.relations, &change, start)?;
+                let number = tx.assign_row_ordinal(&mut self.counters);
+                let known = self.test_decoding_parser.learn(&mut self.relations, &change, start)?;
                 if number.is_none() || !known.captured {
                     self.counters.filtered_rows += u64::from(number.is_some());
                     return Ok(Item::Nothing);
                 }
-                let (new, old) = self.lines.tuples(&change, &known, start)?;
+                let (new, old) = self.test_decoding_parser.tuples(&change, &known, start)?;
                 // The tuples are a copy, so the memory of the line can be freed before the message
                 // is written.
                 replay.release();
@@ -82,13 +87,14 @@ impl Stream {
             }
             Line::Truncate { tables, .. } => {
                 for (schema, table) in tables.iter() {
-                    let oid = self.lines.table(&mut self.relations, schema, table)?;
-                    self.truncated.push(oid);
+                    let oid =
+                        self.test_decoding_parser.table(&mut self.relations, schema, table)?;
+                    self.pending_truncated_tables.push(oid);
                 }
-                self.truncated.reverse();
+                self.pending_truncated_tables.reverse();
                 Ok(Item::Nothing)
             }
-            _ => Err(self.out_of_order("a line", "a change inside a transaction")),
+            _ => Err(self.out_of_order_error("a line", "a change inside a transaction")),
         }
     }
 }

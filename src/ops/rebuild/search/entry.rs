@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::matching::Place;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, TopicName};
-use crate::shard::mirror::checkpoint::forget_sole_message;
+use crate::shard::mirror::checkpoint::drop_single_message_repeats;
 use crate::statefile::{FeedState, LastMessage};
 
 /// A feed and the current identities of its topics.
@@ -119,7 +119,7 @@ pub fn accepted(
     now: u64,
 ) -> Accepted {
     let mut entry = identity.next_epoch(saved);
-    forget_sole_message(&mut entry, end);
+    drop_single_message_repeats(&mut entry, end);
     // Offsets of a replaced upstream topic are not comparable with the current ones.
     let known = saved.filter(|saved| saved.upstream_created_at == identity.upstream_created_at);
     let map = known.map(FeedState::map).unwrap_or_default();

@@ -19,7 +19,7 @@ fn both() -> [Rig; 2] {
 
 fn call(rig: &mut Rig, call: Call) -> Result<Answer, Failure> {
     let (ticket, now) = (Ticket(u64::MAX), rig.now);
-    rig.client().call(now, ticket, call, LIMIT, TIMEOUT);
+    rig.client().send_call(now, ticket, call, LIMIT, TIMEOUT);
     rig.answered()
 }
 

@@ -20,7 +20,7 @@ fn waiting_for(partitions: &[u32], prepare: impl FnOnce(&mut Rig)) -> Rig {
     let (topic, now) = (TopicName::new("s", "t"), rig.now);
     let targets = partitions.iter().map(|partition| (*partition, 0)).collect();
     let wait = Wait { id: WaitId(1), topic, targets, duration: WAIT };
-    rig.client().wait(now, WaitCommand::Start(wait));
+    rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
     rig.pass(MOMENT);
     rig
 }

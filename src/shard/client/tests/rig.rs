@@ -15,7 +15,7 @@ use crate::iggy_wire::{PollFrom, Reply, Request, SendTo};
 use crate::loopback::core::{Core, Delivery, Effect, Inbound, Settings};
 use crate::loopback::{Fault, Scope, ServerVersion, Times};
 use crate::shard::client::{
-    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, handshake_header,
+    BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, Waited};
@@ -129,7 +129,7 @@ impl Rig {
     pub fn start(&mut self, request: &Request, limit: u32) -> Ticket {
         self.counter += 1;
         let (ticket, now) = (Ticket(self.counter), self.now);
-        self.client().request(now, ticket, request, limit, TIMEOUT);
+        self.client().send_request(now, ticket, request, limit, TIMEOUT);
         ticket
     }
 
@@ -242,7 +242,7 @@ impl Rig {
                 let give_up_at = Some(now + self.plan.connect_timeout);
                 self.sockets.insert(socket, Socket { address, transport, give_up_at });
                 let credentials = self.plan.credentials.clone();
-                match self.client().handshake(socket, &credentials) {
+                match self.client().encode_handshake(socket, &credentials) {
                     Ok(frame) => drop(self.submit(socket, &frame)),
                     Err(cause) => self.end(socket, cause),
                 }
@@ -303,7 +303,7 @@ impl Rig {
             return;
         }
         let address = socket.address.clone();
-        let header = handshake_header(&address, &header);
+        let header = parse_handshake_header(&address, &header);
         match header.and_then(|(header, _)| client.handle_handshake(id, header, body)) {
             Ok(true) => {
                 socket.give_up_at = None;

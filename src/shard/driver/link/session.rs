@@ -64,7 +64,7 @@ impl Session {
         let request_timeout = cluster.request_timeout;
         let dial = Dial { conn: ConnId(0), cluster, node, events: events.clone(), resolver };
         let session = Rc::new(Session {
-            conn: Conn::reopen(dial, session_cache),
+            conn: Conn::open_with_session_cache(dial, session_cache),
             request_timeout,
             phase: watch::Sender::new(SessionPhase::Dialling),
             is_usable: Cell::new(false),
@@ -102,11 +102,11 @@ impl Session {
     }
 
     pub fn set_idle_ping(&self, silence: Duration) {
-        self.conn.set_idle_ping(silence);
+        self.conn.set_idle_ping_interval(silence);
     }
 
     pub fn round_trip(&self) -> Duration {
-        self.conn.take_counters().round_trip
+        self.conn.take_tcp_counters().round_trip
     }
 
     pub fn latest_delay(&self) -> Duration {

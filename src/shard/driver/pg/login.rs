@@ -144,7 +144,7 @@ impl Login<'_> {
                     if let Some(why) = settings::unsuitable(&self.shared.dial.plan, &info) {
                         return Err(PgConnError::Unsuitable { address, why });
                     }
-                    return Ok(Some((self.source.intake, info)));
+                    return Ok(Some((self.source.receive_buffer, info)));
                 }
             };
         }
@@ -152,10 +152,10 @@ impl Login<'_> {
 
     /// Reads the one-byte response to SSLRequest. No other bytes may follow it.
     async fn tls_answer(&mut self) -> Result<Step, PgConnError> {
-        while self.source.intake.is_empty() {
+        while self.source.receive_buffer.is_empty() {
             self.read(1).await?;
         }
-        let (first, more) = self.source.intake.take_first();
+        let (first, more) = self.source.receive_buffer.take_first();
         self.startup.ssl_answer(first, more).map_err(|error| self.refused(error))
     }
 
@@ -206,8 +206,11 @@ impl Login<'_> {
 
     async fn message(&mut self) -> Result<Step, PgConnError> {
         loop {
-            let front =
-                self.source.intake.message(LARGEST).map_err(|error| self.protocol(&error))?;
+            let front = self
+                .source
+                .receive_buffer
+                .message(LARGEST)
+                .map_err(|error| self.protocol(&error))?;
             match front {
                 Front::Message(tag, body) => {
                     return self.startup.message(tag, &body).map_err(|error| self.refused(error));

@@ -20,7 +20,7 @@ use crate::shard::event::PgConnError;
 
 /// Once a query result has this many bytes, the reader pauses between reads. Short results get no
 /// pauses, because the last pause would delay the next query.
-const LONG_RESULT: usize = 1 << 20;
+const LARGE_QUERY_RESULT_BYTES: usize = 1 << 20;
 
 /// Runs the connection to its end and closes the socket.
 pub(super) async fn run(
@@ -52,14 +52,14 @@ pub(super) struct SocketReader<'a, R> {
     /// The reading half of the socket.
     pub(super) stream: &'a mut R,
     /// The received bytes that are not consumed yet.
-    pub(super) intake: Intake,
+    pub(super) receive_buffer: Intake,
     /// The buffer for encrypted input.
     ciphertext: Vec<u8>,
 }
 
 impl<'a, R: AsyncReadRent> SocketReader<'a, R> {
     pub(super) fn new(stream: &'a mut R, intake: Intake) -> SocketReader<'a, R> {
-        SocketReader { stream, intake, ciphertext: Vec::new() }
+        SocketReader { stream, receive_buffer: intake, ciphertext: Vec::new() }
     }
 
     /// Reads once, decrypts if TLS is on, and returns the byte count at the socket.
@@ -71,11 +71,11 @@ impl<'a, R: AsyncReadRent> SocketReader<'a, R> {
         let lost = |error: std::io::Error| ReadError::Lost(error.to_string());
         let closed = || ReadError::Lost("the server closed the connection".into());
         if tls.borrow().is_none() {
-            let buffer = self.intake.lend(need);
+            let buffer = self.receive_buffer.lend(need);
             let filled = buffer.len();
             let capacity = buffer.capacity();
             let (read, slice) = self.stream.read(SliceMut::new(buffer, filled, capacity)).await;
-            self.intake.put_back(slice.into_inner());
+            self.receive_buffer.put_back(slice.into_inner());
             return match read.map_err(lost)? {
                 0 => Err(closed()),
                 bytes => Ok(bytes),
@@ -92,13 +92,13 @@ impl<'a, R: AsyncReadRent> SocketReader<'a, R> {
         }
         let goes_on = match &mut *tls.borrow_mut() {
             Some(tls) => tls
-                .receive(&self.ciphertext, |chunk| self.intake.append(chunk, need))
+                .receive(&self.ciphertext, |chunk| self.receive_buffer.append(chunk, need))
                 .map_err(ReadError::Tls)?,
             None => true,
         };
         // If the server has closed the TLS session, first process the data that arrived before
         // that. The next read reports the close.
-        if goes_on || !self.intake.is_empty() { Ok(bytes) } else { Err(closed()) }
+        if goes_on || !self.receive_buffer.is_empty() { Ok(bytes) } else { Err(closed()) }
     }
 }
 
@@ -114,7 +114,7 @@ async fn read_all(
     // The query whose rows are arriving, and their bytes so far.
     let mut result = (0, 0);
     while !shared.task.is_ending() {
-        let outcome = match shared.handle_input(&mut source.intake) {
+        let outcome = match shared.handle_input(&mut source.receive_buffer) {
             Ok(ReaderNeeds::Grant) => {
                 duplex::until(|| shared.has_grant() || shared.task.is_ending()).await;
                 Ok(0)
@@ -132,14 +132,14 @@ async fn read_all(
                 shared.waits_since(None);
                 if let (Ok(bytes), true) = (&outcome, shared.is_copying()) {
                     let now = Instant::now();
-                    let filled = source.intake.is_filled();
+                    let filled = source.receive_buffer.is_filled();
                     coalescer.set_patience(shared.linger.get());
                     let pause = coalescer.after_read(now - begun, *bytes, filled);
                     pause_until = pause.map(|pause| now + pause);
                 }
                 if let (Ok(bytes), Some(query)) = (&outcome, shared.fetching()) {
                     result = (query, bytes + if result.0 == query { result.1 } else { 0 });
-                    let is_drained = *bytes < LEAST_ROOM && result.1 >= LONG_RESULT;
+                    let is_drained = *bytes < LEAST_ROOM && result.1 >= LARGE_QUERY_RESULT_BYTES;
                     pause_until = is_drained.then(|| Instant::now() + PAUSE);
                 }
                 outcome

@@ -16,7 +16,7 @@ use crossbeam_channel::{Receiver, TryRecvError, bounded};
 
 use super::reply::{self, Pending, Reply, Signal};
 use super::{Answer, Handle};
-use crate::shard::client::pacer::{LoginEnd, LoginPacer, LoginTurn};
+use crate::shard::client::pacer::{LoginPacer, LoginWaitResult, PacedLoginOutcome};
 use crate::shard::driver::access::Loaded;
 use crate::shard::mailbox::{Inbox, mailbox};
 
@@ -46,7 +46,7 @@ pub(super) enum Request {
 pub(super) struct Login {
     /// Present while it waits.
     pub turn: Option<Reply<()>>,
-    pub end: Pending<LoginEnd>,
+    pub end: Pending<PacedLoginOutcome>,
 }
 
 /// Work that can block.
@@ -140,12 +140,12 @@ impl Service {
     }
 
     fn pace_logins(&mut self) {
-        let end = |login: &Login| Some(login.end.get()?.unwrap_or(LoginEnd::Cancelled));
+        let end = |login: &Login| Some(login.end.get()?.unwrap_or(PacedLoginOutcome::Cancelled));
         let tell = |login: &mut Login, turn| {
             let Some(reply) = login.turn.take() else { return };
             reply.send(match turn {
-                LoginTurn::Granted => Ok(()),
-                LoginTurn::NodeIsSilent => {
+                LoginWaitResult::Granted => Ok(()),
+                LoginWaitResult::NodeIsSilent => {
                     Err("earlier attempts got no connection and login within connect_timeout"
                         .into())
                 }

@@ -44,7 +44,7 @@ impl Shard {
         assert_eq!(self.run(), []);
     }
 
-    fn run(&mut self) -> Vec<Removed> {
+    fn run(&mut self) -> Vec<RemovedSource> {
         let mut removed = Vec::new();
         loop {
             let mut out = Vec::new();
@@ -68,7 +68,7 @@ impl Shard {
         }
     }
 
-    fn end_save(&mut self, is_good: bool) -> Vec<Removed> {
+    fn end_save(&mut self, is_good: bool) -> Vec<RemovedSource> {
         let (generation, image) = self.saving.take().expect("a save in flight");
         let mut result = Err(SaveError::DiskFull { step: "write", path: "s".into() });
         if is_good {
@@ -80,7 +80,7 @@ impl Shard {
     }
 
     /// Removes the source, and lets every save succeed.
-    fn remove(&mut self) -> Removed {
+    fn remove(&mut self) -> RemovedSource {
         self.inputs.push(Input::Remove("r".into(), TIMEOUT));
         let mut removed = self.run();
         while removed.is_empty() {
@@ -91,7 +91,9 @@ impl Shard {
 
     fn is_empty(&self) -> bool {
         let pipeline = &self.pipeline;
-        pipeline.routed(self.now).is_empty() && pipeline.buffered().0 == 0 && self.saving.is_none()
+        pipeline.routed_status_reports(self.now).is_empty()
+            && pipeline.buffered().0 == 0
+            && self.saving.is_none()
     }
 }
 
@@ -101,9 +103,13 @@ fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
     for id in 0..50 {
         shard.add(id);
         shard.inputs.push(Input::Pause { source: "r".into(), paused: true });
-        let expected = Removed { source: "r".into(), feeds: vec![FeedId(id)], is_drained: true };
+        let expected = RemovedSource {
+            source: "r".into(),
+            feeds: vec![FeedId(id)],
+            was_drained_in_time: true,
+        };
         assert_eq!(shard.remove(), expected);
-        assert!(shard.is_empty() && shard.pipeline.paused.is_empty());
+        assert!(shard.is_empty() && shard.pipeline.paused_sources.is_empty());
         let saved = shard.files.usable().next().unwrap().generation;
         assert!(saved > std::mem::replace(&mut generation, saved));
         assert_eq!(shard.pipeline.saves(), (generation, 0));
@@ -120,7 +126,10 @@ fn a_save_in_flight_is_awaited_beyond_the_deadline() {
     shard.now.mono = Millis(3_600_000);
     assert_eq!(shard.run(), []);
     let removed = shard.end_save(false);
-    assert!(matches!(removed[..], [Removed { is_drained: false, .. }]) && shard.is_empty());
+    assert!(
+        matches!(removed[..], [RemovedSource { was_drained_in_time: false, .. }])
+            && shard.is_empty()
+    );
 }
 
 #[test]
@@ -137,7 +146,7 @@ fn a_failing_save_is_retried_until_the_deadline() {
             removed = shard.run();
         }
     }
-    assert_eq!((shard.now.mono, removed[0].is_drained), (DEADLINE, false));
+    assert_eq!((shard.now.mono, removed[0].was_drained_in_time), (DEADLINE, false));
     assert!(failures > 1 && shard.is_empty());
     assert_eq!(shard.pipeline.saves(), (0, failures));
 }
@@ -145,5 +154,8 @@ fn a_failing_save_is_retried_until_the_deadline() {
 #[test]
 fn a_shard_without_the_source_answers_at_once() {
     let mut shard = Shard::new();
-    assert_eq!(shard.remove(), Removed { source: "r".into(), feeds: Vec::new(), is_drained: true });
+    assert_eq!(
+        shard.remove(),
+        RemovedSource { source: "r".into(), feeds: Vec::new(), was_drained_in_time: true }
+    );
 }

@@ -247,7 +247,7 @@ fn hstore(mut text: &str) -> Option<Vec<u8>> {
         };
         text = text.strip_prefix(", ").unwrap_or(text);
     }
-    super::open_bracket(&mut json, 0, b'{');
+    super::replace_comma_with_bracket(&mut json, 0, b'{');
     json.push(b'}');
     Some(json)
 }

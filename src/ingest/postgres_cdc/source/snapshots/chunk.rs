@@ -103,7 +103,7 @@ impl RowBuilder {
         (tx, ordinal): (TxHead, u64),
         oversized_bytes: Option<u32>,
     ) -> Result<(), SourceError> {
-        self.tuple.clear_for(key.len() + others.wire_len() + self.places.len());
+        self.tuple.clear_and_reserve(key.len() + others.wire_len() + self.places.len());
         for place in &self.places {
             let value = match place {
                 DataRowField::Key(index) => Values::new(key).nth(*index),
@@ -242,7 +242,8 @@ impl SnapshotChunk {
         table: (&mut RowBuilder, &Window),
         sink: (&mut RowEncoder, &mut Entry),
     ) -> Result<bool, SourceError> {
-        let is_blocked = cx.batch.is_blocked() || table.1.is_broken() || self.halt.is_some();
+        let is_blocked =
+            cx.batch.must_wait_for_acks() || table.1.is_broken() || self.halt.is_some();
         let Some(bytes) = self.buffer.take(is_blocked) else { return Ok(false) };
         self.moved_at = cx.now.mono;
         let mut messages = Messages::new(&bytes);
@@ -262,7 +263,7 @@ impl SnapshotChunk {
         (encoder, entry): (&mut RowEncoder, &mut Entry),
     ) -> Result<(), SourceError> {
         // These rows may stand between those of a transaction, whose count they must not change.
-        let last_change = encoder.last_row;
+        let last_change = encoder.last_appended_row;
         let (cursor, mut last_key, mut result) = (entry.advance(), None, Ok(()));
         for body in bodies {
             let mut values = Values::new(body.get(2..).unwrap_or_default());
@@ -309,7 +310,7 @@ impl SnapshotChunk {
         if last_key.is_some() {
             self.first_row_at.get_or_insert(cx.now.mono);
         }
-        encoder.last_row = last_change;
+        encoder.last_appended_row = last_change;
         rows.tuple.clear();
         result
     }

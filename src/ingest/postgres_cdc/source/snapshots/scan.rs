@@ -25,7 +25,7 @@ use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS, REREAD_K
 use crate::ingest::postgres_cdc::snapshot::sql::{self, Range};
 use crate::ingest::postgres_cdc::snapshot::window::{Change, Window};
 use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
-use crate::ingest::postgres_cdc::source::sessions::{CaptureQuery, CaptureSession};
+use crate::ingest::postgres_cdc::source::sessions::{CaptureQueryPurpose, CaptureSession};
 use crate::ingest::source::{Input, SourceError};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
@@ -256,7 +256,7 @@ impl SnapshotScan {
             return Err(ScanEnd::Cut);
         }
         *chunks = chunks.wrapping_add(1);
-        query.query(cx, CaptureQuery::Watermark(*chunks), sql::watermark());
+        query.query(cx, CaptureQueryPurpose::Watermark(*chunks), sql::watermark());
         let cursor = entry.cursor();
         let must_reread = cursor.is_at_end || cursor.rereads.len() >= MANY_REREADS;
         let keys = match must_reread || !self.has_reread {

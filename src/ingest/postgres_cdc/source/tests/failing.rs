@@ -11,7 +11,7 @@ fn failing() -> World {
     read.extend(renamed.map(|body| wire::data(Lsn(0), &body)));
     world.bring(0, &read);
     assert_eq!(world.reason(0), "table_renamed");
-    assert_eq!(world.cdc(0).capture.progress.pending(), 1);
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.unacked_batch_count(), 1);
     world
 }
 
@@ -32,7 +32,7 @@ fn what_was_read_before_is_kept_until_the_grace_is_over_or_somebody_says_stop() 
         let capture = world.capture(0);
         assert!(capture.is_ended() && capture.producer().is_empty());
         assert_eq!(
-            (world.reason(0), world.cdc(0).capture.slot.entry.end_lsn),
+            (world.reason(0), world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn),
             ("table_renamed", 0x3000)
         );
     }
@@ -43,5 +43,5 @@ fn a_restart_meanwhile_reads_it_again() {
     let mut world = failing();
     world.restart(0);
     assert_eq!(world.starts[1], world.starts[0]);
-    assert_eq!(world.cdc(0).capture.progress.pending(), 0);
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.unacked_batch_count(), 0);
 }

@@ -6,23 +6,37 @@ use super::*;
 fn what_was_read_behind_a_fork_is_read_anew_on_the_branch_that_was_promoted() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &transactions(&[0x3800, 0x3900, 0x4100]));
-    assert_eq!(world.cdc(0).capture.progress.read_until().end_lsn, Lsn(0x4120));
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3000, "the destination is away");
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position().end_lsn,
+        Lsn(0x4120)
+    );
+    assert_eq!(
+        world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+        0x3000,
+        "the destination is away"
+    );
     // The standby had not heard of the last commit.
     (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
     world.lose(0);
     world.pass(60_000);
     assert!(world.cdc(0).is_streaming());
-    assert_eq!(world.cdc(0).capture.slot.entry.timeline, 2);
-    assert_eq!(world.cdc(0).capture.progress.read_until(), position_at(0x3000));
-    assert_eq!(world.cdc(0).capture.progress.pending(), 0, "no ack of it moves the position");
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.timeline, 2);
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position(),
+        position_at(0x3000)
+    );
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.unacked_batch_count(),
+        0,
+        "no ack of it moves the position"
+    );
     let told = world.notes.iter().find(|note| note.starts_with("timeline_left")).expect("a note");
     assert!(told.contains("0/4000") && told.contains("3 messages"), "{told}");
     // Another commit at a place that had one on the branch that is gone.
     world.bring(0, &transactions(&[0x3800, 0x3900, 0x4080]));
-    let capture = &world.cdc(0).capture;
-    assert_eq!(capture.reader.stream.counters().transactions, 6);
-    assert_eq!(capture.progress.read_until().end_lsn, Lsn(0x40a0));
+    let capture = &world.cdc(0).capture_stream;
+    assert_eq!(capture.reader.stream_decoder.counters().transactions, 6);
+    assert_eq!(capture.wal_progress.last_sealed_position().end_lsn, Lsn(0x40a0));
 }
 
 #[test]
@@ -32,10 +46,13 @@ fn what_was_read_before_a_fork_is_not_read_again() {
     (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
     world.lose(0);
     world.pass(60_000);
-    assert_eq!(world.cdc(0).capture.progress.read_until().end_lsn, Lsn(0x3920));
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position().end_lsn,
+        Lsn(0x3920)
+    );
     assert!(
-        world.cdc(0).capture.progress.pending() > 0
-            && world.cdc(0).capture.slot.entry.timeline == 2
+        world.cdc(0).capture_stream.wal_progress.unacked_batch_count() > 0
+            && world.cdc(0).capture_stream.saved_slot_state.capture_state.timeline == 2
     );
     assert!(!world.notes.iter().any(|note| note.starts_with("timeline_left")));
 }
@@ -48,7 +65,10 @@ fn a_restored_log_that_ends_before_what_was_read_has_it_read_anew() {
     world.lose(0);
     world.pass(60_000);
     assert!(world.cdc(0).is_streaming());
-    assert_eq!(world.cdc(0).capture.progress.read_until(), position_at(0x3000));
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position(),
+        position_at(0x3000)
+    );
 }
 
 #[test]
@@ -85,11 +105,14 @@ fn a_transaction_of_lines_that_ends_with_the_log_is_part_of_it() {
             world.bring(0, &[wire::data(Lsn(0x4000), line.as_bytes())]);
         }
         world.pass(200);
-        let read = world.cdc(0).capture.progress.read_until();
+        let read = world.cdc(0).capture_stream.wal_progress.last_sealed_position();
         assert!(read.unfinished.is_some(), "{read:?}, {:?}", world.notes);
         world.lose(0);
         world.pass(60_000);
-        assert_eq!(world.cdc(0).capture.progress.read_until().unfinished.is_some(), is_kept);
+        assert_eq!(
+            world.cdc(0).capture_stream.wal_progress.last_sealed_position().unfinished.is_some(),
+            is_kept
+        );
         assert_eq!(world.notes.iter().any(|note| note.starts_with("timeline_left")), !is_kept);
     }
 }

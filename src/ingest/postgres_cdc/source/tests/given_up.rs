@@ -26,18 +26,18 @@ fn giving_up_a_transaction_of_lines_ends_with_it() {
     assert!(world.cdc(0).is_streaming(), "{}", world.reason(0));
     // So long that the batch is closed in the middle of it, with no room for the rest.
     let final_lsn = Lsn(0x4000);
-    world.cdc_mut().capture.encoder.abandoned_transaction = Some(final_lsn);
+    world.cdc_mut().capture_stream.encoder.abandoned_commit_lsn = Some(final_lsn);
     world.capture_mut().set_abandon_command(1);
     world.bring(0, &lines(7, 0x4000, 3));
     let Some(Ok(words)) = world.answers.pop() else { panic!("{:?}", world.answers) };
     assert!(words.contains("0/4000"), "{words}");
     world.bring(0, &lines(8, 0x4100, 1));
     assert_eq!(
-        world.cdc(0).capture.progress.oldest_pending(),
+        world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(),
         Some(Lsn(0x4100)),
         "the next one waits"
     );
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x4000);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn, 0x4000);
 }
 
 #[test]
@@ -54,11 +54,14 @@ fn never_more_is_given_up_than_was_asked() {
         assert!(why.contains(&Lsn(last).to_string()), "{why}");
     }
     assert_eq!(
-        (world.cdc(0).capture.slot.entry.end_lsn, world.cdc(0).capture.slot.entry.gaps.len()),
+        (
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.gaps.len()
+        ),
         (0x3000, 0)
     );
     world.abandon(0, Some(last)).expect("an answer").expect("the end that was named");
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, last);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn, last);
 }
 
 #[test]
@@ -67,7 +70,7 @@ fn a_transaction_of_several_batches_is_given_up_without_those_behind_it() {
     world.bring(0, &[table(), begin(0x4000), row(b"a")]);
     world.pass(1_000);
     assert_eq!(
-        world.cdc(0).capture.progress.oldest_pending(),
+        world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(),
         Some(Lsn(0x4000)),
         "one of its batches"
     );
@@ -76,9 +79,9 @@ fn a_transaction_of_several_batches_is_given_up_without_those_behind_it() {
     world.bring(0, &rest);
     world.pass(1_000);
     world.abandon(0, Some(0x4000)).expect("an answer").expect("given up");
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x4020);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn, 0x4020);
     assert_eq!(
-        world.cdc(0).capture.progress.oldest_pending(),
+        world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(),
         Some(Lsn(0x4220)),
         "the others still wait"
     );
@@ -95,10 +98,17 @@ fn an_order_to_give_up_ends_with_its_session_and_loses_nothing() {
     let answer = world.answers.pop().expect("an answer");
     assert!(matches!(answer, Err(crate::shard::admin_command::Refused::Conflict(_))), "{answer:?}");
     world.pass(60_000);
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3000, "nothing was given up");
+    assert_eq!(
+        world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+        0x3000,
+        "nothing was given up"
+    );
     world.bring(0, &transactions(&[0x3800, 0x4000, 0x4100]));
-    assert_eq!(world.cdc(0).capture.progress.read_until().end_lsn, Lsn(0x4120));
-    assert!(world.cdc(0).capture.progress.pending() > 0);
+    assert_eq!(
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position().end_lsn,
+        Lsn(0x4120)
+    );
+    assert!(world.cdc(0).capture_stream.wal_progress.unacked_batch_count() > 0);
 }
 
 /// A capture that has read the transaction at 0x4000, with an oversized change, and one after it.
@@ -111,7 +121,7 @@ fn behind_a_change_too_large() -> World {
     world.run();
     world.bring(0, &[vec![commit(0x4000, 0x4020)], transaction(0x4100)].concat());
     world.pass(1_000);
-    assert_eq!(world.cdc(0).capture.progress.oldest_pending(), Some(Lsn(0x4000)));
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(), Some(Lsn(0x4000)));
     world
 }
 
@@ -122,7 +132,7 @@ fn a_change_that_no_message_holds_is_given_up_with_its_transaction_alone() {
     let saved = &world.saved.as_ref().expect("a save").captures[0];
     let gap = saved.gaps.last().expect("a gap");
     assert_eq!((saved.end_lsn, gap.first, gap.last), (0x4020, 0x3000, 0x4020));
-    assert_eq!(world.cdc(0).capture.progress.oldest_pending(), Some(Lsn(0x4120)));
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(), Some(Lsn(0x4120)));
 }
 
 #[test]
@@ -130,9 +140,16 @@ fn a_restart_after_a_change_too_large_tries_it_again_and_gives_nothing_up() {
     let mut world = behind_a_change_too_large();
     world.restart(0);
     assert!(world.cdc(0).is_streaming());
-    assert_eq!(world.cdc(0).capture.progress.oldest_pending(), None, "it has not been read again");
     assert_eq!(
-        (world.cdc(0).capture.slot.entry.end_lsn, world.cdc(0).capture.slot.entry.gaps.len()),
+        world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(),
+        None,
+        "it has not been read again"
+    );
+    assert_eq!(
+        (
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+            world.cdc(0).capture_stream.saved_slot_state.capture_state.gaps.len()
+        ),
         (0x3000, 0)
     );
 }
@@ -143,12 +160,23 @@ fn what_follows_the_end_of_a_session_in_its_last_read_moves_nothing() {
     world.bring(0, &[transactions(&[0x3800]), vec![begin(0x4000), row(b"a")]].concat());
     assert_eq!(world.abandon(0, None), None, "its end is not read yet");
     let now = world.now;
-    world.cdc_mut().capture.progress.confirm.as_mut().expect("a stream").server_stops(now);
+    world
+        .cdc_mut()
+        .capture_stream
+        .wal_progress
+        .status_updates
+        .as_mut()
+        .expect("a stream")
+        .server_stops(now);
     world.now = Millis(world.now.0 + 20_000);
     world.bring(0, &[wire::keepalive(Lsn(0x4020), true), commit(0x4000, 0x4020)]);
     assert_eq!(world.reason(0), "upstream_stopping");
     world.pass(100);
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3000, "its rows come again");
+    assert_eq!(
+        world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn,
+        0x3000,
+        "its rows come again"
+    );
 }
 
 #[test]
@@ -171,9 +199,9 @@ fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
     let mut world = World::streaming(&Arc::new(plan));
     let kept = vec![table(), begin(0x3800), row(b" "), commit(0x3800, 0x3820)];
     world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
-    assert_eq!(world.cdc(0).capture.progress.oldest_pending(), Some(Lsn(0x3820)));
+    assert_eq!(world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(), Some(Lsn(0x3820)));
     assert!(matches!(world.abandon(0, Some(0x3820)), Some(Ok(_))));
-    assert_eq!(world.cdc(0).capture.slot.entry.end_lsn, 0x3820);
+    assert_eq!(world.cdc(0).capture_stream.saved_slot_state.capture_state.end_lsn, 0x3820);
 }
 
 #[test]
@@ -192,7 +220,7 @@ fn an_abandon_that_waits_for_its_transaction_is_refused_on_another_log() {
         world.tell(FromControl::Pause { source: "shop".into(), paused: false });
         world.bring(0, &transactions(&[0x4000]));
         let answer = world.answers.pop().expect("an answer");
-        let entry = &world.cdc(0).capture.slot.entry;
+        let entry = &world.cdc(0).capture_stream.saved_slot_state.capture_state;
         let expected = if is_refused { (true, 0x3000, 0) } else { (false, 0x4020, 1) };
         assert_eq!((answer.is_err(), entry.end_lsn, entry.gaps.len()), expected);
     }

@@ -34,12 +34,17 @@ fn script() -> Vec<(Vec<u8>, bool)> {
 
 /// Reads these messages, and returns how many are sent and the position after them.
 fn read(world: &mut World, script: &[(Vec<u8>, bool)]) -> (usize, Position) {
-    let sealed = |world: &World| world.cdc(0).capture.progress.messages_beyond(Lsn::INVALID);
+    let sealed = |world: &World| {
+        world.cdc(0).capture_stream.wal_progress.unacked_messages_beyond(Lsn::INVALID)
+    };
     let before = sealed(world);
     let bodies: Vec<Vec<u8>> = script.iter().map(|(body, _)| body.clone()).collect();
     world.bring(0, &bodies);
     world.pass(100);
-    ((sealed(world) - before) as usize, world.cdc(0).capture.progress.read_until())
+    (
+        (sealed(world) - before) as usize,
+        world.cdc(0).capture_stream.wal_progress.last_sealed_position(),
+    )
 }
 
 fn reconnect(world: &mut World) {
@@ -58,10 +63,10 @@ fn a_restart_at_every_position_sends_exactly_the_rest() {
     for cut in 1..=script.len() {
         let mut world = World::streaming(&plan);
         world.db.wal_end = Lsn(0x8000);
-        let plain = world.cdc(0).setup.as_ref().unwrap().config_hash;
-        world.cdc_mut().use_formats(&DeliveryPlan::of(&plan), &["outbox".to_owned()]);
+        let plain = world.cdc(0).last_setup_result.as_ref().unwrap().config_hash;
+        world.cdc_mut().use_envelope_and_prefixes(&DeliveryPlan::of(&plan), &["outbox".to_owned()]);
         reconnect(&mut world);
-        assert_ne!(world.cdc(0).setup.as_ref().unwrap().config_hash, plain);
+        assert_ne!(world.cdc(0).last_setup_result.as_ref().unwrap().config_hash, plain);
         let (sent, position) = read(&mut world, &script[..cut]);
         assert_eq!(sent, count(&script[..cut]), "cut at {cut}");
         if cut == 2 {
@@ -76,5 +81,5 @@ fn a_restart_at_every_position_sends_exactly_the_rest() {
 
 #[test]
 fn no_prefix_leaves_the_hash_as_it_is() {
-    assert_eq!(LogicalMessages::new(&[], &[]).config_hash(77), 77);
+    assert_eq!(LogicalMessageRouter::new(&[], &[]).mix_into_config_hash(77), 77);
 }

@@ -26,7 +26,7 @@ fn aborted(xid: &str) -> PgEvent {
 }
 
 fn taken(world: &World) -> u64 {
-    world.cdc(0).capture.progress.messages_beyond(Lsn(0))
+    world.cdc(0).capture_stream.wal_progress.unacked_messages_beyond(Lsn(0))
 }
 
 #[test]
