@@ -353,8 +353,8 @@ impl Router {
         let topic = find("topic_column", &routing.topic_column);
         let stream = find("stream_column", &routing.stream_column);
         let key_column = find("partition_key_column", &routing.partition_key_column);
-        // A table with a fixed destination ignores the topic and stream columns. A table in
-        // `by_table` may also lose its partition key column without an error.
+        // It is an error if a routing column has been dropped. The exceptions are the topic and
+        // stream columns if the destination is fixed, and the key column of a table in `by_table`.
         let (topic, stream) = if fixed.is_some() { (None, None) } else { (topic?, stream?) };
         let key_column = if by_table.is_some() { key_column.unwrap_or(None) } else { key_column? };
         let (rule, fixed_destination) = match fixed {

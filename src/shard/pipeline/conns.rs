@@ -725,7 +725,8 @@ impl Slot {
         self.place.as_ref().is_some_and(|place| place.is(address))
     }
 
-    /// The address that was last dialled.
+    /// The address of the latest login. Before any login, this is the slot's node, or else the
+    /// cluster's key.
     pub fn address(&self) -> &str {
         match (&self.place, &self.node) {
             (Some(place), _) => &place.address,

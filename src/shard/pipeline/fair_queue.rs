@@ -39,8 +39,8 @@ pub(super) struct FairMemoryQueue {
     current_turn: CurrentTurn,
     /// Memory has been freed, and the waiting feeds have not retried their reservations since.
     has_freed_memory: bool,
-    /// While the waiting feeds retry after memory was freed: the queue number of the latest feed
-    /// that got a turn, and how many feeds could not use the memory.
+    /// While the waiting feeds retry after memory was freed: the place in the queue of the latest
+    /// feed that has retried, and how many feeds could not use the memory.
     waiter_retry_progress: Option<(u64, usize)>,
     retry_all_waiters_at: Wake,
 }
