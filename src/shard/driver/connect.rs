@@ -72,6 +72,17 @@ impl DialRoute<'_> {
         unreachable(self.address, self.explain(why))
     }
 
+    /// No socket could be connected. Behind a gateway, the cluster itself may be healthy.
+    fn first_hop_unreachable(&self, why: &str) -> ConnFailure {
+        match self.gateway {
+            Some(_) => self.unreachable(&format!(
+                "{why}; the cluster itself may be up, so first start `tidegate gateway` there, or \
+                 correct the cluster's key `gateway`"
+            )),
+            None => self.unreachable(why),
+        }
+    }
+
     fn tls_error(&self, why: &str) -> ConnFailure {
         ConnFailure::Tls { address: self.address.into(), why: self.explain(why) }
     }
@@ -265,7 +276,9 @@ impl Connector<'_> {
         // drops the requests it has not read yet. Keepalive stays off: pings detect a dead peer.
         let options = SocketOptions { linger: Some(Duration::ZERO), ..SocketOptions::default() };
         let socket = attempt.connect(&Target::Tcp(to), &options).await;
-        let socket = socket.map_err(|error| or_timeout(route.unreachable(&error.to_string())))?;
+        let socket = socket.map_err(|error| {
+            route.first_hop_unreachable(&attempt.timeout().unwrap_or_else(|| error.to_string()))
+        })?;
         let fd = socket.as_raw_fd();
         let mut stream = Stream::new(socket);
         let exchange = async {

@@ -155,6 +155,7 @@ fn check_tests_every_gateway_with_every_node() {
         format!("{} reaches every node", complete.address()),
         format!("gateway {}: it may not dial {}", partial.address(), nodes[2]),
         format!("gateway {closed}: Connection refused"),
+        "so first start `tidegate gateway` there".to_owned(),
     ] {
         assert!(said.contains(&words), "no {words:?} in {said}");
     }
