@@ -283,16 +283,14 @@ impl FeedPoller {
         } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
             self.needs_oversize_permit = true;
             return request_permit(parts, ctx);
-        } else if is_progressing
-            && !is_outage
+        } else {
             // A large message that has no room yet must not join the feeds that wait for a
             // full-sized poll, or it would lose its place in the budget's own queue for memory.
-            && poll.reserve <= room.max(FEED_SHARE)
-            && self.buffer_wait.should_wait_for_large_poll(ctx, wanted)
-        {
-            return;
-        } else if !self.reserve_or_wait(parts, ctx, poll.reserve, is_progressing) {
-            return;
+            let may_wait = is_progressing && !is_outage && poll.reserve <= room.max(FEED_SHARE);
+            let waits = may_wait && self.buffer_wait.should_wait_for_large_poll(ctx, wanted);
+            if waits || !self.reserve_or_wait(parts, ctx, poll.reserve, is_progressing) {
+                return;
+            }
         }
         self.send_poll(parts, ctx, poll, PollPacingLimits { max_new_messages: count, ..paced });
     }

@@ -70,7 +70,7 @@ impl DecodedStream {
         offset >= self.start && (self.is_whole.is_none() || offset + len as u64 <= self.end())
     }
 
-    /// Up to `len` bytes from an `offset` that it [reaches](Stream::reaches). The `history` bytes
+    /// Up to `len` bytes from an `offset` that it [reaches](Self::reaches). The `history` bytes
     /// before them stay within reach.
     pub fn read(&mut self, offset: u64, len: usize, history: usize) -> &[u8] {
         while self.is_whole.is_none() && self.end() < offset.saturating_add(len as u64) {
