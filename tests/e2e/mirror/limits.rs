@@ -15,9 +15,8 @@ use crate::support::{Clock, Daemon, Pair, Switches, eventually, skipped, soak, t
 
 /// Between two moments of rest.
 const DESCRIPTORS: usize = 5;
-/// The bytes by which memory may grow between two such moments, because the allocator keeps some
-/// for reuse. On a busy machine, where more callers wait at once, that is just over 4 MiB.
-const GROWTH: u64 = 6 << 20;
+/// Bytes between two such moments: what the allocator keeps at hand.
+const GROWTH: u64 = 4 << 20;
 
 /// A rig whose daemon's descriptors may be counted by anybody.
 fn rig(pair: &Pair, partitions: u32) -> Rig {
