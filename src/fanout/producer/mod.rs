@@ -477,7 +477,8 @@ impl Producer {
         self.queues.drain(until);
     }
 
-    /// Whether part of an incomplete batch was sent, so that a restart would repeat messages.
+    /// Whether a batch has begun to be sent, but is not fully acked. A restart reads that whole
+    /// batch again, so the messages that have already arrived would be duplicated.
     pub fn is_half_done(&self) -> bool {
         self.queues.is_half_done()
     }

@@ -36,7 +36,7 @@ pub(super) enum SocketEvent {
         place: Place,
         server_version: String,
     },
-    /// No address could be connected to. `address` is the last one that was tried.
+    /// The client cannot connect to any of the cluster's addresses. `address` is the last of them.
     DialFailed {
         address: Arc<str>,
         error: ConnFailure,

@@ -53,8 +53,8 @@ pub(super) struct SavedReplicationSlot {
     pub is_from_iggy_connector: bool,
     /// Whether `failover = true`, so that the replication slot is synchronized to standbys.
     pub is_failover_slot: bool,
-    /// The duration of the etcd lease of the group of daemons that shares this capture, if there is
-    /// one.
+    /// The duration of the daemon's lease in etcd, if a group of daemons shares this capture.
+    /// `None` if the daemon runs it alone.
     pub group_lease_duration: Option<std::time::Duration>,
     /// Set while the server delays the replication stream until a standby has received the WAL. The
     /// finding names that standby.
