@@ -22,7 +22,7 @@ use super::parts::{
 };
 use crate::config::{InitialOffset, OnNonemptyDestination};
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
-use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ingest::history::{end_of_empty_reply, end_of_log_read, fingerprint};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::LastMessage;
 use crate::status::reason;
@@ -122,7 +122,7 @@ impl StartOffsetSearch {
         let records = records_of(polled)?;
         let first = records.first().map(Record::first_offset);
         if let Some(candidate) = self.unconfirmed_start_offset {
-            self.confirm_start_offset(candidate, first, end_of_empty_reply(polled))?;
+            self.confirm_start_offset(candidate, first, end_of_log_read(polled, candidate))?;
             return Continue(self.choose_start_offset(history, candidate));
         }
         let is_latest = self.initial_offset == InitialOffset::Latest;

@@ -240,6 +240,19 @@ fn latest_and_numbered_starts_are_durable_before_the_first_send() {
     }
 }
 
+/// An empty reply reports the same offset for a log with one message as for one with none.
+#[test]
+fn latest_starts_after_a_single_message() {
+    let mut w = world_with(MirrorPlan { initial_offset: InitialOffset::Latest, ..plan() }, 1);
+    w.write(true, 0, 0, 1);
+    w.start(1);
+    w.until("saved", |w| w.saved().is_some());
+    assert_eq!(w.saved().unwrap().feeds[0].position, 1);
+    w.write(true, 0, 1, 2);
+    w.until("copied", |w| copied(w, 0, 3));
+    assert_eq!(w.read(false, 0), [(0, "message 1".to_owned()), (1, "message 2".to_owned())]);
+}
+
 #[test]
 fn a_late_partition_starts_at_its_first_message() {
     let mut w = world_with(MirrorPlan { initial_offset: InitialOffset::Latest, ..plan() }, 1);
