@@ -569,12 +569,13 @@ impl Resume {
         }
         let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
         if let Some(first) = first.filter(|_| is_lost || was_lost) {
-            return self.apply_stop_policy(
-                parts,
-                ctx,
-                UnresolvedStop::for_crashed_destination(&parts.config, expected_end, first),
-                end,
-            );
+            let stop = UnresolvedStop::for_crashed_destination(&parts.config, expected_end, first);
+            if !was_lost {
+                // The topic may have been given an expiry since it was looked up.
+                self.confirm_difference(parts, ctx, &stop.detail)?;
+                self.last_attempt_saw_difference = false;
+            }
+            return self.apply_stop_policy(parts, ctx, stop, end);
         }
         if let Some(stop) = self
             .unresolved_stop_with_cause(StopCause::Diverged)
