@@ -155,7 +155,7 @@ impl Files {
         let busy = self.last.filter(|_| self.chunk.is_some()).map(|read| read.serial);
         let changes = self.registry.handle_listing(listing, cx.now, busy);
         self.ended = match changes.is_complete && busy.is_none() {
-            true => self.registry.ended(self.partials.names()),
+            true => self.registry.ended(self.partials.names(), cx.now.mono),
             false => Vec::new(),
         };
         if changes.needs_save {

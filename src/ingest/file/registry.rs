@@ -31,6 +31,9 @@ use crate::time::{Millis, Now};
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 /// The same if no other file waits for it, and the longest that other files wait for an archive.
 const LONG_SEARCH_TIME: Duration = Duration::from_secs(5);
+/// The least time for which a container's partial line waits for its rest in a log that is not
+/// rotated, so that a short `rotate_wait` does not split the lines of a running container.
+const MIN_PARTIAL_LINE_WAIT: Duration = Duration::from_secs(10);
 /// The most entries of siblings that are not followed. Above it, [`History::since`] moves.
 const MAX_RETIRED: usize = 1000;
 
@@ -160,14 +163,21 @@ impl Registry {
         self.entries.values().filter(|entry| entry.stage == Stage::Followed)
     }
 
-    /// Those of the `names` under which nothing more will be read.
-    pub fn ended<'a>(&self, names: impl Iterator<Item = &'a Arc<Path>>) -> Vec<Arc<Path>> {
+    /// Those of the `names` whose logs have ended: their files are read, and are finished or have
+    /// not changed for a long time. The log of a container that has exited stays in place.
+    pub fn ended<'a>(
+        &self,
+        names: impl Iterator<Item = &'a Arc<Path>>,
+        now: Millis,
+    ) -> Vec<Arc<Path>> {
+        let wait = self.plan.rotate_wait.max(MIN_PARTIAL_LINE_WAIT);
         let mut names: HashSet<&Arc<Path>> = names.collect();
         if !names.is_empty() {
-            let has_ended = |it: &Entry| {
-                let is_over = it.is_finished || it.packing == Packing::Partial;
-                (is_over && it.is_read() || it.presence == Presence::Gone)
-                    && it.cursor.held.is_none()
+            let has_ended = |entry: &Entry| {
+                let is_quiet = now.since(entry.changed_at) >= wait;
+                let is_over = entry.is_finished || entry.packing == Packing::Partial || is_quiet;
+                (is_over && entry.is_read() || entry.presence == Presence::Gone)
+                    && entry.cursor.held.is_none()
             };
             for entry in self.followed().filter(|entry| !has_ended(entry)) {
                 names.remove(&entry.name);
@@ -318,6 +328,8 @@ impl Registry {
         (round.changes.is_complete, self.is_full) = (true, false);
         round.changes.needs_save |= is_first;
         self.reuse_empty_entries(round, &mut new);
+        // A log that has just given its entry away may be the original of a later sibling.
+        new.retain(|sibling| is_first || !self.awaits_truncation(round, sibling.record.inode));
         let listing = round.listing;
         let is_new = |it: &&Found| it.name.is_some() && round.is_free(it);
         let mut matched: Vec<&Found> = listing.files.iter().filter(is_new).collect();
@@ -381,11 +393,10 @@ impl Registry {
         let mut new = Vec::new();
         for found in siblings {
             let Some(name) = found.log.clone() else { continue };
-            let unchanged_for = now.since(self.sighted[&found.inode].1);
-            if since.is_some() && unchanged_for < copies::COPY_WAIT && round.hold_original(found) {
+            if since.is_some() && self.awaits_truncation(round, found.inode) {
                 continue;
             }
-            let is_quiet = unchanged_for >= self.plan.rotate_wait;
+            let is_quiet = now.since(self.sighted[&found.inode].1) >= self.plan.rotate_wait;
             if let Some(why) = found.unsuited() {
                 if since.is_some() {
                     round.changes.skip(found.path.clone(), found.inode, why);
@@ -402,6 +413,19 @@ impl Registry {
             }
         }
         Some(new)
+    }
+
+    /// Whether a new sibling is the recent copy of a file without an entry. Both then wait, because
+    /// the original is probably about to be truncated.
+    fn awaits_truncation(&self, round: &mut Round<'_>, sibling: Inode) -> bool {
+        let listing = round.listing;
+        let changed_at = self.sighted.get(&sibling).map(|(_, changed_at)| *changed_at);
+        changed_at.is_some_and(|changed_at| round.now.since(changed_at) < copies::COPY_WAIT)
+            && listing
+                .files
+                .iter()
+                .find(|found| found.inode == sibling)
+                .is_some_and(|found| round.hold_original(found))
     }
 
     /// An empty file has no first bytes by which its copy could be recognized. Its entry therefore

@@ -51,6 +51,17 @@ fn partial_lines_are_joined_by_stream_across_rotations_and_restarts() {
 }
 
 #[test]
+fn the_last_words_of_a_container_arrive_once_although_its_log_stays() {
+    let rig = Rig::new("job.log", "format = \"cri\"\nrotate_wait = \"50ms\"");
+    rig.append("job.log", records("cri", "out:starting err:fatal-"));
+    let daemon = rig.start();
+    rig.wait_for(2);
+    daemon.stop();
+    rig.append("job.log", records("cri", "err:later"));
+    rig.expect(rig.start(), "starting\nfatal-\nlater\n");
+}
+
+#[test]
 fn a_joined_line_above_the_limit_is_refused_whole() {
     let keys = "format = \"cri\"\nmax_line_bytes = \"4B\"\n\
                 routing.admission.on_admission_failure = \"drop\"";
