@@ -80,7 +80,7 @@ pub fn check_send(
     first: u64,
 ) {
     let Some(log) = world.clusters[WEST].log((stream, topic), partition) else { return };
-    let end = log.stored_end();
+    let (end, is_empty) = (log.stored_end(), log.messages() == 0);
     let name = TopicName::new(stream, topic);
     let entry = world.disk.entry(source, shard, &name, partition);
     let replaced_at = world.replaced.get(&name).copied().unwrap_or_default();
@@ -95,7 +95,13 @@ pub fn check_send(
         // Its end says nothing about the copy.
         return;
     }
-    let leads_to = OffsetMap::from_pieces(entry.deltas.clone()).upstream(end);
+    let map = OffsetMap::from_pieces(entry.deltas.clone());
+    if is_empty && end == 1 && map.upstream(0) == Some(first) {
+        // A log whose only message has expired reports the same end as an unused one. The feed
+        // learns the difference from the offset of this send, and the oracle checks the result.
+        return;
+    }
+    let leads_to = map.upstream(end);
     assert_eq!(leads_to, Some(first), "I1: {which} at {end}, the disk leads elsewhere");
 }
 
