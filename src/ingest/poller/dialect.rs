@@ -29,6 +29,11 @@ pub(super) trait Dialect: Send {
         false
     }
 
+    /// Makes the next request sort by fewer keys than this one. False if it cannot.
+    fn simplify_sort(&mut self) -> bool {
+        false
+    }
+
     /// The request that counts the rows later than `after`, up to and including `last`.
     fn count_query(&self, after: Option<Timestamp>, last: Timestamp) -> Query;
 
@@ -46,6 +51,7 @@ pub(super) type IsSent<'a> = &'a dyn Fn(&Entry) -> bool;
 pub(super) enum Cause {
     TooManyRows,
     TooLongRange,
+    UnsupportedSort,
     /// Only an operator can help, with this advice.
     Settings(&'static str),
 }

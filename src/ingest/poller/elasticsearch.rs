@@ -4,6 +4,9 @@
 //! number and their index. Documents in different shards of an index can still sort equally.
 //! `search_after` is therefore only set to a group of equal documents that has been read
 //! completely, so that none of them is skipped.
+//!
+//! A time series index of Elasticsearch 9.4 has no sequence numbers, and refuses to sort by them.
+//! After such a refusal they are left out of the sort, which only makes the groups larger.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -80,12 +83,17 @@ struct Hit<'a> {
 
 impl Search {
     pub fn new(plan: &SearchPlan) -> Search {
+        Search::sorted(plan, true)
+    }
+
+    fn sorted(plan: &SearchPlan, by_sequence_number: bool) -> Search {
         // An index without documents maps no field. A keyword accepts any value of `search_after`.
         let key = |field: &str, kind| json!({ field: { "order": "asc", "unmapped_type": kind } });
         let mut keys = vec![key(&plan.timestamp_field, "date")];
         keys[0][&plan.timestamp_field]["numeric_type"] = "date".into();
         keys.extend(plan.tiebreaker_field.iter().map(|field| key(field, "keyword")));
-        keys.extend([key("_seq_no", "long"), key("_index", "keyword")]);
+        keys.extend(by_sequence_number.then(|| key("_seq_no", "long")));
+        keys.push(key("_index", "keyword"));
         let sort = json!(keys).to_string();
         let order = XxHash3_128::oneshot(sort.as_bytes()) as u64;
         Search { plan: plan.clone(), sort, order, is_checking_field: false }
@@ -186,6 +194,12 @@ impl Dialect for Search {
         Ok(page)
     }
 
+    fn simplify_sort(&mut self) -> bool {
+        let refused = std::mem::replace(self, Search::sorted(&self.plan, false));
+        self.is_checking_field = refused.is_checking_field;
+        self.order != refused.order
+    }
+
     fn count_query(&self, after: Option<Timestamp>, last: Timestamp) -> Query {
         let first = after.map(|time| time.0.saturating_add(MILLI));
         let last = Timestamp(last.0.saturating_add(MILLI - 1));
@@ -199,6 +213,8 @@ impl Dialect for Search {
     fn cause(&self, refusal: &str) -> Option<Cause> {
         if refusal.contains("id_field_data") {
             Some(Cause::Settings("the server does not sort by _id, so remove tiebreaker_field"))
+        } else if refusal.contains("disable_sequence_numbers") {
+            Some(Cause::UnsupportedSort)
         } else {
             refusal.contains("Result window is too large").then_some(Cause::TooManyRows)
         }
@@ -219,7 +235,9 @@ impl Hit<'_> {
     }
 
     fn row(&self, time: Timestamp, sort_bytes: usize, is_sent: IsSent<'_>) -> Row {
-        let version = self.sequence.or(self.version).map_or(0, |it| it.max(0).cast_unsigned());
+        // An index without sequence numbers returns a negative one.
+        let sequence = self.sequence.filter(|number| *number >= 0);
+        let version = sequence.or(self.version).map_or(0, |it| it.max(0).cast_unsigned());
         let entry = Entry { value: time.0, id: journal_id(&self.index, &self.id), version };
         if is_sent(&entry) {
             return Row { id: 0, entry, closes: None, payload: None };

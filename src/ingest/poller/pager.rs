@@ -48,6 +48,7 @@ impl Pager {
         };
         if cause == Some(Cause::TooManyRows) && self.shrink(span)
             || cause == Some(Cause::TooLongRange) && self.dialect.narrow(span)
+            || cause == Some(Cause::UnsupportedSort) && self.dialect.simplify_sort()
         {
             return Ok(None);
         }

@@ -167,6 +167,26 @@ fn a_search_in_another_order_starts_again_at_the_settled_time() {
 }
 
 #[test]
+fn a_search_leaves_out_sequence_numbers_once_an_index_refuses_to_sort_by_them() {
+    let text = "_seq_no cannot be queried when [index.disable_sequence_numbers] is [true]";
+    let refusal = || Answer::Refused(400, text.to_owned());
+    let sorts_by_number =
+        |reader: &Reader| reader.request()["sort"].to_string().contains("_seq_no");
+    let mut reader = Reader::new(SEARCH);
+    assert_eq!(reader.read(search_reply(&[hit("a")])).unwrap().len(), 1);
+    assert!(sorts_by_number(&reader));
+    assert_eq!(reader.take(refusal()), Ok(Vec::new()));
+    assert!(!sorts_by_number(&reader) && reader.request()["search_after"].is_null());
+    let tied = |id: &str| {
+        let (source, sort) = (json!({ id: 1 }), json!([8_000, "i"]));
+        json!({ "_index": "i", "_id": id, "_seq_no": -2, "_source": source, "sort": sort })
+    };
+    let payloads = reader.read(search_reply(&[tied("b"), tied("c")])).unwrap();
+    assert_eq!(payloads, [r#"{"b":1}"#, r#"{"c":1}"#]);
+    assert!(reader.take(refusal()).unwrap_err().contains("HTTP status 400"));
+}
+
+#[test]
 fn a_position_is_refused_for_other_rows_or_another_time_field() {
     let search = |keys| format!("kind = 'elasticsearch'\n{keys}");
     let table = |name| sql(&format!("SELECT * FROM {name} WHERE time > '$cursor'"));
@@ -317,6 +337,12 @@ fn flux_rows_have_the_payload_of_iggy_with_the_annotated_types() {
     expected["row"] = json!({ "_time": time, "_value": value });
     assert_eq!(payloads(&format!("{FLUX}include_metadata = false"))[1], expected);
     assert_eq!(points(&format!("{FLUX}payload_column = '_value'"), CSV).unwrap(), ["1.5", value]);
+}
+
+#[test]
+fn a_flux_string_keeps_its_bare_newlines() {
+    let as_flux_writes_it = CSV.replace(":\n1", ":\r\n1");
+    assert_eq!(points(FLUX, &as_flux_writes_it).unwrap(), points(FLUX, CSV).unwrap());
 }
 
 #[test]

@@ -51,11 +51,13 @@ pub(super) fn parse(body: &[u8], cursor_field: &str) -> Result<Vec<Point<Line>>,
             header.get_or_insert_with(new);
             continue;
         };
-        let line = Line { header: known, cells };
+        let mut line = Line { header: known, cells };
         line.check()?;
         let time = time_of(line.text(cursor_field), cursor_field)?;
         let is_own = |name: &str| name == cursor_field || !VARYING.contains(&name);
         let hash = hash_cells(line.named().filter(|(name, it)| is_own(name) && !it.is_empty()));
+        // The hash is taken first, because ids and checkpoints depend on the text as it was sent.
+        line.restore_newlines();
         let table = points.last().map_or(0, |last| {
             let is_same = Rc::ptr_eq(&last.record.header, &line.header)
                 && last.record.text("table") == line.text("table");
@@ -98,6 +100,13 @@ impl Line {
 
     fn text(&self, column: &str) -> Option<&str> {
         self.named().find(|(name, _)| *name == column).map(|(_, cell)| cell)
+    }
+
+    /// Flux writes each newline within a string as CR LF, like the end of a CSV line.
+    fn restore_newlines(&mut self) {
+        if self.cells.as_slice().contains("\r\n") {
+            self.cells = self.cells.iter().map(|cell| cell.replace("\r\n", "\n")).collect();
+        }
     }
 
     /// A query that fails after its first rows ends with a table of errors.
