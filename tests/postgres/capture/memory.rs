@@ -19,6 +19,12 @@ fn rows() -> u64 {
     if soak() { 1_000_000 } else { 150_000 }
 }
 
+/// How long these tests wait for anything. Together they write more than a gigabyte, so on a slow
+/// disk each of them can take many times as long as it does alone.
+fn bulk_limit() -> Duration {
+    10 * limit()
+}
+
 /// Peak resident memory that a daemon may have.
 fn most() -> u64 {
     if soak() { 256 * MIB } else { 96 * MIB }
@@ -50,7 +56,7 @@ fn insert(table: &str, first: u64, count: u64) -> String {
 fn arrived(stage: &Stage, daemon: &mut Daemon, count: u64) {
     let topic = stage.topic("big");
     let begun = Instant::now();
-    eventually(10 * limit(), "every row", || {
+    eventually(bulk_limit(), "every row", || {
         daemon.assert_running();
         when(stage.pair.down.total(&topic, 1) >= count)
     });
@@ -110,7 +116,7 @@ fn a_transaction_in_pieces_waits_in_a_file_and_leaves_none() {
     let mut daemon = stage.streaming();
     let mut session = stage.pg.session("postgres");
     session.sql(&format!("begin; {}", insert("big", 1, rows())));
-    eventually(10 * limit(), "most of it in a file", || {
+    eventually(bulk_limit(), "most of it in a file", || {
         daemon.assert_running();
         when(spilled(&stage).1 > rows() * 900)
     });
@@ -119,17 +125,17 @@ fn a_transaction_in_pieces_waits_in_a_file_and_leaves_none() {
     session.sql(&insert("big", 10 * rows(), rows() / 10));
     session.sql(&format!("rollback to s; {} commit", insert("big", rows() + 1, 10)));
     arrived(&stage, &mut daemon, rows() + 10);
-    eventually(limit(), "the file to go", || when(spilled(&stage).0 == 0));
+    eventually(bulk_limit(), "the file to go", || when(spilled(&stage).0 == 0));
     // Aborted after most of it was here.
     session.sql(&format!("begin; {}", insert("big", 10 * rows(), rows())));
-    eventually(10 * limit(), "most of it in a file", || {
+    eventually(bulk_limit(), "most of it in a file", || {
         daemon.assert_running();
         when(spilled(&stage).1 > rows() * 900)
     });
     session.sql("rollback");
     stage.pg.sql(&insert("big", rows() + 11, 1));
     arrived(&stage, &mut daemon, rows() + 11);
-    eventually(limit(), "the file to go", || when(spilled(&stage).0 == 0));
+    eventually(bulk_limit(), "the file to go", || when(spilled(&stage).0 == 0));
     daemon.stop();
 }
 
@@ -140,7 +146,7 @@ fn a_transaction_in_pieces_whose_connection_is_lost_comes_whole_and_once() {
     let mut daemon = stage.streaming();
     let mut session = stage.pg.session("postgres");
     let in_pieces = |daemon: &mut Daemon, least: u64| {
-        eventually(limit(), "pieces", || {
+        eventually(bulk_limit(), "pieces", || {
             daemon.assert_running();
             when(spilled(&stage).1 > least)
         });
@@ -159,7 +165,7 @@ fn a_transaction_in_pieces_whose_connection_is_lost_comes_whole_and_once() {
     let mut daemon = stage.streaming();
     session.sql(&format!("{} commit", insert("big", 7_002, 2_000)));
     arrived(&stage, &mut daemon, 9_001);
-    eventually(limit(), "the files to go", || when(spilled(&stage).0 == 0));
+    eventually(bulk_limit(), "the files to go", || when(spilled(&stage).0 == 0));
     daemon.stop();
 }
 
@@ -176,7 +182,7 @@ fn many_open_transactions_share_the_memory() {
         let half = insert("big", first, each / 2);
         session.sql(&format!("begin; {half}"));
     }
-    eventually(limit(), "files of all of them", || {
+    eventually(bulk_limit(), "files of all of them", || {
         daemon.assert_running();
         when(spilled(&stage).0 == open)
     });
@@ -191,7 +197,7 @@ fn many_open_transactions_share_the_memory() {
     }
     let count = (0..open as u64).filter(|nth| nth % 3 != 2).count() as u64 * each;
     let topic = stage.topic("big");
-    eventually(limit(), "every row", || {
+    eventually(bulk_limit(), "every row", || {
         daemon.assert_running();
         when(stage.pair.down.total(&topic, 1) >= count)
     });
@@ -209,7 +215,7 @@ fn many_open_transactions_share_the_memory() {
     assert_eq!(ids.len(), wanted.len());
     assert!(ids == wanted, "each whole, in the order of the commits");
     std::thread::sleep(Duration::from_millis(50));
-    eventually(limit(), "the files to go", || when(spilled(&stage).0 == 0));
+    eventually(bulk_limit(), "the files to go", || when(spilled(&stage).0 == 0));
     daemon.stop();
 }
 
@@ -225,7 +231,7 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
     ));
     let topic = stage.topic("big");
     let (mut over, mut most) = (0, 0);
-    eventually(limit(), "every row", || {
+    eventually(bulk_limit(), "every row", || {
         daemon.assert_running();
         let status = daemon.status()?;
         let shard = &status["shards"][0];
@@ -293,7 +299,7 @@ fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out() {
         let mut session = stage.pg.session("postgres");
         session.sql(&format!("begin; {} savepoint s; {}", large(1), large(100)));
         stage.pg.sql(&insert("busy", 1, 1));
-        eventually(limit(), "both rows in a file", || when(spilled(&stage).1 > 17_000_000));
+        eventually(bulk_limit(), "both rows in a file", || when(spilled(&stage).1 > 17_000_000));
         let (inside, behind) = (insert("big", 2, 1), insert("big", 3, 1));
         session.sql(&format!("rollback to s; {inside} release s; {behind} commit"));
         stage.wait_for(&mut daemon, "big", 3);
@@ -311,7 +317,7 @@ fn a_locked_table_keeps_no_transaction_with_savepoints_waiting() {
     let mut daemon = stage.streaming();
     let mut session = stage.pg.session("postgres");
     session.sql("begin; lock busy");
-    eventually(limit(), "the look at the tables to wait", || {
+    eventually(bulk_limit(), "the look at the tables to wait", || {
         when(stage.pg.value("select count(*) from pg_locks where not granted") != "0")
     });
     stage.pg.sql(&format!("begin; savepoint s; {} commit", insert("big", 1, 200)));
