@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
@@ -32,6 +32,9 @@ const KIND_RAW: u8 = 1;
 const MAX_VALUE_BYTES: usize = 255;
 /// The media types of a body in which each line is a message.
 const LINES: [&str; 3] = ["application/x-ndjson", "application/ndjson", "application/jsonl"];
+const FORM: &str = "application/x-www-form-urlencoded";
+/// The longest unsigned body that is read to see whether it is Slack's probe.
+const MAX_PROBE_BYTES: u64 = 512;
 
 pub(super) struct WebhookEndpoint {
     pub plan: Arc<HttpPlan>,
@@ -93,7 +96,12 @@ impl WebhookEndpoint {
             return Err(Rejection::Method);
         }
         self.credentials.check(headers)?;
-        let claim = self.verifier.as_ref().map(|it| it.claim(headers, wall())).transpose()?;
+        let is_slack = self.verifier.as_ref().is_some_and(SignatureVerifier::is_slack);
+        let may_be_probe = is_slack && is_short_form(headers, body.as_ref());
+        let claim = match self.verifier.as_ref().map(|it| it.claim(headers, wall())).transpose() {
+            Err(rejection) if !may_be_probe => return Err(rejection),
+            claim => claim,
+        };
         // Iggy's source neither inflates nor splits a body.
         let format = BodyFormat::of(headers, plan.max_body_bytes, plan.iggy_api)?;
         let mut first = Some(self.submission(headers, peer)?);
@@ -105,12 +113,15 @@ impl WebhookEndpoint {
             None => Vec::new(),
         };
         *body = None;
-        claim.map_or(Ok(()), |claim| claim.verify(&sent))?;
+        // Slack tests the certificate of a slash command's URL with a form that it does not sign.
+        if may_be_probe && sent.split(|byte| *byte == b'&').any(|field| field == b"ssl_check=1") {
+            return Ok(reply::empty());
+        }
+        claim?.map_or(Ok(()), |claim| claim.verify(&sent))?;
         let payload = format.decode(sent, &mut exchange).await?;
         if payload.is_empty() {
             return Err(Rejection::Empty);
         }
-        let is_slack = self.verifier.as_ref().is_some_and(SignatureVerifier::is_slack);
         if is_slack && let Some(answer) = reply::slack_challenge(&payload) {
             return Ok(answer);
         }
@@ -142,7 +153,7 @@ impl WebhookEndpoint {
         let delivery_id = plan.id_header.as_ref().and_then(|name| headers.get(name));
         Ok(Submission {
             body: Bytes::new(),
-            is_lines: !plan.iggy_api && is_lines(headers),
+            is_lines: !plan.iggy_api && has_media_type(headers, &LINES),
             headers: self.user_headers(headers, peer)?,
             routing_headers: routing_headers.into(),
             delivery_id: delivery_id.filter(|id| !id.is_empty()).map(|id| id.as_bytes().to_vec()),
@@ -180,9 +191,15 @@ impl WebhookEndpoint {
     }
 }
 
-fn is_lines(headers: &HeaderMap) -> bool {
+/// Whether the body is a form that is short enough to be read before its signature is checked.
+fn is_short_form(headers: &HeaderMap, body: Option<&Incoming>) -> bool {
+    let length = body.and_then(|body| body.size_hint().exact());
+    has_media_type(headers, &[FORM]) && length.is_some_and(|bytes| bytes <= MAX_PROBE_BYTES)
+}
+
+fn has_media_type(headers: &HeaderMap, types: &[&str]) -> bool {
     let value = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     let media_type = value.and_then(|value| value.split(|byte| *byte == b';').next());
     let media_type = media_type.unwrap_or_default().trim_ascii();
-    LINES.iter().any(|lines| media_type.eq_ignore_ascii_case(lines.as_bytes()))
+    types.iter().any(|name| media_type.eq_ignore_ascii_case(name.as_bytes()))
 }

@@ -107,6 +107,25 @@ fn a_wrong_request_gets_its_status_and_is_counted() {
 }
 
 #[test]
+fn the_unsigned_probe_of_slack_is_answered_and_not_stored() {
+    let rig = Rig::new(&format!("{BOUND}signature = {{ scheme = \"slack\", secret = \"key\" }}"));
+    let daemon = rig.start();
+    let form = "Content-Type: application/x-www-form-urlencoded\r\n";
+    assert_eq!(rig.post(form, "ssl_check=1&token=old").status, 200);
+    rig.post(form, "command=%2Fdeploy&text=ssl_check=1").assert(401, "x-slack-request-timestamp");
+    rig.post(form, format!("ssl_check=1&text={}", "x".repeat(600))).assert(401, "");
+    rig.post("", "ssl_check=1").assert(401, "");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let tag = hex(sign("key", format!("v0:{now}:text=a").as_bytes()));
+    let signed =
+        format!("{form}X-Slack-Request-Timestamp: {now}\r\nX-Slack-Signature: v0={tag}\r\n");
+    rig.post(&signed, "text=b").assert(401, "does not match");
+    assert_eq!(rig.post(&signed, "text=a").status, 200);
+    assert_eq!(rig.payloads("all"), ["text=a"]);
+    daemon.stop();
+}
+
+#[test]
 fn each_path_of_a_listener_has_its_own_token_and_signature() {
     let rig = Rig::new(BOUND);
     let keys = |table: &str| format!("{BOUND}signature = {{ {table} }}\n");
