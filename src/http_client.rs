@@ -11,6 +11,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Error};
 
 use crate::secret::Secret;
+use crate::tls_errors::{self, TlsPeer};
 
 /// The largest document, in bytes.
 const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
@@ -36,7 +37,7 @@ pub(crate) fn download(
             }
             // Its text would quote the URL.
             Error::BadUri(_) => ("the URL is not valid".to_owned(), false),
-            other => (other.to_string(), true),
+            other => (describe_error(&other), true),
         };
         Failure { cause, is_transient }
     };
@@ -52,6 +53,16 @@ pub(crate) fn download(
     }
     // The reader fails on reaching its limit, before it sees whether the body ends there.
     response.body_mut().with_config().limit(MAX_DOCUMENT_BYTES + 1).read_to_vec().map_err(describe)
+}
+
+/// The text of a failed request. The library's own text for a failure of TLS shows Rust's names.
+pub(crate) fn describe_error(error: &Error) -> String {
+    let tls = match error {
+        Error::Rustls(cause) => Some(cause),
+        Error::Io(cause) => tls_errors::find(cause),
+        _ => None,
+    };
+    tls.map_or_else(|| error.to_string(), |cause| tls_errors::describe(cause, TlsPeer::Server))
 }
 
 /// A client that talks to the named host alone: it follows no redirect and uses no proxy. The

@@ -92,4 +92,5 @@ mod sim;
 mod skip;
 pub mod statefile;
 pub mod time;
+mod tls_errors;
 mod workers;

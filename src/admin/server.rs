@@ -33,6 +33,7 @@ use crate::config::http::listener::TlsFiles;
 use crate::config::{AdminPlan, Listen};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::mailbox::ChannelSender;
+use crate::workers::http::tls::log_failed_handshake;
 
 /// Connections served at the same time.
 const MAX_CONNECTIONS: usize = 16;
@@ -323,8 +324,11 @@ async fn serve_tls(
         let service = TowerToHyperService::new(Router::new().fallback(refusal));
         return serve_one(socket, service, asked).await;
     }
-    if let Ok(Ok(stream)) = tokio::time::timeout_at(deadline, tls.accept(socket)).await {
-        serve_one(stream, service, asked).await;
+    let peer = socket.peer_addr().ok().map(|address| address.ip());
+    match tokio::time::timeout_at(deadline, tls.accept(socket)).await {
+        Ok(Ok(stream)) => serve_one(stream, service, asked).await,
+        Ok(Err(error)) => log_failed_handshake("the admin interface", peer, &error),
+        Err(_) => {}
     }
 }
 

@@ -46,7 +46,9 @@ pub(super) fn tls_config(chain: &str, key: &str) -> io::Result<Arc<ServerConfig>
         ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
-    config.map(Arc::new).map_err(|error| invalid(format!("no usable pair: {error}")))
+    config.map(Arc::new).map_err(|error| {
+        invalid(format!("no usable pair: {}", crate::tls_errors::describe_identity(&error)))
+    })
 }
 
 impl Transport {

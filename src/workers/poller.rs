@@ -74,7 +74,7 @@ impl PollerClient {
             Err(ureq::Error::Timeout(_)) => {
                 Answer::Failed(format!("no complete reply within {:?}", self.plan.timeout))
             }
-            Err(error) => Answer::Failed(self.masked(error.to_string())),
+            Err(error) => Answer::Failed(self.masked(http_client::describe_error(&error))),
         }
     }
 

@@ -100,3 +100,30 @@ fn check_warns_of_a_token_in_clear_text_and_refuses_tls_on_a_unix_socket() {
         assert_eq!((seen, said.contains("in clear text")), (code, warns), "{said}");
     }
 }
+
+#[test]
+fn the_command_that_a_tls_failure_advises_makes_a_certificate_that_works() {
+    let (home, pair) = (Home::new(), Pair::start());
+    let shell = |line: &str| {
+        let mut command = std::process::Command::new("sh");
+        let output = command.args(["-c", line]).current_dir(home.path()).output().expect("sh");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    };
+    let admin = format!("listen = \"{}\"\n{}", home.admin(), tls(&home));
+    configure(&home, &pair.down.address(), &admin);
+    issue(&home, "127.0.0.1", "other");
+    shell("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=a -keyout key.pem -out cert.pem");
+    let daemon = Daemon::start_written(&home, &[]);
+    eventually(limit(), "a status", || when(run(&home, "status --config CONFIG").0 == 0));
+    let said = run(&home, "status --admin https://@ --ca-file ~/other").1;
+    assert!(said.contains("marked as that of an authority"), "{said}");
+    let advised = said.split('`').find(|step| step.contains("-keyout")).expect("a command");
+    shell(&advised.replace("DNS:HOST", "IP:127.0.0.1"));
+    shell("mv new-key.pem key.pem && mv new-cert.pem cert.pem");
+    assert_run(&home, "status --admin https://@ --ca-file ~/cert.pem", 0, "load");
+
+    // A handshake record with an empty ClientHello.
+    let mut client = std::net::TcpStream::connect(home.admin()).expect("a connection");
+    std::io::Write::write_all(&mut client, b"\x16\x03\x01\x00\x04\x01\x00\x00\x00").expect("sent");
+    daemon.says("the client sends something other than TLS");
+}

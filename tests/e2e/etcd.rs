@@ -113,7 +113,7 @@ fn check_names_a_wrong_certificate_login_or_permission_and_writes_nothing() {
     };
     let no_login = [("username = 'tidegate'", ""), ("password = '${", "# ")];
     check(&no_login, 0, ": ok");
-    check(&[("ca.pem", "other.pem")], 4, "invalid peer certificate");
+    check(&[("ca.pem", "other.pem")], 4, "not signed by a trusted authority");
     check(&[("cert_file", "# "), ("key_file", "# ")], 4, "cert_file and key_file");
     for (file, words) in [("absent.key", "absent.key"), ("other.pem", "a certificate and its key")]
     {

@@ -145,10 +145,10 @@ impl<T: Transport> Transport for TlsTransport<T> {
 fn explain(TlsError { fault, why }: TlsError) -> Error {
     let advice = match fault {
         TlsFault::WrongAuthority => "pass the authority of the daemon's certificate to --ca-file",
-        TlsFault::WrongName => "pass a name that the certificate has to --admin",
-        TlsFault::WrongTime => "renew the cert_file of [admin.tls]",
+        TlsFault::WrongName => "or pass a name that the certificate has to --admin",
+        TlsFault::WrongTime => "the certificate is the cert_file of [admin.tls]",
         TlsFault::BadCertificate => {
-            "if the daemon's certificate is self-signed, pass it to --ca-file; else replace it"
+            "or if the daemon's certificate is self-signed, pass it to --ca-file"
         }
         _ => "if the daemon runs without [admin.tls], pass an http:// address to --admin",
     };

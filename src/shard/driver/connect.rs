@@ -387,23 +387,15 @@ impl Connector<'_> {
     fn refused(&self, route: DialRoute<'_>, TlsError { fault, why }: &TlsError) -> ConnFailure {
         let table = format!("[clusters.{}.tls]", self.cluster.key);
         let explanation = match fault {
-            TlsFault::WrongAuthority => format!(
-                "the server's certificate is not signed by a trusted authority ({why}); set \
-                 ca_file in {table} to the certificate of its authority"
-            ),
-            TlsFault::WrongName => format!(
-                "the server's certificate is for another name ({why}); set domain in {table} to a \
-                 name in the certificate, or issue a certificate that names every node"
-            ),
-            TlsFault::WrongTime => format!(
-                "the server's certificate is not valid now ({why}); renew it, or correct the \
-                 clock of this host"
-            ),
-            TlsFault::BadCertificate => {
-                format!("the server's certificate is not usable ({why}); issue a new one")
+            TlsFault::WrongAuthority => {
+                format!("{why}; set ca_file in {table} to the certificate of its authority")
             }
+            TlsFault::WrongName => format!(
+                "{why}; or set domain in {table} to a name that the certificate of every node has"
+            ),
+            TlsFault::WrongTime | TlsFault::BadCertificate => why.clone(),
             TlsFault::Setup => format!("{why}; correct ca_file or domain in {table}"),
-            _ => format!("the handshake failed ({why}); see the server's log"),
+            _ => format!("the handshake failed: {why}; see the server's log"),
         };
         route.tls_error(&explanation)
     }

@@ -14,6 +14,7 @@ use crate::config::value::show_duration;
 use crate::config::{ClientTls, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::LeaseId;
 use crate::shard::driver::{access, tls};
+use crate::tls_errors::{self, TlsPeer};
 
 /// The least time that a page of a read or a login may take. etcd hashes passwords slowly.
 pub(super) const SLOW_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,8 +25,6 @@ const MAX_MESSAGE: usize = 300;
 
 /// What to do about an error that contains a text.
 const ADVICE: &[(&str, &str)] = &[
-    ("invalid peer certificate", "check ca_file and domain in [coordination.tls]"),
-    ("fatal alert", "etcd has refused the client certificate"),
     ("authentication failed", "check username and password in [coordination]"),
     ("authentication is not enabled", "enable it, or remove username and password"),
     ("user name is empty", "etcd requires a login; set username and password in [coordination]"),
@@ -100,7 +99,9 @@ fn with_tls(endpoint: Endpoint, plan: &ClientTls) -> Result<Endpoint, String> {
         config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
     }
     endpoint.tls_config_with_verifier(config, verifier).map_err(|error| {
-        format!("cert_file and key_file are not a certificate and its key: {}", root_cause(&error))
+        let why = tls_errors::find(&error)
+            .map_or_else(|| root_cause(&error), tls_errors::describe_identity);
+        format!("cert_file and key_file are not a certificate and its key: {why}")
     })
 }
 
@@ -114,15 +115,32 @@ pub(super) async fn within<T>(
 
 /// What etcd or the network has said, and what to do about it.
 pub(super) fn cause(error: &impl OperationError) -> String {
+    let source = error.grpc_status().and_then(|status| status.source());
+    if let Some(cause) = source.and_then(tls_errors::find) {
+        return describe_tls(cause);
+    }
     let said = match error.grpc_status() {
         Some(status) => status.source().map_or_else(|| status.message().to_owned(), root_cause),
         None => error.to_string(),
     };
+    // The HTTP/2 library keeps only the text of an error that follows the handshake.
+    if let Some(alert) = tls_errors::alert_in_text(&said) {
+        return describe_tls(&alert);
+    }
     let said: String = said.chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect();
     match ADVICE.iter().find(|(text, _)| said.contains(text)) {
         Some((_, advice)) => format!("{said}; {advice}"),
         None => said,
     }
+}
+
+fn describe_tls(error: &rustls::Error) -> String {
+    let keys = match error {
+        rustls::Error::InvalidCertificate(_) => "ca_file and domain in [coordination.tls]",
+        rustls::Error::AlertReceived(_) => "cert_file and key_file in [coordination.tls]",
+        _ => "the scheme and the port of the endpoint",
+    };
+    format!("{}; check {keys}", tls_errors::describe(error, TlsPeer::Server))
 }
 
 /// Whether a connection was made, and ended without an answer.

@@ -29,6 +29,7 @@ use super::exchange::PendingRequests;
 use super::paths::{EndpointPaths, wait_while};
 use super::pool::ConnectionPool;
 use super::reply::{Rejection, Response};
+use super::tls::log_failed_handshake;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::http::listener::ListenerPlan;
 use crate::ingest::http::{HttpReply, ListenerUpdate};
@@ -164,7 +165,7 @@ impl WebhookServer {
         }
     }
 
-    /// Errors of a connection are not logged: any client could repeat them at will.
+    /// Only a failure of TLS is logged. Other errors of a connection need nothing from an operator.
     async fn serve(
         self: Rc<Self>,
         mut stream: TcpStream,
@@ -179,9 +180,15 @@ impl WebhookServer {
             };
             // Boxed, so that a connection without TLS does not pay for the size of its state.
             Box::pin(async {
-                if let Ok(stream) = tls.accept(&mut stream).await {
-                    connection.enter(ConnectionPhase::Head);
-                    self.serve_http(stream, &connection, peer).await;
+                match tls.accept(&mut stream).await {
+                    Ok(stream) => {
+                        connection.enter(ConnectionPhase::Head);
+                        self.serve_http(stream, &connection, peer).await;
+                    }
+                    Err(error) => {
+                        let listener = format!("the webhook listener {}", self.plan.address);
+                        log_failed_handshake(&listener, Some(peer.address), &error);
+                    }
                 }
             })
             .await;

@@ -118,7 +118,7 @@ fn documents_pass_tls_partial_results_the_reply_limit_and_a_restart() {
     );
     rig.configure(&format!("{keys}max_reply_bytes = '4KiB'"));
     let daemon = rig.start();
-    wait_for_words(&daemon, &["upstream_unreachable", "certificate"]);
+    wait_for_words(&daemon, &["upstream_unreachable", "not signed by a trusted authority"]);
     fs::write(&ca_file, authority.certificate_pem()).expect("written");
     wait_for_words(&daemon, &["query_failed", "partial results"]);
     is_partial.store(false, SeqCst);

@@ -43,6 +43,8 @@ enum Failure {
     Refused(Refusal, String),
     /// The connection itself has failed, so no refusal can be sent on it.
     Lost(String),
+    /// As `Lost`, because one side does not accept the other's TLS.
+    Tls(String),
 }
 
 impl From<HandshakeFault> for Failure {
@@ -68,7 +70,7 @@ pub(in crate::shard::driver) async fn greet(
         Ok(Answer::parse(prefix, &body)?)
     };
     exchange.await.map_err(|failure| match failure {
-        Failure::Refused(_, why) => why,
+        Failure::Refused(_, why) | Failure::Tls(why) => why,
         Failure::Lost(why) => format!(
             "no answer to the handshake ({why}); see whether `tidegate gateway` listens there"
         ),
@@ -123,6 +125,7 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
                 }
             }
         }
+        Err(Failure::Tls(why)) => tracing::warn!(%peer, why, "a TLS handshake has failed"),
         // This is logged only at debug level, because a health check of the port also ends here.
         Err(Failure::Lost(why)) => tracing::debug!(%peer, why, "a handshake was not completed"),
     }
@@ -135,6 +138,7 @@ fn no_tls_session(error: HandshakeError) -> Failure {
         HandshakeError::NotTls => {
             Failure::Refused(Refusal::NeedsTls, "the gateway expects TLS".into())
         }
+        HandshakeError::Refused(error) => Failure::Tls(error.why),
         other => Failure::Lost(other.to_string()),
     }
 }

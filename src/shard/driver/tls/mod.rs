@@ -29,6 +29,7 @@ use rustls::{
 use self::certificate::OldVersion;
 use crate::pg_wire::end_point;
 use crate::shard::event::TlsFault;
+use crate::tls_errors::{self, TlsPeer};
 
 /// The largest file of certificates or keys, in bytes.
 const FILE_LIMIT: u64 = 16 << 20;
@@ -112,15 +113,17 @@ impl Trust {
             .with_custom_certificate_verifier(verifier.clone());
         let mut config = match wish.client {
             Some((certificate, key)) => {
-                let key_der = PrivateKeyDer::from_pem_slice(&read(key)?)
-                    .map_err(|error| setup(format!("{}: no usable key: {error}", key.display())))?;
+                let key_der = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| {
+                    setup(format!("{} holds no unencrypted PEM private key", key.display()))
+                })?;
                 let chain = certificates(certificate)?;
                 if let Some(old) = chain.first().and_then(|leaf| OldVersion::of_client(leaf)) {
                     return Err(setup(format!("{}: {old}", certificate.display())));
                 }
-                builder
-                    .with_client_auth_cert(chain, key_der)
-                    .map_err(|error| setup(format!("{}: {error}", certificate.display())))?
+                builder.with_client_auth_cert(chain, key_der).map_err(|error| {
+                    let why = tls_errors::describe_identity(&error);
+                    setup(format!("{}: {why}", certificate.display()))
+                })?
             }
             None => builder.with_no_client_auth(),
         };
@@ -196,7 +199,8 @@ impl Session {
     pub fn feed(&mut self, arrived: &mut &[u8]) -> Result<bool, TlsError> {
         // It reads from memory.
         let taken = self.tls.read_tls(arrived).map_err(|error| handshake(&error))?;
-        let state = self.tls.process_new_packets().map_err(|error| explain(&error))?;
+        let peer = if self.verifier.is_some() { TlsPeer::Server } else { TlsPeer::Client };
+        let state = self.tls.process_new_packets().map_err(|error| explain(&error, peer))?;
         Ok(taken > 0 && !state.peer_has_closed())
     }
 
@@ -459,7 +463,7 @@ fn handshake(error: &io::Error) -> TlsError {
     TlsError { fault: TlsFault::Handshake, why: error.to_string() }
 }
 
-fn explain(error: &Error) -> TlsError {
+fn explain(error: &Error, peer: TlsPeer) -> TlsError {
     use CertificateError as C;
     let fault = match error {
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => TlsFault::WrongAuthority,
@@ -473,13 +477,7 @@ fn explain(error: &Error) -> TlsError {
         Error::AlertReceived(_) => TlsFault::RefusedByServer,
         _ => TlsFault::Handshake,
     };
-    let why = match error {
-        Error::InvalidCertificate(C::Other(other)) if other.0.is::<OldVersion>() => {
-            other.0.to_string()
-        }
-        _ => error.to_string(),
-    };
-    TlsError { fault, why }
+    TlsError { fault, why: tls_errors::describe(error, peer) }
 }
 
 #[cfg(test)]
