@@ -253,7 +253,7 @@ pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
         let condition = Condition {
             status,
             reason: code,
-            detail: format!("shard {} has not turned for {silence:?}", shard.number),
+            detail: format!("shard {} has not turned for {silence:.1?}", shard.number),
             advice,
             since: now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0)),
         };

@@ -172,7 +172,7 @@ impl BenchClient {
         client.write(&login)?;
         match client.read()? {
             Delivery::LoggedIn { .. } => Ok(client),
-            other => Err(io::Error::other(format!("the login was answered with {other:?}"))),
+            _ => Err(io::Error::other("the server has not accepted the login")),
         }
     }
 
@@ -186,7 +186,11 @@ impl BenchClient {
                     return Ok(result);
                 }
                 Delivery::Stray { .. } => {}
-                other => return Err(io::Error::other(format!("a request got {other:?}"))),
+                _ => {
+                    return Err(io::Error::other(
+                        "the server has ended the session during a request",
+                    ));
+                }
             }
         }
     }

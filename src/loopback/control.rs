@@ -389,7 +389,9 @@ impl Control {
     ) -> Result<u64, ControlError> {
         let batch = verified(partition, messages)?.with_producer(producer);
         let batch = batch.filter(|_| self.core().speaks_0_10());
-        let batch = batch.ok_or_else(|| ControlError::Refused(format!("{producer:?}")))?;
+        let batch = batch.ok_or_else(|| {
+            ControlError::Refused("the batch cannot carry this producer".to_owned())
+        })?;
         self.append_batch(stream, topic, partition, batch)
     }
 

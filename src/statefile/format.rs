@@ -432,14 +432,19 @@ fn check_feed(feed: &FeedState) -> Result<(), Fault> {
             return bad(format!("name {name:?}"), "1 to 255 bytes without NUL");
         }
     }
+    let pieces = || {
+        let pieces =
+            feed.deltas.iter().map(|piece| format!("{} from {}", piece.delta, piece.from_upstream));
+        format!("delta pieces [{}]", pieces.collect::<Vec<_>>().join(", "))
+    };
     // Two entries of the offset map may begin at the same upstream offset, when the second one
     // records a hole in the destination's log. They are then ordered by their deltas.
     if !feed.deltas.is_sorted_by(|a, b| (a.from_upstream, a.delta) < (b.from_upstream, b.delta)) {
-        return bad(format!("delta pieces {:?}", feed.deltas), "ascending by from_upstream");
+        return bad(pieces(), "ascending by from_upstream");
     }
     let position = feed.position;
     let Some(piece) = feed.deltas.iter().rev().find(|d| d.from_upstream <= position) else {
-        let seen = format!("position {position}, delta pieces {:?}", feed.deltas);
+        let seen = format!("position {position}, {}", pieces());
         return bad(seen, "a piece that covers the position");
     };
     let downstream = i128::from(position) + i128::from(piece.delta);

@@ -4,6 +4,8 @@
 //! The rule goes by names. It finds a search in, or a comparison with a fixed text of, anything
 //! called `advice`, `detail`, `why` and so on, and a search in the result of `to_string()`. Text
 //! that a server or a protocol defines has other names, such as `message` and `server_text`.
+//!
+//! A second rule, which also goes by names, keeps Rust's debug output out of messages.
 
 use super::source::{Source, is_word};
 use super::{assert_none, sources};
@@ -123,4 +125,51 @@ fn is_compared(name: &str, before: &str, after: &str) -> bool {
     let word: String = other.chars().take_while(|c| is_word(*c)).collect();
     let is_constant = word.len() > 1 && word.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     other.starts_with('"') || (is_constant && !AMBIGUOUS.contains(&name))
+}
+
+/// Variables with these names hold an enum, a struct or an option. Their debug output shows the
+/// names of Rust types, whereas that of a text, a path or a duration is what an operator expects.
+const STRUCTURED: [&str; 14] = [
+    "error", "err", "e", "cause", "fault", "failure", "reason", "code", "other", "reply", "result",
+    "outcome", "phase", "state",
+];
+
+#[test]
+fn no_message_shows_debug_output() {
+    let mut wrong = Vec::new();
+    for file in sources().iter().filter(|file| !file.is_test() && !file.path.contains("/fuzz/")) {
+        for line in debug_outputs(file) {
+            wrong.push(format!("{}:{line}: put the value into words, not `:?`", file.path));
+        }
+    }
+    assert_none(&wrong);
+}
+
+#[test]
+fn the_rule_finds_debug_output_except_in_assertions() {
+    let count = |code: &str| debug_outputs(&Source::new("src/example.rs", code)).len();
+    assert_eq!(count("format!(\"failed: {error:?}\")"), 1);
+    assert_eq!(count("tracing::warn!(?cause, \"failed\")"), 1);
+    assert_eq!(count("format!(\"{name:?}\")"), 0);
+    assert_eq!(count("assert!(\n    is_fine,\n    \"{error:?}\"\n)"), 0);
+}
+
+/// The lines on which shipped code formats a structured value with `Debug`. The message of a failed
+/// assertion is for developers.
+fn debug_outputs(file: &Source) -> Vec<usize> {
+    let code: Vec<&str> = file.shipped.lines().collect();
+    let is_in_assertion = |index: usize| {
+        let earlier = code[..index].iter().rev().take_while(|line| !line.contains(';')).take(3);
+        let has_macro = |line: &&str| {
+            ["assert", "panic!", "unreachable!"].iter().any(|name| line.contains(name))
+        };
+        has_macro(&code[index]) || earlier.copied().any(|line| has_macro(&line))
+    };
+    let shows_debug = |line: &str| {
+        let shows = |name| [format!("{{{name}:?}}"), format!("?{name},")];
+        line.contains(":#?}") || STRUCTURED.iter().flat_map(shows).any(|form| line.contains(&form))
+    };
+    let lines = file.text.lines().take(code.len()).enumerate();
+    let found = lines.filter(|(index, line)| shows_debug(line) && !is_in_assertion(*index));
+    found.map(|(index, _)| index + 1).collect()
 }

@@ -210,7 +210,11 @@ impl Wire {
 fn body_length(header: &HeaderBytes) -> io::Result<usize> {
     match ServerHeader::of(header).map_err(io::Error::other)? {
         ServerHeader::Reply(reply) if reply.status == 0 => Ok(reply.size as usize - HEADER_LEN),
-        other => Err(io::Error::other(format!("the server refused: {other:?}"))),
+        ServerHeader::Reply(reply) => Err(io::Error::other(format!(
+            "the server refused a request with the error {}",
+            reply.status
+        ))),
+        _ => Err(io::Error::other("the server has ended the session")),
     }
 }
 

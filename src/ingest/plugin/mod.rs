@@ -225,7 +225,7 @@ impl Plugin {
                 }
                 cx.request(Action::CountError(text));
             }
-            (phase, _) => return Err(failed(format!("a reply does not fit its call: {phase:?}"))),
+            _ => return Err(failed("a reply of the plug-in does not fit its call".to_owned())),
         }
         Ok(())
     }

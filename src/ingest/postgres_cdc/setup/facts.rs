@@ -242,7 +242,8 @@ impl<'r> Record<'r> {
         match self.value(name) {
             Some("t" | "true" | "on") => Ok(true),
             Some("f" | "false" | "off") => Ok(false),
-            other => Err(unexpected(self.what, &format!("{name} {other:?}"), "t or f")),
+            Some(text) => Err(unexpected(self.what, &format!("{name} {text:?}"), "t or f")),
+            None => Err(unexpected(self.what, &format!("no {name}"), "t or f")),
         }
     }
 
