@@ -107,7 +107,7 @@ macro_rules! convert_snapshots {
                 let CaptureCounters { messages, bytes, errors, resets, transactions, gaps } =
                     old.counters;
                 let status = SourceStatus { lag_messages: None, files: None, can_abandon: true,
-                    gaps: None,
+                    gaps: None, loss_meanwhile: None,
                     position: Lsn(old.position).to_string(),
                     durable_position: Lsn(old.durable_position).to_string(),
                     slot: Some(SlotStatus {

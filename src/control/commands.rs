@@ -22,6 +22,7 @@ use crate::shard::driver::wake::listen;
 use crate::shard::event::Input;
 use crate::shard::mailbox::Inbox;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::status::advice::AdviceNames;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::Now;
 
@@ -217,7 +218,7 @@ impl AdminCommands {
         // A status request that follows the reply must show the change.
         control.publish();
         Ok(match (paused, unreadable_state(control, key)) {
-            (true, _) => "paused, also after a restart".into(),
+            (true, _) => format!("paused, also after a restart{}", loss_while_paused(control, key)),
             (false, None) => "resumed".into(),
             (false, Some(why)) => format!("resumed, but it does not run: {why}"),
         })
@@ -341,12 +342,20 @@ async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
     group.want_hold(key, None);
     control.publish();
     match (is_set(), paused) {
-        (true, true) => Ok("paused on all members, also after a restart".into()),
+        (true, true) => Ok(format!(
+            "paused on all members, also after a restart{}",
+            loss_while_paused(control, key)
+        )),
         (true, false) => Ok("resumed on all members".into()),
         (false, _) => Err(Refused::Failed(
             "etcd has not confirmed it; see the source's status, and repeat the command".into(),
         )),
     }
+}
+
+/// The end of the answer to a pause, which warns if upstream does not keep everything meanwhile.
+fn loss_while_paused(control: &Control, key: &SourceKey) -> String {
+    control.advisor.borrow().fill("<while-paused>", &AdviceNames::of(key))
 }
 
 /// Applies the list of the topics that were cut over to a mirror that runs alone.

@@ -213,6 +213,8 @@ pub(crate) struct SourceStatus {
     pub lag_messages: Option<u64>,
     /// The source in its present mode lets an operator give up a batch.
     pub can_abandon: bool,
+    /// What upstream loses for as long as the source is stopped or stalled, as a clause.
+    pub loss_meanwhile: Option<&'static str>,
 }
 
 impl SourceStatus {

@@ -426,6 +426,11 @@ reasons! {
     SESSION_LOST = Running "session_lost",
         "the gap is recorded; to prevent another, turn on the broker's persistence, keep \
          client_id, and raise session_expiry_interval above the longest outage";
+    /// Within the last hour, messages have waited in [the broker's
+    /// queue](../guides/mqtt.md#the-brokers-queue), which drops without notice when it is full.
+    POSSIBLE_DROPS = Running "possible_drops",
+        "look for dropped messages in the broker's log or metrics; to prevent drops, give the \
+         broker's queue room for all messages of the longest outage";
     /// An MQTT broker refuses a filter.
     SUBSCRIPTION_REFUSED = Degraded "subscription_refused",
         "allow the filter at the broker, or correct it and <reload>; the daemon retries, and \

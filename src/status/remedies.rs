@@ -2,12 +2,12 @@
 
 use super::advice::toml_text;
 use crate::batch::TopicName;
-use crate::config::{AdmissionMode, DeliveryPlan, LagUnit, RoutedPlan};
+use crate::config::{AdmissionMode, DeliveryPlan, LagUnit, RoutedPlan, SourcePlan};
 
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
 
 /// Each placeholder with its template.
-pub(super) type Remedies = [(&'static str, String); 5];
+pub(super) type Remedies = [(&'static str, String); 6];
 
 pub(super) fn of(plan: &RoutedPlan) -> Remedies {
     // A poller reads the present rows at a restart, whereas a log keeps what was written to it.
@@ -18,7 +18,12 @@ pub(super) fn of(plan: &RoutedPlan) -> Remedies {
         (_, Some(_)) => "the source forgets its imported and revoked endpoints",
         _ => "the source starts as it did the first time, and may repeat or skip messages",
     };
+    let while_paused = match &plan.source {
+        SourcePlan::Mqtt(plan) => format!("; until you resume it, {}", plan.loss_of_unread()),
+        _ => String::new(),
+    };
     [
+        ("<while-paused>", while_paused),
         ("<set-default>", set_default(&plan.delivery)),
         ("<set-dead-letter>", set_dead_letter(&plan.delivery)),
         ("<at-origin>", if reads_again { at_origin } else { "" }.to_owned()),
@@ -40,6 +45,7 @@ fn raise_size_limit(kind: &str) -> String {
 /// For a source whose configuration is not known.
 pub(super) fn generic() -> Remedies {
     [
+        ("<while-paused>", String::new()),
         ("<set-default>", "give the source a default destination".to_owned()),
         ("<set-dead-letter>", "give the source a dead-letter topic".to_owned()),
         ("<at-origin>", String::new()),

@@ -24,12 +24,15 @@ use crate::ingest::mqtt::CLOSE_WAIT;
 use crate::ingest::mqtt::decode::Decoder;
 use crate::ingest::mqtt::encode::encode;
 use crate::ingest::mqtt::io::{
-    ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES,
+    Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES,
 };
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::driver::access::read_trust_as;
 use crate::shard::mailbox::WorkerHandle;
-use crate::status::reason::{BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason, UPSTREAM_PROTOCOL};
+use crate::status::reason::{
+    BROKER_LOGIN_REFUSED, BROKER_TLS_FAILED, BROKER_UNREACHABLE, Reason, UPSTREAM_PROTOCOL,
+};
+use crate::tls_errors::{self, TlsPeer};
 
 /// The wait before an event is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);
@@ -56,23 +59,59 @@ pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle>
     }))
 }
 
-/// Connects, and disconnects after the broker's answer. Blocks.
-pub(crate) fn probe(plan: &MqttPlan) -> Result<(), BrokerFailure> {
-    let runtime = runtime().map_err(|error| failed(plan, &error))?;
+/// Logs in and disconnects. It leaves the broker with the sessions that it had. Blocks.
+pub(crate) fn probe(plan: &MqttPlan) -> Result<(), ProbeFailure> {
+    let runtime = runtime().map_err(|error| ProbeFailure::of_dial(failed(plan, &error)))?;
     let outcome = runtime.block_on(async {
-        let mut stream = dial(plan).await?;
-        write(plan, &mut stream, vec![Outgoing::Connect]).await?;
-        match read(plan, &mut stream, &mut Decoder::new(plan), (1, plan.timeout)).await?.pop() {
-            Some(Incoming::Accepted(_)) => {
-                write(plan, &mut stream, vec![Outgoing::Disconnect]).await
-            }
-            Some(Incoming::Refused(reason, detail)) => Err((reason, detail)),
-            _ => Err((UPSTREAM_PROTOCOL, "the broker's first packet is no CONNACK".to_owned())),
+        if log_in(plan).await?.has_session || plan.clean_start {
+            return Ok(());
         }
+        // This login has created an empty session, which a source would take for its own. The
+        // second login removes it, and may fail for a limit on the rate of connections.
+        let clean = MqttPlan { clean_start: true, session_expiry: 0, ..plan.clone() };
+        if log_in(&clean).await.is_err() {
+            sleep(CLOSE_WAIT).await;
+            log_in(&clean).await?;
+        }
+        Ok(())
     });
     // A lookup that has timed out may still run.
     runtime.shutdown_background();
     outcome
+}
+
+/// Why [`probe`] could not log in.
+pub(crate) struct ProbeFailure {
+    pub reason: Reason,
+    pub detail: String,
+    /// The broker has seen the client id, which it may have refused. Some brokers do so by closing
+    /// the connection.
+    pub may_be_client_id: bool,
+}
+
+impl ProbeFailure {
+    fn of_dial(failure: BrokerFailure) -> ProbeFailure {
+        let (reason, detail) = failure;
+        ProbeFailure { reason, detail, may_be_client_id: false }
+    }
+}
+
+async fn log_in(plan: &MqttPlan) -> Result<Accepted, ProbeFailure> {
+    let mut stream = dial(plan).await.map_err(ProbeFailure::of_dial)?;
+    let exchange = async {
+        write(plan, &mut stream, vec![Outgoing::Connect]).await?;
+        match read(plan, &mut stream, &mut Decoder::new(plan), (1, plan.timeout)).await?.pop() {
+            Some(Incoming::Accepted(accepted)) => {
+                write(plan, &mut stream, vec![Outgoing::Disconnect]).await.map(|()| accepted)
+            }
+            Some(Incoming::Refused(reason, detail)) => Err((reason, detail)),
+            _ => Err((UPSTREAM_PROTOCOL, "the broker's first packet is no CONNACK".to_owned())),
+        }
+    };
+    exchange.await.map_err(|(reason, detail)| {
+        let may_be_client_id = [BROKER_LOGIN_REFUSED, BROKER_UNREACHABLE].contains(&reason);
+        ProbeFailure { reason, detail, may_be_client_id }
+    })
 }
 
 fn runtime() -> io::Result<Runtime> {
@@ -242,15 +281,20 @@ async fn within<T>(
 
 fn failed(plan: &MqttPlan, error: &io::Error) -> BrokerFailure {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+    if let Some(cause) = tls_errors::find(error) {
+        let why = tls_errors::describe(cause, TlsPeer::Server);
+        return (BROKER_TLS_FAILED, format!("{}: {why}", plan.address()));
+    }
     let detail = match error.kind() {
         BrokenPipe | ConnectionReset | UnexpectedEof => format!(
             "{} has closed the connection; if that repeats, another client may use the client_id \
-             {:?}, or only one side uses TLS",
+             {:?}, only one side may use TLS, or the broker may refuse the login or the protocol \
+             version {}",
             plan.address(),
-            plan.client_id
+            plan.client_id,
+            plan.protocol.name()
         ),
         _ => format!("{}: {error}", plan.address()),
     };
-    (if is_tls { BROKER_TLS_FAILED } else { BROKER_UNREACHABLE }, detail)
+    (BROKER_UNREACHABLE, detail)
 }

@@ -67,6 +67,7 @@ pub(crate) struct MqttPlan {
     pub max_packet_bytes: usize,
     pub skips_retained: bool,
     pub include_metadata: bool,
+    pub property_headers: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -82,6 +83,25 @@ impl MqttPlan {
     pub fn address(&self) -> String {
         let MqttPlan { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
+    /// Whether the broker is asked to keep all messages while the source is not connected.
+    pub fn queues_every_message(&self) -> bool {
+        !self.clean_start && self.subscriptions.iter().all(|subscription| subscription.qos > 0)
+    }
+
+    /// What the broker does with the messages that the source does not read in time, as a clause.
+    pub fn loss_of_unread(&self) -> &'static str {
+        if self.clean_start {
+            "the broker drops without notice what exceeds its queue, and under clean_start every \
+             message between two connections"
+        } else if self.queues_every_message() {
+            "the broker drops without notice what exceeds its queue (1,000 messages by default in \
+             most brokers)"
+        } else {
+            "the broker drops without notice what exceeds its queue, and may drop every message \
+             of a filter with qos = 0"
+        }
     }
 }
 
@@ -110,6 +130,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
         let (seen, advice) = ("MQTT 3.1.1 has no properties", "remove one of the two keys");
         section.fail("include_metadata", words(seen, "protocol = \"mqtt5\"", advice));
     }
+    let property_headers = section.boolean_or("property_headers", true) && !include_metadata;
     let max_packet_bytes = section.size_in("max_packet_bytes", 1 << 10..=MAX_BATCH_BYTES);
     let max_packet_bytes = section.bytes_or("max_packet_bytes", max_packet_bytes, 1 << 20) as usize;
     let keep_alive = read_seconds(section, "keep_alive", 30, u16::MAX.into()) as u16;
@@ -135,6 +156,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
         max_packet_bytes,
         skips_retained,
         include_metadata,
+        property_headers,
     })
 }
 
@@ -232,8 +254,9 @@ fn read_subscriptions(section: &Section<'_>) -> Option<Vec<Subscription>> {
     for entry in &entries {
         let Some(new) = read_subscription(entry) else { continue };
         if let Some(other) = all.iter().find(|other| other.filter.overlaps(&new.filter)) {
-            let [new, other] = [&new, other].map(|it| short(it.filter.text()));
-            let seen = format!("{new:?} overlaps {other:?}, so a broker may send a message twice");
+            let [new, earlier] = [&new, other].map(|it| short(it.filter.text()));
+            let seen =
+                format!("{new:?} overlaps {earlier:?}, so a broker may send a message twice");
             let advice = "narrow or remove one of them, or give it a source of its own";
             entry.fail("filter", words(seen, "filters without a common topic", advice));
         }

@@ -11,14 +11,18 @@ use bytes::{Buf, Bytes, BytesMut};
 use rumqttc_v4 as v4;
 use rumqttc_v5 as v5;
 use serde::Serialize;
+use twox_hash::XxHash3_64;
 
+use super::headers;
 use super::io::{Accepted, Defect, Incoming, Publish, READ_BYTES};
+use super::refusals::BrokerReason;
 use crate::config::{MqttPlan, MqttProtocol};
-use crate::status::reason::{BROKER_LOGIN_REFUSED, BROKER_UNREACHABLE};
 
 /// The limit of every packet but PUBLISH.
 const MAX_CONTROL_BYTES: usize = 128 << 10;
+const CONNACK: u8 = 2;
 const PUBLISH: u8 = 3;
+const DISCONNECT: u8 = 14;
 
 /// The fixed header of a packet.
 #[derive(Clone, Copy)]
@@ -50,7 +54,8 @@ impl Header {
     fn publish(self, topic: Bytes, id: u16, payload: Bytes) -> Publish {
         let (is_duplicate, is_retained) = (self.first & 8 != 0, self.first & 1 != 0);
         let qos = (self.first >> 1) & 3;
-        Publish { topic, payload, id, qos, is_duplicate, is_retained, defect: None }
+        let digest = XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&topic), &payload);
+        Publish { topic, payload, id, qos, is_duplicate, is_retained, digest, ..Publish::default() }
     }
 
     /// The topic and the id at the start of `packet`. `None` if they are not there yet.
@@ -77,6 +82,7 @@ pub(crate) struct Decoder {
     protocol: MqttProtocol,
     max_packet_bytes: usize,
     include_metadata: bool,
+    property_headers: bool,
     buffer: BytesMut,
     /// The bytes that the packet in the buffer lacks.
     missing: usize,
@@ -86,9 +92,15 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     pub fn new(plan: &MqttPlan) -> Decoder {
-        let MqttPlan { protocol, max_packet_bytes, include_metadata, .. } = *plan;
-        let buffer = BytesMut::new();
-        Decoder { protocol, max_packet_bytes, include_metadata, buffer, missing: 0, skipping: 0 }
+        Decoder {
+            protocol: plan.protocol,
+            max_packet_bytes: plan.max_packet_bytes,
+            include_metadata: plan.include_metadata,
+            property_headers: plan.property_headers,
+            buffer: BytesMut::new(),
+            missing: 0,
+            skipping: 0,
+        }
     }
 
     /// Where input is appended. It has room for one read.
@@ -122,10 +134,7 @@ impl Decoder {
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
         if !is_publish {
-            return match self.protocol {
-                MqttProtocol::V311 => control_v4(&mut packet).map(Some),
-                MqttProtocol::V5 => control_v5(&mut packet).map(Some),
-            };
+            return self.control(header, &mut packet).map(Some);
         }
         let packet = packet.freeze();
         match self.publish(header, packet.clone()) {
@@ -136,6 +145,22 @@ impl Decoder {
         }
     }
 
+    /// Decodes any packet but PUBLISH. The code of a refusal is read from the bytes, because a
+    /// broker that does not speak the client's version of MQTT refuses it in its own version.
+    fn control(&self, header: Header, packet: &mut BytesMut) -> Result<Incoming, String> {
+        let (kind, body) = (header.first >> 4, &packet[header.len..]);
+        match (kind, body, self.protocol) {
+            (CONNACK, &[_, code @ 1..=u8::MAX, ..], protocol) => {
+                Ok(reason_v5(code, packet).refuses_connection(protocol))
+            }
+            (DISCONNECT, _, MqttProtocol::V5) => {
+                Ok(reason_v5(body.first().copied().unwrap_or(0), packet).ends_connection())
+            }
+            (_, _, MqttProtocol::V311) => control_v4(kind, packet),
+            (_, _, MqttProtocol::V5) => control_v5(kind, packet),
+        }
+    }
+
     fn publish(&self, header: Header, packet: Bytes) -> Result<Publish, String> {
         let Header { first, len, remaining } = header;
         if self.protocol == MqttProtocol::V311 {
@@ -143,9 +168,16 @@ impl Decoder {
             return it.map(|it| header.publish(it.topic, it.pkid, it.payload)).map_err(text);
         }
         let it = v5::Publish::read(v5::FixedHeader::new(first, len - 1, remaining), packet);
-        let it = it.map_err(text)?;
-        let payload = if self.include_metadata { envelope(&it).map_err(text)? } else { it.payload };
-        Ok(header.publish(it.topic, it.pkid, payload))
+        let decoded = it.map_err(text_v5)?;
+        let mut publish =
+            header.publish(decoded.topic.clone(), decoded.pkid, decoded.payload.clone());
+        if self.include_metadata {
+            publish.payload = envelope(&decoded).map_err(text)?;
+        }
+        if let Some(properties) = decoded.properties.as_ref().filter(|_| self.property_headers) {
+            publish.property_headers = headers::of_properties(properties);
+        }
+        Ok(publish)
     }
 }
 
@@ -153,64 +185,81 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn refused(is_login: bool, code: impl std::fmt::Debug) -> Incoming {
-    let reason = if is_login { BROKER_LOGIN_REFUSED } else { BROKER_UNREACHABLE };
-    Incoming::Refused(reason, format!("the broker refuses the connection: {code:?}"))
+/// The crate's own text for a violation would show the name of a variant.
+fn text_v5(error: v5::mqttbytes::Error) -> String {
+    match error {
+        v5::mqttbytes::Error::ProtocolViolation(code) => {
+            BrokerReason::of_code(code as u8).describe()
+        }
+        other => other.to_string(),
+    }
 }
 
-fn control_v4(packet: &mut BytesMut) -> Result<Incoming, String> {
-    use v4::ConnectReturnCode::{BadUserNamePassword, NotAuthorized, Success};
-    Ok(match v4::Packet::read(packet, MAX_CONTROL_BYTES).map_err(text)? {
-        v4::Packet::ConnAck(it) if it.code == Success => {
-            Incoming::Accepted(Accepted { has_session: it.session_present, ..Accepted::default() })
+fn unexpected(kind: u8) -> String {
+    format!("a packet of type {kind}, which a subscriber does not expect")
+}
+
+/// The reason of a CONNACK or a DISCONNECT, with its texts if it is a valid packet of MQTT 5.
+fn reason_v5(code: u8, packet: &mut BytesMut) -> BrokerReason {
+    let texts = match v5::Packet::read(packet, None) {
+        Ok(v5::Packet::ConnAck(connack)) => {
+            connack.properties.map(|all| (all.reason_string, all.server_reference))
         }
+        Ok(v5::Packet::Disconnect(disconnect)) => {
+            disconnect.properties.map(|all| (all.reason_string, all.server_reference))
+        }
+        _ => None,
+    };
+    let (reason_string, server_reference) = texts.unwrap_or_default();
+    BrokerReason { code, reason_string, server_reference }
+}
+
+fn control_v4(kind: u8, packet: &mut BytesMut) -> Result<Incoming, String> {
+    Ok(match v4::Packet::read(packet, MAX_CONTROL_BYTES).map_err(text)? {
         v4::Packet::ConnAck(it) => {
-            refused(matches!(it.code, BadUserNamePassword | NotAuthorized), it.code)
+            Incoming::Accepted(Accepted { has_session: it.session_present, ..Accepted::default() })
         }
         v4::Packet::SubAck(it) => match it.return_codes[..] {
             [v4::SubscribeReasonCode::Success(qos)] => Incoming::SubAck(it.pkid, Ok(qos as u8)),
-            _ => Incoming::SubAck(it.pkid, Err("Failure".into())),
+            _ => Incoming::SubAck(it.pkid, Err("MQTT 3.1.1 gives no reason".into())),
         },
         v4::Packet::UnsubAck(it) => Incoming::UnsubAck(it.pkid, Ok(())),
         v4::Packet::PubRel(it) => Incoming::PubRel(it.pkid),
         v4::Packet::PingResp => Incoming::Pong,
-        other => return Err(format!("an unexpected {:?}", other.packet_type())),
+        _ => return Err(unexpected(kind)),
     })
 }
 
-fn control_v5(packet: &mut BytesMut) -> Result<Incoming, String> {
-    use v5::ConnectReturnCode::{BadUserNamePassword, Banned, NotAuthorized, Success};
+fn control_v5(kind: u8, packet: &mut BytesMut) -> Result<Incoming, String> {
     use v5::UnsubAckReason::{NoSubscriptionExisted, Success as Removed};
-    Ok(match v5::Packet::read(packet, None).map_err(text)? {
-        v5::Packet::ConnAck(it) if it.code == Success => Incoming::Accepted(Accepted {
+    // The source sends one filter at a time, and the answer ends with the code for that filter.
+    let code = packet.last().copied().unwrap_or(0);
+    let refusal =
+        |reason_string| BrokerReason { code, reason_string, server_reference: None }.describe();
+    Ok(match v5::Packet::read(packet, None).map_err(text_v5)? {
+        v5::Packet::ConnAck(it) => Incoming::Accepted(Accepted {
             has_session: it.session_present,
             session_expiry: it.properties.as_ref().and_then(|it| it.session_expiry_interval),
             keep_alive: it.properties.as_ref().and_then(|it| it.server_keep_alive),
         }),
-        v5::Packet::ConnAck(it) => {
-            refused(matches!(it.code, BadUserNamePassword | NotAuthorized | Banned), it.code)
-        }
         v5::Packet::SubAck(it) => match &it.return_codes[..] {
             [v5::SubscribeReasonCode::Success(qos)] => Incoming::SubAck(it.pkid, Ok(*qos as u8)),
-            [code] => Incoming::SubAck(it.pkid, Err(format!("{code:?}"))),
+            [_] => Incoming::SubAck(
+                it.pkid,
+                Err(refusal(it.properties.and_then(|all| all.reason_string))),
+            ),
             _ => return Err("a SUBACK for several filters".into()),
         },
         v5::Packet::UnsubAck(it) => match &it.reasons[..] {
             [Removed | NoSubscriptionExisted] => Incoming::UnsubAck(it.pkid, Ok(())),
-            codes => Incoming::UnsubAck(it.pkid, Err(format!("{codes:?}"))),
+            _ => Incoming::UnsubAck(
+                it.pkid,
+                Err(refusal(it.properties.and_then(|all| all.reason_string))),
+            ),
         },
         v5::Packet::PubRel(it) => Incoming::PubRel(it.pkid),
         v5::Packet::PingResp => Incoming::Pong,
-        v5::Packet::Disconnect(it) => {
-            let detail = match it.reason_code {
-                v5::DisconnectReasonCode::SessionTakenOver => {
-                    "another client has connected with this client_id".to_owned()
-                }
-                code => format!("the broker has ended the connection: {code:?}"),
-            };
-            Incoming::Refused(BROKER_UNREACHABLE, detail)
-        }
-        other => return Err(format!("an unexpected {:?}", other.packet_type())),
+        _ => return Err(unexpected(kind)),
     })
 }
 

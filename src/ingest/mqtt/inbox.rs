@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use super::headers::{KIND_BOOL, KIND_RAW, KIND_STRING, KIND_UINT8, encode_in_pieces};
 use super::io::{Ack, Defect, Publish};
 use crate::config::{MqttPlan, MqttProtocol};
 use crate::fanout::admission::Disposition;
@@ -22,12 +23,6 @@ use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
-const KIND_RAW: u8 = 1;
-const KIND_STRING: u8 = 2;
-const KIND_BOOL: u8 = 3;
-const KIND_UINT8: u8 = 9;
-/// The limit of a header's value.
-const HEADER_BYTES: usize = 255;
 /// The bytes of a topic that a log line shows.
 const SHOWN_BYTES: usize = 200;
 
@@ -80,6 +75,7 @@ impl Inbox {
 
     pub fn push(&mut self, now: UnixMicros, publish: Publish) {
         self.waiting_bytes += size_of::<Publish>() + publish.topic.len() + publish.payload.len();
+        self.waiting_bytes += publish.property_headers.len();
         self.waiting.push_back(publish);
         self.arrived_at = now;
     }
@@ -113,7 +109,7 @@ impl Inbox {
 
     fn append(&mut self, cx: &mut SourceCtx<'_>, publish: &Publish) -> Result<(), SourceError> {
         let plan = &*self.plan;
-        if publish.is_retained && plan.skips_retained {
+        if publish.is_unwanted {
             return Ok(());
         }
         let matches = |at: usize| plan.subscriptions[at].filter.matches(&publish.topic);
@@ -228,7 +224,7 @@ impl SourceMessage for Received<'_> {
         Ok(())
     }
 
-    /// The headers of Iggy's MQTT source, in its order. It omits a topic that fits no header.
+    /// The headers of Iggy's MQTT source, in its order, and then those of the properties.
     fn write_headers(&mut self, out: &mut Vec<u8>) {
         let Publish { topic, qos, is_duplicate, is_retained, defect, .. } = self.publish;
         encode_typed(out, "mqtt.dup", KIND_BOOL, &[u8::from(*is_duplicate)]);
@@ -236,11 +232,8 @@ impl SourceMessage for Received<'_> {
         encode_typed(out, "mqtt.qos", KIND_UINT8, &[*qos]);
         encode_typed(out, "mqtt.retain", KIND_BOOL, &[u8::from(*is_retained)]);
         let is_text = defect.is_none() || str::from_utf8(topic).is_ok();
-        if !encode_typed(out, "mqtt.topic", if is_text { KIND_STRING } else { KIND_RAW }, topic) {
-            for (number, piece) in topic.chunks(HEADER_BYTES).enumerate() {
-                encode_typed(out, &format!("mqtt.topic.{number}"), KIND_RAW, piece);
-            }
-        }
+        encode_in_pieces(out, "mqtt.topic", if is_text { KIND_STRING } else { KIND_RAW }, topic);
+        out.extend_from_slice(&self.publish.property_headers);
     }
 
     fn describe(&self) -> String {

@@ -86,6 +86,12 @@ pub(crate) struct Publish {
     pub qos: u8,
     pub is_duplicate: bool,
     pub is_retained: bool,
+    /// The source acknowledges this retained message without delivering it.
+    pub is_unwanted: bool,
+    /// A hash of the topic and the payload, which tells a copy from another message with its id.
+    pub digest: u64,
+    /// The properties of MQTT 5, encoded as user headers.
+    pub property_headers: Bytes,
     pub defect: Option<Box<Defect>>,
 }
 

@@ -7,7 +7,8 @@
 //!
 //! The broker's session records which messages are still unacknowledged, so the source has no
 //! position to save before it acknowledges one. This file manages the connection, [`session`] the
-//! subscriptions, and [`inbox`] the messages.
+//! subscriptions, [`inbox`] the messages, and [`in_flight`] their packet ids. [`overflow`] knows
+//! when the broker may have dropped messages.
 //!
 //! The worker uses only the codecs of the MQTT client crates. Their event loops cannot ping without
 //! also reading, skip a bad packet, or change the filters of a session that an earlier process
@@ -15,8 +16,12 @@
 
 pub(crate) mod decode;
 pub(crate) mod encode;
+mod headers;
+mod in_flight;
 mod inbox;
 pub(crate) mod io;
+mod overflow;
+mod refusals;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -24,8 +29,12 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::in_flight::InFlight;
 use self::inbox::Inbox;
-use self::io::{Accepted, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, READ_BYTES};
+use self::io::{
+    Accepted, Ack, ConnectionId, Incoming, MqttEvent, MqttRequest, Outgoing, Publish, READ_BYTES,
+};
+use self::overflow::{BacklogCause, BacklogPeriod, OverflowRisk};
 use self::session::Session;
 pub(super) use self::session::first_checkpoint;
 use super::io::{Action, SourceCtx, SourceEvent};
@@ -37,12 +46,16 @@ use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::config::{MqttPlan, SourceMode};
 use crate::statefile::routed::Checkpoint;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::reason;
-use crate::time::Millis;
+use crate::status::reason::{self, Reason};
+use crate::time::{Millis, UnixMicros};
 
 /// How long a stop waits for the broker to close the connection, which shows that it has read the
 /// last acknowledgements.
 pub(crate) const CLOSE_WAIT: Duration = Duration::from_secs(2);
+/// If Iggy takes this long to store a message, the broker may have sent the message again.
+const RESENT_AFTER: Duration = Duration::from_millis(500);
+/// If Iggy takes this long to store a message, the broker's queue may have filled behind it.
+const BACKLOG_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -67,6 +80,10 @@ pub(crate) struct Mqtt {
     plan: Arc<MqttPlan>,
     session: Session,
     inbox: Inbox,
+    in_flight: InFlight,
+    overflow: OverflowRisk,
+    /// The acknowledgements that became due in this turn, and when their messages arrived.
+    due: Vec<(UnixMicros, Vec<Ack>)>,
     connection: ConnectionId,
     phase: Phase,
     /// Sent together at the end of the turn.
@@ -80,6 +97,9 @@ impl Mqtt {
         Ok(Mqtt {
             session: Session::new(plan.clone(), saved)?,
             inbox: Inbox::new(plan.clone()),
+            in_flight: InFlight::default(),
+            overflow: OverflowRisk::default(),
+            due: Vec::new(),
             plan,
             connection: 0,
             phase: Phase::Closed,
@@ -124,7 +144,7 @@ impl Mqtt {
         packet: Incoming,
     ) -> Result<(), SourceError> {
         match (packet, self.is_open()) {
-            (Incoming::Publish(publish), true) => self.inbox.push(cx.now.wall, publish),
+            (Incoming::Publish(publish), true) => self.handle_publish(cx, publish),
             (Incoming::Refused(reason, detail), _) => {
                 return Err(SourceError::Retry(reason, detail));
             }
@@ -145,12 +165,69 @@ impl Mqtt {
                 }
             }
             // Its PUBREC followed Iggy's ack, perhaps on an earlier connection.
-            (Incoming::PubRel(id), true) => self.outgoing.push(Outgoing::PubComp(id)),
-            // A quiet connection that lasts ends a series of failures, too.
-            (Incoming::Pong, true) if cx.batch.producer().is_empty() => cx.request(Action::Moved),
-            (Incoming::Pong, true) => {}
+            (Incoming::PubRel(id), true) => {
+                self.in_flight.handle_pubrel(id);
+                self.outgoing.push(Outgoing::PubComp(id));
+            }
+            (Incoming::Pong, true) => self.handle_pong(cx),
         }
         Ok(())
+    }
+
+    fn handle_publish(&mut self, cx: &mut SourceCtx<'_>, mut publish: Publish) {
+        if !self.in_flight.admit(cx.now.mono, &publish) {
+            return;
+        }
+        if self.session.handle_publish(&publish) {
+            cx.request(Action::Save);
+        }
+        publish.is_unwanted = self.session.is_unwanted(&publish);
+        if !publish.is_retained {
+            self.report_overflow_risk(cx);
+        }
+        self.inbox.push(cx.now.wall, publish);
+    }
+
+    fn handle_pong(&mut self, cx: &mut SourceCtx<'_>) {
+        if self.in_flight.handle_pong() {
+            self.overflow.dismiss();
+            if self.session.handle_empty_queue() {
+                cx.request(Action::Save);
+            }
+        }
+        // A quiet connection that lasts ends a series of failures, too.
+        if cx.batch.producer().is_empty() {
+            cx.request(Action::Moved);
+        }
+    }
+
+    /// Reports the period in which the broker is suspected of having dropped messages, if any.
+    fn report_overflow_risk(&mut self, cx: &mut SourceCtx<'_>) {
+        let is_first = !self.overflow.is_reported();
+        if !self.overflow.confirm() {
+            return;
+        }
+        if is_first && let Some(detail) = self.overflow.describe(self.plan.loss_of_unread()) {
+            cx.warn(detail);
+        }
+        self.report(cx);
+    }
+
+    /// Queues the acknowledgements that are due, and notes whether they have held the broker back.
+    fn acknowledge(&mut self, cx: &mut SourceCtx<'_>) {
+        for (arrived_at, acks) in std::mem::take(&mut self.due) {
+            let waited = Duration::from_micros(cx.now.wall.0.saturating_sub(arrived_at.0));
+            if waited >= RESENT_AFTER {
+                self.in_flight.expect_copies(cx.now.mono);
+            }
+            let period = |cause| BacklogPeriod { cause, from: arrived_at, to: cx.now.wall };
+            if waited >= BACKLOG_AFTER {
+                self.overflow.suspect(period(BacklogCause::SlowDelivery));
+            } else if self.in_flight.undelivered() >= self.plan.receive_maximum.into() {
+                self.overflow.suspect(period(BacklogCause::FullWindow));
+            }
+            self.in_flight.acknowledge(cx.now.mono, acks, &mut self.outgoing);
+        }
     }
 
     fn handle_accepted(&mut self, cx: &mut SourceCtx<'_>, accepted: &Accepted) {
@@ -161,10 +238,18 @@ impl Mqtt {
         if let Some(kept) = accepted.session_expiry.filter(|it| *it < self.plan.session_expiry) {
             cx.warn(format!("the broker lowers session_expiry_interval to {kept} s"));
         }
+        let delivered_at = self.session.delivered_at();
         if let Some(gap) = self.session.handle_accepted(cx.now.wall, accepted, &mut self.outgoing) {
             cx.record((MessageOutcome::Lost, reason::SESSION_LOST.code), 1, &gap);
             cx.warn(gap.clone());
             cx.request(Action::CountError(gap));
+        } else if let Some(from) = delivered_at {
+            let cause = BacklogCause::Disconnected;
+            self.overflow.suspect(BacklogPeriod { cause, from, to: cx.now.wall });
+            // An empty queue proves nothing about messages that the broker does not queue.
+            if !self.plan.queues_every_message() {
+                self.report_overflow_risk(cx);
+            }
         }
         cx.request(Action::SaveNow);
         self.report(cx);
@@ -172,8 +257,17 @@ impl Mqtt {
 
     fn report(&self, cx: &mut SourceCtx<'_>) {
         if !self.is_draining {
-            let (reason, detail) = self.session.condition();
+            let (reason, detail) = self.condition();
             cx.request(Action::Report(reason, detail));
+        }
+    }
+
+    /// The condition of a source that is connected.
+    fn condition(&self) -> (Reason, String) {
+        let (reason, detail) = self.session.condition();
+        match self.overflow.describe(self.plan.loss_of_unread()) {
+            Some(risk) if reason == reason::RUNNING => (reason::POSSIBLE_DROPS, risk),
+            _ => (reason, detail),
         }
     }
 
@@ -186,6 +280,7 @@ impl Mqtt {
     /// Ends the connection, and keeps the session with its subscriptions.
     fn close(&mut self, cx: &mut SourceCtx<'_>) {
         if self.is_open() {
+            self.acknowledge(cx);
             self.outgoing.push(Outgoing::Disconnect);
         } else if self.phase == Phase::Saving {
             self.session.withdraw();
@@ -197,6 +292,7 @@ impl Mqtt {
         }
         (self.phase, self.is_reading) = (Phase::Closed, false);
         self.inbox.forget_acks();
+        self.in_flight = InFlight::default();
     }
 
     fn finish_closing(&mut self, cx: &mut SourceCtx<'_>) {
@@ -256,14 +352,21 @@ impl Source for Mqtt {
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         let now = cx.now.mono;
+        self.acknowledge(cx);
         match &mut self.phase {
             Phase::Open { ping_at, ping_every } => {
                 if *ping_at <= now {
                     *ping_at = now + *ping_every;
-                    self.outgoing.push(Outgoing::Ping);
+                    self.in_flight.ping(&mut self.outgoing);
                     self.session.retry(&mut self.outgoing);
                 }
                 cx.request(Action::Wake(*ping_at));
+                if self.session.awaits_retained() {
+                    self.in_flight.probe_queue(&mut self.outgoing);
+                }
+                if self.overflow.expire(cx.now.wall) {
+                    self.report(cx);
+                }
             }
             Phase::Closing { until } if now < *until => cx.request(Action::Wake(*until)),
             Phase::Closing { .. } => self.finish_closing(cx),
@@ -275,6 +378,9 @@ impl Source for Mqtt {
 
     fn stop(&mut self, cx: &mut SourceCtx<'_>, stop: Stop) {
         self.is_draining = stop == Stop::Drain;
+        if self.is_draining {
+            cx.info(format!("until the source runs again, {}", self.plan.loss_of_unread()));
+        }
         if !(self.is_draining && self.is_open()) {
             self.close(cx);
         }
@@ -310,7 +416,7 @@ impl Source for Mqtt {
     fn acked(&mut self, below: BatchId) {
         while let Some((arrived_at, acks)) = self.inbox.pop_due(below) {
             self.session.record_delivery(arrived_at);
-            self.outgoing.push(Outgoing::Acks(acks));
+            self.due.push((arrived_at, acks));
         }
     }
 
@@ -330,7 +436,9 @@ impl Source for Mqtt {
     fn status(&self, _: Millis) -> SourceStatus {
         let (position, gaps) = (self.session.position(), Some(self.session.gaps()));
         let durable_position = position.clone();
-        SourceStatus { position, durable_position, gaps, ..SourceStatus::default() }
+        let is_behind = !self.is_open() || self.inbox.owes_acks() || self.inbox.has_waiting();
+        let loss_meanwhile = is_behind.then(|| self.plan.loss_of_unread());
+        SourceStatus { position, durable_position, gaps, loss_meanwhile, ..SourceStatus::default() }
     }
 }
 

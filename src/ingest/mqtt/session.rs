@@ -6,13 +6,17 @@
 //! CONNECT, the source therefore saves every filter as unconfirmed, so that it subscribes again
 //! after a crash. The same save notes that a CONNECT is under way. If the broker's answer is never
 //! saved, the source cannot tell whether the session survived, and records a possible gap.
+//!
+//! In MQTT 3.1.1 every SUBSCRIBE brings the retained messages, even if the session has the filter
+//! already. The source therefore remembers for which filters it has received them, and skips them
+//! when it subscribes to such a filter again in the same session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::io::{Accepted, Outgoing};
+use super::io::{Accepted, Outgoing, Publish};
 use crate::config::{MqttPlan, MqttProtocol};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
@@ -22,11 +26,17 @@ use crate::time::UnixMicros;
 const FORMAT: CheckpointFormat = CheckpointFormat { kind: "mqtt", version: 1 };
 /// The packet id of a SUBSCRIBE is its position in the plan plus 1. Those of UNSUBSCRIBE follow.
 const FIRST_UNSUBSCRIBE: u16 = 1024;
+/// A flag in the saved QoS of a filter: the broker may still have its retained messages to send.
+/// A release that does not know the flags sees another QoS, and subscribes again.
+const RETAINED_PENDING: u8 = 0x40;
+/// A flag in the saved QoS of a filter: the session has had the filter and its retained messages
+/// have arrived, but the session may lack it by now.
+const UNCONFIRMED: u8 = 0x80;
 
 #[derive(Default, Serialize, Deserialize)]
 struct State {
     client_id: String,
-    /// Every filter that the session may have, with its QoS if the broker has confirmed that.
+    /// Every filter that the session may have, with its QoS and flags once it was granted.
     filters: BTreeMap<String, Option<u8>>,
     /// When the last acknowledged message arrived, or else when the first filter was subscribed.
     delivered_at: Option<u64>,
@@ -48,6 +58,10 @@ pub(super) struct Session {
     awaited: BTreeSet<usize>,
     refused: BTreeMap<usize, String>,
     lowered: BTreeSet<usize>,
+    /// With MQTT 3.1.1, the subscriptions whose retained messages are still to come for the first
+    /// time, and those whose retained messages come again.
+    retained_pending: BTreeSet<usize>,
+    retained_repeating: BTreeSet<usize>,
     /// The filter of each UNSUBSCRIBE without an answer.
     removing: BTreeMap<u16, String>,
     /// A CONNECT before this connection's has no known answer, and may have replaced the session.
@@ -67,6 +81,8 @@ impl Session {
             awaited: BTreeSet::new(),
             refused: BTreeMap::new(),
             lowered: BTreeSet::new(),
+            retained_pending: BTreeSet::new(),
+            retained_repeating: BTreeSet::new(),
             removing: BTreeMap::new(),
             is_in_doubt: false,
             is_lost: false,
@@ -77,9 +93,10 @@ impl Session {
     /// The checkpoint must be saved between this call and the CONNECT.
     pub fn prepare(&mut self) {
         self.before.clone_from(&self.state.filters);
-        let configured = self.plan.subscriptions.iter().map(|it| it.filter.text().to_owned());
-        let all = self.before.keys().cloned().chain(configured);
-        self.state.filters = all.map(|filter| (filter, None)).collect();
+        self.unconfirm_filters();
+        for subscription in &self.plan.subscriptions {
+            self.state.filters.entry(subscription.filter.text().to_owned()).or_default();
+        }
         self.is_in_doubt = std::mem::replace(&mut self.state.is_unanswered, true);
     }
 
@@ -91,7 +108,9 @@ impl Session {
     /// The connection has failed. The broker may have been killed, and may resume an older copy of
     /// the session that lacks a filter.
     pub fn unconfirm_filters(&mut self) {
-        self.state.filters.values_mut().for_each(|qos| *qos = None);
+        for saved in self.state.filters.values_mut() {
+            *saved = saved.filter(|qos| qos & RETAINED_PENDING == 0).map(|qos| qos | UNCONFIRMED);
+        }
     }
 
     /// Brings the subscriptions in line with the plan. Returns the gap if the session is lost.
@@ -105,11 +124,12 @@ impl Session {
         let is_resumed = accepted.has_session && state.client_id == plan.client_id;
         state.client_id.clone_from(&plan.client_id);
         let before = std::mem::take(&mut self.before);
-        if is_resumed {
-            state.filters.extend(before);
-        }
         (state.is_unanswered, self.is_in_doubt) = (false, self.is_in_doubt && is_resumed);
         let has_gap = !is_resumed || self.is_in_doubt;
+        match has_gap {
+            true => state.filters.values_mut().for_each(|saved| *saved = None),
+            false => state.filters.extend(before),
+        }
         let since = state.delivered_at.take_if(|_| has_gap).filter(|_| !plan.clean_start);
         if let Some(since) = since {
             (state.gaps, state.last_gap) = (state.gaps + 1, Some((since, now.0)));
@@ -117,14 +137,22 @@ impl Session {
         self.is_lost = since.is_some();
         self.is_transient = !plan.clean_start && accepted.session_expiry == Some(0);
         (self.awaited, self.refused, self.lowered) = Default::default();
-        // Subscribing again is always safer, but MQTT 3.1.1 then repeats the retained messages.
-        let is_harmless = plan.protocol == MqttProtocol::V5 || plan.skips_retained;
+        self.retained_pending.clear();
+        self.retained_repeating.clear();
+        // Subscribing again is always safer, but may make the broker send its retained messages.
+        let is_harmless = !repeats_retained(plan);
         for (index, it) in plan.subscriptions.iter().enumerate() {
-            let is_confirmed = state.filters.get(it.filter.text()) == Some(&Some(it.qos));
+            let saved = state.filters.get(it.filter.text()).copied().flatten();
+            let is_confirmed = saved.is_some_and(|qos| qos & !RETAINED_PENDING == it.qos);
             self.awaited.extend((!is_confirmed).then_some(index));
             // After a restart, mosquitto 2.0.11 resumes a session without its shared filters.
             let may_lack = !is_confirmed || it.filter.is_shared();
             out.extend((may_lack || is_harmless).then(|| subscribe(index)));
+            match saved.filter(|_| !is_harmless) {
+                Some(qos) if qos & RETAINED_PENDING != 0 => _ = self.retained_pending.insert(index),
+                Some(_) if may_lack => _ = self.retained_repeating.insert(index),
+                _ => {}
+            }
         }
         // These come last, so that a topic of both an old and a new filter is never without one.
         let is_old = |old: &&String| plan.subscriptions.iter().all(|it| it.filter.text() != *old);
@@ -138,8 +166,13 @@ impl Session {
         let index = usize::from(id).wrapping_sub(1);
         let Some(it) = self.plan.subscriptions.get(index) else { return };
         let is_lowered = granted == Ok(0) && it.qos > 0;
-        let confirmed = (granted.is_ok() && !is_lowered).then_some(it.qos);
-        self.state.filters.insert(it.filter.text().to_owned(), confirmed);
+        let brings_retained = granted.is_ok()
+            && repeats_retained(&self.plan)
+            && !self.retained_repeating.contains(&index);
+        let flags = if brings_retained { RETAINED_PENDING } else { 0 };
+        let saved = granted.is_ok().then_some(if is_lowered { 0 } else { it.qos } | flags);
+        self.state.filters.insert(it.filter.text().to_owned(), saved);
+        self.retained_pending.extend(brings_retained.then_some(index));
         self.awaited.remove(&index);
         self.lowered.extend(is_lowered.then_some(index));
         if let Err(why) = granted {
@@ -148,6 +181,56 @@ impl Session {
             self.refused.remove(&index);
             self.state.delivered_at.get_or_insert(now.0);
         }
+    }
+
+    /// Whether the source skips this message. One with the DUP flag may have been sent for the
+    /// first subscription and never been stored, so it does not count as a repeat.
+    pub fn is_unwanted(&self, publish: &Publish) -> bool {
+        let is_repeat =
+            || !publish.is_duplicate && self.find(&self.retained_repeating, publish).is_some();
+        publish.is_retained && (self.plan.skips_retained || is_repeat())
+    }
+
+    pub fn awaits_retained(&self) -> bool {
+        !self.retained_pending.is_empty()
+    }
+
+    /// A message that was queued after a subscription follows all of its retained messages. Returns
+    /// true if the checkpoint has changed.
+    pub fn handle_publish(&mut self, publish: &Publish) -> bool {
+        let is_queued = !publish.is_retained && publish.qos > 0;
+        let index = self.find(&self.retained_pending, publish).filter(|_| is_queued);
+        index.inspect(|index| self.finish_retained(*index)).is_some()
+    }
+
+    /// The broker has nothing left to send. Returns true if the checkpoint has changed.
+    pub fn handle_empty_queue(&mut self) -> bool {
+        if self.awaited.is_empty() {
+            self.retained_repeating.clear();
+        }
+        let finished = std::mem::take(&mut self.retained_pending);
+        finished.iter().for_each(|index| self.finish_retained(*index));
+        !finished.is_empty()
+    }
+
+    fn finish_retained(&mut self, index: usize) {
+        self.retained_pending.remove(&index);
+        let filter = self.plan.subscriptions[index].filter.text();
+        if let Some(Some(qos)) = self.state.filters.get_mut(filter) {
+            *qos &= !RETAINED_PENDING;
+        }
+    }
+
+    /// The one of these subscriptions that the message belongs to.
+    fn find(&self, subscriptions: &BTreeSet<usize>, publish: &Publish) -> Option<usize> {
+        let matches =
+            |index: &usize| self.plan.subscriptions[*index].filter.matches(&publish.topic);
+        subscriptions.iter().copied().find(matches)
+    }
+
+    /// When the last acknowledged message arrived, or else when the first filter was subscribed.
+    pub fn delivered_at(&self) -> Option<UnixMicros> {
+        self.state.delivered_at.map(UnixMicros)
     }
 
     /// Returns a warning if the filter stays. The next connection tries again.
@@ -215,6 +298,11 @@ impl Session {
     pub fn checkpoint(&self) -> Checkpoint {
         FORMAT.encode(&self.state, self.position())
     }
+}
+
+/// Whether a SUBSCRIBE for a filter that the session has would deliver retained messages again.
+fn repeats_retained(plan: &MqttPlan) -> bool {
+    plan.protocol == MqttProtocol::V311 && !plan.skips_retained
 }
 
 fn subscribe(index: usize) -> Outgoing {

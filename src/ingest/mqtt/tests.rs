@@ -5,13 +5,13 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::decode::Decoder;
-use super::io::{Ack, Defect, Publish};
+use super::io::Defect;
 use super::*;
 use crate::config::parse_mqtt;
 use crate::fanout::producer::Producer;
 use crate::fanout::writer::BatchWriter;
+use crate::iggy_wire::build::user_headers;
 use crate::statefile::routed::OpaqueCheckpoint;
-use crate::status::reason::Reason;
 use crate::time::Now;
 
 const KEYS: &str = "subscriptions = [{ filter = 'a/+' }]\nstream = 's'\ntopic = 't'\n";
@@ -92,8 +92,23 @@ impl Rig {
         self.source.sealed(batch, 1);
     }
 
+    /// Receives a message on the topic `a/b`, seals its batch, and returns whether it is delivered.
+    fn offer(&mut self, batch: BatchId, publish: Publish) -> bool {
+        let before = self.producer.open_messages();
+        let (topic, payload) = (Bytes::from_static(b"a/b"), Bytes::from_static(b"x"));
+        self.receive(Incoming::Publish(Publish { topic, payload, ..publish }));
+        self.call(|source, cx| source.poll(cx)).unwrap();
+        self.source.sealed(batch, 1);
+        self.producer.open_messages() > before
+    }
+
+    fn advance(&mut self, seconds: u64) {
+        self.now.mono = self.now.mono + Duration::from_secs(seconds);
+        self.now.wall.0 += seconds * 1_000_000;
+    }
+
     fn reason(&self) -> Reason {
-        self.source.session.condition().0
+        self.source.condition().0
     }
 }
 
@@ -200,6 +215,171 @@ fn less_than_was_asked_for_degrades_the_source_and_a_refusal_is_retried() {
     rig.now.mono = Millis(16_000);
     assert!(rig.sent().contains(&Outgoing::Ping));
     assert_eq!(rig.reason(), reason::DELIVERY_DOWNGRADED);
+}
+
+fn message(id: u16, digest: u64) -> Publish {
+    Publish { id, qos: 1, digest, ..Publish::default() }
+}
+
+fn retained(id: u16) -> Publish {
+    Publish { is_retained: true, ..message(id, 0) }
+}
+
+fn puback(id: u16) -> Outgoing {
+    Outgoing::Acks(vec![Ack { id, qos: 1 }])
+}
+
+/// A source that has subscribed in a new session.
+fn subscribed(keys: &str) -> Rig {
+    let mut rig = Rig::new(keys, None);
+    rig.connect(false);
+    rig.receive(Incoming::SubAck(1, Ok(1)));
+    rig
+}
+
+#[test]
+fn a_packet_that_is_sent_again_on_its_connection_is_stored_and_acknowledged_once() {
+    let mut rig = subscribed("");
+    assert!(rig.offer(0, message(7, 1)));
+    assert!(!rig.offer(1, message(7, 1)));
+    rig.source.acked(2);
+    assert_eq!(rig.sent(), [Outgoing::Ping, puback(7)]);
+    // This copy has crossed the acknowledgement.
+    assert!(!rig.offer(2, message(7, 1)));
+    rig.receive(Incoming::Pong);
+    // The id is free, so an equal message is a new one.
+    assert!(rig.offer(3, message(7, 1)));
+    // If it was a copy after all, its acknowledgement must not apply to the next message.
+    assert!(rig.offer(4, message(7, 2)));
+    rig.source.acked(4);
+    assert!(!rig.sent().contains(&puback(7)));
+    rig.source.acked(5);
+    assert!(rig.sent().contains(&puback(7)));
+}
+
+#[test]
+fn an_id_of_qos_2_is_in_use_until_its_release() {
+    let mut rig = subscribed("");
+    let exact = || Publish { qos: 2, ..message(7, 1) };
+    assert!(rig.offer(0, exact()));
+    rig.source.acked(1);
+    rig.sent();
+    assert!(!rig.offer(1, exact()));
+    rig.receive(Incoming::PubRel(7));
+    assert!(rig.offer(2, exact()));
+}
+
+#[test]
+fn two_messages_with_one_id_are_both_acknowledged_to_a_broker_that_sends_no_copies() {
+    let mut rig = subscribed("");
+    assert!(rig.offer(0, message(7, 1)) && rig.offer(1, message(7, 2)));
+    rig.source.acked(2);
+    assert_eq!(rig.sent(), [puback(7), puback(7)]);
+}
+
+#[test]
+fn a_kept_session_repeats_no_retained_message_and_a_lost_one_does() {
+    for has_session in [true, false] {
+        let mut rig = subscribed(V311);
+        assert!(rig.offer(0, retained(1)));
+        rig.source.acked(1);
+        assert_eq!(rig.sent(), [puback(1), Outgoing::Ping]);
+        rig.receive(Incoming::Pong);
+        rig.fail();
+        let mut rig = Rig::new(V311, Some(&rig.source.checkpoint()));
+        assert_eq!(rig.connect(has_session), [Outgoing::Subscribe(1, 0)]);
+        rig.receive(Incoming::SubAck(1, Ok(1)));
+        assert_eq!(rig.offer(0, retained(2)), !has_session);
+        assert!(rig.offer(1, message(3, 0)));
+        rig.source.acked(2);
+        assert_eq!(rig.sent(), [puback(2), puback(3)]);
+    }
+}
+
+#[test]
+fn retained_messages_that_a_failure_has_interrupted_are_not_skipped() {
+    let mut rig = subscribed(V311);
+    assert!(rig.offer(0, retained(1)));
+    rig.fail();
+    rig.connect(true);
+    rig.receive(Incoming::SubAck(1, Ok(1)));
+    assert!(rig.offer(1, retained(2)));
+}
+
+#[test]
+fn a_backlog_after_an_absence_is_reported_for_an_hour_and_an_empty_queue_is_not() {
+    for has_backlog in [true, false] {
+        let mut rig = subscribed("");
+        assert_eq!(rig.source.status(Millis(0)).loss_meanwhile, None);
+        rig.call(|source, cx| source.stop(cx, Stop::Suspend));
+        assert!(rig.source.status(Millis(0)).loss_meanwhile.is_some());
+        rig.connect(true);
+        if !has_backlog {
+            rig.advance(15);
+            assert_eq!(rig.sent(), [Outgoing::Ping]);
+            rig.receive(Incoming::Pong);
+        }
+        rig.offer(0, message(1, 0));
+        assert_eq!(rig.reason() == reason::POSSIBLE_DROPS, has_backlog);
+        rig.advance(3601);
+        rig.sent();
+        assert_eq!(rig.reason(), reason::RUNNING);
+    }
+}
+
+#[test]
+fn a_backlog_after_a_slow_delivery_or_a_full_window_is_reported() {
+    for (keys, seconds, is_reported) in
+        [("", 0, false), ("", 5, true), ("receive_maximum = 1", 0, true)]
+    {
+        let mut rig = subscribed(keys);
+        rig.offer(0, message(1, 0));
+        rig.advance(seconds);
+        rig.source.acked(1);
+        rig.sent();
+        rig.offer(1, message(2, 0));
+        assert_eq!(rig.reason() == reason::POSSIBLE_DROPS, is_reported, "{keys} {seconds}");
+    }
+}
+
+#[test]
+fn a_refusal_is_put_into_words_in_either_version() {
+    let cases: [(&str, &[u8], &str); 6] = [
+        ("", b"\x20\x02\x00\x01", "try protocol = \"mqtt311\""),
+        (V311, b"\x20\x03\x00\x84\x00", "try protocol = \"mqtt5\""),
+        (V311, b"\x20\x02\x00\x05", "the client is not authorized (code 0x05)"),
+        ("", b"\x20\x08\x00\x87\x05\x1f\x00\x02no", "(code 0x87); the broker says \"no\""),
+        ("", b"\xe0\x07\x97\x05\x1f\x00\x02no", "exceeded (code 0x97); the broker says \"no\""),
+        ("", b"\x90\x09\x00\x01\x05\x1f\x00\x02no\x87", "(code 0x87); the broker says \"no\""),
+    ];
+    for (keys, bytes, words) in cases {
+        let (packets, _) = decode(keys, bytes, 100);
+        let [Incoming::Refused(_, said) | Incoming::SubAck(_, Err(said))] = &packets[..] else {
+            panic!("{packets:?}");
+        };
+        assert!(said.contains(words), "{said}");
+    }
+}
+
+#[test]
+fn properties_become_headers_within_the_limits_of_iggy() {
+    let (long, huge) = ("x".repeat(300), "x".repeat(20_000));
+    let pairs = [("a", "1"), ("b", &long), ("a", "2"), ("b.0", "c"), ("empty", ""), ("d", &huge)];
+    let properties = rumqttc_v5::PublishProperties {
+        content_type: Some("text/plain".to_owned()),
+        user_properties: pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec(),
+        ..Default::default()
+    };
+    let encoded = headers::of_properties(&properties);
+    let seen: Vec<_> = user_headers(&encoded).map(|header| (header.key, header.value)).collect();
+    let expected: [(&[u8], &[u8]); 5] = [
+        (b"mqtt.content_type", b"text/plain"),
+        (b"mqtt.user.a", b"1, 2"),
+        (b"mqtt.user.b.0", &[b'x'; 255]),
+        (b"mqtt.user.b.1", &[b'x'; 45]),
+        (b"mqtt.omitted_properties", &[3, 0, 0, 0]),
+    ];
+    assert_eq!(seen, expected);
 }
 
 /// The packets in `bytes`, which arrive in pieces of `step`, and whether an error follows them.

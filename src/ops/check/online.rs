@@ -100,7 +100,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         );
     }
     for source in &plan.routed {
-        findings.extend(upstream_findings(source, &inventory));
+        findings.extend(upstream_findings(source, &inventory, running));
         findings.extend(routed::findings(source, &inventory, running));
     }
     findings.extend(bbr::findings(plan, &inventory));
@@ -142,10 +142,11 @@ fn saved_positions(
 fn upstream_findings(
     RoutedPlan { delivery, source, .. }: &RoutedPlan,
     inventory: &Inventory,
+    running: bool,
 ) -> Vec<Finding> {
     match source {
         SourcePlan::Poller(plan) => Vec::from_iter(poller_finding(delivery, plan)),
-        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt_finding(delivery, plan)),
+        SourcePlan::Mqtt(plan) => Vec::from_iter(mqtt_finding(delivery, plan, running)),
         SourcePlan::File(plan) => files::findings(delivery, plan),
         SourcePlan::RoutedMirror(plan) => {
             routed::upstream_cluster_findings(delivery, plan, inventory)
@@ -226,18 +227,34 @@ fn saved_slot(plan: &RoutedPlan, files: &StateFiles) -> Option<(CaptureState, Ve
 }
 
 /// Logs in to the broker of an MQTT source.
-fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan) -> Option<Finding> {
-    // The source's own id would disconnect a running daemon, and take its messages. A clean start
-    // would erase its session at a broker that derives the id from the user or the certificate.
+fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan, running: bool) -> Option<Finding> {
+    // The source's own id would disconnect a running daemon, so it is tried only if the broker
+    // refuses another and no daemon runs. A clean start would erase the source's session at a
+    // broker that derives the id from the user or the certificate.
     let client_id = format!("{}-check", plan.client_id);
-    let plan = MqttPlan { client_id, ..plan.clone() };
-    let (reason, detail) = mqtt::probe(&plan).err()?;
-    Some(Finding {
+    let mut failure =
+        mqtt::probe(&MqttPlan { client_id: client_id.clone(), ..plan.clone() }).err()?;
+    if failure.may_be_client_id && !running {
+        failure = mqtt::probe(plan).err()?;
+    }
+    let finding = Finding {
         class: Class::Peer,
         subject: format!("sources.{}", delivery.key),
-        seen: format!("{}: {detail}", reason.code),
+        seen: format!("{}: {}", failure.reason.code, failure.detail),
         expected: format!("a broker that accepts the client {:?}", plan.client_id),
         advice: "start the broker, or correct broker_url, protocol, tls or the login".to_owned(),
+    };
+    if !(failure.may_be_client_id && running) {
+        return Some(finding);
+    }
+    Some(Finding {
+        class: Class::Warning,
+        seen: format!("the login as the client {client_id:?} fails with {}", finding.seen),
+        advice: "if the login is bound to the source's client_id, this is no fault; that id was \
+                 not tried, because it would disconnect the running daemon, so see the source's \
+                 status"
+            .to_owned(),
+        ..finding
     })
 }
 

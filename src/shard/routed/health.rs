@@ -8,6 +8,7 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnFailure;
+use crate::status::advice::{TO_DO, split_detail};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
@@ -133,6 +134,17 @@ impl RoutedHealth<'_> {
         );
         self.elapsed_if_degraded(since, now).map(|_| (since, reason::STALLED, detail))
     }
+}
+
+/// Adds to the condition of a feed that is stopped or stalled what upstream loses meanwhile.
+pub(super) fn with_loss(condition: Condition, loss: Option<&str>) -> Condition {
+    let is_held_up = !matches!(condition.status, Status::Running | Status::Starting);
+    let Some(loss) = loss.filter(|_| is_held_up) else { return condition };
+    let (seen, fix) = split_detail(&condition);
+    let separator = if seen.is_empty() { "" } else { "; " };
+    let mut detail = format!("{seen}{separator}while the source does not read, {loss}");
+    detail.extend(fix.map(|fix| format!("{TO_DO}{fix}")));
+    Condition { detail, ..condition }
 }
 
 /// Whether `hold_reason`, the reason why a destination's messages wait, means that its requests are

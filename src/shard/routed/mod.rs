@@ -337,11 +337,13 @@ impl RoutedFeed {
             possible_repeats_reason: delivery.possible_repeats_note(now.mono),
             last_error,
         };
+        let status = source.status(now.mono);
+        let condition = health.current_condition(&self.runner.condition, now);
         RoutedSnapshot {
             id: self.id,
             source: plan.key.clone(),
-            condition: health.current_condition(&self.runner.condition, now),
-            status: source.status(now.mono),
+            condition: health::with_loss(condition, status.loss_meanwhile),
+            status,
             held_by: producer.pinned_by().cloned(),
             pending_batches: barrier.unacked_batches(),
             pending_bytes: producer.pending_bytes() as u64,

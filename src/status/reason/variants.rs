@@ -4,13 +4,15 @@
 use super::*;
 
 variants! {
-    /// This and the next two are for an MQTT source.
+    /// This and the next three are for an MQTT source.
     BROKER_UNREACHABLE = UPSTREAM_UNREACHABLE,
         "start the broker, and the daemon retries; or correct broker_url, protocol or client_id, \
          and <reload>";
     BROKER_LOGIN_REFUSED = LOGIN_REFUSED,
         "allow the client at the broker, and the daemon retries; or correct username and \
          password, and <reload>";
+    BROKER_PROTOCOL_REFUSED = UPSTREAM_PROTOCOL,
+        "give the source the protocol that the detail names, and <reload>";
     BROKER_TLS_FAILED = TLS_FAILED,
         "correct the broker's certificate or the files in tls, and the daemon retries; or correct \
          broker_url, and <reload>";

@@ -4,6 +4,7 @@ pub mod broker;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 
 use serde_json::Value;
@@ -116,7 +117,11 @@ fn source(daemon: &Daemon, what: &str, is_it: impl Fn(&Value) -> bool) -> Value 
 }
 
 fn wait_for_reason(daemon: &Daemon, reason: &str) -> Value {
-    source(daemon, &format!("the reason {reason:?}"), |it| it["routed"]["reason"] == reason)
+    source(daemon, &format!("the reason {reason:?}"), |source| {
+        // A source that runs has this note after any backlog.
+        let shown = &source["routed"]["reason"];
+        shown == reason || (reason.is_empty() && shown == "possible_drops")
+    })
 }
 
 /// The entry of `outcomes` with this reason, once its cause contains these words.
@@ -223,6 +228,75 @@ fn a_check_keeps_the_session_at_a_broker_that_names_it_after_the_user() {
         let _daemon = rig.start(&keys);
         assert_eq!(rig.payloads_until("t", "queued"), ["queued"]);
     }
+}
+
+#[test]
+fn a_check_accepts_a_login_that_is_bound_to_its_client_id_and_leaves_no_session() {
+    for protocol in PROTOCOLS {
+        let mut rig = Rig::new(protocol);
+        let gate = refuse_client_id(rig.broker.port.address().to_string(), "tidegate-m-check");
+        rig.configure(ALL);
+        let config = fs::read_to_string(rig.home.config_file()).expect("read");
+        let config = config.replace(&rig.broker.port.address().to_string(), &gate);
+        fs::write(rig.home.config_file(), config).expect("written");
+        let (code, said) = rig.check();
+        assert!(code == 0 && !said.contains("tidegate-m-check"), "{said}");
+        let daemon = Daemon::start_written(&rig.home, &[]);
+        wait_for_reason(&daemon, "");
+        let (code, said) = rig.check();
+        assert!(code == 0 && said.contains("would disconnect the running daemon"), "{said}");
+        daemon.stop();
+        // The broker loses the session, and a check must not hide that behind a new one.
+        rig.broker.kill();
+        rig.broker.start(OPEN);
+        assert_eq!(rig.check().0, 0);
+        wait_for_reason(&Daemon::start_written(&rig.home, &[]), "session_lost");
+    }
+}
+
+/// Starts a proxy that closes the connections of one client id, and returns its address.
+fn refuse_client_id(broker: String, refused: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    let copy = |mut from: TcpStream, mut to: TcpStream| {
+        std::thread::spawn(move || {
+            let _ = std::io::copy(&mut from, &mut to);
+            let _ = to.shutdown(Shutdown::Write);
+        })
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let mut connect = [0; 256];
+            let len = client.peek(&mut connect).unwrap_or(0);
+            if !String::from_utf8_lossy(&connect[..len]).contains(refused)
+                && let Ok(server) = TcpStream::connect(&broker)
+            {
+                copy(client.try_clone().expect("a socket"), server.try_clone().expect("a socket"));
+                copy(server, client);
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn a_pause_warns_of_the_brokers_queue_in_its_answer_and_in_status() {
+    let rig = Rig::new("mqtt5");
+    let daemon = rig.start(ALL);
+    let (_, answer) = daemon.order("/sources/m/pause").expect("an answer");
+    assert!(answer.contains("what exceeds its queue"), "{answer}");
+    let paused = wait_for_reason(&daemon, "paused");
+    assert!(paused["detail"].to_string().contains("what exceeds its queue"), "{paused}");
+    rig.broker.publish_with(
+        "a/1",
+        &["-V", "5", "-D", "publish", "user-property", "k", "v", "-s"],
+        "x",
+    );
+    daemon.order("/sources/m/resume").expect("an answer");
+    wait_for_reason(&daemon, "possible_drops");
+    daemon.says("may be missing");
+    rig.payloads_until("t", "x");
+    assert_eq!(rig.got("t")[0].text("mqtt.user.k"), "v");
 }
 
 #[test]

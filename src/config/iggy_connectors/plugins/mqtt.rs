@@ -53,6 +53,8 @@ pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut Translated
     let envelope = config.enabled("include_metadata", false);
     let payload = if envelope.is_some() { Payload::Json } else { Payload::Raw };
     table.put("include_metadata", envelope.map(|place| place.item(true)));
+    // Iggy's source writes no header for a property.
+    table.set("property_headers", false);
     table.put("tls", tls(config.table("tls")));
     config.skip(UNUSED_KEYS);
     payload
