@@ -3,6 +3,7 @@
 
 mod admin_tls;
 mod advice;
+mod avro;
 mod bench;
 mod bench_link;
 mod check;

@@ -1,12 +1,14 @@
-//! Encodes a payload as Iggy's connectors runtime does for the schemas `write_avro` and `proto`.
+//! Encodes a payload as Avro or protobuf, in the forms that Iggy's connectors runtime has for its
+//! schemas `avro` and `proto`.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
-use prost::encoding::encode_varint;
+use prost::encoding::{encode_varint, encoded_len_varint};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -16,8 +18,9 @@ use crate::iggy_wire::frame::MAX_REQUEST;
 
 const STRING_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.StringValue";
 const BYTES_VALUE_TYPE_URL: &str = "type.googleapis.com/google.protobuf.BytesValue";
-/// The keys of the fields `type_url` and `value` of `google.protobuf.Any`.
-const PROTOBUF_ANY_FIELD_TAGS: [u8; 2] = [0x0a, 0x12];
+/// The keys of the first two fields of a protobuf message, if they are strings or bytes.
+const PROTOBUF_FIELD_1: u8 = 0x0a;
+const PROTOBUF_FIELD_2: u8 = 0x12;
 
 /// Names the innermost field whose value does not fit its Avro type. It holds the first bytes of
 /// the name, padded with zeros, and is all zeros if the payload itself does not fit.
@@ -58,7 +61,7 @@ pub(crate) fn encode_payload(
     };
     match encoding {
         PayloadEncoding::Avro(root) => {
-            write_avro(root, json()?, out).map_err(ScanError::Misfit)?;
+            write_avro(root, json()?, out, &mut AvroLoss::default()).map_err(ScanError::Misfit)?;
             if out.len() > MAX_REQUEST {
                 return Err(ScanError::TooLong);
             }
@@ -85,15 +88,21 @@ fn json_error_byte_offset(json: &[u8], error: &serde_json::Error) -> usize {
     lines.map(<[u8]>::len).sum::<usize>() + error.column().saturating_sub(1)
 }
 
-/// Writes a `google.protobuf.Any`. As in Iggy's connectors, `value` holds the raw bytes, and not
-/// the protobuf message that `type_url` names.
+/// Writes a `google.protobuf.Any` that holds the wrapper message which `type_url` names. The only
+/// field of that message is `value`.
 fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
-    for (key, bytes) in PROTOBUF_ANY_FIELD_TAGS.into_iter().zip([type_url.as_bytes(), value]) {
-        if !bytes.is_empty() {
-            out.push(key);
-            encode_varint(bytes.len() as u64, out);
-            out.extend_from_slice(bytes);
-        }
+    let begin_field = |key: u8, len: usize, out: &mut Vec<u8>| {
+        out.push(key);
+        encode_varint(len as u64, out);
+    };
+    begin_field(PROTOBUF_FIELD_1, type_url.len(), out);
+    out.extend_from_slice(type_url.as_bytes());
+    // Protobuf omits empty fields.
+    if !value.is_empty() {
+        let wrapper_len = 1 + encoded_len_varint(value.len() as u64) + value.len();
+        begin_field(PROTOBUF_FIELD_2, wrapper_len, out);
+        begin_field(PROTOBUF_FIELD_1, value.len(), out);
+        out.extend_from_slice(value);
     }
 }
 
@@ -132,13 +141,22 @@ fn normalize_negative_zero(number: &str) -> &str {
     if number == "-0" { "0" } else { number }
 }
 
-/// Appends the Avro datum of one well-formed JSON value.
-fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), AvroMismatch> {
-    let float = || {
-        ok_or_avro_mismatch(
-            normalize_negative_zero(json).parse::<f64>().ok().filter(|float| float.is_finite()),
-        )
-    };
+/// What a datum does not keep of its JSON value. A union takes the branch with the least loss.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct AvroLoss {
+    /// Members of objects for which their record has no field.
+    dropped_members: usize,
+    /// Numbers that were rounded, and strings that became bytes.
+    changed_values: usize,
+}
+
+/// Appends the Avro datum of one well-formed JSON value, and adds to `loss` what it does not keep.
+fn write_avro(
+    kind: &AvroType,
+    json: &str,
+    out: &mut Vec<u8>,
+    loss: &mut AvroLoss,
+) -> Result<(), AvroMismatch> {
     match kind {
         AvroType::Null => parse_json_or_mismatch::<()>(json)?,
         AvroType::Boolean => out.push(parse_json_or_mismatch::<bool>(json)?.into()),
@@ -146,13 +164,17 @@ fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), Avro
             write_avro_long(ok_or_avro_mismatch(json.parse::<i32>().ok())?.into(), out)
         }
         AvroType::Long => write_avro_long(ok_or_avro_mismatch(json.parse().ok())?, out),
-        AvroType::Float => out.extend((float()? as f32).to_le_bytes()),
-        AvroType::Double => out.extend(float()?.to_le_bytes()),
+        AvroType::Float => {
+            let float = parse_float(json, |double| f64::from(double as f32), loss)?;
+            out.extend((float as f32).to_le_bytes());
+        }
+        AvroType::Double => out.extend(parse_float(json, |double| double, loss)?.to_le_bytes()),
         AvroType::Bytes if json.starts_with('[') => {
             write_avro_bytes(&parse_json_or_mismatch::<Vec<u8>>(json)?, out)
         }
         AvroType::Bytes | AvroType::String => {
-            write_avro_bytes(parse_json_or_mismatch::<String>(json)?.as_bytes(), out)
+            write_avro_bytes(parse_json_or_mismatch::<String>(json)?.as_bytes(), out);
+            loss.changed_values += usize::from(matches!(kind, AvroType::Bytes));
         }
         AvroType::Enum(symbols) => {
             let symbol: String = parse_json_or_mismatch(json)?;
@@ -163,38 +185,86 @@ fn write_avro(kind: &AvroType, json: &str, out: &mut Vec<u8>) -> Result<(), Avro
         }
         AvroType::Array(kind) => {
             let items: Vec<&RawValue> = parse_json_or_mismatch(json)?;
-            write_avro_block(items.iter(), out, |item, out| write_avro(kind, item.get(), out))?;
+            write_avro_block(items.iter(), out, |item, out| {
+                write_avro(kind, item.get(), out, loss)
+            })?;
         }
         AvroType::Map(kind) => {
             write_avro_block(parse_object_members(json)?.iter(), out, |(key, value), out| {
                 write_avro_bytes(key.as_bytes(), out);
-                write_avro(kind, value.get(), out)
+                write_avro(kind, value.get(), out, loss)
             })?
         }
         AvroType::Record(fields) => {
-            let members = parse_object_members(json)?;
+            let mut members = parse_object_members(json)?;
             for (name, kind) in fields {
-                let value = members.get(name).map_or("null", |member| member.get());
-                write_avro(kind, value, out)
+                let value = members.remove(name).map_or("null", RawValue::get);
+                write_avro(kind, value, out, loss)
                     .map_err(|mismatch| mismatch.with_field_name_if_unset(name))?;
             }
+            loss.dropped_members += members.len();
         }
-        AvroType::Union(branches) => {
-            let (start, mut innermost) = (out.len(), AvroMismatch::default());
-            for (index, kind) in (0..).zip(branches) {
-                write_avro_long(index, out);
-                match write_avro(kind, json, out) {
-                    Ok(()) => return Ok(()),
-                    Err(mismatch) if innermost == AvroMismatch::default() => innermost = mismatch,
-                    Err(_) => {}
-                }
-                out.truncate(start);
-            }
-            return Err(innermost);
-        }
+        AvroType::Union(branches) => write_avro_union(branches, json, out, loss)?,
         AvroType::Opaque => return Err(AvroMismatch::default()),
     }
     Ok(())
+}
+
+/// Appends the value as the first of the branches that lose the least of it. If several branches
+/// take objects, only the members tell them apart, so a branch that would drop one does not fit.
+fn write_avro_union(
+    branches: &[Arc<AvroType>],
+    json: &str,
+    out: &mut Vec<u8>,
+    loss: &mut AvroLoss,
+) -> Result<(), AvroMismatch> {
+    let takes_objects =
+        |kind: &&Arc<AvroType>| matches!(***kind, AvroType::Record(_) | AvroType::Map(_));
+    let may_drop_members = branches.iter().filter(takes_objects).count() < 2;
+    let (start, mut innermost) = (out.len(), AvroMismatch::default());
+    // The best datum so far stays in `out`, and each further branch is tried behind it.
+    let mut least: Option<AvroLoss> = None;
+    for (index, kind) in (0..).zip(branches) {
+        let (attempt_start, mut lost) = (out.len(), AvroLoss::default());
+        write_avro_long(index, out);
+        let written = write_avro(kind, json, out, &mut lost);
+        let fits = written.is_ok() && (may_drop_members || lost.dropped_members == 0);
+        // A datum above the limit may be incomplete, and so must not replace a complete one.
+        if fits && least.is_none_or(|least| lost < least && out.len() <= MAX_REQUEST) {
+            out.drain(start..attempt_start);
+            least = Some(lost);
+        } else {
+            out.truncate(attempt_start);
+        }
+        if least == Some(AvroLoss::default()) {
+            break;
+        }
+        if innermost == AvroMismatch::default() {
+            innermost = written.err().unwrap_or_default();
+        }
+    }
+    let least = least.ok_or(innermost)?;
+    loss.dropped_members += least.dropped_members;
+    loss.changed_values += least.changed_values;
+    Ok(())
+}
+
+/// Parses a number for the floating-point type to which `round` converts. A number that would
+/// become infinite or zero there does not fit.
+fn parse_float(
+    json: &str,
+    round: fn(f64) -> f64,
+    loss: &mut AvroLoss,
+) -> Result<f64, AvroMismatch> {
+    let double: f64 = ok_or_avro_mismatch(normalize_negative_zero(json).parse().ok())?;
+    let rounded = round(double);
+    let mut mantissa = json.bytes().take_while(|byte| !matches!(byte, b'e' | b'E'));
+    if !rounded.is_finite() || rounded == 0.0 && mantissa.any(|byte| matches!(byte, b'1'..=b'9')) {
+        return Err(AvroMismatch::default());
+    }
+    let is_exact = json.parse::<i128>().map_or(rounded == double, |whole| rounded as i128 == whole);
+    loss.changed_values += usize::from(!is_exact);
+    Ok(rounded)
 }
 
 fn ok_or_avro_mismatch<T>(value: Option<T>) -> Result<T, AvroMismatch> {

@@ -1,7 +1,8 @@
-//! The encoders, against bytes from Iggy's runtime.
+//! The encoders, against bytes from Iggy's runtime and from other libraries.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use prost::Message;
 
 use super::*;
 use crate::config::parse_avro_schema;
@@ -23,7 +24,47 @@ fn encoded(encoding: &PayloadEncoding, payload: &[u8]) -> Result<String, String>
 
 #[test]
 fn the_bytes_and_the_refusals_are_those_of_iggys_runtime() {
-    let table = include_str!("../../../../tests/data/iggy_encodings.tsv");
+    assert_encodes(include_str!("../../../../tests/data/iggy_encodings.tsv"));
+}
+
+#[test]
+fn a_union_keeps_the_whole_value_and_a_number_out_of_range_is_refused() {
+    assert_encodes(include_str!("../../../../tests/data/avro_datums.tsv"));
+}
+
+#[test]
+fn the_only_record_of_a_union_selects_members_as_a_plain_record_does() {
+    let optional = avro_of(&format!(r#"["null",{POINT}]"#));
+    assert_eq!(encoded(&optional, br#"{"x":1,"y":2}"#).unwrap(), "0202");
+}
+
+/// The type and the value of an `Any`, as prost decodes them. It reads a `String` as a
+/// `StringValue`, and a `Vec<u8>` as a `BytesValue`.
+fn unpacked<T: Message + Default>(encoding: &PayloadEncoding, payload: &[u8]) -> (String, T) {
+    let mut out = Vec::new();
+    encode_payload(encoding, payload, ORIGIN_US, &mut out).unwrap();
+    let any = prost_types::Any::decode(&out[..]).unwrap();
+    let name = any.type_url.replace("type.googleapis.com/google.protobuf.", "");
+    (name, T::decode(&any.value[..]).unwrap())
+}
+
+#[test]
+fn a_protobuf_library_unpacks_each_proto_format() {
+    // The lengths lie around those at which a varint grows.
+    for len in (0..4).chain(120..131).chain(16_378..16_386) {
+        let text = "x".repeat(len);
+        let bytes = unpacked::<Vec<u8>>(&PayloadEncoding::ProtoBytes, text.as_bytes());
+        assert_eq!(bytes, ("BytesValue".to_owned(), text.clone().into_bytes()));
+        let json = format!("{text:?}");
+        let string = unpacked::<String>(&PayloadEncoding::ProtoJson, json.as_bytes());
+        assert_eq!(string, ("StringValue".to_owned(), json));
+        let (name, value) = unpacked::<String>(&PayloadEncoding::ProtoText, text.as_bytes());
+        let value: serde_json::Value = serde_json::from_str(&value).unwrap();
+        assert_eq!((name.as_str(), value["text"].as_str()), ("StringValue", Some(text.as_str())));
+    }
+}
+
+fn assert_encodes(table: &str) {
     for line in table.lines().filter(|line| !line.starts_with('#')) {
         let [format, schema, payload, bytes] = Vec::from_iter(line.split('\t'))[..] else {
             panic!("{line}");
