@@ -4,27 +4,82 @@
 //! drops it. A growing buffer would leave an unwiped copy, so buffers for secrets are allocated at
 //! their full size. Copies made by the TOML parser, TLS or the kernel cannot be wiped;
 //! [`crate::shard::driver::limits`] keeps them out of core dumps.
+//!
+//! A password that came from a file knows how to read that file again, so that each login uses what
+//! a secret manager has last written there.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use zeroize::Zeroizing;
 
 /// Text that `Debug` hides and `Drop` wipes. Clones share one copy.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(Arc<Zeroizing<String>>);
+#[derive(Clone, Default)]
+pub struct Secret {
+    text: Arc<Zeroizing<String>>,
+    files: Option<Arc<Mutex<LoginFiles>>>,
+}
+
+/// What a client logs in with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Login {
+    /// `None` if the login has no user name, or if that of the configuration applies.
+    pub user: Option<String>,
+    pub password: Secret,
+}
+
+/// The files that a login comes from.
+struct LoginFiles {
+    /// Reads them, or says without showing a secret why they are not usable.
+    read: Box<dyn Fn() -> Result<Login, String> + Send>,
+    last_usable: Option<Login>,
+    is_failing: bool,
+}
 
 impl Secret {
     /// The secret text.
     pub fn expose(&self) -> &str {
-        &self.0
+        &self.text
+    }
+
+    /// This password, whose present value `read` returns.
+    pub(crate) fn with_reader(
+        self,
+        read: impl Fn() -> Result<Login, String> + Send + 'static,
+    ) -> Secret {
+        let files = LoginFiles { read: Box::new(read), last_usable: None, is_failing: false };
+        Secret { files: Some(Arc::new(Mutex::new(files))), ..self }
+    }
+
+    /// The login as it is now, which blocks while its files are read. If they are not usable, as in
+    /// the middle of a rotation, their last usable content applies.
+    pub(crate) fn read_login(&self) -> Login {
+        let first = || Login { user: None, password: self.clone() };
+        let Some(files) = &self.files else { return first() };
+        let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = (files.read)();
+        let was_failing = std::mem::replace(&mut files.is_failing, read.is_err());
+        match read {
+            Ok(login) => files.last_usable = Some(login),
+            Err(_) if was_failing => {}
+            Err(why) => tracing::warn!(why, "a file is not usable; its earlier content is kept"),
+        }
+        files.last_usable.clone().unwrap_or_else(first)
     }
 }
 
+impl PartialEq for Secret {
+    fn eq(&self, other: &Secret) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Secret {}
+
 impl From<String> for Secret {
     fn from(text: String) -> Secret {
-        Secret(Arc::new(Zeroizing::new(text)))
+        Secret { text: Arc::new(Zeroizing::new(text)), files: None }
     }
 }
 

@@ -33,6 +33,7 @@ mod idle_pace;
 mod iggy_api;
 pub(crate) mod iggy_connectors;
 mod load;
+mod login_files;
 pub(crate) mod mirror_options;
 pub mod plan;
 pub mod postgres;
@@ -85,7 +86,7 @@ pub(crate) use sources::poller::elasticsearch::SearchPlan;
 pub(crate) use sources::poller::influxdb::{CellFormat, InfluxPlan, Version as InfluxVersion};
 #[cfg(test)]
 pub(crate) use sources::poller::tests::parse as parse_poller;
-pub(crate) use sources::poller::{PollerPlan, PollerUpstream};
+pub(crate) use sources::poller::{AuthorizationHeader, PollerPlan, PollerUpstream};
 pub(crate) use sources::postgres_poll::custom_query::QueryToken;
 pub(crate) use sources::postgres_poll::{MAX_POLLED_TABLES, PollPlan};
 pub(crate) use sources::random::RandomPlan;

@@ -126,7 +126,8 @@ async fn serve(plan: Arc<MqttPlan>, mut requests: UnboundedReceiver<MqttRequest>
         match (request, &current) {
             (MqttRequest::Dial(id), _) => {
                 let (reads, writes) = (unbounded_channel(), unbounded_channel());
-                let connection = BrokerConnection { plan: plan.clone(), port: port.clone(), id };
+                let plan = Arc::new(plan.with_current_login());
+                let connection = BrokerConnection { plan, port: port.clone(), id };
                 tokio::spawn(connection.run(reads.1, writes.1));
                 current = Some((reads.0, writes.0));
             }

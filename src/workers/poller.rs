@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 use ureq::Agent;
 
 use super::Port;
-use crate::config::PollerPlan;
+use crate::config::{AuthorizationHeader, PollerPlan};
 use crate::http_client;
 use crate::ingest::poller::io::{Answer, Query};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
@@ -54,14 +54,17 @@ pub(crate) struct PollerClient {
     plan: Arc<PollerPlan>,
     /// Dropped after a failure, so that the next request reads `ca_file` again.
     agent: Option<Agent>,
+    /// The login of the last request.
+    authorization: Option<AuthorizationHeader>,
 }
 
 impl PollerClient {
     pub fn new(plan: Arc<PollerPlan>) -> PollerClient {
-        PollerClient { plan, agent: None }
+        PollerClient { plan, agent: None, authorization: None }
     }
 
     pub fn fetch(&mut self, query: &Query) -> Answer {
+        self.authorization = self.plan.login.as_ref().map(|login| login.read_header());
         let agent = match self.agent.take().map_or_else(|| self.connect(), Ok) {
             Ok(agent) => agent,
             Err(why) => return Answer::Failed(why),
@@ -92,7 +95,7 @@ impl PollerClient {
             .post(format!("{}{}", self.plan.url, query.path))
             .header("Content-Type", "application/json")
             .header("Accept", query.accept);
-        if let Some(login) = &self.plan.login {
+        if let Some(login) = &self.authorization {
             let value = format!("{} {}", login.scheme, login.credentials.expose());
             request = request.header("Authorization", value);
         }
@@ -110,7 +113,7 @@ impl PollerClient {
 
     /// A server may quote the credentials that it refuses.
     fn masked(&self, text: String) -> String {
-        let secrets = self.plan.login.iter().flat_map(|it| [&it.credentials, &it.secret]);
+        let secrets = self.authorization.iter().flat_map(|it| [&it.credentials, &it.secret]);
         secrets.fold(text, |text, secret| text.replace(secret.expose(), "***"))
     }
 }

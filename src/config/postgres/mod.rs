@@ -8,13 +8,14 @@
 //!
 //! `conninfo` parses the two syntaxes, and `parameters` interprets the values. `passfile` reads the
 //! password file, `roots` finds the default root certificate, and `login` carries further start-up
-//! parameters.
+//! parameters. `rotation` reads the login again for each connection.
 
 mod conninfo;
 mod login;
 mod parameters;
 mod passfile;
 mod roots;
+mod rotation;
 #[cfg(test)]
 mod tests;
 

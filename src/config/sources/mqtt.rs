@@ -18,6 +18,7 @@ use crate::config::access::is_domain;
 use crate::config::clusters::canonical_address;
 use crate::config::coordination::read_tls;
 use crate::config::describe::Used;
+use crate::config::login_files::following_files;
 use crate::config::reader::{Document, ExpandedText, Section, short, words};
 use crate::config::routing::{DESTINATION_KEYS, check_cap, read_plugin_routing};
 use crate::config::value::show_duration;
@@ -79,6 +80,14 @@ pub(crate) struct Subscription {
 }
 
 impl MqttPlan {
+    /// This plan with the login that its files hold now, which blocks while they are read.
+    pub fn with_current_login(&self) -> MqttPlan {
+        let login = self.password.as_ref().map(Secret::read_login);
+        let username = login.as_ref().and_then(|login| login.user.clone());
+        let username = username.or_else(|| self.username.clone());
+        MqttPlan { username, password: login.map(|login| login.password), ..self.clone() }
+    }
+
     /// `host:port`.
     pub fn address(&self) -> String {
         let MqttPlan { host, port, .. } = self;
@@ -120,6 +129,7 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
     let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
     let (username, password) = (read_name(section, "username"), read_password(section));
+    let password = password.map(|secret| following_files(section, "password", secret));
     if section.has("password") {
         section.require("username", "the user of the password", "add username = \"…\"");
     }

@@ -9,15 +9,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use ureq::http::Uri;
 
 use self::elasticsearch::SearchPlan;
 use self::influxdb::InfluxPlan;
 use super::{MAX_BATCH_BYTES, SourcePlan, SourceTable, delivery};
 use crate::config::DeliveryPlan;
+use crate::config::login_files::following_files;
 use crate::config::reader::{Section, words};
 use crate::config::routing::read_payload_routing;
-use crate::secret::Secret;
+use crate::secret::{Login, Secret};
 
 /// The most hits that Elasticsearch returns by default.
 const MAX_BATCH_SIZE: u32 = 10_000;
@@ -45,14 +48,58 @@ pub(crate) struct PollerPlan {
     pub upstream: PollerUpstream,
 }
 
-/// The `Authorization` header.
+/// How a source logs in with each request.
 #[derive(Debug)]
-pub(crate) struct PollerLogin {
+pub(crate) enum PollerLogin {
+    Token {
+        scheme: &'static str,
+        token: Secret,
+    },
+    /// Elasticsearch shows such a key both encoded and as `id:api_key`, and either is accepted.
+    ApiKey(Secret),
+    Basic {
+        username: String,
+        password: Secret,
+    },
+}
+
+/// The `Authorization` header of one request.
+pub(crate) struct AuthorizationHeader {
     pub scheme: &'static str,
     /// What follows the scheme.
     pub credentials: Secret,
     /// The password or token as it was configured.
     pub secret: Secret,
+}
+
+impl PollerLogin {
+    /// The header with the present content of the login's files, which blocks while they are read.
+    pub fn read_header(&self) -> AuthorizationHeader {
+        let encoded = |text: &Secret| Secret::from(STANDARD.encode(text.expose()));
+        match self {
+            PollerLogin::Token { scheme, token } => {
+                let secret = token.read_login().password;
+                AuthorizationHeader { scheme, credentials: secret.clone(), secret }
+            }
+            PollerLogin::ApiKey(key) => {
+                let secret = key.read_login().password;
+                let is_pair = secret.expose().contains(':');
+                let credentials = if is_pair { encoded(&secret) } else { secret.clone() };
+                AuthorizationHeader { scheme: "ApiKey", credentials, secret }
+            }
+            PollerLogin::Basic { username, password } => {
+                let Login { user, password: secret } = password.read_login();
+                let user = user.as_ref().unwrap_or(username);
+                let credentials = encoded(&format!("{user}:{}", secret.expose()).into());
+                AuthorizationHeader { scheme: "Basic", credentials, secret }
+            }
+        }
+    }
+}
+
+/// Reads a password or token that follows its file.
+fn read_secret(section: &Section<'_>, key: &str) -> Option<Secret> {
+    section.credential(key).map(|secret| following_files(section, key, secret))
 }
 
 /// The settings that only one kind has.

@@ -176,7 +176,7 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
         }
     };
     if let Some(secrets) = section.credentials() {
-        plan = plan.with_passfile(secrets);
+        plan = plan.following_files(section).with_passfile(secrets);
         if let Some(ConnInfoError { seen, expected, advice }) = plan.apply_default_roots(secrets) {
             section.warn("connection", words(seen, expected, advice));
         }

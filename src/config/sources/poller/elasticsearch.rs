@@ -3,15 +3,11 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-
-use super::{PollerKindKeys, PollerLogin, PollerUpstream, read_name};
+use super::{PollerKindKeys, PollerLogin, PollerUpstream, read_name, read_secret};
 use crate::config::DeliveryPlan;
 use crate::config::reader::{Section, words};
 use crate::config::sources::{SourcePlan, SourceTable};
 use crate::config::transforms::json;
-use crate::secret::Secret;
 
 /// Which documents are read, and in which order.
 #[derive(Clone, Debug)]
@@ -52,17 +48,12 @@ pub(in crate::config::sources) fn read(
     super::read(table, kind)
 }
 
-/// The server shows a key both encoded and as `id:api_key`.
 fn read_api_key(section: &Section<'_>) -> Option<PollerLogin> {
     if section.has("username") || section.has("password") {
         let said = words("two logins", "api_key, or username and password", "remove one of them");
         section.fail("api_key", said);
     }
-    let secret = section.credential("api_key")?;
-    let is_pair = secret.expose().contains(':');
-    let credentials =
-        if is_pair { STANDARD.encode(secret.expose()).into() } else { secret.clone() };
-    Some(PollerLogin { scheme: "ApiKey", credentials, secret })
+    read_secret(section, "api_key").map(PollerLogin::ApiKey)
 }
 
 fn read_login(section: &Section<'_>) -> Option<PollerLogin> {
@@ -74,16 +65,11 @@ fn read_login(section: &Section<'_>) -> Option<PollerLogin> {
             section.require(key, "both username and password, or neither", "add the key");
         }
     }
-    let (username, secret) = (read_name(section, "username"), section.credential("password"));
+    let (username, secret) = (read_name(section, "username"), read_secret(section, "password"));
     let (username, secret) = (username?, secret?);
     if username.contains(':') {
         let said = words("a name with a colon", "a name for basic authentication", "correct it");
         section.fail("username", said);
     }
-    let pair = Secret::from(format!("{username}:{}", secret.expose()));
-    Some(PollerLogin {
-        scheme: "Basic",
-        credentials: STANDARD.encode(pair.expose()).into(),
-        secret,
-    })
+    Some(PollerLogin::Basic { username, password: secret })
 }

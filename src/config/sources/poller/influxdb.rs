@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::query::QueryText;
-use super::{PollerKindKeys, PollerLogin, PollerUpstream, read_name};
+use super::{PollerKindKeys, PollerLogin, PollerUpstream, read_name, read_secret};
 use crate::config::DeliveryPlan;
 use crate::config::reader::{Section, short, words};
 use crate::config::sources::{SourcePlan, SourceTable, policy};
@@ -63,11 +63,11 @@ pub(in crate::config::sources) fn read(
     let version = policy(section, "version", &[("v2", Version::V2), ("v3", Version::V3)]);
     let scheme = if version == Version::V2 { "Token" } else { "Bearer" };
     section.require("token", "an API token that may read", "add token = \"${env:INFLUX_TOKEN}\"");
-    let token = section.credential("token");
+    let token = read_secret(section, "token");
     let kind = PollerKindKeys {
         interval: section.interval_or("poll_interval", Duration::from_secs(5)),
         default_batch_size: 500,
-        login: token.map(|secret| PollerLogin { scheme, credentials: secret.clone(), secret }),
+        login: token.map(|token| PollerLogin::Token { scheme, token }),
         upstream: read_plan(section, version).map(PollerUpstream::Influx),
     };
     super::read(table, kind)

@@ -8,7 +8,6 @@ use crate::config::postgres::{self, TargetSession};
 use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupConfig, StartupSslMode};
-use crate::secret::Secret;
 use crate::shard::driver::socket::SocketOptions;
 use crate::shard::driver::tls::{Check, Roots, TlsOptions};
 
@@ -20,7 +19,8 @@ const KEEPALIVE_COUNT: u32 = 3;
 /// The default of `tcp_user_timeout`.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The login at one of the plan's hosts. A unix socket has no TLS and needs none.
+/// The login at one of the plan's hosts, with the present content of its files. A unix socket has
+/// no TLS and needs none.
 pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
@@ -32,10 +32,11 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
         SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => StartupSslMode::Require,
     };
     let login = plan.login();
+    let (user, password) = plan.read_login(host).map(|now| (now.user, now.password)).unzip();
     let config = StartupConfig {
-        user: plan.user.clone(),
+        user: user.flatten().unwrap_or_else(|| plan.user.clone()),
         database: plan.database.clone(),
-        password: plan.password_of(host).map(Secret::from),
+        password,
         replication,
         application_name: login.application_name.to_owned(),
         ssl,
