@@ -66,6 +66,7 @@ impl From<CaptureSpec> for RoutedFeedSpec {
         let CaptureSpec { id, plan, saved, carried, generation, accept_gap } = spec;
         RoutedFeedSpec {
             saved_exactly_once_offsets: None,
+            reset_gap: None,
             id,
             plan: DeliveryPlan::of(&plan),
             saved_delivery_state: saved.clone().map(|saved| RoutedState::from(saved).delivery),

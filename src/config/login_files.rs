@@ -1,5 +1,5 @@
-//! Lets a source read its login again, if the configuration takes it from `${file:…}`. The passwords
-//! of clusters are read again by [`access`](super::access).
+//! Lets a source read its login again, if the configuration takes it from `${file:…}`. The
+//! passwords of clusters are read again by [`access`](super::access).
 
 use super::SystemSecrets;
 use super::access::expanded;

@@ -52,8 +52,7 @@ pub(crate) fn pending<'c>(
     config: &'c Config,
     files: &StateFiles,
 ) -> Vec<(&'c SourceKey, Result<Import, String>)> {
-    let is_new = |source: &str| files.of(source).is_empty() && files.control(source).is_empty();
-    let imports = config.imports.iter().filter(|(source, _)| is_new(source));
+    let imports = config.imports.iter().filter(|(source, _)| files.is_new(source));
     let import = |(source, path): (&'c SourceKey, &PathBuf)| {
         let refusal = |why| {
             format!(

@@ -12,10 +12,11 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::selection::Selection;
 use crate::config::{Config, MirrorPlan, OnCorruptState, RoutedPlan};
 use crate::ingest;
+use crate::ingest::reset::ResetRecord;
 use crate::sabotage::{self, Sabotage};
-use crate::shard::routed::RoutedFeedSpec;
+use crate::shard::routed::{ResetGap, RoutedFeedSpec};
 use crate::statefile::inspect::{FoundFile, StateError, newest_feeds};
-use crate::statefile::routed::{Checkpoint, RoutedState};
+use crate::statefile::routed::{Checkpoint, RESET_KIND, RoutedState};
 use crate::statefile::{FeedState, OpaqueState, SourceState, StateFiles};
 use crate::time::UnixMicros;
 
@@ -111,9 +112,10 @@ pub(crate) fn mirror_start_with(
 /// A mirror's saves would drop the entries of a routed source that had its key before.
 pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     for file in found.iter() {
-        let other = match (&file.state, found.opaque(&file.source, file.shard)) {
+        let mut opaque = found.opaque(&file.source, file.shard).iter();
+        let other = match (&file.state, opaque.find(|entry| entry.checkpoint.kind != RESET_KIND)) {
             (Ok(state), _) if !state.captures.is_empty() => "a Postgres capture".to_owned(),
-            (_, [entry, ..]) => format!("a source of kind {:?}", entry.checkpoint.kind),
+            (_, Some(entry)) => format!("a source of kind {:?}", entry.checkpoint.kind),
             _ => continue,
         };
         return Err(format!(
@@ -169,7 +171,7 @@ pub(crate) struct SavedRouted {
 /// Reads the files of a routed source. An error says why it cannot start.
 pub(crate) fn routed_start(plan: &RoutedPlan, found: &StateFiles) -> Result<SavedRouted, String> {
     let key = &plan.delivery.key;
-    let has_starts = !found.control(key).is_empty();
+    let has_starts = !found.control(key).has_only_forgotten_positions();
     let found = found.of(key);
     if plan.mirror().is_some() && (has_starts || found.usable().any(|it| !it.feeds.is_empty())) {
         return Err(format!(
@@ -218,14 +220,21 @@ impl SavedRouted {
         plan: &RoutedPlan,
         accept_gap: bool,
     ) -> Result<(RoutedFeedSpec, Option<String>), String> {
-        let SavedRouted { entry, mut carried, generation, .. } = self;
+        let SavedRouted { entry, mut carried, generation, set_aside } = self;
+        let reset =
+            carried.iter().position(RoutedState::is_reset_record).map(|at| carried.remove(at));
+        let sequence = reset.as_ref().map_or(0, |entry| entry.delivery.sequence);
+        let mut reset = reset.as_ref().map(ResetRecord::decode);
         let offsets =
             carried.iter().position(RoutedState::has_offsets).map(|at| carried.remove(at));
         let (mut saved, checkpoint) = entry.map(|it| (it.delivery, it.checkpoint)).unzip();
         let open = |checkpoint| {
             ingest::open(id, plan, checkpoint, accept_gap).map_err(|it| it.to_string())
         };
-        let (source, refused) = match (open(checkpoint.as_ref()), &mut saved) {
+        let kept =
+            reset.as_ref().filter(|_| saved.is_none()).and_then(|reset| reset.checkpoint(plan));
+        let (mut source, refused) = match (open(checkpoint.as_ref().or(kept.as_ref())), &mut saved)
+        {
             (Err(why), Some(saved)) if plan.delivery.on_corrupt_state == OnCorruptState::Reset => {
                 // In a new epoch the fresh entry wins over the refused one in any other file.
                 saved.epoch = saved.epoch.saturating_add(1);
@@ -234,6 +243,23 @@ impl SavedRouted {
             }
             (opened, _) => (opened?, None),
         };
+        // `on_corrupt_state = "reset"` is a reset too.
+        if let Some(refused) = checkpoint.as_ref().filter(|_| refused.is_some()) {
+            reset = Some(ResetRecord::of(plan, refused));
+        } else if saved.is_none() && !set_aside.is_empty() {
+            reset = Some(ResetRecord::default());
+        }
+        let is_new = saved.is_none() || refused.is_some();
+        let is_needed = |reset: &ResetRecord| is_new || reset.gap.is_some();
+        let mut reset = reset.filter(is_needed).filter(|_| ResetRecord::is_kept_for(plan));
+        if let Some(reset) = &mut reset {
+            if is_new {
+                reset.record_start(plan);
+                source.follow_reset(&reset.position);
+            }
+            carried.push(reset.encode(sequence.saturating_add(1)));
+        }
+        let reset_gap = reset.and_then(|reset| reset.gap).map(|why| ResetGap { why, is_new });
         let plan = plan.delivery.clone();
         Ok((
             RoutedFeedSpec {
@@ -244,6 +270,7 @@ impl SavedRouted {
                 saved_exactly_once_offsets: offsets,
                 entries_of_earlier_configs: carried,
                 state_file_generation: generation,
+                reset_gap,
             },
             refused,
         ))

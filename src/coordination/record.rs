@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Key, Unit};
 use crate::batch::SourceKey;
-use crate::statefile::control::{self, ControlState, TopicPair, TopicStart};
+use crate::statefile::control::{self, ControlState, TopicPair, TopicStart, is_forgotten};
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -102,6 +102,12 @@ pub(crate) fn of_start(
     topic: &TopicPair,
     start: &TopicStart,
 ) -> Vec<(Unit, Record)> {
+    // No member runs the partitions of such a name, so they are no units.
+    if is_forgotten(topic) {
+        let starts = [(topic.clone(), start.clone())].into();
+        let control = ControlState { starts, ..ControlState::default() };
+        return vec![(Unit::of_topic(source, topic.clone(), None), Record { control, file: None })];
+    }
     let record = |offset: Option<(u32, u64)>| {
         let TopicStart { seen_at, found, .. } = *start;
         let (initial_offset, offsets) =
@@ -196,7 +202,7 @@ impl Record {
     }
 }
 
-fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
+pub(crate) fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
     let (source, feeds, captures) = (source.clone(), Vec::new(), Vec::new());
     SourceState { source, shard: 0, generation: 0, saved_at, feeds, captures }
 }

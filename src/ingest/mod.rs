@@ -22,6 +22,7 @@ pub mod postgres_cdc;
 pub(crate) mod postgres_poll;
 pub(crate) mod random;
 mod record_size;
+pub(crate) mod reset;
 pub(crate) mod source;
 pub(crate) mod worker_io;
 

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::io::{SourceCtx, SourceEvent};
+use super::reset::ForgottenPosition;
 pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
@@ -52,6 +53,10 @@ pub(crate) trait Source: Any + Send {
     fn covered(&self, acked: BatchId, _: DestId) -> BatchId {
         acked
     }
+
+    /// Called before the first start if a reset has forgotten `position`. A source needs this if
+    /// only its upstream can tell what the start skips.
+    fn follow_reset(&mut self, _: &ForgottenPosition) {}
 
     /// The last checkpoint is on disk. A source needs this if it saves more than whole batches.
     fn saved(&mut self) {}

@@ -97,6 +97,7 @@ fn offline(
     findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
+    findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
     findings.extend(check_assertions(plan));
     findings.extend(listener_findings(plan, holder.is_some()));
     let dir = &plan.daemon.state_dir;

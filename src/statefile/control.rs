@@ -1,10 +1,11 @@
 //! A mirror's control file. It holds the start offsets of partitions that have no position yet, and
 //! the stops that need an operator. The control thread writes it, and removes it when it is empty.
 //!
-//! Two other facts are stored as starts with special names. A source with patterns records when it
-//! first listed upstream, because topics created later start at their first message. After a reset
-//! or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
-//! direction is recognized as a recovery.
+//! Three other facts are stored as starts with special names. A source with patterns records when
+//! it first listed upstream, because topics created later start at their first message. After a
+//! reset or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
+//! direction is recognized as a recovery. A reset also records the positions that it forgets, so
+//! that a later start beyond them becomes a gap.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
@@ -109,12 +110,50 @@ pub(crate) fn whole_source() -> TopicPair {
 
 /// Whether this entry records a former destination topic. Such an entry has no upstream name.
 pub(crate) fn is_destination((upstream, downstream): &TopicPair) -> bool {
-    upstream.stream.is_empty() && !downstream.stream.is_empty()
+    upstream.stream.is_empty() && upstream.topic.is_empty() && !downstream.stream.is_empty()
+}
+
+/// The key of the start that holds the forgotten positions in an upstream topic. Its `seen_at` is
+/// the creation time of that topic.
+fn forgotten(upstream: &TopicName) -> TopicPair {
+    (TopicName::new("", "forgotten"), upstream.clone())
+}
+
+/// Whether this entry holds positions that a reset has forgotten.
+pub(crate) fn is_forgotten((upstream, _): &TopicPair) -> bool {
+    upstream.stream.is_empty() && !upstream.topic.is_empty()
 }
 
 impl ControlState {
     pub fn is_empty(&self) -> bool {
         self.starts.is_empty() && self.stops.is_empty()
+    }
+
+    /// Whether the file holds nothing but what a reset has left of the positions.
+    pub fn has_only_forgotten_positions(&self) -> bool {
+        self.stops.is_empty() && self.starts.keys().all(is_forgotten)
+    }
+
+    /// Records the position of `entry`, which a reset forgets.
+    pub fn add_forgotten_position(&mut self, entry: &FeedState) {
+        let key = forgotten(&entry.upstream);
+        let known = self.starts.remove(&key);
+        let known = known.filter(|start| start.seen_at == entry.upstream_created_at);
+        let mut offsets = known.map(|start| start.offsets).unwrap_or_default();
+        offsets.insert(entry.partition, entry.position);
+        let (seen_at, initial_offset) = (entry.upstream_created_at, String::new());
+        self.starts.insert(key, TopicStart { seen_at, found: None, initial_offset, offsets });
+    }
+
+    /// Where a partition of the upstream topic with this creation time stood before a reset.
+    pub fn forgotten_position(
+        &self,
+        upstream: &TopicName,
+        created_at: u64,
+        partition: u32,
+    ) -> Option<u64> {
+        let start = self.starts.get(&forgotten(upstream))?;
+        start.offsets.get(&partition).copied().filter(|_| start.seen_at == created_at)
     }
 
     /// When a source with patterns first listed upstream. `initial_offset` does not apply to the
@@ -160,8 +199,13 @@ impl ControlState {
         topics.filter(|(upstream, _)| !upstream.stream.is_empty())
     }
 
-    /// Forgets the start of a partition. Returns whether it had one.
+    /// Forgets the start of a partition, and its position before a reset. Returns whether it had
+    /// either.
     pub fn remove_start(&mut self, topic: &TopicPair, partition: u32) -> bool {
+        self.remove_offset(topic, partition) | self.remove_offset(&forgotten(&topic.0), partition)
+    }
+
+    fn remove_offset(&mut self, topic: &TopicPair, partition: u32) -> bool {
         let Some(start) = self.starts.get_mut(topic) else { return false };
         let had_one = start.offsets.remove(&partition).is_some();
         let is_last = start.offsets.is_empty();

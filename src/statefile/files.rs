@@ -9,7 +9,7 @@ use std::ops::Deref;
 
 use super::control::ControlState;
 use super::inspect::{FoundFile, StateError, newest, newest_slot_entries};
-use super::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RoutedState};
+use super::routed::{Checkpoint, DeliveryState, OpaqueCheckpoint, RESET_KIND, RoutedState};
 use super::snapshots::{SlotSnapshots, Snapshots};
 use super::{SourceState, format};
 use crate::batch::SourceKey;
@@ -110,6 +110,26 @@ impl StateFiles {
         let controls = self.controls.get(source).map(|state| (source.into(), state.clone()));
         let (opaque, snapshots) = (self.opaque.clone(), self.snapshots.clone());
         StateFiles { found, opaque, snapshots, controls: controls.into_iter().collect() }
+    }
+
+    /// Whether `source` has nothing saved, apart from what a reset has left.
+    pub fn is_new(&self, source: &str) -> bool {
+        let is_left_by_reset = |file: &FoundFile| {
+            let opaque = self.opaque(source, file.shard);
+            file.state
+                .as_ref()
+                .is_ok_and(|state| state.feeds.is_empty() && state.captures.is_empty())
+                && matches!(opaque, [entry] if entry.checkpoint.kind == RESET_KIND)
+        };
+        self.found.iter().filter(|file| *file.source == *source).all(is_left_by_reset)
+            && self.control(source).has_only_forgotten_positions()
+    }
+
+    /// The same without the files that cannot be read.
+    pub fn without_unusable(&self) -> StateFiles {
+        let mut usable = self.clone();
+        usable.found.retain(|file| file.state.is_ok());
+        usable
     }
 
     pub fn remove_source(&mut self, source: &str) {

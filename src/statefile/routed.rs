@@ -9,6 +9,11 @@ use crate::batch::TopicName;
 
 /// The kind of the entry with the destination offsets of `exactly_once`. No source has it.
 pub(crate) const OFFSETS_KIND: &str = "exactly_once";
+/// The kind of the entry that a reset leaves of a position. No source has it either.
+pub(crate) const RESET_KIND: &str = "reset";
+/// The number in the name of the file in which a reset leaves that entry. No shard has it, so the
+/// file can be written before the others are set aside.
+pub(crate) const RESET_SHARD: u16 = u16::MAX;
 /// The kind of source that saves a [`Checkpoint::Slot`].
 pub(crate) const SLOT_KIND: &str = "postgres_cdc";
 
@@ -81,6 +86,10 @@ impl From<CaptureState> for RoutedState {
 impl RoutedState {
     pub fn has_offsets(&self) -> bool {
         matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == OFFSETS_KIND)
+    }
+
+    pub fn is_reset_record(&self) -> bool {
+        matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == RESET_KIND)
     }
 
     pub fn of_slot(

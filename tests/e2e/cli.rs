@@ -413,7 +413,8 @@ fn reset_sets_the_files_of_one_source_aside_and_deletes_nothing() {
     let to = Path::new(moved[0]["to"].as_str().unwrap());
     assert_eq!(std::fs::read(to).unwrap(), kept);
     let names = place.names();
-    assert_eq!(names.len(), 4, "{names:?}");
+    assert_eq!(names.len(), 5, "{names:?}");
+    assert!(names.contains(&"orders.control".to_owned()), "it has the forgotten position");
     assert!(names.contains(&"orders-2.0.state".to_owned()));
     assert!(names.iter().filter(|name| name.contains(".state.aside-")).count() == 2);
 

@@ -166,6 +166,11 @@ fn a_renamed_column_stops_a_source_until_it_is_excluded_again() {
         shows(&stage, &daemon, reason);
         assert_no_secret(&stage, &daemon, &stage.got("all"));
         daemon.stop();
+        stage.reset();
+        let daemon = stage.start();
+        shows(&stage, &daemon, reason);
+        assert_no_secret(&stage, &daemon, &stage.got("all"));
+        daemon.stop();
         stage.source = stage.source.replace("\"ssn\"", "\"ssn\", \"tax\"");
         let daemon = start(&stage);
         let has_third = |got: &Vec<Got>| got.iter().any(|it| it.payload["data"]["id"] == 3);

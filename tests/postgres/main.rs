@@ -8,6 +8,7 @@ mod columns;
 mod conn;
 mod copy;
 mod poll;
+mod recovery;
 mod server;
 mod snapshot_tools;
 #[path = "../support/mod.rs"]

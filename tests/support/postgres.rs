@@ -233,6 +233,26 @@ impl Postgres {
         to
     }
 
+    /// Stops it, and returns the running cluster that `pg_upgrade` makes of it: of version 18 if
+    /// that is installed, and else of its own version.
+    pub fn upgrade(&self) -> Postgres {
+        let new = Postgres::create(second().unwrap_or_else(|_| installed()), &[], Files::Made);
+        let checksums = [self, &new].map(|pg| pg.value("show data_checksums"));
+        [self, &new].iter().for_each(|pg| pg.stop(Stop::Fast));
+        let run = |command: &mut Command| {
+            let ran = command.arg("-D").arg(new.data()).output().expect("it runs");
+            assert!(ran.status.success(), "{}", words(&ran));
+        };
+        if checksums == ["off", "on"] {
+            run(new.command("pg_checksums").args(["--disable", "--no-sync"]));
+        }
+        let mut upgrade = new.command("pg_upgrade");
+        upgrade.args(["-U", "postgres", "--no-sync", "-b"]).arg(&self.bin).arg("-B").arg(&new.bin);
+        run(upgrade.arg("-d").arg(self.data()));
+        new.launch();
+        new
+    }
+
     /// Goes back to such a copy: what came later is gone.
     pub fn restore(&self, backup: &Path) {
         self.stop(Stop::Immediate);

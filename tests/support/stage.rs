@@ -119,6 +119,15 @@ impl Stage {
         Daemon::start_as(&self.home, &["--accept-gap"], &[])
     }
 
+    /// Runs `tidegate state reset`.
+    #[track_caller]
+    pub fn reset(&self) {
+        let config = self.home.config_file().display().to_string();
+        let words = ["state", "reset", "--source", "shop", "--yes", "--config", &config];
+        let (code, out, errors) = self.home.run(&words);
+        assert_eq!(code, 0, "{out}{errors}");
+    }
+
     /// A started daemon that streams.
     #[track_caller]
     pub fn streaming(&self) -> Daemon {

@@ -148,6 +148,11 @@ impl ControlRecords {
             Some(SavedStartOffset {
                 topic_created_at: start.found?.0,
                 offset,
+                forgotten_position: self.state.forgotten_position(
+                    &name.upstream,
+                    start.found?.0,
+                    partition,
+                ),
                 fixed_at_micros: start.seen_at,
                 is_from_iggy_connector: start.is_imported(),
                 is_from_timestamp: self.start_time.is_some() && !start.is_imported(),

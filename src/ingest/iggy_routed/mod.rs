@@ -89,6 +89,13 @@ pub(crate) struct RoutedMirror {
     durable: String,
 }
 
+/// The lowest offset at which a checkpoint continues any partition.
+pub(super) fn lowest_offset(saved: &Checkpoint) -> Option<u64> {
+    let position: MirrorPosition = FORMAT.decode(saved).ok()?;
+    let cursors = position.topics.iter().flat_map(|topic| topic.partitions.values());
+    cursors.map(|cursor| cursor.next).min()
+}
+
 impl RoutedMirror {
     pub fn new(
         plan: Arc<RoutedMirrorPlan>,

@@ -48,6 +48,11 @@ pub(super) fn open(
     Ok(Box::new(Poller::new(key, plan, saved)?))
 }
 
+/// The time of the newest row that a checkpoint covers, if it is valid for `plan`.
+pub(super) fn newest_time(plan: &PollerPlan, saved: &Checkpoint) -> Option<Timestamp> {
+    checkpoint::Saved::open(plan, Some(saved)).ok()?.newest
+}
+
 fn pager_of(plan: &PollerPlan, imported: Option<(Timestamp, u32)>) -> Pager {
     let dialect: Box<dyn Dialect> = match &plan.upstream {
         PollerUpstream::Elasticsearch(it) => Box::new(Search::new(it)),

@@ -87,6 +87,8 @@ pub struct Setup {
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
+    /// The cluster that the column history belongs to, if a reset has forgotten the position.
+    forgotten_system_id: Option<u64>,
     findings: Vec<Finding>,
     gap: Option<Gap>,
     waited: Duration,
@@ -115,6 +117,7 @@ impl Setup {
             tables: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
+            forgotten_system_id: None,
             findings: Vec::new(),
             gap: None,
             waited: Duration::ZERO,
@@ -157,6 +160,12 @@ impl Setup {
     pub(crate) fn with_columns(self, rules: Arc<ColumnRules>, saved: Vec<GuardedTable>) -> Setup {
         let history = ColumnHistory::new(saved);
         Setup { column_check: ColumnCheck { rules, history, tables: Vec::new() }, ..self }
+    }
+
+    /// Applies the column history only if the server has this system identifier, because another
+    /// cluster may give the same OIDs to other tables.
+    pub(crate) fn after_reset(self, forgotten_system_id: Option<u64>) -> Setup {
+        Setup { forgotten_system_id, ..self }
     }
 
     /// The captured tables with their lists of columns, if there are rules for columns.
@@ -396,6 +405,10 @@ impl Setup {
     fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
         self.columns = ColumnFact::read(rows)?;
         let mut check = std::mem::take(&mut self.column_check);
+        let system_id = self.identity.as_ref().map(|identity| identity.system_id);
+        if self.forgotten_system_id.is_some_and(|id| Some(id) != system_id) {
+            check.history = ColumnHistory::default();
+        }
         let found = check.validate(rows, self.identities());
         self.column_check = check;
         self.note(found?)?;

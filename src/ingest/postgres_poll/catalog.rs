@@ -247,6 +247,13 @@ impl PolledLayout {
         (!names.is_empty()).then(|| format!("SELECT{list}"))
     }
 
+    /// Whether a query can read the `xmin` of its rows. Columnar tables and compressed children
+    /// refuse system columns.
+    pub fn shows_xmin(&self) -> bool {
+        let obstacles = ["hides_xmin", "has_children", "has_other_storage"];
+        self.tracking().is("is_table") && !obstacles.iter().any(|fact| self.tracking().is(fact))
+    }
+
     /// An index begins with the tracking column.
     pub fn is_indexed(&self) -> bool {
         self.tracking().get("is_unique").is_some()

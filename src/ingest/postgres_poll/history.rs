@@ -77,6 +77,16 @@ impl TableHistory {
         (self.resets, self.sequence) = (self.resets + 1, None);
     }
 
+    /// The hash of the `initial_offset` that was applied.
+    pub fn resolved(&self) -> Option<u64> {
+        self.resolved
+    }
+
+    /// The cluster was upgraded, which may have given the table and the sequence other files.
+    pub fn follow_upgrade(&mut self) {
+        self.sequence.iter_mut().for_each(|sequence| sequence.type_oid = None);
+    }
+
     /// Takes the state of the sequence. Returns whether new rows may lie below the `cursor`. A
     /// sequence that is merely behind, because rows brought their own values, is no cause.
     pub fn is_set_back(&mut self, now: Sequence, cursor: Option<i64>) -> bool {
@@ -93,6 +103,6 @@ impl TableHistory {
     }
 }
 
-fn hash(text: &str) -> u64 {
+pub(super) fn hash(text: &str) -> u64 {
     XxHash3_64::oneshot(text.as_bytes())
 }

@@ -1,7 +1,8 @@
 //! `kind = "postgres_poll"`: reads tables page by page, in the order of a tracking column.
 //!
 //! The cursor follows the rule in [`super::cursor`]. Each pass begins with a [`probe`], for which
-//! [`tracking`] and the [`watermark`] say what is settled. A [`rewind`] moves the cursor back.
+//! [`tracking`] and the [`watermark`] say what is settled. A [`rewind`] moves the cursor back, as
+//! does the [`reuse`] of ids. The cursor outlasts an [`upgrade`] of the server.
 //!
 //! One session serves the tables in turn, one request at a time. A [`table`] decides its next
 //! request from its [`catalog`] entry, its [`scan`] and its [`progress`], and writes it with
@@ -21,6 +22,8 @@ mod key;
 mod origin;
 mod probe;
 mod progress;
+pub(crate) mod reset;
+mod reuse;
 mod rewind;
 mod scan;
 pub(crate) mod settings;
@@ -32,6 +35,7 @@ mod table;
 mod tests;
 mod tracking;
 mod unacked;
+mod upgrade;
 mod watermark;
 
 use std::sync::Arc;
@@ -39,7 +43,7 @@ use std::sync::Arc;
 use bytes::Buf;
 
 use self::committer::Committer;
-use self::progress::{FORMAT, MAX_JOURNAL_BYTES, SavedTable};
+use self::progress::{MAX_JOURNAL_BYTES, SavedTable};
 use self::settings::SessionSettings;
 use self::stall::Stall;
 use self::table::{PolledTableState, TableRequest};
@@ -77,6 +81,8 @@ enum PollQuery {
     Prepare(usize),
     Probe(usize),
     Count(usize),
+    Reuse(usize),
+    Upgrade(usize),
     Page(usize),
 }
 
@@ -175,6 +181,8 @@ impl PostgresPoll {
                     Some(TableRequest::Probe(it)) => (PollQuery::Probe(index), it),
                     Some(TableRequest::Page(it)) => (PollQuery::Page(index), it),
                     Some(TableRequest::Count(it)) => (PollQuery::Count(index), it),
+                    Some(TableRequest::Reuse(it)) => (PollQuery::Reuse(index), it),
+                    Some(TableRequest::Upgrade(it)) => (PollQuery::Upgrade(index), it),
                 };
             self.session.extended_query(cx, purpose, self.settings.extended(&messages));
             self.next_table = index + 1;
@@ -242,6 +250,8 @@ impl PostgresPoll {
                     PollQuery::Describe(n)
                     | PollQuery::Prepare(n)
                     | PollQuery::Probe(n)
+                    | PollQuery::Reuse(n)
+                    | PollQuery::Upgrade(n)
                     | PollQuery::Page(n),
                 ),
                 Err(error),
@@ -253,6 +263,8 @@ impl PostgresPoll {
             (Some(PollQuery::Describe(n)), Ok(rows)) => {
                 self.tables[n].handle_description(cx, &rows, &mut self.unlisted);
             }
+            (Some(PollQuery::Reuse(n)), Ok(rows)) => self.tables[n].handle_reuse(cx, &rows),
+            (Some(PollQuery::Upgrade(n)), Ok(rows)) => self.tables[n].handle_upgrade(cx, &rows),
             (Some(PollQuery::Prepare(n)), Ok(rows)) => self.tables[n].handle_prepared(cx, &rows),
             (Some(PollQuery::Probe(n)), Ok(rows)) => {
                 self.tables[n].handle_probe(cx, &rows);
@@ -497,7 +509,7 @@ impl Source for PostgresPoll {
         let listed = self.tables.iter_mut().map(|it| it.progress.save(it.name.to_string()));
         let saved: Vec<SavedTable> = listed.chain(self.unlisted.iter().cloned()).collect();
         let [position, _] = self.positions();
-        FORMAT.encode(&saved, position)
+        progress::encode(&saved, position)
     }
 
     fn saved(&mut self) {

@@ -120,6 +120,11 @@ impl CursorOrigin {
         *self = CursorOrigin { key: std::mem::take(&mut self.key), ..CursorOrigin::default() };
     }
 
+    /// The cluster was upgraded. The new one continues the positions of the log on timeline 1.
+    pub fn follow_upgrade(&mut self) {
+        self.server = self.server.map(|(started, ..)| (started, 1, false));
+    }
+
     /// Takes a probe with its `newest` value and the acked `floor`. `has_sent`: rows were sent
     /// since the last one, which may lie below a value that is far ahead.
     pub fn follow(

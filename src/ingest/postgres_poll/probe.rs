@@ -105,7 +105,8 @@ impl TableProbe {
             // The transactions of a standby itself cannot write.
             open: rows(2).iter().filter(|_| !is_standby).filter_map(transaction).collect(),
             top: key(3),
-            old: key(5),
+            // A table with ids has another statement in this place.
+            old: key(5).filter(|_| layout.rule.is_time()),
             xids: count(0).zip(count(1)),
             newest: text(4, 2).map(|value| CursorKey::of([value])),
             repeats_hour: text(4, 3) == Some("t"),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::history::TableHistory;
 use super::key::CursorKey;
 use super::origin::CursorOrigin;
+use super::reuse::{ReuseMark, ReuseWatch};
 use crate::ingest::cursor::{Cursor, Entry, SavedCursor};
 use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
@@ -57,15 +58,33 @@ pub(super) struct SavedTable {
     pub origin: CursorOrigin,
     /// The numbers and names of the excluded columns.
     pub excluded: Vec<(u32, String)>,
+    /// It is stored behind the last table; see [`encode`].
+    #[serde(skip)]
+    pub reuse_mark: Option<ReuseMark>,
 }
 
 /// A table in version 1: its name, identity, floor, journal and history.
 type TableV1 = (String, TableIdentity, Option<CursorKey>, Vec<u8>, TableHistory);
 
+/// Writes a checkpoint of version 2. If any table has a [`ReuseMark`], a list with the mark of each
+/// table follows the tables. Releases that do not know the marks ignore those bytes.
+pub(super) fn encode(tables: &[SavedTable], display: String) -> Checkpoint {
+    let marks: Vec<_> = tables.iter().map(|table| table.reuse_mark.as_ref()).collect();
+    if marks.iter().any(Option::is_some) {
+        FORMAT.encode(&(tables, marks), display)
+    } else {
+        FORMAT.encode(&tables, display)
+    }
+}
+
 /// Reads a checkpoint of any version.
 pub(super) fn decode(saved: &Checkpoint) -> Result<Vec<SavedTable>, CheckpointError> {
     if !matches!(saved, Checkpoint::Opaque(saved) if saved.version == 1) {
-        return FORMAT.decode(saved);
+        let Ok((mut tables, marks)) = FORMAT.decode::<(Vec<SavedTable>, Vec<_>)>(saved) else {
+            return FORMAT.decode(saved);
+        };
+        tables.iter_mut().zip(marks).for_each(|(table, mark)| table.reuse_mark = mark);
+        return Ok(tables);
     }
     let convert = |(name, identity, floor, journal, history): TableV1| {
         let (versions, ids) =
@@ -97,6 +116,7 @@ pub(super) struct TableProgress {
     pub origin: CursorOrigin,
     pub excluded: Vec<(u32, String)>,
     pub cursor: Cursor<CursorKey>,
+    pub reuse: ReuseWatch,
     /// The journal's entries have versions, which doubles their size.
     pub has_versions: bool,
     /// The acked row versions from offset `base` on.
@@ -109,7 +129,9 @@ pub(super) struct TableProgress {
 
 impl TableProgress {
     pub fn restore(saved: SavedTable) -> TableProgress {
-        let SavedTable { identity, cursor, versions, history, origin, excluded, .. } = saved;
+        let SavedTable {
+            identity, cursor, versions, history, origin, excluded, reuse_mark, ..
+        } = saved;
         let cursor = Cursor::restore(cursor);
         let mut progress = TableProgress {
             identity,
@@ -118,6 +140,7 @@ impl TableProgress {
             excluded,
             cursor,
             versions,
+            reuse: ReuseWatch::new(reuse_mark),
             ..TableProgress::default()
         };
         progress.saving = progress.acked();
@@ -140,6 +163,7 @@ impl TableProgress {
             history,
             origin,
             excluded: self.excluded.clone(),
+            reuse_mark: self.reuse.mark.clone(),
         }
     }
 
@@ -160,6 +184,15 @@ impl TableProgress {
         }
     }
 
+    /// Keeps the position in the cluster with this identifier, which `pg_upgrade` has made of the
+    /// saved one. The statistics of the new cluster begin at zero.
+    pub fn follow_upgrade(&mut self, system_id: i64) {
+        self.identity.system_id = system_id;
+        self.origin.follow_upgrade();
+        self.history.follow_upgrade();
+        self.reuse = ReuseWatch::default();
+    }
+
     /// Starts over under another identity.
     pub fn reset(&mut self, identity: TableIdentity) {
         self.trim(self.versions_end());
@@ -178,6 +211,7 @@ impl TableProgress {
     /// Empties the journal, and puts the floor at this tracking value, whose rows may be unsent.
     pub fn set_floor(&mut self, value: Option<&str>) {
         self.cursor = Cursor::restore(SavedCursor::new(value.map(CursorKey::imported), Vec::new()));
+        self.reuse = ReuseWatch::default();
         self.saving = self.acked();
         self.handle_saved();
     }

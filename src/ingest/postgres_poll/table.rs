@@ -22,7 +22,7 @@ use super::standby::StandbyWatch;
 use super::tracking::{HorizonLimits, TrackingRule};
 use super::unacked::Unacked;
 use super::watermark::Watermark;
-use super::{columns, sql};
+use super::{columns, sql, upgrade};
 use crate::config::{PollPlan, TableName};
 use crate::fanout::destinations::DestId;
 use crate::fanout::writer::BatchWriter;
@@ -49,6 +49,17 @@ pub(super) enum TableRequest {
     Page(Vec<u8>),
     /// Counts the rows behind the floor.
     Count(Vec<u8>),
+    /// Asks whether ids behind the floor were used again.
+    Reuse(Vec<u8>),
+    /// Asks whether `pg_upgrade` has carried the table into the server's cluster.
+    Upgrade(Vec<u8>),
+}
+
+/// How far it is known whether a table on a new cluster is the saved one after `pg_upgrade`.
+enum UpgradeCheck {
+    NotNeeded,
+    Due(Box<PolledLayout>),
+    Refuted,
 }
 
 /// The page that is being read.
@@ -89,6 +100,7 @@ pub(super) struct PolledTableState {
     watermark: Watermark,
     audit: RowCountAudit,
     standby: StandbyWatch,
+    upgrade: UpgradeCheck,
     /// The journal was full at the last probe.
     is_full: bool,
     /// Rows were appended since the last probe.
@@ -129,6 +141,7 @@ impl PolledTableState {
             watermark: Watermark::new(&TrackingRule::default()),
             audit: RowCountAudit::default(),
             standby: StandbyWatch::default(),
+            upgrade: UpgradeCheck::NotNeeded,
             is_full: false,
             has_sent: false,
             sequence_seen: (None, Millis(0)),
@@ -147,12 +160,20 @@ impl PolledTableState {
     pub fn restart(&mut self) {
         (self.scan, self.pass, self.blocked_since) = (HorizonScan::default(), None, None);
         (self.is_described, self.due_at) = (false, Millis(0));
+        self.upgrade = UpgradeCheck::NotNeeded;
     }
 
     /// The next request, if one is due. `journal_limit`: the bytes that the journal may have.
     pub fn poll_request(&mut self, now: Now, journal_limit: usize) -> Option<TableRequest> {
         if now.mono < self.due_at {
             return None;
+        }
+        if let UpgradeCheck::Due(layout) = &self.upgrade {
+            // The floor is a value of the saved tracking column.
+            let is_comparable = self.progress.identity.key_columns == layout.identity.key_columns;
+            let floor = self.progress.cursor.settled().filter(|_| is_comparable);
+            let query = upgrade::query(layout, floor);
+            return Some(TableRequest::Upgrade(sql::encode(layout, &[query])));
         }
         let Some(layout) = self.layout.as_ref().filter(|_| self.is_described) else {
             return Some(TableRequest::Describe(catalog::query(&self.plan, &self.name)));
@@ -187,6 +208,20 @@ impl PolledTableState {
         if is_destructive && journal_len > 0 {
             return None;
         }
+        self.begin_pass(now, journal_len, journal_limit)
+    }
+
+    /// The probe that begins a pass, or a check that is due before it.
+    fn begin_pass(
+        &mut self,
+        now: Now,
+        journal_len: usize,
+        journal_limit: usize,
+    ) -> Option<TableRequest> {
+        let (plan, layout) = (&*self.plan, self.layout.as_ref()?);
+        if let Some(query) = self.progress.reuse.poll_verdict(now.mono, layout) {
+            return Some(TableRequest::Reuse(sql::encode(layout, &[query])));
+        }
         let position = (&mut self.progress, &self.watermark);
         if let Some(count) = self.audit.poll_count(now, (plan, layout), position, journal_limit) {
             return Some(TableRequest::Count(sql::encode(layout, &[count])));
@@ -204,8 +239,9 @@ impl PolledTableState {
         };
         let floor = self.progress.low();
         let backlog = (self.scan.is_new() || self.is_full).then_some(floor);
-        let probe =
+        let mut probe =
             probe::statements((plan, layout), self.scan.newest().or(floor), limits, backlog);
+        probe.extend(self.progress.reuse.probe(layout));
         Some(TableRequest::Probe(sql::encode(layout, &probe)))
     }
 
@@ -249,6 +285,13 @@ impl PolledTableState {
             Ok(layout) => layout,
             Err(refusal) => return self.handle_finding(cx, &refusal),
         };
+        let checked = std::mem::replace(&mut self.upgrade, UpgradeCheck::NotNeeded);
+        if upgrade::is_possible(&self.progress.identity, &layout)
+            && !matches!(checked, UpgradeCheck::Refuted)
+        {
+            self.upgrade = UpgradeCheck::Due(Box::new(layout));
+            return;
+        }
         if let Err(refusal) = self.follow_renames(&layout, unlisted) {
             return self.handle_finding(cx, &refusal);
         }
@@ -280,6 +323,35 @@ impl PolledTableState {
         }
         (self.findings, self.layout, self.encoder) = (findings, Some(layout), None);
         (self.is_described, self.is_prepared) = (true, is_plain && !needs_start);
+    }
+
+    /// Takes the answer to [`TableRequest::Upgrade`]. The table is then described again.
+    pub fn handle_upgrade(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
+        let checked = std::mem::replace(&mut self.upgrade, UpgradeCheck::Refuted);
+        self.is_described = false;
+        if let (UpgradeCheck::Due(layout), true) = (checked, upgrade::is_proven(answer)) {
+            self.progress.follow_upgrade(layout.identity.system_id);
+            cx.info(format!("{} keeps its position in the upgraded cluster", self.name));
+            cx.request(Action::Save);
+        }
+    }
+
+    /// Takes the answer to [`TableRequest::Reuse`].
+    pub fn handle_reuse(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
+        if let Some(reused) = self.progress.reuse.handle_verdict(answer) {
+            self.progress.history.reset();
+            self.go_back(cx, reused.last_kept, "ids behind the cursor were given to new rows");
+        }
+    }
+
+    /// Reads the rows above `value` again.
+    fn go_back(&mut self, cx: &mut SourceCtx<'_>, value: Option<i64>, cause: &str) {
+        self.progress.go_back(value);
+        let (name, [position, _]) = (&self.name, self.progress.describe());
+        cx.warn(format!("position_reset: {name} is read from {position}, because {cause}"));
+        if let Some(rule) = self.layout.as_ref().map(|layout| layout.rule.clone()) {
+            self.follow_setback(cx, &rule);
+        }
     }
 
     fn follow_renames(
@@ -359,13 +431,9 @@ impl PolledTableState {
         match rewind::by_probe(&mut self.progress, layout, &probe, seen) {
             None => {}
             Some(Rewind::StartOver(cause)) => return self.start_over(cx, &layout.clone(), cause),
-            Some(Rewind::GoBack(value, cause)) => {
-                self.progress.go_back(value);
-                let (name, [position, _]) = (&self.name, self.progress.describe());
-                cx.warn(format!("position_reset: {name} is read from {position}, because {cause}"));
-                return self.follow_setback(cx, &layout.rule.clone());
-            }
+            Some(Rewind::GoBack(value, cause)) => return self.go_back(cx, value, cause),
         }
+        self.progress.reuse.handle_probe(cx.now.mono, layout, answer);
         let had_null_keys = std::mem::replace(&mut self.has_null_keys, probe.has_null_keys);
         if self.has_null_keys && !had_null_keys {
             log(cx, &catalog::null_keys(layout));
@@ -546,6 +614,8 @@ impl PolledTableState {
     fn end_pass_if_done(&mut self, now: Millis) {
         let Some(rows) = self.pass.take_if(|_| self.scan.target().is_none()) else { return };
         (self.error, self.blocked_since) = (None, None);
+        let floor = self.progress.cursor.settled().and_then(CursorKey::number);
+        self.progress.reuse.handle_pass_end(floor);
         let is_acked = self.progress.cursor.is_acked() && self.unacked.is_empty();
         let as_of = if self.scan.is_exhaustive { self.probed_at } else { self.caught_up_at };
         self.caught_up_at = as_of.filter(|_| rows == 0 && is_acked);

@@ -70,6 +70,18 @@ fn a_checkpoint_of_version_2_is_frozen() {
 }
 
 #[test]
+fn the_marks_behind_version_2_are_frozen_and_its_readers_ignore_them() {
+    let golden = include_bytes!("../../../tests/golden/state/postgres_poll.v2.marks");
+    let plain = progress::decode(&checkpoint(2, VERSION_2)).unwrap();
+    let mut marked = plain.clone();
+    marked[0].reuse_mark = Some(super::reuse::tests::mark());
+    assert_eq!(progress::encode(&plain, String::new()), checkpoint(2, VERSION_2));
+    assert_eq!(progress::encode(&marked, String::new()), checkpoint(2, golden));
+    assert_eq!(progress::decode(&checkpoint(2, golden)), Ok(marked));
+    assert_eq!(FORMAT.decode(&checkpoint(2, golden)), Ok(plain));
+}
+
+#[test]
 fn ids_are_frozen_and_depend_on_the_table() {
     let id = |schema, table| PolledRowIds::new(schema, table, 0).id(b"\0\0\0\x0242");
     assert_eq!(id("public", "orders"), 0x79d045e1ae7fb6e7877fe8a65488d88b);

@@ -98,9 +98,7 @@ impl TrackingRule {
         let is_coarse =
             if rule.is_time() { rule.is_rounded || !has_proof } else { !rule.is_unique };
         rule.has_versions = is_coarse && column.is("is_table") && plan.custom_query.is_none();
-        // Columnar tables and compressed children refuse system columns.
-        let lacks_xmin = ["hides_xmin", "has_children", "has_other_storage"];
-        rule.has_xmin = rule.has_versions && !lacks_xmin.iter().any(|fact| column.is(fact));
+        rule.has_xmin = rule.has_versions && layout.shows_xmin();
         rule
     }
 

@@ -1,7 +1,9 @@
 //! Warns if a capture with `snapshot = "initial"` spreads its rows over several partitions without
-//! a key. A consumer could then read a snapshot row after a newer change of the same row.
+//! a key. A consumer could then read a snapshot row after a newer change of the same row. Also
+//! warns if it leaves out UPDATE, without which a snapshot can miss a row.
 
 use crate::config::{PartitionBy, RoutedPlan};
+use crate::ingest::postgres_cdc::snapshot::catalog::missed_moves;
 use crate::ops::finding::{Class, Finding};
 
 /// The offline check, which knows only the topics that the capture would create.
@@ -14,6 +16,19 @@ pub(super) fn created_topics(source: &RoutedPlan) -> Option<Finding> {
 pub(super) fn existing_topic(source: &RoutedPlan, topic: &str, partitions: u32) -> Option<Finding> {
     unordered(source, &format!("{topic} has"), partitions)
         .filter(|_| created_topics(source).is_none())
+}
+
+/// The offline check of `capture_operations`.
+pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
+    source.capture_options().filter(|options| options.has_initial_snapshot)?;
+    let finding = missed_moves(source.capture()?.operations, "a table")?;
+    Some(Finding {
+        class: Class::Warning,
+        subject: format!("sources.{}: {}", source.delivery.key, finding.code),
+        seen: finding.found,
+        expected: finding.wanted,
+        advice: finding.fix,
+    })
 }
 
 fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Finding> {

@@ -61,7 +61,7 @@ impl EntrySelection<'_> {
         upstream.to_string() == self.topic
     }
 
-    fn covers(&self, feed: &FeedState) -> bool {
+    pub(super) fn covers(&self, feed: &FeedState) -> bool {
         self.names(&feed.upstream)
             && self.partition.is_none_or(|partition| partition == feed.partition)
     }

@@ -9,6 +9,7 @@
 pub(crate) mod control;
 pub(crate) mod export;
 pub(crate) mod forget;
+mod forgotten;
 pub(crate) mod local_source;
 pub(crate) mod records;
 pub(crate) mod reset;

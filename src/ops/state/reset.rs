@@ -2,7 +2,7 @@
 //!
 //! Nothing is deleted. State files are renamed or rewritten, and records in etcd are copied to
 //! `state_dir` first. Each record is removed by one write, so repeating an interrupted command
-//! finishes the job.
+//! finishes the job. A little of each position stays behind; see [`forgotten`].
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use super::local_source::LocalSource;
 use super::records::{keep_copy, remember};
 use super::saved::SavedState;
 use super::shared_source::EtcdSource;
-use super::{SetAside, check_source, control, load, set_aside, store};
+use super::{SetAside, check_source, control, forgotten, load, set_aside, store};
 use crate::batch::Direction;
 use crate::config::Config;
 use crate::coordination::store::Write;
@@ -24,7 +24,7 @@ use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
 use crate::statefile::control::{ControlState, is_destination};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
-use crate::statefile::routed::OFFSETS_KIND;
+use crate::statefile::routed::{OFFSETS_KIND, RESET_KIND, RESET_SHARD};
 
 /// Which positions to forget.
 pub(crate) struct ResetRequest<'a> {
@@ -65,28 +65,45 @@ pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Com
     if let Some(selection) = args.selection {
         return reset_some(args, &plan, dir, &files, selection);
     }
-    let has_control = files.controlled().next().is_some();
-    if !files.is_empty() || has_control {
-        let mut lines: Vec<String> = files.iter().map(|file| file.file.clone()).collect();
-        let (source, count) = (&args.source, files.len());
+    let has_control = !files.control(&args.source).has_only_forgotten_positions();
+    let record = forgotten::record_file(&plan, &files, &args.source);
+    let mut obsolete = files.to_vec();
+    obsolete.retain(|file| record.is_none() || file.shard != RESET_SHARD);
+    if !obsolete.is_empty() || has_control {
+        let mut lines: Vec<String> = obsolete.iter().map(|file| file.file.clone()).collect();
+        let (source, count) = (&args.source, obsolete.len());
         lines.push(next_start(&plan, &files, source).to_owned());
         let question = format!("Forget the positions of {source:?}, {count} file(s)?");
         args.operator.confirm(&question, &lines)?;
     }
     end_import(args, &plan)?;
     written.map_or(Ok(()), |direction| store::set_direction(dir, &args.source, &direction))?;
-    control::remember(dir, &plan, &files, &args.source)?;
-    let moved = set_aside(&files).map_err(|(path, error)| {
+    record.map_or(Ok(()), |record| forgotten::write(dir, record))?;
+    let write_control = |state| write_control(args, &plan, dir, &files, state);
+    write_control(files.control(&args.source))?;
+    let moved = set_aside(&obsolete).map_err(|(path, error)| {
         let message = format!("setting {path} aside failed: {error}; nothing after it was touched");
         CommandError::Other(Exit::State, message)
     })?;
-    let kept = control::remembering(ControlState::default(), &plan, &files, &args.source);
-    control::write(dir, &files, &args.source, &kept)
-        .map_err(|message| CommandError::Other(Exit::State, message))?;
+    write_control(ControlState::default())?;
     if moved.is_empty() && !has_control {
         return Ok(ResetOutcome::NothingSaved);
     }
     Ok(ResetOutcome::Source { aside: moved, next_start: next_start(&plan, &files, &args.source) })
+}
+
+/// Writes `state` to the control file, with what a reset leaves there of the positions in `files`.
+fn write_control(
+    args: &ResetRequest<'_>,
+    plan: &Config,
+    dir: &Path,
+    files: &StateFiles,
+    state: ControlState,
+) -> Result<(), CommandError> {
+    let state = control::remembering(state, plan, files, &args.source);
+    let state = forgotten::with_positions(state, plan, files, &args.source, args.selection);
+    control::write(dir, files, &args.source, &state)
+        .map_err(|message| CommandError::Other(Exit::State, message))
 }
 
 /// Keeps the next start from taking the position in `import_state` for the one that is reset.
@@ -108,17 +125,17 @@ fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError
 fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
     let routed = plan.routed.iter().find(|it| *it.delivery.key == *source);
     // Without a position, only the configuration tells the kind.
-    let is_capture = routed.filter(|_| files.is_empty()).map(|it| it.capture().is_some());
+    let is_capture = routed.filter(|_| files.is_new(source)).map(|it| it.capture().is_some());
     let opaque = files.newest_opaque(source);
-    if opaque.iter().any(|(_, it)| it.checkpoint.kind != OFFSETS_KIND) || is_capture == Some(false)
-    {
+    let is_position = |kind: &str| ![OFFSETS_KIND, RESET_KIND].contains(&kind);
+    if opaque.iter().any(|(_, it)| is_position(&it.checkpoint.kind)) || is_capture == Some(false) {
         return "the next start begins as the first one did, so messages may be sent again; unread \
-            ones are skipped if initial_offset is \"latest\" or \"now\", and exclude_columns does \
-            not follow earlier renames";
+            ones are skipped if initial_offset is \"latest\" or \"now\", which records a gap";
     }
     if files.usable().any(|state| !state.captures.is_empty()) || is_capture == Some(true) {
         return "the next start begins where the replication slot was confirmed, or creates a new \
-            slot and begins there; earlier changes are not captured";
+            slot and begins there; earlier changes are not captured, and those after the saved \
+            position are recorded as a gap";
     }
     "the next start begins at initial_offset, or at the first message if from and to were swapped; \
      a destination that has messages already is handled by on_nonempty_destination"
@@ -143,10 +160,9 @@ fn reset_some<'a>(
     let question = format!("Forget the positions of {} of {:?}?", selection.text(), args.source);
     args.operator.confirm(&question, &lines)?;
     end_import(args, plan)?;
-    control::remember(dir, plan, files, &args.source)?;
+    write_control(args, plan, dir, files, files.control(&args.source))?;
     forget::write(dir, files, &rewrite.states).map_err(state_stop)?;
-    let kept = control::remembering(kept, plan, files, &args.source);
-    control::write(dir, files, &args.source, &kept).map_err(state_stop)?;
+    write_control(args, plan, dir, files, kept)?;
     Ok(ResetOutcome::Part { selection, removed: rewrite.removed })
 }
 
@@ -203,7 +219,8 @@ fn reset_shared<'a>(
     let aside = keep_copy(dir, &source, &units)?;
     end_import(args, plan)?;
     remember(plan, &mut source)?;
-    units.retain(|unit| !unit.topic.as_ref().is_some_and(is_destination));
+    let kept = forgotten::write_shared(plan, &mut source, None)?;
+    units.retain(|unit| !unit.topic.as_ref().is_some_and(is_destination) && !kept.contains(unit));
     delete(&mut source, units)?;
     Ok(ResetOutcome::Source { aside, next_start: next_start(plan, &files, &args.source) })
 }
@@ -235,6 +252,7 @@ fn reset_some_shared<'a>(
     let aside = keep_copy(&plan.daemon.state_dir, &source, &units)?;
     end_import(args, plan)?;
     remember(plan, &mut source)?;
+    forgotten::write_shared(plan, &mut source, Some(selection))?;
     delete(&mut source, units)?;
     aside.iter().for_each(|(_, to)| args.operator.inform(&format!("kept a copy in {to}")));
     Ok(ResetOutcome::Part { selection, removed: rewrite.removed })

@@ -243,6 +243,16 @@ impl MirrorCheckpoint {
         drop_single_message_repeats(&mut self.state_entry, end);
     }
 
+    /// Records the offsets between the position that a reset has forgotten and the start of the new
+    /// copy as a gap.
+    pub fn record_gap_of_reset(&mut self, ctx: &Ctx<'_>, forgotten_position: Option<u64>) {
+        let start = self.state_entry.position;
+        if let Some(first) = forgotten_position.filter(|first| *first < start) {
+            let gap = Gap { first, last: start - 1, found_at: ctx.now.wall.0 };
+            self.state_entry.record_gap(gap, start - first);
+        }
+    }
+
     /// Records the message before the start of the copy. It is not copied, but later polls compare
     /// with it to notice a replaced log.
     pub fn set_message_before_start(&mut self, before: Option<LastMessage>) {

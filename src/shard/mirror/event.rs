@@ -43,6 +43,8 @@ pub(crate) struct SavedStartOffset {
     /// start that was saved for `latest`.
     pub is_from_timestamp: bool,
     pub offset: u64,
+    /// The position in the same topic that a reset has forgotten. A start beyond it leaves a gap.
+    pub forgotten_position: Option<u64>,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.
     pub fixed_at_micros: u64,
 }

@@ -53,6 +53,8 @@ pub(super) struct CopyStart {
     pub offset: u64,
     /// The upstream message before that offset, if it could be read.
     pub message_before_start: Option<LastMessage>,
+    /// The position that a reset has forgotten.
+    pub forgotten_position: Option<u64>,
 }
 
 pub(super) enum StartOffsetSearchStep {
@@ -109,11 +111,7 @@ impl StartOffsetSearch {
         polled: &Polled,
     ) -> Flow<StartOffsetSearchStep> {
         if let Some(offset) = self.start_awaiting_prior_message {
-            history.fixed_start = None;
-            return Continue(StartOffsetSearchStep::Found(CopyStart {
-                offset,
-                message_before_start: message_before_start(polled, offset),
-            }));
+            return Continue(found_start(history, offset, message_before_start(polled, offset)));
         }
         if let Some((fixed, log_end)) = self.start_checked_for_purge {
             let offset = fixed_start_unless_purged(history, ctx, polled, fixed, log_end)?;
@@ -197,9 +195,20 @@ impl StartOffsetSearch {
             self.start_awaiting_prior_message = Some(offset);
             return StartOffsetSearchStep::Poll(PollFrom::Offset(offset - 1));
         }
-        history.fixed_start = None;
-        StartOffsetSearchStep::Found(CopyStart { offset, message_before_start: None })
+        found_start(history, offset, None)
     }
+}
+
+/// Ends the search, and with it the use of the start offset that the control thread saved.
+fn found_start(
+    history: &mut UpstreamHistory,
+    offset: u64,
+    message_before_start: Option<LastMessage>,
+) -> StartOffsetSearchStep {
+    let fixed = history.fixed_start.take();
+    let fixed = fixed.filter(|fixed| fixed.topic_created_at == history.topic_created_at());
+    let forgotten_position = fixed.and_then(|fixed| fixed.forgotten_position);
+    StartOffsetSearchStep::Found(CopyStart { offset, message_before_start, forgotten_position })
 }
 
 /// The message right before `start`, if it is undamaged and small enough to be read again at each

@@ -689,7 +689,7 @@ impl Resume {
         end: u64,
     ) -> Flow {
         let upstream = parts.upstream.history().topic_created_at();
-        let CopyStart { offset: start, message_before_start: anchor } = at;
+        let CopyStart { offset: start, message_before_start: anchor, forgotten_position } = at;
         parts.upstream.history_mut().forget_short_log();
         if parts.upstream.history_mut().new_copy_cause.take() == Some(NewCopyCause::Refill)
             && parts.checkpoint.state_entry().upstream_created_at == upstream
@@ -704,6 +704,7 @@ impl Resume {
         } else {
             parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             parts.checkpoint.set_message_before_start(anchor);
+            parts.checkpoint.record_gap_of_reset(ctx, forgotten_position);
         }
         self.finish(end)
     }

@@ -37,6 +37,7 @@ use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::source::{Source, SourceError, Stop};
 use crate::statefile::routed::{DeliveryState, RoutedState};
+use crate::status::outcomes::MessageOutcome;
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
 
@@ -61,6 +62,14 @@ pub(crate) struct RoutedFeedSpec {
     /// The highest generation number among the source's state files. New saves get higher numbers
     /// (I4).
     pub state_file_generation: u64,
+    pub reset_gap: Option<ResetGap>,
+}
+
+/// The data that a source has skipped by starting anew after a reset.
+pub(crate) struct ResetGap {
+    pub why: String,
+    /// It arises from this start, and not from an earlier one.
+    pub is_new: bool,
 }
 
 impl std::fmt::Debug for RoutedFeedSpec {
@@ -101,6 +110,8 @@ pub(crate) struct RoutedFeed {
     stage: RoutedStage,
     runner: SourceRunner,
     commit_policy: CommitPolicy,
+    /// Whether status counts a [`ResetGap`] beside the gaps of the source.
+    has_reset_gap: bool,
     /// The total of acked bytes when the last save began. The bytes acked since then would be sent
     /// again if the daemon were killed.
     acked_bytes_at_last_save: u64,
@@ -114,6 +125,7 @@ impl RoutedFeed {
             source,
             saved_delivery_state: saved,
             saved_exactly_once_offsets: offsets,
+            reset_gap,
             ..
         } = spec;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
@@ -122,8 +134,14 @@ impl RoutedFeed {
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
         let mut delivery = FeedDelivery::new(ctx, plan, dialer, saved);
         delivery.restore_exactly_once(ctx, offsets.as_ref());
+        if let Some(gap) = reset_gap.as_ref().filter(|gap| gap.is_new) {
+            let outcomes = &mut delivery.producer.outcomes;
+            outcomes.set_time(ctx.now.wall);
+            outcomes.record((MessageOutcome::Lost, "gap"), 1, || gap.why.clone());
+        }
         RoutedFeed {
             id,
+            has_reset_gap: reset_gap.is_some(),
             stage: RoutedStage::Backoff { until: ctx.now.mono },
             commit_policy: policy,
             acked_bytes_at_last_save: delivery.state.counters.bytes,
@@ -337,7 +355,10 @@ impl RoutedFeed {
             possible_repeats_reason: delivery.possible_repeats_note(now.mono),
             last_error,
         };
-        let status = source.status(now.mono);
+        let mut status = source.status(now.mono);
+        if self.has_reset_gap {
+            *status.gaps.get_or_insert(0) += 1;
+        }
         let condition = health.current_condition(&self.runner.condition, now);
         RoutedSnapshot {
             id: self.id,

@@ -170,6 +170,7 @@ impl Shard {
             source,
             saved_delivery_state: None,
             saved_exactly_once_offsets: None,
+            reset_gap: None,
             entries_of_earlier_configs: Vec::new(),
             state_file_generation: 0,
         };

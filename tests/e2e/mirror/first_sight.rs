@@ -190,6 +190,32 @@ fn a_reset_or_another_initial_offset_fixes_the_start_again() {
 }
 
 #[test]
+fn a_reset_that_skips_messages_records_them_as_a_gap() {
+    each(&["source", "partition"], |&how| {
+        let mut rig = Rig::new(&Pair::start(), 1);
+        rig.write(0, 0..20);
+        let daemon = rig.start();
+        assert_copied_from(&rig, &rig.topic, 0, (0, 0));
+        daemon.stop();
+        rig.write(0, 20..30);
+        let topic = rig.topic.to_string();
+        match how {
+            "source" => rig.state(&["reset"]),
+            _ => rig.state(&["reset", "--topic", &topic, "--partition", "0"]),
+        }
+        rig.set(|config| config.source("initial_offset", "latest"));
+        rig.set(|config| config.source("on_nonempty_destination", "append"));
+        let daemon = rig.start();
+        let has_gap = || daemon.feed(&rig.topic, 0).filter(|feed| feed["gaps"] == 1);
+        let gap = eventually(limit(), "a gap", has_gap)["recent_gaps"][0].clone();
+        assert_eq!((number(&gap["first"]), number(&gap["messages"])), (20, 10));
+        rig.write(0, 30..40);
+        assert_copied_from(&rig, &rig.topic, 0, (30, 20));
+        daemon.stop();
+    });
+}
+
+#[test]
 fn a_start_by_time_is_saved_and_survives_a_kill() {
     let mut rig = Rig::new(&Pair::start(), 2);
     rig.write_all(0..20);

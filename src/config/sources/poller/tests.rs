@@ -29,7 +29,7 @@ fn an_api_key_is_sent_in_its_encoded_form() {
         let keys =
             format!("kind = 'elasticsearch'\nurl = 'http://h'\nindex = 'i'\napi_key = '{key}'");
         let SourcePlan::Poller(plan) = parse(&keys).unwrap().source else { panic!("another kind") };
-        let login = plan.login.as_ref().unwrap();
+        let login = plan.login.as_ref().unwrap().read_header();
         assert_eq!((login.scheme, login.credentials.expose()), ("ApiKey", "aWQ6a2V5"));
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! `publication` is `None` for test_decoding, which sends every table with all its columns.
 
-use crate::config::{ColumnFilter, TableName};
+use crate::config::{ColumnFilter, Operations, TableName};
 use crate::ingest::postgres::finding;
-use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::setup::LOCK_TIMEOUT;
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
 use crate::pg_wire::oid;
@@ -55,6 +55,21 @@ pub(crate) struct KeyColumn {
     pub collation: Option<String>,
     /// The schema of the index's operator class, which also holds its operators.
     pub operator_schema: String,
+}
+
+/// The warning for a snapshot of `table` by a capture that leaves out UPDATE. The table is read in
+/// chunks, and only its UPDATE delivers a row that moves into a part that was already read.
+pub(crate) fn missed_moves(operations: Operations, table: &str) -> Option<Finding> {
+    let found = format!(
+        "capture_operations lacks UPDATE, so the snapshot of {table} misses a row whose key is \
+         changed meanwhile, or any updated row if the table has no key"
+    );
+    let fix = "if the application makes such updates, suspend them until the snapshot is done; or \
+               give the table a replica identity, and add UPDATE to capture_operations and to the \
+               publication";
+    let wanted = "a capture of UPDATE, or no such updates during a snapshot";
+    (!operations.update)
+        .then(|| Finding::new(Level::Warning, "snapshot_without_updates", found, wanted, fix))
 }
 
 /// Lists the tables whose changes the stream has.

@@ -49,6 +49,7 @@ use crate::ingest::postgres::envelope::DebeziumEventWriter;
 use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::relation::Domain;
+use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::{
     BatchId, Durable, Input, Polled, Source, SourceError, SourceStatus, Stop, Unsealed,
 };
@@ -209,6 +210,7 @@ impl PostgresCdc {
         let encoder = &self.capture_stream.encoder;
         let setup =
             setup.with_columns(encoder.column_rules.clone(), encoder.column_history_to_save());
+        let setup = setup.after_reset(self.capture_stream.saved_slot_state.forgotten_system_id());
         let setup =
             setup.with_imported_slot(self.capture_stream.saved_slot_state.is_from_iggy_connector);
         let setup =
@@ -247,6 +249,11 @@ impl PostgresCdc {
                 }
                 if let Some(debezium) = self.capture_stream.encoder.debezium_writer() {
                     setup.types().for_each(|(oid, name)| debezium.record_type_name(oid, name));
+                }
+                // The column history from before a reset has no meaning in another cluster.
+                let CaptureStream { saved_slot_state, encoder, .. } = &mut self.capture_stream;
+                if saved_slot_state.forgotten_system_id().is_some_and(|id| id != done.system_id) {
+                    encoder.use_column_rules(encoder.column_rules.clone(), Vec::new());
                 }
                 let from = *from;
                 self.domain_types = setup.domains();
@@ -636,6 +643,14 @@ impl Source for PostgresCdc {
             self.capture_stream.saved_slot_state.set_acked_position(end);
         }
         self.capture_stream.snapshots.queue.acked(below);
+    }
+
+    fn follow_reset(&mut self, position: &ForgottenPosition) {
+        let CaptureStream { saved_slot_state, encoder, .. } = &mut self.capture_stream;
+        if let ForgottenPosition::Slot { guarded, .. } = position {
+            encoder.use_column_rules(encoder.column_rules.clone(), guarded.clone());
+        }
+        saved_slot_state.forgotten_position = Some(position.clone());
     }
 
     fn checkpoint(&mut self) -> Checkpoint {

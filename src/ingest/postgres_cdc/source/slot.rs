@@ -20,6 +20,7 @@ use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::postgres_cdc::schemas::{SchemaRoster, SchemaSelection};
 use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
+use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -48,6 +49,8 @@ pub(super) struct SavedReplicationSlot {
     /// Whether the operator has accepted missing changes with `--accept-gap`. It applies to the
     /// first set-up only.
     accept_gap: bool,
+    /// The position that a reset has forgotten, until the first set-up has compared it.
+    pub forgotten_position: Option<ForgottenPosition>,
     /// Whether the replication slot was taken over from Iggy's connector. It must then exist even
     /// though there is no saved position.
     pub is_from_iggy_connector: bool,
@@ -94,6 +97,7 @@ impl SavedReplicationSlot {
             was_publication_empty: false,
             has_position,
             accept_gap,
+            forgotten_position: None,
             is_from_iggy_connector: false,
             is_failover_slot: false,
             group_lease_duration: None,
@@ -223,6 +227,7 @@ impl SavedReplicationSlot {
         if let Some(gap) = &done.gap {
             self.record_accepted_gap(cx, gap);
         }
+        self.record_gap_of_reset(cx, done);
         self.setup_wal_end = done.wal_end;
         self.has_renamed_schema = false;
         if done.slot_created || self.plan.tables.schemas().next().is_none() {
@@ -257,6 +262,42 @@ impl SavedReplicationSlot {
         self.accept_gap = false;
         self.awaited_standby = None;
         Ok(has_changed)
+    }
+
+    /// The cluster of the position that a reset has forgotten.
+    pub fn forgotten_system_id(&self) -> Option<u64> {
+        match self.forgotten_position {
+            Some(ForgottenPosition::Slot { system_id, .. }) => Some(system_id),
+            _ => None,
+        }
+    }
+
+    /// Records a gap after a reset, unless the replication slot still has every change since the
+    /// forgotten position. If that position is unknown, a slot that exists is taken to have them.
+    fn record_gap_of_reset(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) {
+        let start = done.start_at;
+        let (first, why) = match self.forgotten_position.take() {
+            Some(ForgottenPosition::Slot { system_id, end_lsn, .. }) => {
+                let why = if system_id != done.system_id {
+                    "the capture was reset and reads another cluster, as after pg_upgrade; any \
+                     changes before its slot was created there are missing"
+                } else if done.slot_created {
+                    "the capture was reset, and has created a new slot"
+                } else if start > Lsn(end_lsn) {
+                    "the capture was reset, and its slot was ahead of the saved position; these \
+                     changes are missing unless the saved state was an old copy"
+                } else {
+                    return;
+                };
+                (Lsn(end_lsn), why)
+            }
+            Some(_) if done.slot_created => {
+                (start, "the capture was reset at an unknown position, and has created a new slot")
+            }
+            _ => return,
+        };
+        let first = first.min(Lsn(start.0.saturating_sub(1)));
+        self.record_gap_and_count_loss(cx, first, start, why.to_owned());
     }
 
     /// Records a gap that the operator has accepted. A recreated publication is noticed twice,

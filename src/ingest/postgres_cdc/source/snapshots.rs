@@ -350,7 +350,10 @@ impl TableSnapshots {
         if self.reached < self.watermark || !query.is_up() || query.outstanding().is_some() {
             return Ok(());
         }
-        self.current = Some(entry.id);
+        if self.current.replace(entry.id) != Some(entry.id) {
+            let warning = catalog::missed_moves(self.plan.operations, &entry.table().to_string());
+            warning.into_iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
+        }
         self.session.dial(cx, &self.plan.postgres, false);
         if self.session.is_up() && self.session.outstanding().is_none() {
             let table = entry.table();

@@ -1,0 +1,92 @@
+//! What `tidegate state reset` leaves of the positions that it forgets, so that the next start can
+//! record what it skips as a gap.
+//!
+//! A routed source gets a [`ResetRecord`], and a mirror gets entries in its control file. Both are
+//! written before anything is removed, and have no effect while the positions still exist.
+
+use std::path::Path;
+
+use super::forget::EntrySelection;
+use super::shared_source::EtcdSource;
+use crate::config::Config;
+use crate::control::control_file;
+use crate::control::saved::routed_start;
+use crate::coordination::store::Write;
+use crate::coordination::{Key, Record, Unit, record};
+use crate::ingest::reset::ResetRecord;
+use crate::ops::exit::{CommandFailure, Exit};
+use crate::shard::driver::clock::wall;
+use crate::statefile::control::{ControlState, is_forgotten};
+use crate::statefile::inspect::{file_name, newest_feeds};
+use crate::statefile::routed::RESET_SHARD;
+use crate::statefile::{SourceState, StateFile, StateFiles};
+
+/// The state file with the record of a routed source, if it has any state and needs a record.
+/// `files` are those of `source`.
+pub(super) fn record_file(config: &Config, files: &StateFiles, source: &str) -> Option<StateFile> {
+    let plan = config.routed.iter().find(|plan| *plan.delivery.key == *source)?;
+    if files.is_empty() || !ResetRecord::is_kept_for(plan) {
+        return None;
+    }
+    let saved = routed_start(plan, &files.without_unusable()).ok();
+    let record = saved.and_then(|saved| match &saved.entry {
+        Some(entry) => Some(ResetRecord::of(plan, &entry.checkpoint)),
+        // The source has not started since an earlier reset.
+        None if files.is_new(source) => saved.carried.first().map(ResetRecord::decode),
+        None => None,
+    });
+    let mut record = record.unwrap_or_default();
+    record.gap = None;
+    let state = record::no_entries(&plan.delivery.key, wall().0);
+    Some(StateFile::new(state, [record.encode(0)]))
+}
+
+/// Writes `file` to the state directory.
+pub(super) fn write(dir: &Path, file: StateFile) -> Result<(), CommandFailure> {
+    let file = StateFile { state: SourceState { shard: RESET_SHARD, ..file.state }, ..file };
+    let path = dir.join(file_name(&file.state.source, RESET_SHARD));
+    control_file::replace_durably(&path, &file.encode()).map_err(|error| {
+        (Exit::State, format!("writing {path:?} failed: {error}; nothing was reset"))
+    })
+}
+
+/// `state` with the positions of a mirror that this reset or an earlier one forgets. `files` are
+/// those of `source`.
+pub(super) fn with_positions(
+    mut state: ControlState,
+    config: &Config,
+    files: &StateFiles,
+    source: &str,
+    selection: Option<EntrySelection<'_>>,
+) -> ControlState {
+    if config.mirrors.iter().any(|mirror| *mirror.key == *source) {
+        let earlier = files.control(source).starts.into_iter();
+        state.starts.extend(earlier.filter(|(topic, _)| is_forgotten(topic)));
+        let mut entries = newest_feeds(files.usable());
+        entries.retain(|entry| selection.is_none_or(|selection| selection.covers(entry)));
+        entries.iter().for_each(|entry| state.add_forgotten_position(entry));
+    }
+    state
+}
+
+/// Writes what a reset leaves of a shared source to etcd, and returns the units that hold it. The
+/// record of a routed source replaces its position.
+pub(super) fn write_shared(
+    config: &Config,
+    source: &mut EtcdSource<'_>,
+    selection: Option<EntrySelection<'_>>,
+) -> Result<Vec<Unit>, CommandFailure> {
+    let (key, files) = (source.key.clone(), source.files());
+    let state = with_positions(ControlState::default(), config, &files, &key, selection);
+    let starts =
+        state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let file = record_file(config, &files, &key).filter(|_| selection.is_none());
+    let routed =
+        file.map(|file| (Unit::of_source(&key), Record { file: Some(file), ..Record::default() }));
+    let records: Vec<(Unit, Record)> = starts.chain(routed).collect();
+    let put = |(unit, record): &(Unit, Record)| {
+        Write::Put(Key::State(unit.clone()), record.encode(), None)
+    };
+    source.write(records.iter().map(put).collect())?;
+    Ok(records.into_iter().map(|(unit, _)| unit).collect())
+}
