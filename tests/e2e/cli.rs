@@ -450,7 +450,8 @@ fn reset_of_a_partition_leaves_every_other_entry_as_it_was() {
     assert_eq!(removed[1]["upstream"]["topic"], "events");
     assert!(removed[1]["file"].as_str().unwrap().ends_with("orders.1.state"));
 
-    assert_eq!(place.names(), ["lock", "orders.0.state", "orders.1.state", "orders.2.state"]);
+    let names = ["lock", "orders.0.state", "orders.1.state", "orders.2.state", "orders.control"];
+    assert_eq!(place.names(), names);
     let read = |shard: u16| std::fs::read(place.state().join(file_name("orders", shard))).unwrap();
     let decoded = |shard| format::decode(&read(shard), "a file").unwrap();
     assert_eq!((decoded(0).generation, decoded(0).feeds), (8, vec![feed(0, 0, 5, 100)]));

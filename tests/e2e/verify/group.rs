@@ -173,7 +173,8 @@ fn an_unreadable_record_is_reset_or_rebuilt() {
 
     damage(2);
     rig.says(&with(&RESET, &["--yes"]), 0, &["mirror.0.state.aside-", "begins at initial_offset"]);
-    assert_eq!(etcd.ctl(&["get", "--prefix", "--keys-only", prefix]).trim(), "");
+    let left = etcd.ctl(&["get", "--prefix", "--keys-only", prefix]);
+    assert_eq!(left.trim(), format!("{prefix}//forgotten/{topic}"));
     assert_eq!(rig.json(&SHOW, 0)["sources"][0]["location"], "etcd");
 }
 
