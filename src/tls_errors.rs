@@ -88,8 +88,8 @@ pub(crate) fn describe(error: &Error, peer: TlsPeer) -> String {
     }
 }
 
-/// Describes why Tidegate cannot use its own certificate and private key.
-pub(crate) fn describe_identity(error: &Error) -> String {
+/// Describes why Tidegate cannot use its own certificate and private key towards `peer`.
+pub(crate) fn describe_identity(error: &Error, peer: TlsPeer) -> String {
     let problem = match error {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             "the key does not belong to the first certificate in the file".to_owned()
@@ -101,7 +101,7 @@ pub(crate) fn describe_identity(error: &Error) -> String {
                 .to_owned()
         }
     };
-    format!("{problem}; {}", make_certificate(None))
+    format!("{problem}; {}", make_own_certificate(peer))
 }
 
 fn describe_certificate(error: &CertificateError) -> String {
@@ -113,7 +113,13 @@ fn describe_certificate(error: &CertificateError) -> String {
         CertificateError::NotValidForNameContext { expected, .. } => Some(expected),
         _ => None,
     };
-    format!("the server's certificate {}; {}", defect(error), make_certificate(host))
+    let or_trust = match error {
+        CertificateError::UnknownIssuer => {
+            "add the certificate of its authority to the trusted ones, or "
+        }
+        _ => "",
+    };
+    format!("the server's certificate {}; {or_trust}{}", defect(error), make_certificate(host))
 }
 
 /// What is wrong with a certificate, as the rest of a sentence about it.
@@ -239,13 +245,21 @@ fn meaning(alert: AlertDescription) -> &'static str {
 fn remedy(alert: AlertDescription, peer: TlsPeer) -> String {
     // The codes 40 to 46 lie between `handshake_failure` and `certificate_unknown`.
     let is_about_certificate = matches!(u8::from(alert), 40..=46 | 48 | 51 | 116);
+    match is_about_certificate {
+        true => format!("; {}", make_own_certificate(peer)),
+        false => String::new(),
+    }
+}
+
+/// How to make the certificate that Tidegate shows to `peer`.
+fn make_own_certificate(peer: TlsPeer) -> String {
     match peer {
-        _ if !is_about_certificate => String::new(),
-        TlsPeer::Client => format!("; {}", make_certificate(None)),
+        TlsPeer::Client => make_certificate(None),
         TlsPeer::Server => format!(
-            "; to make a client certificate, run `{NEW_CERTIFICATE} -subj /CN=USER -addext \
-             extendedKeyUsage=clientAuth {SIGNED_BY}`, with the user's name for USER and the \
-             files of an authority that the server trusts"
+            "Tidegate sends a client certificate only to Postgres, MQTT brokers and etcd; to make \
+             one, run `{NEW_CERTIFICATE} -subj /CN=USER -addext extendedKeyUsage=clientAuth \
+             {SIGNED_BY}`, with the user's name for USER and the files of an authority that the \
+             server trusts"
         ),
     }
 }
@@ -278,7 +292,7 @@ mod tests {
         let camel_case = regex::Regex::new(r"\b[A-Z][a-z]+[A-Z]\w*|\w\(").unwrap();
         for error in &errors {
             let texts = [describe(error, TlsPeer::Server), describe(error, TlsPeer::Client)];
-            for text in texts.into_iter().chain([describe_identity(error)]) {
+            for text in texts.into_iter().chain([describe_identity(error, TlsPeer::Server)]) {
                 assert!(!camel_case.is_match(&text.replace("ChaCha20", "")), "{text}");
             }
         }

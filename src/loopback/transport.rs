@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection};
 
 use super::outbox::lock;
+use crate::tls_errors::{TlsPeer, describe_identity};
 
 /// Bytes of ciphertext in one read.
 const READ_BYTES: usize = 128 << 10;
@@ -47,7 +48,7 @@ pub(super) fn tls_config(chain: &str, key: &str) -> io::Result<Arc<ServerConfig>
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key));
     config.map(Arc::new).map_err(|error| {
-        invalid(format!("no usable pair: {}", crate::tls_errors::describe_identity(&error)))
+        invalid(format!("no usable pair: {}", describe_identity(&error, TlsPeer::Client)))
     })
 }
 

@@ -99,8 +99,10 @@ fn with_tls(endpoint: Endpoint, plan: &ClientTls) -> Result<Endpoint, String> {
         config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
     }
     endpoint.tls_config_with_verifier(config, verifier).map_err(|error| {
-        let why = tls_errors::find(&error)
-            .map_or_else(|| root_cause(&error), tls_errors::describe_identity);
+        let why = tls_errors::find(&error).map_or_else(
+            || root_cause(&error),
+            |cause| tls_errors::describe_identity(cause, TlsPeer::Server),
+        );
         format!("cert_file and key_file are not a certificate and its key: {why}")
     })
 }
@@ -121,7 +123,11 @@ pub(super) fn cause(error: &impl OperationError) -> String {
     }
     let said = match error.grpc_status() {
         Some(status) => status.source().map_or_else(|| status.message().to_owned(), root_cause),
-        None => error.to_string(),
+        None => {
+            // The client crate puts the name of a Rust variant in front, as in `Canceled: …`.
+            let text = error.to_string();
+            text.split_once(": ").map_or(text.as_str(), |(_, message)| message).to_owned()
+        }
     };
     // The HTTP/2 library keeps only the text of an error that follows the handshake.
     if let Some(alert) = tls_errors::alert_in_text(&said) {

@@ -30,7 +30,7 @@ pub(crate) fn load(files: &TlsFiles) -> Result<TlsAcceptor, String> {
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map_err(|error| {
-            let why = tls_errors::describe_identity(&error);
+            let why = tls_errors::describe_identity(&error, TlsPeer::Client);
             format!("{cert_file:?} and {key_file:?} are no usable pair: {why}")
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

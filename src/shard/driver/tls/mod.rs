@@ -121,7 +121,7 @@ impl Trust {
                     return Err(setup(format!("{}: {old}", certificate.display())));
                 }
                 builder.with_client_auth_cert(chain, key_der).map_err(|error| {
-                    let why = tls_errors::describe_identity(&error);
+                    let why = tls_errors::describe_identity(&error, TlsPeer::Server);
                     setup(format!("{}: {why}", certificate.display()))
                 })?
             }
