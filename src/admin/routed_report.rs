@@ -108,6 +108,8 @@ struct RoutingReport {
     rejected: BTreeMap<&'static str, u64>,
     unmatched: BTreeMap<&'static str, u64>,
     lost_tails: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    not_durable: Vec<TopicNameReport>,
 }
 
 /// The messages with one outcome and one reason, since the start.
@@ -237,6 +239,7 @@ fn routing_report(shown: &RoutedSnapshot) -> RoutingReport {
         rejected: rejected.map(|(reason, count)| (reason.as_str(), count)).collect(),
         unmatched: unmatched(shown).into(),
         lost_tails: outlet.lost_tails,
+        not_durable: shown.topics_acking_from_memory.iter().map(TopicNameReport::from).collect(),
     }
 }
 

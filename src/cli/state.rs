@@ -27,7 +27,7 @@ use crate::statefile::control::{ControlState, TopicPair, is_forgotten};
 use crate::statefile::inspect::{
     CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge,
 };
-use crate::statefile::routed::{Checkpoint, DeliveryCounters};
+use crate::statefile::routed::{Checkpoint, DeliveryCounters, TAILS_KIND};
 use crate::statefile::{OpaqueState, SourceState, StateFiles};
 
 #[doc(hidden, no_inline)]
@@ -197,7 +197,10 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
                 file.file,
                 generation.unwrap_or_default(),
                 utc(saved_at.unwrap_or_default()),
-                content(file, files.opaque(&source.source, file.shard).len()),
+                content(file, {
+                    let entries = files.opaque(&source.source, file.shard).iter();
+                    entries.filter(|entry| entry.checkpoint.kind != TAILS_KIND).count()
+                }),
             ),
         };
         text.push_str(&line);
@@ -478,7 +481,8 @@ fn checkpoints(files: &StateFiles, source: &str) -> Vec<CheckpointReport> {
         clean_stop: entry.delivery.clean_stop,
         counters: entry.delivery.counters,
     };
-    files.newest_opaque(source).into_iter().map(report).collect()
+    let entries = files.newest_opaque(source).into_iter();
+    entries.filter(|(_, entry)| entry.checkpoint.kind != TAILS_KIND).map(report).collect()
 }
 
 fn checkpoints_text(checkpoints: &[CheckpointReport]) -> String {

@@ -117,6 +117,7 @@ impl DeliveryPlan {
             key: capture.key.clone(),
             to: capture.to.clone(),
             routing: capture.routing.clone(),
+            dead_letters_unmatched: false,
             segment_size: None,
             on_row_moved: OnRowMoved::UpdateOnly,
             columns: Arc::default(),

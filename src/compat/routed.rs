@@ -67,6 +67,7 @@ impl From<CaptureSpec> for RoutedFeedSpec {
         RoutedFeedSpec {
             saved_exactly_once_offsets: None,
             reset_gap: None,
+            saved_tails: None,
             id,
             plan: DeliveryPlan::of(&plan),
             saved_delivery_state: saved.clone().map(|saved| RoutedState::from(saved).delivery),
@@ -120,8 +121,10 @@ macro_rules! convert_snapshots {
                     }),
                 };
                 let counters = DeliveryCounters { messages, bytes, errors, resets };
-                let outcomes = Default::default();
-                RoutedSnapshot { status, counters, outcomes, $($feed: old.$feed,)* }
+                let (outcomes, topics_acking_from_memory) = Default::default();
+                RoutedSnapshot {
+                    status, counters, outcomes, topics_acking_from_memory, $($feed: old.$feed,)*
+                }
             }
         }
     };

@@ -41,6 +41,10 @@ fn released(files: StateFiles) -> Vec<FoundFile> {
         let (source, shard) = (&file.source, file.shard);
         let seen = match (files.opaque(source, shard), files.snapshots(source, shard)) {
             ([], []) => continue,
+            // The last acks are no position, so a program misses nothing without them.
+            ([only], []) if only.checkpoint.kind == crate::statefile::routed::TAILS_KIND => {
+                continue;
+            }
             (_, []) => OPAQUE_CHECKPOINT_VERSION,
             _ => LATEST_VERSION,
         };

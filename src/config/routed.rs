@@ -128,6 +128,9 @@ pub(crate) struct DeliveryPlan {
     /// The destination cluster.
     pub to: Arc<ClusterPlan>,
     pub routing: RoutingPlan,
+    /// `on_missing_destination = "dead_letter"`, which the released type in `routing` cannot say.
+    /// That has `Error` then, so that a program that sees only it loses no message.
+    pub dead_letters_unmatched: bool,
     /// `topic_defaults.segment_size`, in bytes. `None`: the server's default.
     pub segment_size: Option<u64>,
     pub on_row_moved: OnRowMoved,
@@ -194,6 +197,12 @@ impl DeliveryPlan {
     /// The headers that the transforms read.
     pub fn routing_headers(&self) -> impl Iterator<Item = &str> {
         self.transforms.iter().flat_map(Transform::selectors).flatten().filter_map(Selector::header)
+    }
+
+    /// Whether a transform keeps values from Iggy. A payload that has not passed the transforms may
+    /// then not be stored, not even as a dead letter.
+    pub fn hides_fields(&self) -> bool {
+        self.transforms.iter().any(Transform::hides_fields)
     }
 
     /// Whether one message of the source can become several.

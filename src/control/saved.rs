@@ -227,6 +227,7 @@ impl SavedRouted {
         let mut reset = reset.as_ref().map(ResetRecord::decode);
         let offsets =
             carried.iter().position(RoutedState::has_offsets).map(|at| carried.remove(at));
+        let tails = carried.iter().position(RoutedState::has_tails).map(|at| carried.remove(at));
         let (mut saved, checkpoint) = entry.map(|it| (it.delivery, it.checkpoint)).unzip();
         let open = |checkpoint| {
             ingest::open(id, plan, checkpoint, accept_gap).map_err(|it| it.to_string())
@@ -268,6 +269,7 @@ impl SavedRouted {
                 source,
                 saved_delivery_state: saved,
                 saved_exactly_once_offsets: offsets,
+                saved_tails: tails,
                 entries_of_earlier_configs: carried,
                 state_file_generation: generation,
                 reset_gap,

@@ -3,16 +3,18 @@
 //! A dead letter holds its payload as it was after the transforms, which may have removed the
 //! values that routed it. Its headers therefore keep those values, and name the settings that read
 //! them. A replay uses the saved values if those settings are unchanged, and otherwise reads the
-//! payload. It does not apply the field transforms again, and it encodes a payload only if `encode`
-//! refused it the first time.
+//! payload. Only a letter that a transform refused is transformed again ([`restore`]).
 
+mod restore;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 use serde_json::Value;
+use twox_hash::XxHash3_64;
 
+pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
 use super::admission::{Reason, judge};
 use super::partition::{self, PartitionRequest};
 use super::route::{BoundRoute, Columns};
@@ -29,13 +31,68 @@ const REASON: &str = "tidegate_reason";
 const SOURCE: &str = "tidegate_source";
 const TABLE: &str = "tidegate_table";
 const MATCH: &str = "tidegate_match";
+const MATCH_HASH: &str = "tidegate_match_hash";
 const PARTITION: &str = "tidegate_partition";
 const ROUTED_BY: &str = "tidegate_routed_by";
 const KEYED_BY: &str = "tidegate_keyed_by";
 const CAP: &str = "tidegate_max_destinations";
 const UNENCODED: &str = "tidegate_unencoded";
-/// Why a letter stays, apart from a [`Reason`].
-const NO_DESTINATION: &str = "no_destination";
+const UNTRANSFORMED: &str = "tidegate_untransformed";
+/// The reason for a message that no rule gives a destination.
+pub(super) const NO_DESTINATION: &str = "no_destination";
+/// The bytes of an unmapped value that a dead letter can record. One more than a header holds, so
+/// that a longer value is recorded as a hash, and is never taken for its beginning.
+pub(super) const MAX_MATCH_BYTES: usize = 256;
+
+/// Why routing makes a dead letter of a message.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LetterReason {
+    Refused(Reason),
+    NoDestination,
+}
+
+impl LetterReason {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LetterReason::Refused(reason) => reason.as_str(),
+            LetterReason::NoDestination => NO_DESTINATION,
+        }
+    }
+}
+
+/// What a dead letter holds if `split` or a field transform has refused its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UntransformedPart {
+    /// The payload before all transforms.
+    Message,
+    /// One element of an array, as `split` gave it.
+    Element,
+}
+
+impl UntransformedPart {
+    fn as_str(self) -> &'static str {
+        match self {
+            UntransformedPart::Message => "message",
+            UntransformedPart::Element => "element",
+        }
+    }
+}
+
+/// What the `route` transform has read when a replay transformed a letter again.
+#[derive(Default)]
+struct RereadValues {
+    topic_value: Option<String>,
+    key_hash: Option<u32>,
+}
+
+/// The partition in the dead-letter topic for a message that has asked for this one. That topic
+/// need not have the partition that an id names, so all such letters share one.
+pub(super) fn partition_of_letter(request: PartitionRequest) -> PartitionRequest {
+    match request {
+        PartitionRequest::Id(_) => PartitionRequest::Hash(0),
+        other => other,
+    }
+}
 
 /// Appends the headers that are the same for all letters of a source with this reason.
 pub(super) fn write_source(out: &mut Vec<u8>, plan: &DeliveryPlan, reason: &str) {
@@ -67,21 +124,36 @@ pub(super) fn write_unencoded(out: &mut Vec<u8>) {
     encode_header(out, UNENCODED, "true");
 }
 
-/// Appends the value of a request's `topic_header` that the mapping lacks. The letter has no other
-/// copy of it.
+/// Says that the payload has yet to pass the transforms.
+pub(super) fn write_untransformed(out: &mut Vec<u8>, part: UntransformedPart) {
+    encode_header(out, UNTRANSFORMED, part.as_str());
+}
+
+/// Appends the value that the mapping of the `route` transform lacks, because the letter may have
+/// no other copy of it. `unmapped` is that value, if the transform has read one. A field that the
+/// source may hide is recorded as a hash.
 pub(super) fn write_unmapped(
     out: &mut Vec<u8>,
     plan: &DeliveryPlan,
     route: &BoundRoute,
     request_headers: &[u8],
+    unmapped: Option<&[u8]>,
 ) {
-    if let Some(selector) = plan.route().and_then(|it| it.topic.as_ref())
-        && selector.header().is_some()
-        && route.dead_letter_origin.is_none()
-        && let Some(value) = routing_value_text(plan, selector, &[], request_headers)
-    {
-        encode_header(out, MATCH, &String::from_utf8_lossy(&value));
+    let Some(selector) = plan.route().and_then(|route| route.topic.as_ref()) else { return };
+    let is_header = selector.header().is_some();
+    // A message that an earlier transform refused has not reached the `route` transform.
+    let of_request = (is_header && route.dead_letter_origin.is_none())
+        .then(|| routing_value_text(plan, selector, &[], request_headers))
+        .flatten();
+    let Some(value) = unmapped.or(of_request.as_deref()) else { return };
+    let may_show = is_header || !plan.hides_fields();
+    if !(may_show && encode_header(out, MATCH, &String::from_utf8_lossy(value))) {
+        encode_header(out, MATCH_HASH, &match_hash(value));
     }
+}
+
+fn match_hash(value: &[u8]) -> String {
+    format!("{:016x}", XxHash3_64::oneshot(&value[..value.len().min(MAX_MATCH_BYTES)]))
 }
 
 /// What a route was bound for.
@@ -159,12 +231,18 @@ impl<'a> DeadLetterMessage<'a> {
     }
 
     /// Whether `encode` has refused the payload.
-    pub fn is_unencoded(&self) -> bool {
+    fn is_unencoded(&self) -> bool {
         self.header(UNENCODED).is_some()
     }
 
+    fn untransformed_part(&self) -> Option<UntransformedPart> {
+        let text = self.header(UNTRANSFORMED)?;
+        let parts = [UntransformedPart::Message, UntransformedPart::Element];
+        parts.into_iter().find(|part| part.as_str() == text)
+    }
+
     /// The payload as `plan` encodes it. `None` if it still does not fit.
-    pub fn encoded(&self, plan: &DeliveryPlan, origin_us: u64) -> Option<Vec<u8>> {
+    fn encoded(&self, plan: &DeliveryPlan, origin_us: u64) -> Option<Vec<u8>> {
         let Some(Transform::Encode(encoding)) = plan.transforms.last() else {
             return Some(self.payload.to_vec());
         };
@@ -186,15 +264,27 @@ impl<'a> DeadLetterMessage<'a> {
 
     /// Its destination and partition under `plan`, or the reason why it has none.
     pub fn route(&self, plan: &DeliveryPlan) -> Result<(TopicName, PartitionRequest), &'a str> {
+        self.route_by(plan, &RereadValues::default())
+    }
+
+    /// Like [`DeadLetterMessage::route`], but `reread` takes precedence over the letter's headers.
+    fn route_by(
+        &self,
+        plan: &DeliveryPlan,
+        reread: &RereadValues,
+    ) -> Result<(TopicName, PartitionRequest), &'a str> {
         let reason = self.reason().ok_or("not_a_dead_letter")?;
         // A letter with any other reason may lack its payload, or a transform.
         let is_whole =
             Reason::ALL.iter().any(|it| *it != Reason::TooLarge && it.as_str() == reason);
-        if !is_whole && !self.is_unencoded() {
+        if !is_whole && !self.lacks_destination() {
             return Err(reason);
         }
         let to = match plan.route() {
-            Some(route) => self.by_transform(plan, route),
+            Some(route) => match &reread.topic_value {
+                Some(value) => route.mapping.get(value).or(route.default.as_ref()).cloned(),
+                None => self.by_transform(plan, route),
+            },
             None => self.by_subscription(plan).or_else(|| self.by_table(plan)),
         };
         let to = to.ok_or(NO_DESTINATION)?;
@@ -207,17 +297,34 @@ impl<'a> DeadLetterMessage<'a> {
             return Err(reason);
         }
         let is_outside = reason == Reason::PartitionIdOutOfRange.as_str();
-        match self.partition(plan) {
+        match reread.key_hash.map(PartitionRequest::Hash).or_else(|| self.partition(plan)) {
             Some(request) => Ok((to, request)),
             None if is_outside => Err(reason),
             None => Ok((to, PartitionRequest::Balanced)),
         }
     }
 
+    /// Whether the letter has its payload, and either had no destination or was refused by a
+    /// transform before `on_missing_destination` could apply to it.
+    fn lacks_destination(&self) -> bool {
+        self.reason() == Some(NO_DESTINATION)
+            || self.is_unencoded()
+            || self.untransformed_part().is_some()
+    }
+
     fn by_transform(&self, plan: &DeliveryPlan, route: &RouteTransform) -> Option<TopicName> {
         let Some(selector) = &route.topic else { return route.default.clone() };
         let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
         let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
+        if let Some(hash) = self.header(MATCH_HASH).filter(|_| is_same) {
+            let mut entries = route.mapping.iter();
+            let entry = entries.find(|(value, _)| match_hash(value.as_bytes()) == hash);
+            return entry.map(|(_, to)| to).or(route.default.as_ref()).cloned();
+        }
+        if recorded.is_none() && self.untransformed_part().is_some() {
+            // The transforms have run again, and have found no value.
+            return default(&plan.routing);
+        }
         // A letter may lack a request's header, or a field that a later transform has changed.
         let later = || plan.transforms.iter().rev().take_while(|it| it.name() != "route");
         let is_header = selector.header().is_some();
@@ -225,8 +332,7 @@ impl<'a> DeadLetterMessage<'a> {
         let read = routing_value_text(plan, selector, self.payload, self.own_headers);
         let is_intact = read.is_some() && (is_header || later().all(Transform::is_removal));
         if recorded.is_none() && is_same && may_lack && !is_intact {
-            // `on_missing_destination` has not seen a message that `encode` refused.
-            return if self.is_unencoded() { default(&plan.routing) } else { self.meant() };
+            return if self.lacks_destination() { default(&plan.routing) } else { self.meant() };
         }
         match recorded.or_else(|| String::from_utf8(read?).ok()) {
             Some(value) => route.mapping.get(&value).or(route.default.as_ref()).cloned(),
@@ -255,7 +361,7 @@ impl<'a> DeadLetterMessage<'a> {
             return Some(to.clone());
         }
         if table.is_none() {
-            return self.meant();
+            return self.meant().or_else(|| default(routing).filter(|_| self.lacks_destination()));
         }
         if routing.topic_column.is_none() && routing.stream_column.is_none() {
             return default(routing);

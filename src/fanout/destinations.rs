@@ -134,6 +134,11 @@ impl Destination {
         self.partitions().filter(|_| self.is_live())
     }
 
+    /// Whether the topic is known to ack messages before they are on disk.
+    pub(crate) fn acks_from_memory(&self) -> bool {
+        self.facts.as_ref().is_some_and(|facts| facts.not_durable.is_some())
+    }
+
     /// Whether the destination is admitted.
     pub fn is_live(&self) -> bool {
         self.standing == Standing::Live

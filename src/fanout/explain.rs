@@ -81,7 +81,7 @@ pub(crate) fn explain_sample(
     let partitions = routing.topic_defaults.partitions_count;
     let is_outside = bound.wish(&values).resolve_partition(partitions, 0) >= partitions;
     // A source that strips columns has no route transform, so the payload has no say in this.
-    let fate = verdict(routing, router.route(&mut known, &bound, &values), is_outside).0;
+    let fate = verdict(plan, router.route(&mut known, &bound, &values), is_outside).0;
     let stripped = Some(bound.stripped_columns_of_row(&values)).filter(|_| fate != "dead_letter");
     let stripped: Vec<String> =
         stripped.unwrap_or_default().as_slice().iter().map(|at| names[*at].clone()).collect();
@@ -142,7 +142,7 @@ impl Trial<'_> {
             let routed = self.router.route(&mut self.known, route, &message);
             let table = self.sample.table.as_ref();
             to = match (plan.route(), routed) {
-                (None, _) => destination(routing, table, names_of(self.bound, row), &mut why),
+                (None, _) => destination(plan, table, names_of(self.bound, row), &mut why),
                 (Some(_), Routed::Unmatched(_) | Routed::Dropped(None)) => None,
                 (Some(_), _) => Some(lossy(self.router.meant(route, &message))),
             };
@@ -156,7 +156,7 @@ impl Trial<'_> {
             why.extend(move_words(plan, self.bound));
             why.extend(mirror_words(plan));
             payload = message.payload().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-            verdict(routing, routed, request.resolve_partition(partitions, 0) >= partitions)
+            verdict(plan, routed, request.resolve_partition(partitions, 0) >= partitions)
         };
         let (verdict, reason) =
             if self.is_captured { (verdict, reason) } else { ("drop", Some("not_captured")) };
@@ -276,11 +276,12 @@ fn text_of(row: &str, name: &String, value: &Value) -> Option<String> {
 }
 
 fn destination(
-    routing: &RoutingPlan,
+    plan: &DeliveryPlan,
     table: Option<&TableName>,
     [stream, topic]: [Option<String>; 2],
     why: &mut Vec<String>,
 ) -> Option<TopicName> {
+    let routing = &plan.routing;
     if let Some((table, to)) = routing.by_table.iter().find(|(other, _)| Some(other) == table) {
         why.push(format!("by_table sends {table} to {to}"));
         return Some(to.clone());
@@ -291,7 +292,7 @@ fn destination(
     }
     let default = routing.default.as_ref();
     if routing.topic_column.is_none() && routing.stream_column.is_none() {
-        let words = missing_words(routing.on_missing_destination);
+        let words = missing_words(plan);
         why.push(format!("by_table does not name {}: {words}", table?));
         let is_default = routing.on_missing_destination == OnMissingDestination::Default;
         return default.filter(|_| is_default).cloned();
@@ -312,8 +313,9 @@ fn destination(
     Some(TopicName::new(&stream, &topic))
 }
 
-fn missing_words(policy: OnMissingDestination) -> String {
-    let words = match policy {
+fn missing_words(plan: &DeliveryPlan) -> String {
+    let words = match plan.routing.on_missing_destination {
+        _ if plan.dead_letters_unmatched => "becomes a dead letter",
         OnMissingDestination::Default => "goes to the default",
         OnMissingDestination::Drop => "is dropped",
         OnMissingDestination::Error => "waits",
@@ -354,17 +356,20 @@ fn partition(
 }
 
 fn verdict(
-    routing: &RoutingPlan,
+    plan: &DeliveryPlan,
     routed: Routed,
     outside: bool,
 ) -> (&'static str, Option<&'static str>) {
     match routed {
         Routed::Destination(..) if outside => {
             let reason = Reason::PartitionIdOutOfRange;
-            (refusal(routing, reason), Some(reason.as_str()))
+            (refusal(&plan.routing, reason), Some(reason.as_str()))
         }
         Routed::Destination(..) => ("send", None),
         Routed::Held(_, _, reason) => ("hold", Some(reason.as_str())),
+        Routed::Unmatched(_) if plan.dead_letters_unmatched => {
+            ("dead_letter", Some("no_destination"))
+        }
         Routed::Unmatched(_) => ("hold", Some("no_destination")),
         Routed::DeadLetter(_, reason) => ("dead_letter", Some(reason.as_str())),
         Routed::Dropped(reason) => ("drop", Some(reason.map_or("no_destination", Reason::as_str))),

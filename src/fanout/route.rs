@@ -95,6 +95,11 @@ impl BoundRoute {
         Some((untransformed, transforms))
     }
 
+    /// Whether admission drops or dead-letters every message of this route.
+    pub(super) fn is_always_refused(&self) -> bool {
+        matches!(self.destination_rule, DestinationRule::Fixed(AdmissionVerdict::Refused(..)))
+    }
+
     /// A route with a fixed destination, no partition key and no stripped columns.
     fn to_fixed_destination(
         verdict: AdmissionVerdict,
@@ -187,7 +192,8 @@ pub enum Routed {
     /// Admission refuses the row for this reason. It is written for its destination anyway, and
     /// waits in the queue.
     Held(DestId, KeyChoice, Reason),
-    /// The row has no destination, and waits under this placeholder entry.
+    /// The row has no destination, and waits under this placeholder entry. With
+    /// `on_missing_destination = "dead_letter"`, the entry is that of the dead-letter topic.
     Unmatched(DestId),
     /// The row goes to the dead-letter topic, with the headers of
     /// [`super::admission::dead_letter_headers`].
@@ -518,6 +524,9 @@ impl Router {
             }
             AdmissionVerdict::Refused(reason, policy) => self.drop_or_dead_letter(reason, policy),
             AdmissionVerdict::Missing(OnMissingDestination::Error) => {
+                if let Some(dest) = self.dead_letter.filter(|_| self.plan.dead_letters_unmatched) {
+                    return Routed::Unmatched(dest);
+                }
                 self.counters.unmatched_error += 1;
                 Routed::Unmatched(destinations.nowhere())
             }

@@ -10,7 +10,10 @@ use std::convert::Infallible;
 
 pub(crate) use self::list::{AdmittedMessageList, MessageListRefusal};
 use super::admission::{Disposition, Reason, disposition, write_reason_headers};
-use super::dead_letter::{write_origin, write_source, write_unencoded, write_unmapped};
+use super::dead_letter::{
+    self, LetterReason, NO_DESTINATION, write_origin, write_source, write_unencoded,
+    write_unmapped, write_untransformed,
+};
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
@@ -19,7 +22,7 @@ use super::producer::refused::{
     RowDescriptionText, UnverifiedPartitionRow, first_refusal_log_line,
 };
 use super::producer::{Producer, Written};
-use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router};
+use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use super::stamp::{MessagePosition, MessageStamp};
 use super::transform::{TransformedMessage, UNREADABLE_PAYLOAD_REASON};
 use crate::batch::TopicName;
@@ -76,7 +79,7 @@ pub(crate) trait SourceMessage: Columns {
     }
 
     /// The message's key as JSON. It becomes the payload of the dead letter if the message is too
-    /// large or a transform cannot read it.
+    /// large, or if a transform cannot read it and the source hides fields.
     fn key(&self) -> Vec<u8> {
         b"null".to_vec()
     }
@@ -95,6 +98,11 @@ pub(crate) trait SourceMessage: Columns {
         None
     }
 
+    /// Whether the `route` transform has read a value in this message that its mapping lacks.
+    fn has_unmapped_value(&self) -> bool {
+        false
+    }
+
     /// Called when the message cannot be delivered and is held until an operator acts.
     fn mark_held(&mut self) {}
 }
@@ -105,7 +113,7 @@ struct MessagePlacement {
     dest: DestId,
     partition_choice: KeyChoice,
     /// Why the message is a dead letter, if it is one.
-    dead_letter_reason: Option<Reason>,
+    dead_letter_reason: Option<LetterReason>,
 }
 
 impl MessagePlacement {
@@ -333,17 +341,22 @@ impl<'a> BatchWriter<'a> {
         let (dest, headers) = match self.unreadable_policy_and_dest() {
             (Disposition::Keep, Some(dest)) => {
                 self.hold_for_operator(route, dest, &mut message);
-                (dest, Vec::new())
+                return self.write_to_record(
+                    route,
+                    message,
+                    dest,
+                    self.producer.any_partition(dest),
+                    &[],
+                );
             }
             (_, Some(dest)) => {
                 let mut headers =
                     self.count_and_label_dead_letter(route, &message, UNREADABLE_PAYLOAD_REASON);
-                if message
-                    .decisions
-                    .unreadable_and_refused
-                    .is_some_and(|refusal| refusal.is_from_encode_transform)
-                {
+                let refusal = message.decisions.unreadable_and_refused;
+                if refusal.is_some_and(|refusal| refusal.is_from_encode_transform) {
                     write_unencoded(&mut headers);
+                } else if let Some(part) = message.untransformed_part() {
+                    write_untransformed(&mut headers, part);
                 }
                 (dest, headers)
             }
@@ -357,7 +370,34 @@ impl<'a> BatchWriter<'a> {
                 return Ok(());
             }
         };
-        self.write_to_record(route, message, dest, self.producer.any_partition(dest), &headers)
+        let choice = self.dead_letter_partition(route, &message, dest);
+        self.write_to_record(route, message, dest, choice, &headers)
+    }
+
+    /// The partition of the dead-letter topic `dest` for this message. The letters of one key share
+    /// a partition, so that they keep their order.
+    fn dead_letter_partition(
+        &self,
+        route: &BoundRoute,
+        message: &impl SourceMessage,
+        dest: DestId,
+    ) -> KeyChoice {
+        let entry = self.producer.destinations.at(dest);
+        let request = dead_letter::partition_of_letter(route.wish(message));
+        choose(request, entry.partitions(), entry.turn)
+    }
+
+    /// The placement of a message that goes to the dead-letter topic `dest`.
+    #[cold]
+    fn place_dead_letter(
+        &self,
+        route: &BoundRoute,
+        message: &impl SourceMessage,
+        dest: DestId,
+        reason: LetterReason,
+    ) -> MessagePlacement {
+        let partition_choice = self.dead_letter_partition(route, message, dest);
+        MessagePlacement { dest, partition_choice, dead_letter_reason: Some(reason) }
     }
 
     /// Applies the admission policy to a message of `size` bytes that was too large for the source
@@ -518,9 +558,11 @@ impl<'a> BatchWriter<'a> {
         let Producer { router, outcomes, .. } = &mut *self.producer;
         let what = match routed {
             Routed::Dropped(why) => {
-                (MessageOutcome::Dropped, why.map_or("no_destination", Reason::as_str))
+                (MessageOutcome::Dropped, why.map_or(NO_DESTINATION, Reason::as_str))
             }
-            Routed::Unmatched(_) => (MessageOutcome::Unmatched, "no_destination"),
+            Routed::Unmatched(dest) if router.dead_letter() != Some(dest) => {
+                (MessageOutcome::Unmatched, NO_DESTINATION)
+            }
             Routed::Destination(..) if router.counters.unmatched_default != defaults => {
                 (MessageOutcome::Unmatched, "default_destination")
             }
@@ -549,20 +591,21 @@ impl<'a> BatchWriter<'a> {
                 self.hold_for_operator(route, dest, message);
                 MessagePlacement::without_dead_letter(dest, choice)
             }
+            Routed::Unmatched(dest) if self.producer.router.dead_letter() == Some(dest) => {
+                self.place_dead_letter(route, &*message, dest, LetterReason::NoDestination)
+            }
             Routed::Unmatched(dest) => {
                 self.hold_for_operator(route, dest, message);
                 MessagePlacement::without_dead_letter(dest, self.producer.any_partition(dest))
             }
-            Routed::DeadLetter(dest, why) => MessagePlacement {
-                dest,
-                partition_choice: self.producer.any_partition(dest),
-                dead_letter_reason: Some(why),
-            },
+            Routed::DeadLetter(dest, why) => {
+                self.place_dead_letter(route, &*message, dest, LetterReason::Refused(why))
+            }
             Routed::Dropped(why) => {
                 self.log_first_refusal(
                     route,
                     message,
-                    why.map_or("no_destination", Reason::as_str),
+                    why.map_or(NO_DESTINATION, Reason::as_str),
                     true,
                 );
                 return None;
@@ -646,13 +689,18 @@ impl<'a> BatchWriter<'a> {
     ) -> Vec<u8> {
         self.log_first_refusal(route, message, reason, false);
         self.record_outcome((MessageOutcome::DeadLettered, reason), route, message);
-        let (stream, topic) = self.producer.router.meant(route, message);
+        let (stream, topic) = match reason {
+            NO_DESTINATION => (&[][..], &[][..]),
+            _ => self.producer.router.meant(route, message),
+        };
         let mut headers = Vec::new();
         write_reason_headers(&mut headers, reason, stream, topic);
         describe_row(route, message).write_dead_letter_headers(&mut headers);
         write_source(&mut headers, &self.producer.plan, reason);
         write_origin(&mut headers, route, message);
-        write_unmapped(&mut headers, &self.producer.plan, route, message.request_headers());
+        let Producer { plan, transform_buffers, .. } = &*self.producer;
+        let unmapped = message.has_unmapped_value().then_some(&*transform_buffers.unmapped_value);
+        write_unmapped(&mut headers, plan, route, message.request_headers(), unmapped);
         headers
     }
 
@@ -719,7 +767,8 @@ impl<'a> BatchWriter<'a> {
         }
         if let Written::DeadLetter(dest, size) = how {
             let (id, origin_us) = message.identity();
-            let label = Label { dest, choice: self.producer.any_partition(dest), id, origin_us };
+            let choice = self.dead_letter_partition(route, &message, dest);
+            let label = Label { dest, choice, id, origin_us };
             let mut headers = Vec::new();
             message.write_headers(&mut headers);
             headers.extend(self.count_and_label_dead_letter(

@@ -3,6 +3,7 @@
 //! The commands talk only to the destination cluster, so they work with or without a daemon.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
 
+mod order;
 pub(crate) mod progress;
 mod reader;
 mod replay;
@@ -52,6 +53,7 @@ struct DeadLetterTopic {
     topic: TopicName,
     /// `None` for an exactly-once mirror.
     plan: Option<Arc<DeliveryPlan>>,
+    is_routed_mirror: bool,
     /// Other sources write to the same topic.
     is_shared: bool,
     state_dir: PathBuf,
@@ -132,6 +134,10 @@ impl DeadLetterTopic {
         let mut others = all.iter().filter(|it| it.0 != *key && it.1.key == cluster.key);
         Ok(DeadLetterTopic {
             is_shared: others.any(|it| it.2.as_ref() == Some(&topic)),
+            is_routed_mirror: config
+                .routed
+                .iter()
+                .any(|routed| routed.delivery.key == **key && routed.mirror().is_some()),
             source: Arc::clone(key),
             cluster: Arc::clone(cluster),
             topic,
@@ -192,18 +198,16 @@ async fn list(
         LetterReader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
     let (mut letters, mut count, nothing) = (Vec::new(), 0_u64, Progress::default());
     let skipped = if all { &nothing } else { &progress };
-    while let Some((partition, records)) = reader.next(cluster, skipped).await.map_err(peer)? {
-        for message in records.iter().flat_map(|record| record.messages()) {
-            let is_replayed = progress.has(partition, message.offset);
-            if target.is_foreign(&message) || (is_replayed && !all) {
-                continue;
-            }
-            count += 1;
-            if letters.len() < limit {
-                let mut letter = summary(partition, &message);
-                letter["replayed"] = is_replayed.into();
-                letters.push(letter);
-            }
+    while let Some(stored) = reader.next(cluster, skipped).await.map_err(peer)? {
+        let message = stored.message();
+        if target.is_foreign(&message) {
+            continue;
+        }
+        count += 1;
+        if letters.len() < limit {
+            let mut letter = summary(stored.partition, &message);
+            letter["replayed"] = progress.has(stored.partition, message.offset).into();
+            letters.push(letter);
         }
     }
     let fields = ["partition", "offset", "time", "reason", "destination", "replayed", "origin"];

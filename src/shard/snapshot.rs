@@ -174,6 +174,7 @@ pub(crate) struct RoutedSnapshot {
     pub outlet: ProducerCounters,
     pub outcomes: Outcomes,
     pub destinations: Vec<DestinationSnapshot>,
+    pub topics_acking_from_memory: Vec<TopicName>,
     pub last_error: Arc<str>,
     pub failures: u32,
     pub last_abandon_at: u64,

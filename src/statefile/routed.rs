@@ -14,6 +14,8 @@ pub(crate) const RESET_KIND: &str = "reset";
 /// The number in the name of the file in which a reset leaves that entry. No shard has it, so the
 /// file can be written before the others are set aside.
 pub(crate) const RESET_SHARD: u16 = u16::MAX;
+/// The kind of the entry with the last ack of each destination partition. No source has it.
+pub(crate) const TAILS_KIND: &str = "tails";
 /// The kind of source that saves a [`Checkpoint::Slot`].
 pub(crate) const SLOT_KIND: &str = "postgres_cdc";
 
@@ -77,6 +79,13 @@ pub(crate) struct OpaqueCheckpoint {
     pub display: String,
 }
 
+impl OpaqueCheckpoint {
+    /// Whether this is a source's position, and not an entry that the feed saves beside it.
+    pub fn is_of_source(&self) -> bool {
+        ![OFFSETS_KIND, RESET_KIND, TAILS_KIND].contains(&&*self.kind)
+    }
+}
+
 impl From<CaptureState> for RoutedState {
     fn from(slot: CaptureState) -> RoutedState {
         RoutedState::of_slot(slot, Snapshots::default(), Vec::new())
@@ -90,6 +99,10 @@ impl RoutedState {
 
     pub fn is_reset_record(&self) -> bool {
         matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == RESET_KIND)
+    }
+
+    pub fn has_tails(&self) -> bool {
+        matches!(&self.checkpoint, Checkpoint::Opaque(saved) if saved.kind == TAILS_KIND)
     }
 
     pub fn of_slot(

@@ -63,7 +63,7 @@ reasons! {
     /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) what the
     /// destination had, and sent it again.
     POSSIBLE_REPEATS = Running "possible_repeats",
-        "no message was skipped; have the consumers of that partition drop repeats by message id";
+        "have the consumers of that partition drop repeats by message id";
     /// The destination closed the connection on large sends, so [they are
     /// split](../../tuning.md#the-destinations-frame-limit); `detail` has the size.
     SEND_LIMITED = Running "send_limited",
@@ -371,8 +371,8 @@ reasons! {
     NOT_DURABLE = Degraded "not_durable",
         "create the topic with durability = \"persisted\"; or set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
-    /// A destination lost acked messages, which are not resent, or was recreated. The reason is
-    /// shown for `degraded_after`.
+    /// A destination does not return messages that it acked, or was recreated. They are not resent.
+    /// The reason is shown for `degraded_after`, and the loss stays among the outcomes.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "the destination has lost acked messages; give its topic durability = \"persisted\", and \
          send the missing messages again";

@@ -10,7 +10,6 @@ use crate::shard::event::Input;
 use crate::statefile::format::{LATEST_VERSION, decode_up_to_version};
 use crate::statefile::inspect::{FoundFile, file_name, parse_file_name};
 use crate::statefile::model_disk::{self, Direct, Survival};
-use crate::statefile::routed::OFFSETS_KIND;
 use crate::statefile::store::{Op, Save};
 use crate::statefile::{CaptureState, FeedState, OpaqueState, SourceState, StateFile, StateFiles};
 
@@ -217,7 +216,7 @@ impl Disk {
     pub fn checkpoint(&self, source: &str) -> Option<&OpaqueState> {
         let files = self.checkpoints.iter().filter(|((key, _), _)| **key == *source);
         let entries = files.flat_map(|(_, entries)| entries);
-        let entries = entries.filter(|entry| entry.checkpoint.kind != OFFSETS_KIND);
+        let entries = entries.filter(|entry| entry.checkpoint.is_of_source());
         entries.max_by_key(|entry| (entry.delivery.epoch, entry.delivery.sequence))
     }
 

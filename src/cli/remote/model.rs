@@ -231,6 +231,14 @@ pub(super) struct Routed {
     pub files: Option<Files>,
     pub snapshots: Snapshots,
     pub wal: Option<Wal>,
+    pub routing: Routing,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Routing {
+    /// The destinations that ack messages before they are on disk.
+    pub not_durable: Vec<Topic>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -117,9 +117,25 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
         let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;
         Some(format!("{} is limited by {reason}: {detail}\n  to do: {advice}", source.key))
     }));
+    blocks.extend(sources.iter().filter_map(durability_warning));
     blocks.extend(sources.iter().filter_map(readiness));
     blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));
     blocks.join("\n\n")
+}
+
+/// Names the destinations of a routed source that can lose acked messages in a crash.
+fn durability_warning(source: &Source) -> Option<String> {
+    let topics = Some(&source.routed()?.routing.not_durable).filter(|all| !all.is_empty())?;
+    let mut names: Vec<_> = topics.iter().take(MAX_DETAILS).map(ToString::to_string).collect();
+    let more = topics.len() - names.len();
+    names.extend((more > 0).then(|| format!("and {more} more")));
+    Some(format!(
+        "{}: warning (not_durable), {}\n  seen:  Iggy acks these topics from memory, so a crash of \
+         the server can lose acked messages\n  to do: send to a new topic with durability = \
+         \"persisted\", or accept that risk with require_durable = \"off\"",
+        source.key,
+        names.join(", ")
+    ))
 }
 
 /// What stands between the clients and a move. It no longer matters after a cutover.

@@ -8,9 +8,10 @@ use super::read_destination;
 use crate::config::capture_plan::SourceMode;
 use crate::config::describe::Used;
 use crate::config::reader::{Section, short, words};
+use crate::config::routed::DeliveryPlan;
 use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
-    TopicDefaults,
+    OnMissingDestination, TopicDefaults,
 };
 use crate::config::sources::policy;
 use crate::config::value;
@@ -55,17 +56,7 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         section.record("on_admission_failure", Used::Implied((*word).into(), note));
     }
     let dead_letter = section.table("dead_letter").map(|entry| read_destination(&entry));
-    if on_failure == OnAdmissionFailure::DeadLetter && !section.has("dead_letter") {
-        let expected = "the topic that takes what is not admitted";
-        let advice = "add dead_letter = { stream = \"…\", topic = \"…\" }";
-        let seen = "on_admission_failure = \"dead_letter\" without a dead_letter topic";
-        section.fail("dead_letter", words(seen, expected, advice));
-    } else if on_failure != OnAdmissionFailure::DeadLetter && section.has("dead_letter") {
-        let expected = "on_admission_failure = \"dead_letter\"";
-        let advice = "set it, or remove dead_letter: nothing goes there";
-        section
-            .fail("dead_letter", words("a dead-letter topic that is never used", expected, advice));
-    }
+    check_dead_letter_is_used(&section, on_failure);
     if mode_is_bad {
         return None;
     }
@@ -79,6 +70,55 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
         dead_letter: dead_letter.flatten(),
         mirrored: Vec::new(),
     })
+}
+
+/// Whether the table `admission` has `on_missing_destination = "dead_letter"`.
+pub(in crate::config) fn dead_letters_unmatched(admission: &Section<'_>) -> bool {
+    admission.is_text("on_missing_destination")
+        && admission.text("on_missing_destination").is_some_and(|text| text.is("dead_letter"))
+}
+
+/// A dead-letter topic must be named if a policy sends messages there, and only then.
+fn check_dead_letter_is_used(admission: &Section<'_>, on_failure: OnAdmissionFailure) {
+    let user = match on_failure {
+        OnAdmissionFailure::DeadLetter => Some("on_admission_failure"),
+        _ => dead_letters_unmatched(admission).then_some("on_missing_destination"),
+    };
+    match (user, admission.has("dead_letter")) {
+        (Some(key), false) => {
+            let expected = "the topic that takes what is not admitted";
+            let advice = "add dead_letter = { stream = \"…\", topic = \"…\" }";
+            let seen = format!("{key} = \"dead_letter\" without a dead_letter topic");
+            admission.fail("dead_letter", words(seen, expected, advice));
+        }
+        (None, true) => {
+            let seen = "a dead-letter topic that is never used";
+            let expected = "on_admission_failure = \"dead_letter\"";
+            let advice = "set it, or remove dead_letter: nothing goes there";
+            admission.fail("dead_letter", words(seen, expected, advice));
+        }
+        _ => {}
+    }
+}
+
+/// Warns if the source `section` has a dead-letter topic, and a policy still drops messages.
+pub(in crate::config) fn warn_of_drops(section: &Section<'_>, plan: &DeliveryPlan) {
+    let routing = &plan.routing;
+    let has_column = routing.topic_column.is_some() || routing.stream_column.is_some();
+    let drops_unmatched = routing.on_missing_destination == OnMissingDestination::Drop
+        && routing.bound.is_none()
+        && !has_column;
+    let drops_refused = routing.admission.on_failure == OnAdmissionFailure::Drop;
+    let (key, what) = match (drops_unmatched, drops_refused) {
+        _ if routing.admission.dead_letter.is_none() => return,
+        (true, _) => ("on_missing_destination", "a message without a destination"),
+        (_, true) => ("on_admission_failure", "a message that is refused"),
+        _ => return,
+    };
+    let seen = format!("{what} is dropped, although the source has a dead-letter topic");
+    let advice = format!("set {key} = \"dead_letter\" to keep such messages for a replay");
+    let admission = section.table_or_empty("routing").table_or_empty("admission");
+    admission.warn(key, words(seen, "a policy that loses no message", advice));
 }
 
 /// The entries of the mode's list; a list of another mode is a finding.

@@ -377,10 +377,12 @@ fn read_missing(routing: &Section<'_>, defaults: &Section<'_>) -> Option<OnMissi
         ("default", OnMissingDestination::Default),
         ("drop", OnMissingDestination::Drop),
         ("error", OnMissingDestination::Error),
+        // See `DeliveryPlan::dead_letters_unmatched`.
+        ("dead_letter", OnMissingDestination::Error),
     ];
     let admission = routing.table_or_empty("admission");
     if !admission.has("on_missing_destination") {
-        let [default, _, error] = choices;
+        let [default, _, error, _] = choices;
         let (word, usual) = if has_default { default } else { error };
         admission.record_default("on_missing_destination", word);
         return Some(usual);

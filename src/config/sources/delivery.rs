@@ -55,6 +55,7 @@ pub(super) fn read(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Opt
     let plan = read_settings(table, routing).map(|plan| {
         let mut plan = DeliveryPlan { transforms, has_tables, columns, ..plan };
         routing::complete_with_route(section, &mut plan);
+        routing::admission::warn_of_drops(section, &plan);
         plan.on_row_moved = routing::moves::read(section, &plan, takes("capture_operations"));
         plan
     });
@@ -98,6 +99,9 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
         segment_size: routing
             .as_ref()
             .and_then(|it| routing::segment_size::read(section, &it.topic_defaults)),
+        dead_letters_unmatched: routing::admission::dead_letters_unmatched(
+            &section.table_or_empty("routing").table_or_empty("admission"),
+        ),
         on_row_moved: OnRowMoved::UpdateOnly,
         columns: Arc::default(),
         transforms: Vec::new(),

@@ -323,17 +323,27 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
 }
 
 /// A held message would block every later acknowledgement, until the broker's queue overflows
-/// unnoticed. So a message without an admitted destination is counted and dropped by default.
+/// unnoticed. So a message without an admitted destination is counted and dropped by default, or
+/// becomes a dead letter if the source has a topic for those.
 fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
     let (admission, routing) =
         (section.table_or_empty("routing").table_or_empty("admission"), &mut delivery.routing);
+    let has_dead_letters = routing.admission.dead_letter.is_some();
     if !admission.has("on_admission_failure") {
-        routing.admission.on_failure = OnAdmissionFailure::Drop;
+        let (word, policy) = match has_dead_letters {
+            true => ("dead_letter", OnAdmissionFailure::DeadLetter),
+            false => ("drop", OnAdmissionFailure::Drop),
+        };
+        routing.admission.on_failure = policy;
         let note = "if set, it also applies at max_destinations and to an open breaker";
-        admission.record("on_admission_failure", Used::Implied("drop".into(), note));
+        admission.record("on_admission_failure", Used::Implied(word.into(), note));
     }
     let holds = routing.on_missing_destination == OnMissingDestination::Error;
-    if holds && !admission.has("on_missing_destination") {
+    let is_default = holds && !admission.has("on_missing_destination");
+    if is_default && has_dead_letters {
+        delivery.dead_letters_unmatched = true;
+        admission.record_default("on_missing_destination", "dead_letter");
+    } else if is_default {
         routing.on_missing_destination = OnMissingDestination::Drop;
         admission.record_default("on_missing_destination", "drop");
     }

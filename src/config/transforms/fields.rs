@@ -53,6 +53,15 @@ impl ObjectEdit {
         !self.assignments.is_empty() || self.nested.iter().any(|it| it.edit.assigns())
     }
 
+    /// Whether it may overwrite a field with a fixed value, at any depth.
+    pub fn masks(&self) -> bool {
+        let masks = |assignment: &Assignment| {
+            matches!(assignment.value, FieldValue::Static(_))
+                && assignment.condition != FieldCondition::KeyNotExists
+        };
+        self.assignments.iter().any(masks) || self.nested.iter().any(|nested| nested.edit.masks())
+    }
+
     /// The edit of the object that these keys lead to, which is added if it is new.
     fn at(&mut self, keys: &[String]) -> &mut ObjectEdit {
         let Some((key, rest)) = keys.split_first() else { return self };

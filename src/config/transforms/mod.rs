@@ -17,7 +17,7 @@ pub(super) mod route;
 mod tests;
 
 use self::encode::PayloadEncoding;
-use self::fields::FieldTransform;
+use self::fields::{Edit, FieldTransform};
 use self::route::{RouteTransform, Selector};
 use super::reader::Section;
 
@@ -47,6 +47,18 @@ impl Transform {
     /// Whether its purpose is to keep fields from Iggy.
     pub fn is_removal(&self) -> bool {
         matches!(self.name(), "delete_fields" | "filter_fields")
+    }
+
+    /// Whether it removes fields, or masks one by overwriting it with a fixed value.
+    pub fn hides_fields(&self) -> bool {
+        match self {
+            Transform::Fields(FieldTransform {
+                name: "update_fields",
+                edit: Edit::Object(edit) | Edit::Objects(edit),
+                ..
+            }) => edit.masks(),
+            _ => self.is_removal(),
+        }
     }
 
     /// What chooses the destination, and what gives the partition key.

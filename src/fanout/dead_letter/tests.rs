@@ -97,7 +97,7 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         encode_header(&mut request, "x-kind", "login");
         write_reason_headers(&mut headers, "unknown", b"s", b"rest");
         write_source(&mut headers, plan, "unknown");
-        write_unmapped(&mut headers, plan, &route, &request);
+        write_unmapped(&mut headers, plan, &route, &request, None);
         let (to, _) =
             DeadLetterMessage::parse(br#"{"kind":"login"}"#, &headers).route(plan).unwrap();
         assert_eq!(to.to_string(), "s/logins", "{selector}");

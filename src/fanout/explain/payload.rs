@@ -157,7 +157,7 @@ pub(super) fn describe(
 ) -> String {
     let [field, key] = transform.selectors().map(|it| it.map(ToString::to_string));
     let (field, key) = (field.unwrap_or_default(), key.unwrap_or_default());
-    let missing = || super::missing_words(plan.routing.on_missing_destination);
+    let missing = || super::missing_words(plan);
     let words = match outcome {
         TransformOutcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),
         TransformOutcome::Unmapped(value) => {

@@ -8,6 +8,7 @@
 //! A destination that fails, is refused or cannot be created keeps its messages in order, while the
 //! other destinations continue.
 
+mod acked_tails;
 pub(crate) mod exactly_once;
 mod notices;
 mod refresh;
@@ -19,12 +20,16 @@ mod tail_check;
 mod tests;
 mod topics;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
+use self::acked_tails::{AckedTail, AckedTails, TopicPartition};
+pub(crate) use self::acked_tails::{SavedTail, TAIL_CHECK_TOKEN};
 use self::exactly_once::ExactlyOnce;
 pub use self::notices::Notice;
-use self::notices::NoticeLog;
+use self::notices::{MessageLoss, NoticeLog};
 use self::refused::RefusedRows;
 pub use self::refused::Written;
 use self::request::confirmed_offset;
@@ -41,12 +46,12 @@ use super::queues::{PartitionQueues, QueueId, QueueOptions, SendBounds};
 use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, choose};
 use super::transform::TransformBuffers;
 use crate::batch::TopicName;
-use crate::config::{DeliveryPlan, KeyEncoding};
+use crate::config::{DeliveryPlan, KeyEncoding, RequireDurable};
 use crate::iggy_wire::Reply;
 use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
 use crate::status::outcomes::{MessageOutcome, Outcomes};
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// Collects the messages of one feed into batches, and decides which request to send next.
 #[derive(Debug)]
@@ -59,6 +64,7 @@ pub struct Producer {
     pub(super) open_batch: Groups,
     pub(super) queues: PartitionQueues,
     topic_lookups: TopicLookups,
+    acked_tails: AckedTails,
     /// The state of `exactly_once`, if it is enabled. The feed creates and saves it.
     pub(crate) exactly_once: Option<Box<ExactlyOnce>>,
     notice_log: NoticeLog,
@@ -88,6 +94,7 @@ impl Producer {
             open_batch: Groups::new(max_bytes, concurrent == 1),
             queues: PartitionQueues::new(options),
             topic_lookups: TopicLookups::new(plan.clone()),
+            acked_tails: AckedTails::default(),
             exactly_once: None,
             notice_log: NoticeLog::default(),
             outcomes: Outcomes::default(),
@@ -246,9 +253,12 @@ impl Producer {
         batch
     }
 
-    /// Schedules the periodic lookups of the known topics.
+    /// Schedules the periodic lookups of the known topics, and with them the postponed checks for
+    /// lost messages.
     pub(crate) fn handle_timeout(&mut self, now: Millis) {
-        self.topic_lookups.periodic_refresh.handle_timeout(now, &self.destinations);
+        if self.topic_lookups.periodic_refresh.handle_timeout(now, &self.destinations) {
+            self.acked_tails.resume_postponed_checks();
+        }
     }
 
     /// Handles an outage of the destination cluster. The outage explains the lost connections, so
@@ -260,13 +270,43 @@ impl Producer {
     /// Records that a connection to the destination was lost, which may mean that the server
     /// crashed.
     pub(crate) fn handle_disconnect(&mut self) {
-        self.queues.handle_disconnect();
+        self.acked_tails.handle_interruption();
         self.exactly_once.iter_mut().for_each(|exactly_once| exactly_once.handle_disconnect());
     }
 
     /// The queue of the partition that is being polled to check for lost messages, if any.
     pub(crate) fn queue_under_tail_check(&self) -> Option<QueueId> {
-        self.topic_lookups.periodic_refresh.queue_under_tail_check()
+        self.acked_tails.tail_under_check()?.queue
+    }
+
+    /// The size of the send that the outstanding check for lost messages looks for, or 0.
+    pub(crate) fn bytes_under_tail_check(&self) -> u64 {
+        self.acked_tails.tail_under_check().map_or(0, |tail| tail.send_bytes)
+    }
+
+    /// The last ack of each partition, for the state file.
+    pub(crate) fn tails_to_save(&self, now: Now, includes_durable_topics: bool) -> Vec<SavedTail> {
+        self.acked_tails.to_saved(now, includes_durable_topics)
+    }
+
+    /// Schedules a check that the destination still has what it acked in an earlier run. `topics`
+    /// has the creation time of each topic of that run.
+    pub(crate) fn restore_tails(
+        &mut self,
+        now: Now,
+        saved: &[SavedTail],
+        topics: &BTreeMap<TopicName, u64>,
+    ) {
+        self.acked_tails.restore(now, saved, topics);
+    }
+
+    /// The destinations that ack messages before they are on disk, unless the operator has accepted
+    /// that with `require_durable = "off"`.
+    pub(crate) fn topics_acking_from_memory(&self) -> Vec<TopicName> {
+        let is_wanted = self.plan.require_durable != RequireDurable::Off;
+        let entries = self.destinations.all().map(|(_, entry)| entry);
+        let volatile = entries.filter(|entry| is_wanted && entry.acks_from_memory());
+        volatile.map(|entry| entry.topic.clone()).collect()
     }
 
     /// Describes, for status, the reduced size limit of sends, if the destination has closed
@@ -284,6 +324,11 @@ impl Producer {
     /// The next request that is due. Call this only when a connection is available.
     pub fn next(&mut self, now: Millis) -> Option<ProducerRequest> {
         self.handle_out_of_range_messages(now);
+        if !self.queues.is_draining()
+            && let Some(request) = self.acked_tails.poll_request()
+        {
+            return Some(request);
+        }
         let Producer {
             topic_lookups: lookups,
             destinations,
@@ -310,6 +355,12 @@ impl Producer {
         answer: Result<Reply, Failure>,
         rng: &mut fastrand::Rng,
     ) {
+        if token == TAIL_CHECK_TOKEN {
+            if let Some(loss) = self.acked_tails.handle_reply(now, answer, &mut self.notice_log) {
+                self.notice_log.record_message_loss(now, &mut self.destinations, loss);
+            }
+            return;
+        }
         let Producer {
             topic_lookups: lookups,
             destinations,
@@ -526,21 +577,26 @@ impl Producer {
             circuits_open: records().map(|entry| u32::from(entry.breaker.is_open())).sum(),
             rejected: *self.router.counters(),
             created: self.topic_lookups.topic_creation_latency().clone(),
-            lost_tails: records().map(|entry| entry.counters.lost_tails).sum(),
+            lost_tails: self.notice_log.loss_count,
         }
     }
 
     /// The problems that hold messages up, starting with the destination of the oldest batch. A
-    /// loss of acked messages is included for the duration of `degraded_after`.
+    /// loss of acked messages precedes them for the duration of `degraded_after`.
     pub fn troubles(&self, now: Millis) -> Vec<DestinationError> {
         let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
         for view in DestinationView::for_all_destinations(&self.destinations, &self.queues) {
-            let lost_at = self.notice_log.last_message_loss_at(view.dest);
-            let lost = lost_at.is_some_and(|at| now.since(at) < self.plan.degraded_after);
-            let Some(error) = view.problem_for_status(lost) else { continue };
+            let Some(error) = view.problem_for_status() else { continue };
             errors.insert(if pinned == Some(view.dest) { 0 } else { errors.len() }, error);
         }
-        errors
+        let losses = self.notice_log.latest_losses.iter();
+        let recent = losses.filter(|(_, (at, _))| now.since(*at) < self.plan.degraded_after);
+        let recent = recent.map(|(topic, (_, text))| DestinationError {
+            reason: MessageLoss::REASON,
+            topic: topic.clone(),
+            detail: text.clone(),
+        });
+        recent.chain(errors).chain(self.acked_tails.missing_messages(now)).collect()
     }
 
     /// Whether the latest error of `topic` means that the Iggy user lacks a permission.
@@ -560,12 +616,17 @@ impl Producer {
         self.notice_log.log_remark_once(text);
     }
 
-    /// The notices logged since the last call.
+    /// The notices logged since the last call. A loss among them is added to the outcomes.
     pub fn take_notices(&mut self) -> Vec<Notice> {
+        while let Some(MessageLoss { messages, text, .. }) = self.notice_log.uncounted_losses.pop()
+        {
+            self.outcomes.record((MessageOutcome::Lost, MessageLoss::REASON), messages, || text);
+        }
         self.notice_log.take_pending()
     }
 
     fn handle_ack(&mut self, now: Millis, queue: QueueId, offset: u64) {
+        let first_id = self.queues.first_outstanding_id(queue).unwrap_or(0);
         let Some(acked) = self.queues.acked(now, &mut self.destinations, queue, offset) else {
             return;
         };
@@ -575,19 +636,23 @@ impl Producer {
         entry.counters.messages += acked.messages;
         entry.counters.bytes += acked.bytes;
         entry.counters.sends += 1;
-        if let Some((expected, confirmed)) = acked.lost_tail {
-            let topic = &entry.topic;
-            let text = format!(
-                "partition {} of {topic} gave out offset {confirmed}, at least {expected} was \
-                 expected: it lost its tail",
-                acked.partition
-            );
-            let lost = expected.saturating_sub(confirmed).max(1);
-            self.outcomes
-                .record((MessageOutcome::Lost, "destination_lost_tail"), lost, || text.clone());
-            self.notice_log.record_message_loss(now, acked.dest, entry, text);
+        let place = TopicPartition { topic: entry.topic.clone(), partition: acked.partition };
+        let tail = AckedTail {
+            topic_created_at: entry.created_at.unwrap_or(0),
+            first_offset: offset,
+            first_id,
+            last_offset: offset.saturating_add(acked.messages.saturating_sub(1)),
+            send_bytes: acked.bytes,
+            queue: Some(queue),
+            acked_at: now,
+            earlier_age: Duration::ZERO,
+            acks_from_memory: entry.acks_from_memory(),
+            interruptions: self.acked_tails.interruptions,
+        };
+        let expected_offset = acked.lost_tail.map(|(expected, _)| expected);
+        if let Some(loss) = self.acked_tails.handle_ack(place, tail, expected_offset) {
+            self.notice_log.record_message_loss(now, &mut self.destinations, loss);
         }
-        self.topic_lookups.periodic_refresh.schedule_tail_check(self.queues.take_offset_jump());
         if acked.closed {
             let topic = &self.destinations.at(acked.dest).topic;
             self.notice_log.push(Notice::Done(format!("{topic} takes messages again")));

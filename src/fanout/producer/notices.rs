@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use crate::batch::TopicName;
 use crate::config::DeliveryPlan;
-use crate::fanout::destinations::{DestId, Destination};
+use crate::fanout::destinations::Destinations;
 use crate::time::Millis;
 
 /// After this many distinct remarks, further ones are dropped.
@@ -22,11 +22,29 @@ pub enum Notice {
     Unusual(String),
 }
 
+/// A destination no longer has messages that it acked.
+#[derive(Clone, Debug)]
+pub(super) struct MessageLoss {
+    pub topic: TopicName,
+    /// A loss of unknown size counts as one message.
+    pub messages: u64,
+    pub text: String,
+}
+
+impl MessageLoss {
+    /// The reason that status gives for a loss.
+    pub const REASON: &str = "destination_lost_tail";
+}
+
 #[derive(Debug, Default)]
 pub(super) struct NoticeLog {
     pending_notices: Vec<Notice>,
     logged_remarks: BTreeSet<String>,
-    message_loss_times: BTreeMap<DestId, Millis>,
+    /// The time and the description of each topic's latest loss.
+    pub latest_losses: BTreeMap<TopicName, (Millis, String)>,
+    pub loss_count: u64,
+    /// The losses that the producer has yet to add to its outcomes.
+    pub uncounted_losses: Vec<MessageLoss>,
 }
 
 impl NoticeLog {
@@ -60,17 +78,18 @@ impl NoticeLog {
     pub fn record_message_loss(
         &mut self,
         now: Millis,
-        dest: DestId,
-        entry: &mut Destination,
-        text: String,
+        destinations: &mut Destinations,
+        loss: MessageLoss,
     ) {
-        entry.counters.lost_tails += 1;
-        entry.set_last_error(&text);
-        self.message_loss_times.insert(dest, now);
-        self.push(Notice::Unusual(text));
-    }
-
-    pub fn last_message_loss_at(&self, dest: DestId) -> Option<Millis> {
-        self.message_loss_times.get(&dest).copied()
+        let TopicName { stream, topic } = &loss.topic;
+        if let Some(dest) = destinations.find(stream.as_bytes(), topic.as_bytes()) {
+            let entry = destinations.at_mut(dest);
+            entry.counters.lost_tails += 1;
+            entry.set_last_error(&loss.text);
+        }
+        self.loss_count += 1;
+        self.latest_losses.insert(loss.topic.clone(), (now, loss.text.clone()));
+        self.push(Notice::Unusual(loss.text.clone()));
+        self.uncounted_losses.push(loss);
     }
 }

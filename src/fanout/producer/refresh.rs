@@ -1,20 +1,14 @@
 //! Looks up the known topics periodically, because no reply to a send shows that partitions were
 //! added. A failed lookup is ignored, since the sends reveal every other problem.
-//!
-//! This module also runs the checks of whether a destination has lost acked messages
-//! ([`super::tail_check`]), one at a time. A check and a lookup of the same destination must not
-//! overlap, because their replies carry the same token and could not be told apart.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::tail_check::{LostTailCheck, LostTailVerdict};
 use super::topics::LookupCtx;
-use super::{Notice, ProducerRequest, Token};
+use super::{ProducerRequest, Token};
 use crate::fanout::Failure;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::ensure::{TopicFacts, durability_problem};
-use crate::fanout::queues::{DestinationOffsetJump, QueueId};
 use crate::iggy_wire::{Reply, Request};
 use crate::time::Millis;
 
@@ -24,9 +18,6 @@ const BASE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL_PER_TOPIC: Duration = Duration::from_millis(4);
 /// The most periodic lookups that may be outstanding at once.
 const MAX_OUTSTANDING_LOOKUPS: usize = 8;
-/// The most checks for lost messages that may be queued (I5). Each jump in a partition's offsets
-/// after a lost connection needs one.
-const MAX_QUEUED_TAIL_CHECKS: usize = 1 << 16;
 
 #[derive(Debug, Default)]
 pub(super) struct TopicRefresh {
@@ -35,12 +26,6 @@ pub(super) struct TopicRefresh {
     destinations_awaiting_reply: BTreeSet<DestId>,
     /// The topics whose partition count differs from the one in use, with their new metadata.
     resized_topics: BTreeMap<DestId, TopicFacts>,
-    queued_tail_checks: VecDeque<LostTailCheck>,
-    /// The check for lost messages whose request awaits its reply.
-    running_tail_check: Option<LostTailCheck>,
-    /// The checks for lost messages that could not proceed, and are retried with the next round of
-    /// periodic lookups.
-    postponed_tail_checks: Vec<LostTailCheck>,
 }
 
 impl TopicRefresh {
@@ -48,66 +33,23 @@ impl TopicRefresh {
         self.next_refresh_at
     }
 
+    /// Begins a round of lookups if one is due, and returns whether it did.
     #[inline]
-    pub fn handle_timeout(&mut self, now: Millis, destinations: &Destinations) {
+    pub fn handle_timeout(&mut self, now: Millis, destinations: &Destinations) -> bool {
         if self.next_refresh_at.is_some_and(|at| now < at) {
-            return;
+            return false;
         }
         self.next_refresh_at =
             Some(now + BASE_REFRESH_INTERVAL + REFRESH_INTERVAL_PER_TOPIC * destinations.live());
-        self.queued_tail_checks.extend(self.postponed_tail_checks.drain(..));
         if self.due_lookups.is_empty() {
             let known =
                 destinations.all().filter(|(_, entry)| entry.admitted_partition_count().is_some());
             self.due_lookups.extend(known.map(|(dest, _)| dest));
         }
-    }
-
-    /// Schedules a check of whether a jump in offsets has lost acked messages.
-    pub fn schedule_tail_check(&mut self, jump: Option<DestinationOffsetJump>) {
-        if let Some(jump) = jump.filter(|_| {
-            self.queued_tail_checks.len() + self.postponed_tail_checks.len()
-                < MAX_QUEUED_TAIL_CHECKS
-        }) {
-            self.queued_tail_checks.push_back(LostTailCheck::new(jump));
-        }
-    }
-
-    /// The queue of the partition that is being polled to check for lost messages, if any.
-    pub fn queue_under_tail_check(&self) -> Option<QueueId> {
-        self.running_tail_check.as_ref().map(|check| check.offset_jump.queue)
-    }
-
-    /// Cancels the checks for lost messages in a topic that was deleted and created again, because
-    /// that loss has been reported already.
-    pub fn cancel_tail_checks(&mut self, dest: DestId) {
-        self.queued_tail_checks.retain(|check| check.offset_jump.dest != dest);
-        self.postponed_tail_checks.retain(|check| check.offset_jump.dest != dest);
-    }
-
-    fn next_tail_check_request(&mut self, destinations: &Destinations) -> Option<ProducerRequest> {
-        while self.running_tail_check.is_none() {
-            let check = self.queued_tail_checks.pop_front()?;
-            let (dest, entry) = (check.offset_jump.dest, destinations.at(check.offset_jump.dest));
-            if entry.facts.is_some() && self.destinations_awaiting_reply.insert(dest) {
-                let request = self.running_tail_check.insert(check).next_request(&entry.topic);
-                // Ask for a separate connection, because a reply that is too large closes the
-                // connection.
-                return Some(ProducerRequest {
-                    token: Token::Ensure(dest),
-                    request,
-                    suspect: true,
-                });
-            }
-            self.postponed_tail_checks.push(check);
-        }
-        None
+        true
     }
 
     pub fn poll_request(&mut self, destinations: &Destinations) -> Option<ProducerRequest> {
-        if let Some(request) = self.next_tail_check_request(destinations) {
-            return Some(request);
-        }
         while self.destinations_awaiting_reply.len() < MAX_OUTSTANDING_LOOKUPS {
             let dest = self.due_lookups.pop()?;
             let entry = destinations.at(dest);
@@ -143,10 +85,6 @@ impl TopicRefresh {
         reply: Result<Reply, Failure>,
     ) {
         self.destinations_awaiting_reply.remove(&dest);
-        if let Some(check) = self.running_tail_check.take_if(|check| check.offset_jump.dest == dest)
-        {
-            return self.handle_tail_check_reply(cx, check, reply);
-        }
         let Ok(Reply::Topic(Some(info))) = reply else { return };
         let (partitions, created_at) = (info.partitions_count, info.created_at);
         if partitions > 0
@@ -154,30 +92,6 @@ impl TopicRefresh {
         {
             let not_durable = durability_problem(&info);
             self.resized_topics.insert(dest, TopicFacts { partitions, created_at, not_durable });
-        }
-    }
-
-    fn handle_tail_check_reply(
-        &mut self,
-        cx: &mut LookupCtx<'_>,
-        mut check: LostTailCheck,
-        reply: Result<Reply, Failure>,
-    ) {
-        let (dest, entry) =
-            (check.offset_jump.dest, cx.destinations.at_mut(check.offset_jump.dest));
-        let jump = check.describe_offset_jump(&entry.topic);
-        match check.handle_reply(cx.now, reply) {
-            LostTailVerdict::Next => self.queued_tail_checks.push_front(check),
-            LostTailVerdict::Retry => self.postponed_tail_checks.push(check),
-            LostTailVerdict::Intact => {}
-            LostTailVerdict::Lost => {
-                let text = format!("{jump}, and the last acked message is gone: it lost its tail");
-                cx.notice_log.record_message_loss(cx.now, dest, entry, text);
-            }
-            LostTailVerdict::Unknown(why) => {
-                let text = format!("{jump}, and acked messages could not be found again: {why}");
-                cx.notice_log.push(Notice::Remark(text));
-            }
         }
     }
 

@@ -145,10 +145,9 @@ impl<'a> DestinationView<'a> {
         Some(format!("{}the first that waits is {row}", error.unwrap_or_default()).into())
     }
 
-    /// The problem to report for this destination: a recent loss of acked messages, or else the
-    /// reason why its messages are held.
-    pub fn problem_for_status(&self, has_lost_tail: bool) -> Option<DestinationError> {
-        let reason = if has_lost_tail { "destination_lost_tail" } else { self.hold_reason()? };
+    /// The reason why this destination's messages are held, as a problem to report.
+    pub fn problem_for_status(&self) -> Option<DestinationError> {
+        let reason = self.hold_reason()?;
         let detail = self.last_error_with_held_row().as_deref().unwrap_or_default().to_owned();
         Some(DestinationError { reason, topic: self.entry.topic.clone(), detail })
     }

@@ -1,35 +1,63 @@
-//! Decides whether a partition that skipped offsets has lost acked messages.
+//! Decides whether a partition still has the last messages that it acked.
 //!
 //! A server that crashed continues far above its old end, whether it lost messages or not, and
-//! another producer also makes offsets jump. Only the last acked message itself can tell:
+//! another producer also makes offsets jump. Only the acked messages themselves can tell:
 //!
 //! ```text
-//! poll its offset ─▶ gone: poll the first message ─▶ none is older: look up the topic's retention
-//!    └▶ there: intact        └▶ older: lost              └▶ lost, unless retention can explain it
+//! poll the last acked offset
+//!   ├▶ it is there ─▶ compare a message id, in case the offset was given out again
+//!   ├▶ a later one is there ─▶ poll the first message ─▶ look up the topic's retention
+//!   └▶ nothing is there ─▶ look up the topic ─▶ wait, because the server may be starting
 //! ```
 
-use crate::batch::TopicName;
+use std::time::Duration;
+
+use super::acked_tails::{AckedTail, TopicPartition};
 use crate::fanout::Failure;
-use crate::fanout::queues::DestinationOffsetJump;
-use crate::iggy_wire::{PollFrom, Polled, Record, Reply, Request, Verify, record};
+use crate::fanout::ensure::durability_problem;
+use crate::iggy_wire::{PollFrom, Polled, Reply, Request, TopicInfo, Verify, record};
 use crate::time::Millis;
 
 /// A check is given up after this many requests without a usable answer (I5).
-const MAX_TAIL_CHECK_FAILURES: u32 = 10;
+const MAX_FAILED_REQUESTS: u32 = 10;
+/// Status names a partition that has not returned its acked message for this long.
+const SHOW_MISSING_AFTER: Duration = Duration::from_secs(3);
+/// The message counts as lost after this long. Until then, a starting server may explain it.
+const LOST_IF_MISSING_FOR: Duration = Duration::from_secs(60);
 
-/// Finds out whether one jump in a partition's offsets has lost acked messages.
+/// Finds out whether one partition has lost the messages of one ack.
 #[derive(Debug)]
 pub(super) struct LostTailCheck {
-    pub offset_jump: DestinationOffsetJump,
+    pub place: TopicPartition,
+    pub tail: AckedTail,
+    /// The offset of the next ack, if that skipped offsets after a lost connection.
+    pub offset_after_jump: Option<u64>,
+    /// The time since which the partition has answered polls without the message or a later one.
+    pub missing_since: Option<Millis>,
     step: LostTailCheckStep,
     failed_requests: u32,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum LostTailCheckStep {
-    LastAcked,
-    First,
-    Retention,
+    PollLastAcked,
+    CompareId,
+    PollOldest,
+    LookUpTopic(PollEvidence),
+}
+
+/// What the polls have shown about the last acked message.
+#[derive(Clone, Debug)]
+enum PollEvidence {
+    /// It is gone while an older message exists, or another message has its offset. Retention
+    /// removes the oldest messages first, so it explains neither.
+    Lost,
+    /// The partition has only later messages.
+    OnlyLaterMessages,
+    /// The partition returns neither it nor a later message.
+    NothingReturned,
+    /// The partition cannot be polled, for this reason.
+    CannotPoll(String),
 }
 
 /// What a reply means for a [`LostTailCheck`].
@@ -37,87 +65,165 @@ enum LostTailCheckStep {
 pub(super) enum LostTailVerdict {
     /// Send the next request.
     Next,
-    /// Repeat the request later.
+    /// Continue the check later.
     Retry,
     Intact,
     Lost,
     /// The check cannot tell whether messages were lost, for this reason.
     Unknown(String),
+    /// The requests keep failing, for this reason.
+    GivenUp(String),
+    /// The topic was created again, or no longer has the partition.
+    Obsolete,
 }
 
 impl LostTailCheck {
-    pub fn new(jump: DestinationOffsetJump) -> LostTailCheck {
-        LostTailCheck { offset_jump: jump, step: LostTailCheckStep::LastAcked, failed_requests: 0 }
+    pub fn new(place: TopicPartition, tail: AckedTail) -> LostTailCheck {
+        LostTailCheck {
+            place,
+            tail,
+            offset_after_jump: None,
+            missing_since: None,
+            step: LostTailCheckStep::PollLastAcked,
+            failed_requests: 0,
+        }
     }
 
-    pub fn next_request(&self, name: &TopicName) -> Request {
-        let TopicName { stream, topic } = name.clone();
+    pub fn next_request(&self) -> Request {
+        let (stream, topic) = (self.place.topic.stream.clone(), self.place.topic.topic.clone());
         let from = match self.step {
-            LostTailCheckStep::LastAcked => PollFrom::Offset(self.offset_jump.last_acked_offset),
-            LostTailCheckStep::First => PollFrom::First,
-            LostTailCheckStep::Retention => return Request::Topic { stream, topic },
+            LostTailCheckStep::PollLastAcked => PollFrom::Offset(self.tail.last_offset),
+            LostTailCheckStep::CompareId => PollFrom::Offset(self.tail.first_offset),
+            LostTailCheckStep::PollOldest => PollFrom::First,
+            LostTailCheckStep::LookUpTopic(_) => return Request::Topic { stream, topic },
         };
-        Request::Poll { stream, topic, partition: self.offset_jump.partition, from, count: 1 }
+        Request::Poll { stream, topic, partition: self.place.partition, from, count: 1 }
+    }
+
+    /// Whether the next request may close its connection, by a timeout or by a reply of unknown
+    /// size, and should therefore get a connection of its own.
+    pub fn needs_own_connection(&self) -> bool {
+        self.failed_requests > 0 || matches!(self.step, LostTailCheckStep::PollOldest)
     }
 
     pub fn handle_reply(&mut self, now: Millis, reply: Result<Reply, Failure>) -> LostTailVerdict {
-        let polled = match (self.step, reply) {
-            (
-                LostTailCheckStep::LastAcked | LostTailCheckStep::First,
-                Ok(Reply::Polled(polled)),
-            ) => polled,
-            (LostTailCheckStep::Retention, Ok(Reply::Topic(Some(info)))) => {
-                return match info.may_have_removed(now.since(self.offset_jump.acked_at)) {
-                    true => LostTailVerdict::Unknown("retention may have removed them".to_owned()),
-                    false => LostTailVerdict::Lost,
-                };
+        match (self.step.clone(), reply) {
+            (LostTailCheckStep::LookUpTopic(evidence), Ok(Reply::Topic(Some(info)))) => {
+                self.handle_topic(now, evidence, &info)
             }
-            // Do not retry, because a reply that is too large would close a connection each time.
-            (_, Err(Failure::Malformed(why))) => return LostTailVerdict::Unknown(why),
-            (_, Err(failure)) => return self.retry_or_give_up(failure.to_string()),
-            (_, Ok(_)) => return self.retry_or_give_up("the topic was not found".to_owned()),
-        };
-        // A send after the jump in offsets has been acked, so the partition is not empty. An empty
-        // reply therefore comes from a node that lags or is starting, and the poll is retried.
-        let Some(found) = first_offset(&polled) else {
-            return self.retry_or_give_up("polls return nothing".to_owned());
-        };
-        let last = self.offset_jump.last_acked_offset;
-        self.step = match self.step {
-            _ if found == last => return LostTailVerdict::Intact,
-            LostTailCheckStep::LastAcked if found > last => LostTailCheckStep::First,
-            LostTailCheckStep::LastAcked => {
-                return self.retry_or_give_up("a poll returns other offsets".to_owned());
+            (LostTailCheckStep::LookUpTopic(_), Err(failure)) => {
+                self.retry_or_give_up(failure.to_string())
             }
-            // An older message still exists. Retention removes the oldest messages first, so it
-            // cannot explain the missing one.
-            _ if found < last => return LostTailVerdict::Lost,
-            _ => LostTailCheckStep::Retention,
+            (_, Ok(Reply::Polled(polled))) => self.handle_poll(&polled),
+            // Neither failure passes by itself, and a reply that is too large would close a
+            // connection at each attempt.
+            (_, Err(failure))
+                if failure.is_denied() || matches!(failure, Failure::Malformed(_)) =>
+            {
+                let evidence = PollEvidence::CannotPoll(failure.to_string());
+                self.step = LostTailCheckStep::LookUpTopic(evidence);
+                LostTailVerdict::Next
+            }
+            (_, Err(failure)) => self.retry_or_give_up(failure.to_string()),
+            (_, Ok(_)) => self.retry_or_give_up("the topic was not found".to_owned()),
+        }
+    }
+
+    fn handle_poll(&mut self, polled: &Polled) -> LostTailVerdict {
+        use LostTailCheckStep::{CompareId, LookUpTopic, PollLastAcked, PollOldest};
+        let AckedTail { first_offset, first_id, last_offset, .. } = self.tail;
+        self.step = match (&self.step, first_offset_and_id(polled)) {
+            // The server replaces the id 0 by one of its own.
+            (_, Some((offset, id))) if offset == first_offset && ![0, id].contains(&first_id) => {
+                LookUpTopic(PollEvidence::Lost)
+            }
+            (CompareId, _) => return LostTailVerdict::Intact,
+            (_, Some((offset, _))) if offset == last_offset && offset == first_offset => {
+                return LostTailVerdict::Intact;
+            }
+            (_, Some((offset, _))) if offset == last_offset => CompareId,
+            (PollLastAcked, Some((offset, _))) if offset > last_offset => PollOldest,
+            (PollLastAcked, _) | (_, None) => LookUpTopic(PollEvidence::NothingReturned),
+            (_, Some((offset, _))) if offset < last_offset => LookUpTopic(PollEvidence::Lost),
+            _ => LookUpTopic(PollEvidence::OnlyLaterMessages),
         };
         LostTailVerdict::Next
     }
 
-    /// Describes the jump in offsets for the log.
-    pub fn describe_offset_jump(&self, topic: &TopicName) -> String {
-        let DestinationOffsetJump {
-            partition,
-            last_acked_offset: last_acked,
-            offset_after_jump: next,
-            ..
-        } = self.offset_jump;
-        format!("partition {partition} of {topic} went from offset {last_acked} to {next}")
+    fn handle_topic(
+        &mut self,
+        now: Millis,
+        evidence: PollEvidence,
+        info: &TopicInfo,
+    ) -> LostTailVerdict {
+        let partition = self.place.partition;
+        if info.created_at != self.tail.topic_created_at || partition >= info.partitions_count {
+            return LostTailVerdict::Obsolete;
+        }
+        let row = info.partition(partition);
+        let reaches_tail = row.is_some_and(|row| row.current_offset >= self.tail.last_offset);
+        let may_have_expired = info.may_have_removed(self.tail.age(now));
+        // An operator can delete all segments of a partition. A crash can look the same, but only
+        // in a topic that acks from memory.
+        let is_trimmed = (may_have_expired || durability_problem(info).is_none())
+            && row.is_some_and(|row| row.messages_count == 0)
+            && reaches_tail;
+        let removed = || LostTailVerdict::Unknown("retention may have removed them".to_owned());
+        match evidence {
+            PollEvidence::OnlyLaterMessages if may_have_expired => removed(),
+            PollEvidence::Lost | PollEvidence::OnlyLaterMessages => LostTailVerdict::Lost,
+            PollEvidence::NothingReturned if is_trimmed => removed(),
+            PollEvidence::CannotPoll(why) if reaches_tail => LostTailVerdict::Unknown(why),
+            PollEvidence::NothingReturned | PollEvidence::CannotPoll(_) => {
+                self.step = LostTailCheckStep::PollLastAcked;
+                match now.since(*self.missing_since.get_or_insert(now)) < LOST_IF_MISSING_FOR {
+                    true => LostTailVerdict::Retry,
+                    false => LostTailVerdict::Lost,
+                }
+            }
+        }
+    }
+
+    /// Describes the jump in offsets that caused the check, if one did.
+    pub fn describe_offset_jump(&self) -> Option<String> {
+        let (last, next) = (self.tail.last_offset, self.offset_after_jump?);
+        Some(format!("{} went from offset {last} to {next}", self.place))
+    }
+
+    pub fn describe_loss(&self) -> String {
+        let (place, last) = (&self.place, self.tail.last_offset);
+        match self.describe_offset_jump() {
+            Some(jump) => format!("{jump}, and the last acked message is gone: it lost its tail"),
+            None => format!(
+                "{place} does not return the message that it acked at offset {last}: it lost its \
+                 tail"
+            ),
+        }
+    }
+
+    /// Describes a message that has been missing for a while, but does not count as lost yet.
+    pub fn describe_missing_message(&self, now: Millis) -> Option<String> {
+        self.missing_since.filter(|since| now.since(*since) >= SHOW_MISSING_AFTER)?;
+        let (place, last) = (&self.place, self.tail.last_offset);
+        Some(format!(
+            "{place} does not return the message that it acked at offset {last}; it is lost \
+             unless the server is still starting, so wait {} s before you send it again",
+            LOST_IF_MISSING_FOR.as_secs()
+        ))
     }
 
     fn retry_or_give_up(&mut self, why: String) -> LostTailVerdict {
         self.failed_requests += 1;
-        if self.failed_requests < MAX_TAIL_CHECK_FAILURES {
-            LostTailVerdict::Retry
-        } else {
-            LostTailVerdict::Unknown(why)
+        self.step = LostTailCheckStep::PollLastAcked;
+        match self.failed_requests < MAX_FAILED_REQUESTS {
+            true => LostTailVerdict::Retry,
+            false => LostTailVerdict::GivenUp(why),
         }
     }
 }
 
-fn first_offset(polled: &Polled) -> Option<u64> {
-    record::scan(&polled.records, Verify::FramingOnly).ok()?.first().map(Record::first_offset)
+/// The offset and the id of the first message in a reply.
+fn first_offset_and_id(polled: &Polled) -> Option<(u64, u128)> {
+    let records = record::scan(&polled.records, Verify::FramingOnly).ok()?;
+    records.first()?.messages().next().map(|message| (message.offset, message.id))
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::notices::MessageLoss;
 use super::refresh::TopicRefresh;
 use super::{Latency, Notice, NoticeLog, ProducerRequest, Token};
 use crate::batch::TopicName;
@@ -283,7 +284,6 @@ impl TopicLookups {
         if before != Some(facts.created_at) {
             self.unchecked_creation_times.push((dest, before.is_none()));
             if before.is_some() {
-                self.periodic_refresh.cancel_tail_checks(dest);
                 handle_recreated_topic(cx, dest);
             }
         }
@@ -315,9 +315,10 @@ impl TopicLookups {
 }
 
 fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId) {
-    let entry = cx.destinations.at_mut(dest);
-    let text = format!("topic {} was recreated: the messages it had acked are gone", entry.topic);
-    cx.notice_log.record_message_loss(cx.now, dest, entry, text);
+    let topic = cx.destinations.at(dest).topic.clone();
+    let text = format!("topic {topic} was recreated: the messages it had acked are gone");
+    let loss = MessageLoss { topic, messages: 1, text };
+    cx.notice_log.record_message_loss(cx.now, cx.destinations, loss);
     cx.queues.forget_offsets(dest);
 }
 

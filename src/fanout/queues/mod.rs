@@ -31,6 +31,7 @@ use self::place::{PartitionAssignCtx, PartitionAssigner};
 use self::queue::{LastAck, MergedRecord, PartitionQueue, QueuedMessageGroup};
 use self::scheduler::QueueScheduler;
 use super::admission::Reason;
+use super::dead_letter::partition_of_letter;
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
 use super::group::{Content, Group, Target};
@@ -88,20 +89,6 @@ pub struct Acked {
     pub buffer: Option<Vec<u8>>,
 }
 
-/// A partition's offsets jumped ahead after a lost connection. A server does that after a crash, in
-/// which it may have lost acked messages.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct DestinationOffsetJump {
-    pub queue: QueueId,
-    pub dest: DestId,
-    pub partition: u32,
-    /// The offset of the last message that was acked before the jump.
-    pub last_acked_offset: u64,
-    pub acked_at: Millis,
-    /// The first offset that was confirmed after the jump.
-    pub offset_after_jump: u64,
-}
-
 /// A message that was taken out of its message group because its partition id is out of range.
 #[derive(Debug)]
 pub struct Outside {
@@ -135,9 +122,6 @@ pub struct PartitionQueues {
     send_size_limit: SendLimit,
     /// A log line that says that the size limit of sends has changed, and whether it is a warning.
     send_limit_log_line: Option<(bool, String)>,
-    disconnect_count: u64,
-    /// The jump in offsets that the latest ack revealed, until the producer takes it.
-    unreported_offset_jump: Option<DestinationOffsetJump>,
 }
 
 impl PartitionQueues {
@@ -162,8 +146,6 @@ impl PartitionQueues {
             drain_deadline: None,
             send_size_limit: SendLimit::default(),
             send_limit_log_line: None,
-            disconnect_count: 0,
-            unreported_offset_jump: None,
         }
     }
 
@@ -230,34 +212,13 @@ impl PartitionQueues {
         let queue = self.scheduler.queue_mut(id)?;
         queue.reset_backoff();
         let messages = u64::from(merged.encoded_record.count());
-        let (dest, partition, disconnects) =
-            (queue.dest, queue.last_sent_partition, self.disconnect_count);
-        let end = base_offset.saturating_add(messages);
-        let before = queue.last_ack.replace(LastAck {
-            partition,
-            end_offset: end,
-            acked_at: now,
-            disconnect_count_at_ack: disconnects,
-        });
+        let (dest, partition) = (queue.dest, queue.last_sent_partition);
+        let end_offset = base_offset.saturating_add(messages);
+        let before = queue.last_ack.replace(LastAck { partition, end_offset });
         let before = before.filter(|last| last.partition == partition);
         let lost_tail = before
             .filter(|last| base_offset < last.end_offset)
             .map(|last| (last.end_offset, base_offset));
-        // Only a jump after a lost connection suggests a crash. Otherwise another producer has
-        // written the offsets in between.
-        if let Some(last) = before.filter(|last| {
-            base_offset > last.end_offset && last.disconnect_count_at_ack < disconnects
-        }) {
-            let (last_acked, acked_at, next) = (last.end_offset - 1, last.acked_at, base_offset);
-            self.unreported_offset_jump = Some(DestinationOffsetJump {
-                queue: id,
-                dest,
-                partition,
-                last_acked_offset: last_acked,
-                acked_at,
-                offset_after_jump: next,
-            });
-        }
         let frame = send_request_len(destinations, dest, &merged);
         queue.connection_resets.handle_ack(frame);
         if let Some(notice) = self.send_size_limit.handle_ack(frame) {
@@ -346,12 +307,10 @@ impl PartitionQueues {
         self.scheduler.iter_mut().for_each(|queue| queue.connection_resets = Resets::default());
     }
 
-    pub(crate) fn handle_disconnect(&mut self) {
-        self.disconnect_count += 1;
-    }
-
-    pub(crate) fn take_offset_jump(&mut self) -> Option<DestinationOffsetJump> {
-        self.unreported_offset_jump.take()
+    /// The id of the first message in a queue's outstanding send.
+    pub(crate) fn first_outstanding_id(&self, id: QueueId) -> Option<u128> {
+        let queue = self.scheduler.all_queues().get(id.0 as usize)?;
+        queue.record_being_sent.as_ref()?.encoded_record.first_id()
     }
 
     pub(crate) fn send_size_limit(&self) -> &SendLimit {
@@ -411,7 +370,8 @@ impl PartitionQueues {
                 content: Content::Batch(message),
             };
             let (placer, mut cx) = self.partition_assigner(now, destinations, dest);
-            placer.assign_or_hold(&mut cx, item, Target::Later(vec![PartitionRequest::Balanced]));
+            let request = partition_of_letter(PartitionRequest::Id(NOWHERE));
+            placer.assign_or_hold(&mut cx, item, Target::Later(vec![request]));
         }
         self.pending_batches.finish_one_part(batch);
     }

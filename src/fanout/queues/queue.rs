@@ -49,9 +49,6 @@ pub(super) struct LastAck {
     pub partition: u32,
     /// The offset that follows the last acked message.
     pub end_offset: u64,
-    pub acked_at: Millis,
-    /// The number of connections that the feed had lost at the time of the ack.
-    pub disconnect_count_at_ack: u64,
 }
 
 #[derive(Debug)]

@@ -7,6 +7,7 @@
 
 mod encode;
 mod fields;
+mod growth;
 mod object;
 mod prepared;
 mod scan;
@@ -23,17 +24,18 @@ use hashbrown::HashMap;
 
 pub(super) use self::encode::encode_payload;
 use self::fields::FieldEditor;
+pub(crate) use self::growth::{DEAD_LETTER_HEADER_BYTES, MAX_INPUT_GROWTH_BYTES};
 use self::object::{JsonObject, JsonObjectBuffers, ValueChange};
 pub(crate) use self::prepared::TransformedMessage;
 pub(crate) use self::scan::ScanError;
 use self::scan::{JsonDepthLimit, JsonScanner};
 use self::select::{MessageParts, RoutingScalar};
 pub(crate) use self::split::max_messages_per_payload;
-use super::dead_letter::RouteOrigin;
+use super::dead_letter::{MAX_MATCH_BYTES, RouteOrigin};
 use super::partition;
 use super::route::BoundRoute;
 use crate::batch::TopicName;
-use crate::config::{DeliveryPlan, Edit, FieldTransform, Selector, Transform};
+use crate::config::{DeliveryPlan, Edit, FieldTransform, OnAdmissionFailure, Selector, Transform};
 
 /// The reason that status and dead letters give for a message that a transform refuses.
 pub(crate) const UNREADABLE_PAYLOAD_REASON: &str = "unreadable";
@@ -50,6 +52,8 @@ pub(crate) struct Transforms {
     route_for_unmapped_value: Option<BoundRoute>,
     /// Whether a transform reads the headers, so that they must be encoded for every message.
     reads_headers: bool,
+    /// Whether a message that a transform refuses becomes a dead letter with its original payload.
+    keeps_refused_payload: bool,
 }
 
 /// What one transform did with a payload.
@@ -98,6 +102,8 @@ pub(crate) struct TransformDecisions<'t> {
     chosen_route: Option<&'t BoundRoute>,
     /// The hash of the partition key that a transform chose, in little-endian order.
     partition_key_hash: Option<[u8; 4]>,
+    /// Whether [`TransformBuffers::unmapped_value`] belongs to this message.
+    has_unmapped_value: bool,
     /// The first transform that could not read the payload and let it pass unchanged.
     pub unreadable_but_passed: Option<UnreadablePayload>,
     /// The transform that could not read the payload and refused the message.
@@ -105,6 +111,7 @@ pub(crate) struct TransformDecisions<'t> {
 }
 
 /// A message as it enters the transforms, or the remaining ones after a split.
+#[derive(Clone, Copy)]
 struct TransformInput<'a> {
     /// The payload as the source gave it. The transforms read it until one of them has written a
     /// new payload.
@@ -132,6 +139,9 @@ pub(crate) struct TransformBuffers {
     spare_payload_buffers: [Vec<u8>; 2],
     /// An empty buffer for the headers that the transforms read.
     spare_header_buffer: Vec<u8>,
+    /// The beginning of the latest value that the mapping of the `route` transform lacked. A later
+    /// transform may remove it from the payload, and a dead letter needs it for its replay.
+    pub unmapped_value: Vec<u8>,
     pub unreadable_counts: UnreadableCounts,
 }
 
@@ -203,8 +213,11 @@ impl Transforms {
         let is_fixed = plan.route().is_some_and(|route| route.topic.is_none());
         let unmapped = plan.routing.default.as_ref().map(|to| bind(is_fixed.then_some(to)));
         let reads_headers = plan.splits() || plan.routing_headers().next().is_some();
+        let keeps_refused_payload = !plan.hides_fields()
+            && plan.routing.admission.on_failure == OnAdmissionFailure::DeadLetter;
         Transforms {
             plan,
+            keeps_refused_payload,
             routes_by_value: mapped,
             route_for_unmapped_value: unmapped,
             reads_headers,
@@ -241,12 +254,15 @@ impl Transforms {
             match transform {
                 Transform::Route(_) | Transform::PartitionKey(_) => {
                     let parts = self.message_parts(payload, input.headers);
-                    let scanner = &mut scratch.scanner;
-                    self.apply_route_transform(transform, parts, decisions, scanner, observe);
+                    self.apply_route_transform(transform, parts, decisions, scratch, observe);
                 }
                 Transform::Split(path) => {
-                    let max = max_messages_per_payload(input.headers.len());
-                    match split::array_element_ranges(payload, path, max, &mut scratch.scanner) {
+                    let array = TransformInput {
+                        original_payload: payload,
+                        first_transform_index: index + 1,
+                        ..input
+                    };
+                    match self.split(array, path, *decisions, scratch) {
                         Ok(Some(elements)) => {
                             observe(TransformOutcome::Split(elements.len()));
                             return Some((elements, index + 1));
@@ -291,6 +307,22 @@ impl Transforms {
         None
     }
 
+    /// The byte ranges of the elements of the array at `path`, or `None` if there is no array.
+    fn split<'t>(
+        &'t self,
+        array: TransformInput<'_>,
+        path: &[String],
+        decisions: TransformDecisions<'t>,
+        scratch: &mut TransformBuffers,
+    ) -> Result<Option<Vec<Range<usize>>>, ScanError> {
+        let (json, max) = (array.original_payload, max_messages_per_payload(array.headers.len()));
+        let elements = split::array_element_ranges(json, path, max, &mut scratch.scanner)?;
+        if let Some(elements) = &elements {
+            self.check_growth_of_split(array, elements, decisions, scratch)?;
+        }
+        Ok(elements)
+    }
+
     /// Records that `transform` cannot read the payload, and whether the message is refused for it.
     fn note_unreadable(
         &self,
@@ -332,15 +364,21 @@ impl Transforms {
         transform: &Transform,
         parts: MessageParts<'_>,
         decisions: &mut TransformDecisions<'t>,
-        scanner: &mut JsonScanner,
+        scratch: &mut TransformBuffers,
         mut observe: impl FnMut(TransformOutcome<'_>),
     ) {
+        let TransformBuffers { scanner, unmapped_value, .. } = scratch;
         let [topic, key] = transform.selectors();
         let mut select = |selector: &Selector| parts.read_selected_value(selector, scanner);
         match topic.map(&mut select) {
             Some(Ok(Some(value))) => {
                 let mapped = self.routes_by_value.get(&*value.text);
                 decisions.chosen_route = mapped.or(self.route_for_unmapped_value.as_ref());
+                if mapped.is_none() && self.plan.routing.admission.dead_letter.is_some() {
+                    unmapped_value.clear();
+                    unmapped_value.extend(value.text.iter().take(MAX_MATCH_BYTES));
+                    decisions.has_unmapped_value = true;
+                }
                 observe(mapped.map_or(TransformOutcome::Unmapped(&value), |_| {
                     TransformOutcome::Mapped(&value)
                 }));
@@ -371,7 +409,7 @@ pub(super) fn refusal_for_unreadable(
 ) -> Option<UnreadablePayload> {
     let refuses =
         |transform: &Transform| matches!(transform, Transform::Fields(fields) if fields.refuses);
-    if refuses(failed) || matches!(cause, ScanError::TooManyElements(_)) {
+    if refuses(failed) || cause.is_too_much_at_once() {
         return Some(UnreadablePayload::new(failed, cause));
     }
     // A source has at most one transform of each of these two kinds.

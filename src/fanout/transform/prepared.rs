@@ -10,6 +10,7 @@ use super::{
     TransformBuffers, TransformDecisions, TransformInput, TransformOutcome, json_without_members,
 };
 use crate::config::Transform;
+use crate::fanout::dead_letter::UntransformedPart;
 use crate::fanout::naming::{Named, Stripped, shortened};
 use crate::fanout::route::{BoundRoute, Columns, TRANSFORM_KEY_COLUMN_INDEX};
 use crate::fanout::stamp::MessagePosition;
@@ -32,7 +33,7 @@ pub(crate) struct TransformedMessage<'r, M> {
     /// size.
     pub oversized_payload_len: Option<usize>,
     /// What the transforms decided. If one that edits fields refused the message, the payload is
-    /// replaced by the [`SourceMessage::key`].
+    /// the original one, or the [`SourceMessage::key`] if that must not be stored.
     pub decisions: TransformDecisions<'r>,
     /// The route that the source passed in, which includes the transforms.
     route_before_transforms: &'r BoundRoute,
@@ -222,8 +223,7 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         true
     }
 
-    /// Adopts the route that the transforms chose. If a transform refused the message, its payload
-    /// is replaced by its key, because it may still contain fields that were to be removed.
+    /// Adopts the route that the transforms chose, and sets the payload of a refused message.
     #[inline]
     fn choose_route_and_redact(
         &mut self,
@@ -232,18 +232,50 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     ) {
         self.route_after_transforms = self.decisions.chosen_route.unwrap_or(untransformed);
         // The `encode` transform runs after all field edits. A payload that it refuses has already
-        // lost the fields that were to be removed, so it need not be hidden.
+        // lost the fields that were to be removed, so it stays as it is.
         if self
             .decisions
             .unreadable_and_refused
             .is_some_and(|refusal| !refusal.is_from_encode_transform)
         {
-            // Keep only the key. A field that was to be removed must not reach any topic, not even
-            // the dead-letter topic.
-            let key = self.redacted_key();
-            scratch.recycle_payload_buffer(self.payload.replace(key).unwrap_or_default());
+            self.replace_refused_payload(scratch);
         }
         scratch.free_oversized_buffers();
+    }
+
+    /// Returns to the original payload, so that a replay can transform it again. If the source
+    /// hides fields, only the key is kept, because those must not reach even the dead-letter topic.
+    #[cold]
+    fn replace_refused_payload(&mut self, scratch: &mut TransformBuffers) {
+        let payload = match self.untransformed_part() {
+            None => Some(self.redacted_key()),
+            Some(UntransformedPart::Element) => Some(self.current_element().to_vec()),
+            Some(UntransformedPart::Message) => {
+                // The source's message writes its payload again, with its routing columns.
+                self.stripped_columns = Stripped::default();
+                None
+            }
+        };
+        let replaced = std::mem::replace(&mut self.payload, payload);
+        scratch.recycle_payload_buffer(replaced.unwrap_or_default());
+    }
+
+    /// What the dead letter holds if `split` or a field transform refuses this message, or `None`
+    /// if it holds only the key.
+    pub fn untransformed_part(&self) -> Option<UntransformedPart> {
+        let (_, transforms) = self.route_before_transforms.base_route_and_transforms()?;
+        transforms.keeps_refused_payload.then_some(match self.split_progress {
+            Some(_) => UntransformedPart::Element,
+            None => UntransformedPart::Message,
+        })
+    }
+
+    /// The present element of a split, as the array has it.
+    fn current_element(&self) -> &[u8] {
+        let Some(split) = self.split_progress.as_deref() else { return &[] };
+        let array_payload = split.array_payload.as_deref().or(self.source_message.row.payload());
+        let range = split.element_ranges[..split.elements_taken].last().cloned();
+        &array_payload.unwrap_or_default()[range.unwrap_or_default()]
     }
 
     /// The row's key without the columns that the transforms remove, or `None` if they remove none.
@@ -332,17 +364,8 @@ impl<M: SourceMessage> SourceMessage for &mut TransformedMessage<'_, M> {
     fn position(&mut self) -> MessagePosition {
         let position = self.source_message.row.position();
         let Some(split) = self.split_progress.as_deref() else { return position };
-        let array_payload = split
-            .array_payload
-            .as_deref()
-            .or(self.source_message.row.payload())
-            .unwrap_or_default();
-        let range =
-            split.element_ranges[..split.elements_taken].last().cloned().unwrap_or_default();
-        position.mixed(XxHash3_128::oneshot_with_seed(
-            split.elements_taken as u64,
-            &array_payload[range],
-        ))
+        let seed = split.elements_taken as u64;
+        position.mixed(XxHash3_128::oneshot_with_seed(seed, self.current_element()))
     }
 
     fn has_opaque_headers(&self) -> bool {
@@ -402,6 +425,10 @@ impl<M: SourceMessage> SourceMessage for &mut TransformedMessage<'_, M> {
                 field.or_else(|| self.redacted_routing_value())
             }
         }
+    }
+
+    fn has_unmapped_value(&self) -> bool {
+        self.decisions.has_unmapped_value
     }
 
     fn mark_held(&mut self) {

@@ -11,6 +11,7 @@ use jiter::{Jiter, JiterError, JiterErrorType, JsonErrorType, Peek};
 use serde::de::IgnoredAny;
 
 use super::encode::AvroMismatch;
+use super::growth::MAX_INPUT_GROWTH_BYTES;
 use crate::config::JsonType;
 
 /// The deepest nesting of a field's value under [`JsonDepthLimit::Limited`]. This is the fixed
@@ -50,6 +51,15 @@ pub(crate) enum ScanError {
     TooMuchGrowth,
     #[error("it makes more than {0} messages")]
     TooManyElements(usize),
+    #[error("its messages grow by more than {} MiB in all", MAX_INPUT_GROWTH_BYTES >> 20)]
+    TooMuchOutput,
+}
+
+impl ScanError {
+    /// Whether the input becomes more messages, or more bytes, than may be appended at once.
+    pub fn is_too_much_at_once(self) -> bool {
+        matches!(self, ScanError::TooManyElements(_) | ScanError::TooMuchOutput)
+    }
 }
 
 /// Whether a scan refuses a value that is nested deeper than [`MAX_JSON_DEPTH`].

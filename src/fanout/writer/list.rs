@@ -5,10 +5,12 @@ use std::convert::Infallible;
 
 use super::{BatchWriter, MessagePlacement, SourceMessage};
 use crate::fanout::admission::{Disposition, Reason};
+use crate::fanout::dead_letter::LetterReason;
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Routed};
 use crate::fanout::transform::{
-    ScanError, TransformedMessage, UnreadablePayload, max_messages_per_payload,
+    DEAD_LETTER_HEADER_BYTES, MAX_INPUT_GROWTH_BYTES, ScanError, TransformedMessage,
+    UnreadablePayload, max_messages_per_payload,
 };
 use crate::status::outcomes::Outcomes;
 
@@ -19,6 +21,9 @@ const TOO_MANY_MESSAGES_ERROR: UnreadablePayload = UnreadablePayload {
     cause: ScanError::TooManyElements(MAX_MESSAGES_PER_LIST),
     is_from_encode_transform: false,
 };
+
+const TOO_MUCH_OUTPUT_ERROR: UnreadablePayload =
+    UnreadablePayload { cause: ScanError::TooMuchOutput, ..TOO_MANY_MESSAGES_ERROR };
 
 /// Why [`BatchWriter::admit_all_or_none`] refuses a list of messages.
 #[derive(Debug)]
@@ -47,6 +52,8 @@ pub(crate) struct AdmittedMessageList {
     /// The dropped and unmatched messages. They are added to the producer's counts only when the
     /// list is appended.
     uncounted_outcomes: Outcomes,
+    /// The bytes that transforms and dead-letter headers may still add to the list.
+    room_for_growth: usize,
 }
 
 impl AdmittedMessageList {
@@ -58,13 +65,21 @@ impl AdmittedMessageList {
         let mut list = AdmittedMessageList {
             message_placements: Vec::new(),
             uncounted_outcomes: writer.producer.outcomes.empty(),
+            room_for_growth: MAX_INPUT_GROWTH_BYTES,
         };
+        let edits = may_change_payload(route);
         for message in messages {
+            if edits {
+                list.room_for_growth += message.payload().map_or(0, <[u8]>::len);
+            }
             writer.for_each_transformed::<M, MessageListRefusal>(
                 route,
                 message,
                 |writer, route, message| {
                     let place = list.place_next_message(writer, route, message)?;
+                    if edits && place.is_some() {
+                        list.take_room(SourceMessage::payload(&message).map_or(0, <[u8]>::len))?;
+                    }
                     // Forget what the transforms decided. They run again when the list is appended,
                     // and a message that they cannot read must be counted only then.
                     message.decisions = Default::default();
@@ -90,7 +105,7 @@ impl AdmittedMessageList {
             .or((index == MAX_MESSAGES_PER_LIST).then_some(TOO_MANY_MESSAGES_ERROR))
         {
             let (policy, dest) = writer.unreadable_policy();
-            if policy == Disposition::Keep || matches!(why.cause, ScanError::TooManyElements(_)) {
+            if policy == Disposition::Keep || why.cause.is_too_much_at_once() {
                 return Err(MessageListRefusal {
                     refused_message_index: index,
                     reason: None,
@@ -98,6 +113,7 @@ impl AdmittedMessageList {
                     routing_field_description: None,
                 });
             }
+            self.take_room(dest.map_or(0, |_| DEAD_LETTER_HEADER_BYTES))?;
             return Ok(dest.map(|dest| {
                 MessagePlacement::without_dead_letter(dest, writer.producer.any_partition(dest))
             }));
@@ -108,12 +124,14 @@ impl AdmittedMessageList {
                     return Ok(Some(MessagePlacement::without_dead_letter(dest, choice)));
                 }
                 Routed::DeadLetter(dest, why) => {
-                    let choice = writer.producer.any_partition(dest);
-                    return Ok(Some(MessagePlacement {
-                        dest,
-                        partition_choice: choice,
-                        dead_letter_reason: Some(why),
-                    }));
+                    self.take_room(DEAD_LETTER_HEADER_BYTES)?;
+                    let reason = LetterReason::Refused(why);
+                    return Ok(Some(writer.place_dead_letter(route, &message, dest, reason)));
+                }
+                Routed::Unmatched(dest) if writer.producer.router.dead_letter() == Some(dest) => {
+                    self.take_room(DEAD_LETTER_HEADER_BYTES)?;
+                    let reason = LetterReason::NoDestination;
+                    return Ok(Some(writer.place_dead_letter(route, &message, dest, reason)));
                 }
                 Routed::Dropped(_) => return Ok(None),
                 Routed::Held(.., reason) => Some(reason),
@@ -125,6 +143,18 @@ impl AdmittedMessageList {
             unreadable: None,
             routing_field_description: message.routed_field(),
         })
+    }
+
+    /// Refuses the list if the next message, with `bytes` more, makes it grow too much.
+    fn take_room(&mut self, bytes: usize) -> Result<(), MessageListRefusal> {
+        let room = self.room_for_growth.checked_sub(bytes);
+        self.room_for_growth = room.ok_or_else(|| MessageListRefusal {
+            refused_message_index: self.message_placements.len(),
+            reason: None,
+            unreadable: Some(TOO_MUCH_OUTPUT_ERROR),
+            routing_field_description: None,
+        })?;
+        Ok(())
     }
 
     /// The number of messages, counting each element of a split.
@@ -147,9 +177,7 @@ impl AdmittedMessageList {
         route: &BoundRoute,
         messages: impl Iterator<Item = M>,
     ) -> Result<(), M::Error> {
-        let edits = route
-            .base_route_and_transforms()
-            .is_some_and(|(_, transforms)| transforms.may_change_payload());
+        let edits = may_change_payload(route);
         writer.producer.outcomes.merge(self.uncounted_outcomes);
         let mut places = self.message_placements.into_iter();
         for message in messages {
@@ -186,4 +214,8 @@ impl AdmittedMessageList {
         }
         Ok(())
     }
+}
+
+fn may_change_payload(route: &BoundRoute) -> bool {
+    route.base_route_and_transforms().is_some_and(|(_, transforms)| transforms.may_change_payload())
 }

@@ -393,6 +393,10 @@ fn refused(refusal: &MessageListRefusal, is_lines: bool) -> HttpReply {
         Some(UnreadablePayload { cause: ScanError::TooManyElements(max), .. }) => {
             return too_many(max);
         }
+        Some(UnreadablePayload { cause: cause @ ScanError::TooMuchOutput, .. }) => {
+            let advice = "send fewer lines or elements in a request";
+            return HttpReply::TooLarge(format!("the body is refused, because {cause}; {advice}"));
+        }
         Some(why) => return HttpReply::Refused(format!("{subject} is refused, because {why}")),
         None => {}
     }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use self::inventory::{Inventory, SavedPositions};
 use self::selection::Selected;
+use crate::batch::TopicName;
 use crate::config::{
     Config, DeliveryPlan, MirrorPlan, MqttPlan, OnCorruptState, PollerPlan, RoutedPlan, SourcePlan,
 };
@@ -101,7 +102,12 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     }
     for source in &plan.routed {
         findings.extend(upstream_findings(source, &inventory, running));
-        findings.extend(routed::findings(source, &inventory, running));
+        findings.extend(routed::findings(
+            source,
+            &used_destinations(source, files),
+            &inventory,
+            running,
+        ));
     }
     findings.extend(bbr::findings(plan, &inventory));
     findings.extend(rights::findings(plan, &selected, &inventory));
@@ -110,6 +116,15 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
 }
 
 /// The positions from which a start would continue. `mirrors` has the entries of each mirror.
+/// The destinations that a source has used without naming them, such as those of a `topic_column`.
+fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> {
+    let entry = routed_start(source, files).ok().and_then(|saved| saved.entry);
+    let (plan, named) = (&source.delivery, source.delivery.literals());
+    let may_use_again = plan.routing.bound.is_none() && plan.route().is_none();
+    let used = entry.into_iter().flat_map(|entry| entry.delivery.destinations.into_keys());
+    used.filter(|topic| may_use_again && !named.contains(topic)).collect()
+}
+
 fn saved_positions(
     plan: &Config,
     files: &StateFiles,
@@ -132,6 +147,11 @@ fn saved_positions(
     let imports = import::pending(plan, files).into_iter();
     let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
     SavedPositions {
+        used_destinations: plan
+            .routed
+            .iter()
+            .map(|source| used_destinations(source, files))
+            .collect(),
         mirrors,
         captures,
         guarded,

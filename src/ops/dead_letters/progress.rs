@@ -57,6 +57,17 @@ pub(super) struct Sending {
     /// The digest of the last letter itself, if it is sent with another payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_digest: Option<u64>,
+    /// The letters of the batch that come from further partitions of the dead-letter topic.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<SentLetters>,
+}
+
+/// The letters in a batch that come from one partition, as in the same fields of [`Sending`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SentLetters {
+    pub partition: u32,
+    pub letters: Vec<(u64, u64)>,
+    pub last_digest: Option<u64>,
 }
 
 /// Identifies a message in both topics. An id alone may be zero, or name a row with many versions.
@@ -133,7 +144,15 @@ impl Progress {
 
     /// Marks the letters of a send as replayed.
     pub fn add(&mut self, sending: Sending) {
-        let Sending { from: (topic, partition), mut letters, last_digest, .. } = sending;
+        let Sending { from: (topic, partition), letters, last_digest, others, .. } = sending;
+        for sent in others.into_iter().chain([SentLetters { partition, letters, last_digest }]) {
+            self.add_letters(topic.clone(), sent);
+        }
+    }
+
+    /// Marks letters as replayed. `topic` is a name that [`Progress::selected`] has returned.
+    pub fn add_letters(&mut self, topic: String, sent: SentLetters) {
+        let SentLetters { partition, mut letters, last_digest } = sent;
         if let Some(((_, digest), own)) = letters.last_mut().zip(last_digest) {
             *digest = own;
         }
@@ -204,5 +223,17 @@ mod tests {
         assert_eq!((lacking(&progress), progress.first_lacking(0, 0)), (vec![6], 6));
         assert_eq!(progress.last(0), Some((7, 77)));
         assert!(Progress::parse(br#"{"version":2,"topics":{}}"#).is_err());
+    }
+
+    #[test]
+    fn a_send_with_letters_of_several_partitions_marks_them_all() {
+        let golden = include_bytes!("../../../tests/data/hooks.merged.replayed");
+        let mut progress = Progress::parse(golden).unwrap();
+        assert_eq!(serde_json::to_vec(&progress).unwrap(), golden.trim_ascii());
+        progress.select(&TopicName::new("hooks", "dead"), 17);
+        let sending = progress.sending.take().unwrap();
+        progress.add(sending);
+        assert_eq!((progress.last(0), progress.last(1)), (Some((2, 22)), Some((1, 12))));
+        assert_eq!(progress.first_lacking(1, 0), 2);
     }
 }

@@ -1,21 +1,63 @@
-//! Reads a dead-letter topic up to the end that it had when the command started.
+//! Reads a dead-letter topic up to the end that it had when the command started. The letters of
+//! its partitions are merged into the order in which the source has read them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use super::order::{PendingUpstreamOffsets, ReadOrder};
 use super::progress::{Progress, digest};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::batch::TopicName;
-use crate::iggy_wire::{PollFrom, Record};
+use crate::iggy_wire::{MessageView, PollFrom, Record};
 
 /// The messages of one poll.
 pub(super) const POLL_COUNT: u32 = 1000;
+/// The fewest messages of one poll, when many partitions share [`POLL_COUNT`].
+const MIN_POLL_COUNT: u32 = 16;
+
+/// A message of a dead-letter topic.
+pub(super) struct StoredLetter {
+    pub partition: u32,
+    offset: u64,
+    id: u128,
+    origin_timestamp: u64,
+    payload: Vec<u8>,
+    user_headers: Vec<u8>,
+    read_order: ReadOrder,
+}
+
+impl StoredLetter {
+    fn new(partition: u32, message: &MessageView<'_>) -> StoredLetter {
+        StoredLetter {
+            partition,
+            offset: message.offset,
+            id: message.id,
+            origin_timestamp: message.origin_timestamp,
+            payload: message.payload.to_vec(),
+            user_headers: message.user_headers.to_vec(),
+            read_order: ReadOrder::of(message),
+        }
+    }
+
+    pub fn message(&self) -> MessageView<'_> {
+        let StoredLetter { offset, id, origin_timestamp, .. } = *self;
+        let (payload, user_headers) = (&self.payload[..], &self.user_headers[..]);
+        MessageView { offset, id, origin_timestamp, payload, user_headers }
+    }
+}
 
 pub(super) struct LetterReader {
     topic: TopicName,
     created_at: u64,
-    /// The offsets that are left of each partition.
-    unread: VecDeque<(u32, Range<u64>)>,
+    partitions: Vec<PartitionReader>,
+    pending_upstream_offsets: PendingUpstreamOffsets,
+}
+
+struct PartitionReader {
+    partition: u32,
+    /// The offsets that have not been polled yet.
+    unread: Range<u64>,
+    polled: VecDeque<StoredLetter>,
 }
 
 impl LetterReader {
@@ -29,7 +71,7 @@ impl LetterReader {
         let (created_at, partitions) =
             info.map_or((0, 0), |it| (it.created_at, it.partitions_count));
         progress.select(topic, created_at);
-        let mut unread = VecDeque::new();
+        let mut readers = Vec::new();
         for partition in 0..partitions {
             let log = cluster.partition_created_at(topic, partition, created_at).await?;
             let end = log.log_end().await?;
@@ -42,32 +84,89 @@ impl LetterReader {
                     progress.forget(partition);
                 }
             }
-            unread.push_back((partition, 0..end));
+            readers.push(PartitionReader { partition, unread: 0..end, polled: VecDeque::new() });
         }
-        Ok(LetterReader { topic: topic.clone(), created_at, unread })
+        Ok(LetterReader {
+            topic: topic.clone(),
+            created_at,
+            partitions: readers,
+            pending_upstream_offsets: PendingUpstreamOffsets::default(),
+        })
     }
 
-    /// The next records, which begin after the letters in `skipped`, and their partition.
+    /// Reads the topic once in advance for the upstream offsets of a routed mirror's letters, so
+    /// that [`LetterReader::next`] can keep their order. Only the wanted letters count.
+    pub async fn index_upstream_offsets(
+        &mut self,
+        cluster: &AdminClient,
+        skipped: &Progress,
+        is_wanted: impl Fn(&MessageView<'_>) -> bool,
+    ) -> Result<(), AdminError> {
+        if self.partitions.len() < 2 {
+            return Ok(());
+        }
+        for index in 0..self.partitions.len() {
+            let all = self.partitions[index].unread.clone();
+            while !self.partitions[index].unread.is_empty() {
+                self.poll(cluster, skipped, index, POLL_COUNT).await?;
+                let letters = self.partitions[index].polled.drain(..);
+                for letter in letters.filter(|letter| is_wanted(&letter.message())) {
+                    self.pending_upstream_offsets.insert(&letter.message());
+                }
+            }
+            self.partitions[index].unread = all;
+        }
+        Ok(())
+    }
+
+    /// The next letter that is not in `skipped`. The letters of one partition keep their order.
     pub async fn next(
         &mut self,
         cluster: &AdminClient,
         skipped: &Progress,
-    ) -> Result<Option<(u32, Vec<Record>)>, AdminError> {
-        while let Some((partition, offsets)) = self.unread.pop_front() {
-            let from = skipped.first_lacking(partition, offsets.start);
-            if from >= offsets.end {
-                continue;
-            }
-            let log = cluster.partition_created_at(&self.topic, partition, self.created_at).await?;
-            let count =
-                u32::try_from(offsets.end - from).map_or(POLL_COUNT, |it| it.min(POLL_COUNT));
-            let records = read_from(&log, from, count).await?;
-            if let Some(next) = records.last().map(Record::next_offset) {
-                self.unread.push_front((partition, next..offsets.end));
-                return Ok(Some((partition, records)));
+    ) -> Result<Option<StoredLetter>, AdminError> {
+        let count = (POLL_COUNT / self.partitions.len().max(1) as u32).max(MIN_POLL_COUNT);
+        for index in 0..self.partitions.len() {
+            while self.partitions[index].needs_poll() {
+                self.poll(cluster, skipped, index, count).await?;
             }
         }
-        Ok(None)
+        let pending = &mut self.pending_upstream_offsets;
+        let readers = self.partitions.iter_mut().filter(|reader| !reader.polled.is_empty());
+        let earliest = readers.min_by_key(|reader| {
+            let letter = &reader.polled[0];
+            (pending.has_earlier_letter(&letter.message()), letter.read_order)
+        });
+        let letter = earliest.and_then(|reader| reader.polled.pop_front());
+        Ok(letter.inspect(|letter| pending.remove(&letter.message())))
+    }
+
+    async fn poll(
+        &mut self,
+        cluster: &AdminClient,
+        skipped: &Progress,
+        index: usize,
+        count: u32,
+    ) -> Result<(), AdminError> {
+        let PartitionReader { partition, unread, polled } = &mut self.partitions[index];
+        unread.start = skipped.first_lacking(*partition, unread.start);
+        if unread.start >= unread.end {
+            return Ok(());
+        }
+        let log = cluster.partition_created_at(&self.topic, *partition, self.created_at).await?;
+        let count = u32::try_from(unread.end - unread.start).map_or(count, |left| left.min(count));
+        let records = read_from(&log, unread.start, count).await?;
+        unread.start = records.last().map_or(unread.end, Record::next_offset);
+        let messages = records.iter().flat_map(Record::messages);
+        let new = messages.filter(|message| !skipped.has(*partition, message.offset));
+        polled.extend(new.map(|message| StoredLetter::new(*partition, &message)));
+        Ok(())
+    }
+}
+
+impl PartitionReader {
+    fn needs_poll(&self) -> bool {
+        self.polled.is_empty() && !self.unread.is_empty()
     }
 }
 

@@ -7,20 +7,20 @@
 //! Each send is recorded before it is made. If a replay is interrupted, the next one finds that
 //! record, and searches the destination from the recorded end offset for the messages that arrived.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::progress::{self, Progress, Sending, digest};
-use super::reader::{LetterReader, POLL_COUNT, read_from};
+use super::progress::{self, Progress, Sending, SentLetters, digest};
+use super::reader::{LetterReader, POLL_COUNT, StoredLetter, read_from};
 use super::{DeadLetterOutput, DeadLetterTopic, peer};
 use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::admission::Reason;
-use crate::fanout::dead_letter::DeadLetterMessage;
+use crate::fanout::dead_letter::{DeadLetterMessage, LetterRestorer, RestoredMessage};
 use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, durability_problem};
-use crate::fanout::transform::UNREADABLE_PAYLOAD_REASON;
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};
@@ -28,8 +28,44 @@ use crate::ops::text;
 use crate::status::outcomes::printable;
 use crate::time::Millis;
 
-/// The letters for one partition of one topic, in their order.
-type LettersByPartition<'a> = BTreeMap<(TopicName, u32), Vec<MessageView<'a>>>;
+/// Letters are collected up to this size, or [`POLL_COUNT`] of them, before they are sent.
+const MAX_COLLECTED_BYTES: usize = 16 << 20;
+
+/// A message that waits to be sent for a letter.
+struct OutgoingMessage {
+    id: u128,
+    origin_timestamp: u64,
+    payload: Vec<u8>,
+    user_headers: Vec<u8>,
+    /// The letter that is replayed once this message has arrived. Of several messages of one
+    /// letter, only the one that is sent last has it.
+    completes: Option<LetterPlace>,
+}
+
+#[derive(Clone, Copy)]
+struct LetterPlace {
+    partition: u32,
+    offset: u64,
+    /// The [`digest`] of the letter as it is stored.
+    digest: u64,
+}
+
+impl OutgoingMessage {
+    fn view(&self) -> MessageView<'_> {
+        let OutgoingMessage { id, origin_timestamp, .. } = *self;
+        let (payload, user_headers) = (&self.payload[..], &self.user_headers[..]);
+        MessageView { offset: 0, id, origin_timestamp, payload, user_headers }
+    }
+}
+
+/// The messages that are collected for the next sends.
+#[derive(Default)]
+struct CollectedMessages {
+    /// The messages for each topic and partition, in their order. They are sent in the map's order.
+    by_partition: BTreeMap<(TopicName, u32), Vec<OutgoingMessage>>,
+    count: usize,
+    bytes: usize,
+}
 
 struct LetterReplay<'r> {
     cluster: &'r AdminClient,
@@ -39,6 +75,10 @@ struct LetterReplay<'r> {
     progress: Progress,
     /// The destinations so far, each with the reason why it takes no letters, if there is one.
     topics: BTreeMap<TopicName, Result<TopicFacts, String>>,
+    restorer: LetterRestorer,
+    collected: CollectedMessages,
+    replayed_letters: u64,
+    /// The messages that were sent, by destination.
     sent: BTreeMap<String, u64>,
     /// The letters that stay, by reason.
     kept: BTreeMap<String, u64>,
@@ -49,15 +89,26 @@ pub(super) async fn run(
     target: &DeadLetterTopic,
     is_dry: bool,
 ) -> Result<DeadLetterOutput, CommandFailure> {
-    let Some(plan) = target.plan.as_deref() else {
+    let Some(plan) = target.plan.as_ref() else {
         let why = "is an exactly-once mirror, which a further message in its copy would stop";
         return Err((Exit::Usage, format!("source {:?} {why}; use list and show", target.source)));
     };
     let _lock = (!is_dry).then(|| progress::lock(target)).transpose()?;
-    let (progress, (topics, sent, kept)) = (Progress::read(target)?, Default::default());
-    let mut replay = LetterReplay { cluster, target, plan, is_dry, progress, topics, sent, kept };
+    let mut replay = LetterReplay {
+        cluster,
+        target,
+        plan,
+        is_dry,
+        progress: Progress::read(target)?,
+        topics: BTreeMap::new(),
+        restorer: LetterRestorer::new(plan),
+        collected: CollectedMessages::default(),
+        replayed_letters: 0,
+        sent: BTreeMap::new(),
+        kept: BTreeMap::new(),
+    };
     replay.all().await.map_err(|(exit, why)| {
-        let sent: u64 = replay.sent.values().sum();
+        let sent = replay.replayed_letters;
         (exit, format!("{why}; {sent} letters were replayed, and another replay continues there"))
     })?;
     Ok(replay.output())
@@ -72,23 +123,23 @@ impl LetterReplay<'_> {
         }
         let reader = LetterReader::open(self.cluster, &self.target.topic, &mut self.progress);
         let mut reader = reader.await.map_err(peer)?;
-        while let Some((from, records)) =
-            reader.next(self.cluster, &self.progress).await.map_err(peer)?
-        {
-            let encoded = encode_refused(&records, self.plan);
-            for ((to, partition), letters) in self.group(from, &records, &encoded).await? {
-                let mut rest = &letters[..];
-                while !rest.is_empty() {
-                    let batch;
-                    (batch, rest) = rest.split_at(batch_len(rest, self.plan.max_batch_bytes));
-                    if !self.is_dry {
-                        let last = batch.last().and_then(|it| encoded.get(&it.offset));
-                        self.send(from, (&to, partition), batch, last.map(|it| it.digest)).await?;
-                    }
-                    *self.sent.entry(to.to_string()).or_default() += batch.len() as u64;
-                }
+        let is_own = |message: &MessageView<'_>| !self.target.is_foreign(message);
+        if self.target.is_routed_mirror {
+            let indexed = reader.index_upstream_offsets(self.cluster, &self.progress, is_own);
+            indexed.await.map_err(peer)?;
+        }
+        while let Some(letter) = reader.next(self.cluster, &self.progress).await.map_err(peer)? {
+            if !self.target.is_foreign(&letter.message())
+                && let Err(reason) = self.collect(&letter).await?
+            {
+                *self.kept.entry(reason).or_default() += 1;
+            }
+            let CollectedMessages { count, bytes, .. } = self.collected;
+            if count >= POLL_COUNT as usize || bytes >= MAX_COLLECTED_BYTES {
+                self.send_collected().await?;
             }
         }
+        self.send_collected().await?;
         if self.is_dry { Ok(()) } else { self.progress.save(self.target) }
     }
 
@@ -103,8 +154,9 @@ impl LetterReplay<'_> {
         let log = self.cluster.partition(&topic, partition, &info).await.map_err(peer)?;
         let (mut from, end) = (sending.end, log.log_end().await.map_err(peer)?);
         // The source may have sent one of the messages again, so each of them must be there.
+        let others = sending.others.iter().flat_map(|other| &other.letters);
         let mut missing: BTreeSet<u64> =
-            sending.letters.iter().map(|(_, digest)| *digest).collect();
+            sending.letters.iter().chain(others).map(|(_, digest)| *digest).collect();
         while from < end && !missing.is_empty() {
             let records = read_from(&log, from, POLL_COUNT).await;
             let records = records.map_err(peer)?;
@@ -116,52 +168,76 @@ impl LetterReplay<'_> {
         Ok(missing.is_empty())
     }
 
-    /// Routes the letters of one poll, and counts those that stay.
-    async fn group<'a>(
+    /// Routes a letter and collects its messages, or returns the reason why it stays.
+    async fn collect(
         &mut self,
-        from: u32,
-        records: &'a [Record],
-        encoded: &'a BTreeMap<u64, Encoded>,
-    ) -> Result<LettersByPartition<'a>, CommandFailure> {
-        let mut groups = LettersByPartition::new();
-        for message in records.iter().flat_map(Record::messages) {
-            if self.progress.has(from, message.offset) || self.target.is_foreign(&message) {
-                continue;
-            }
-            let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
-            let payload = match encoded.get(&message.offset) {
-                Some(encoded) => encoded.payload.as_slice(),
-                None if letter.is_unencoded() => {
-                    *self.kept.entry(UNREADABLE_PAYLOAD_REASON.to_owned()).or_default() += 1;
-                    continue;
-                }
-                None => message.payload,
-            };
-            match self.place(&letter, from).await? {
-                Ok(place) => {
-                    let restored =
-                        MessageView { payload, user_headers: letter.own_headers, ..message };
-                    groups.entry(place).or_default().push(restored);
-                }
-                Err(reason) => *self.kept.entry(reason).or_default() += 1,
-            }
-        }
-        Ok(groups)
-    }
-
-    /// A letter's topic and partition, or why it stays.
-    async fn place(
-        &mut self,
-        letter: &DeadLetterMessage<'_>,
-        from: u32,
-    ) -> Result<Result<(TopicName, u32), String>, CommandFailure> {
+        stored: &StoredLetter,
+    ) -> Result<Result<(), String>, CommandFailure> {
+        let message = stored.message();
+        let MessageView { offset, id, origin_timestamp, .. } = message;
+        let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
         if letter.source().is_none() && self.target.is_shared {
             return Ok(Err("unknown_source".to_owned()));
         }
-        let (to, request) = match letter.route(self.plan) {
-            Ok(routed) => routed,
+        let restored = match self.restorer.restore(&letter, id, origin_timestamp) {
+            Ok(restored) => restored,
             Err(reason) => return Ok(Err(reason.to_owned())),
         };
+        let mut places = Vec::new();
+        for message in &restored {
+            match self.place(&letter, message).await? {
+                Ok(place) => places.push(place),
+                Err(reason) => return Ok(Err(reason)),
+            }
+        }
+        let own = LetterPlace { partition: stored.partition, offset, digest: digest(&message) };
+        // Of equal places, `max_by_key` returns the last.
+        let sent_last = (0..places.len()).max_by_key(|index| &places[*index]);
+        if sent_last.is_none() {
+            // The letter is an empty array, for which there is nothing to send.
+            let letters = vec![(offset, own.digest)];
+            let sent = SentLetters { partition: own.partition, letters, last_digest: None };
+            self.progress.add_letters(self.progress.selected().to_owned(), sent);
+            self.replayed_letters += 1;
+        }
+        for (index, (place, message)) in places.into_iter().zip(restored).enumerate() {
+            self.collected.count += 1;
+            self.collected.bytes += message.payload.len() + letter.own_headers.len();
+            self.collected.by_partition.entry(place).or_default().push(OutgoingMessage {
+                id: message.id,
+                origin_timestamp,
+                payload: Cow::into_owned(message.payload),
+                user_headers: letter.own_headers.to_vec(),
+                completes: (Some(index) == sent_last).then_some(own),
+            });
+        }
+        Ok(Ok(()))
+    }
+
+    async fn send_collected(&mut self) -> Result<(), CommandFailure> {
+        for ((to, partition), messages) in std::mem::take(&mut self.collected).by_partition {
+            let mut rest = &messages[..];
+            while !rest.is_empty() {
+                let batch = &rest[..batch_len(rest, self.plan.max_batch_bytes)];
+                rest = &rest[batch.len()..];
+                if !self.is_dry {
+                    self.send(&to, partition, batch).await?;
+                }
+                *self.sent.entry(to.to_string()).or_default() += batch.len() as u64;
+                let letters = batch.iter().filter(|message| message.completes.is_some());
+                self.replayed_letters += letters.count() as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// The topic and partition for a message of `letter`, or why the letter stays.
+    async fn place(
+        &mut self,
+        letter: &DeadLetterMessage<'_>,
+        message: &RestoredMessage<'_>,
+    ) -> Result<Result<(TopicName, u32), String>, CommandFailure> {
+        let (to, request) = (message.to.clone(), message.partition);
         if !self.topics.contains_key(&to) {
             let is_full =
                 self.topics.len() >= self.plan.routing.admission.max_destinations as usize;
@@ -174,7 +250,7 @@ impl LetterReplay<'_> {
         }
         Ok(self.topics[&to].as_ref().map_err(String::clone).and_then(|facts| {
             // Letters without a key keep their order, because they share a partition.
-            match request.resolve_partition(facts.partitions, from) {
+            match request.resolve_partition(facts.partitions, 0) {
                 partition if partition < facts.partitions => Ok((to.clone(), partition)),
                 _ => Err(Reason::PartitionIdOutOfRange.as_str().to_owned()),
             }
@@ -227,32 +303,33 @@ impl LetterReplay<'_> {
 
     async fn send(
         &mut self,
-        from: u32,
-        (to, partition): (&TopicName, u32),
-        batch: &[MessageView<'_>],
-        last_digest: Option<u64>,
+        to: &TopicName,
+        partition: u32,
+        batch: &[OutgoingMessage],
     ) -> Result<(), CommandFailure> {
-        let messages = batch.iter().map(
-            |&MessageView { id, origin_timestamp, payload, user_headers, .. }| Message {
-                id,
-                origin_timestamp,
-                payload,
-                user_headers,
-            },
-        );
+        let messages = batch.iter().map(|message| Message {
+            id: message.id,
+            origin_timestamp: message.origin_timestamp,
+            payload: &message.payload,
+            user_headers: &message.user_headers,
+        });
         let record = build_record(&messages.collect::<Vec<_>>());
         let record = record.map_err(|why| (Exit::Findings, why.to_string()))?;
         let created_at = self.topics[to].as_ref().map_or(0, |facts| facts.created_at);
         let log =
             self.cluster.partition_created_at(to, partition, created_at).await.map_err(peer)?;
+        let mut others = completed_letters(batch);
+        let SentLetters { partition: from, letters, last_digest } =
+            others.pop().unwrap_or_default();
         let sending = Sending {
             stream: to.stream.to_string(),
             topic: to.topic.to_string(),
             partition,
             end: log.log_end().await.map_err(peer)?,
             from: (self.progress.selected().to_owned(), from),
-            letters: batch.iter().map(|it| (it.offset, digest(it))).collect(),
+            letters,
             last_digest,
+            others,
         };
         self.progress.sending = Some(sending.clone());
         self.progress.save(self.target)?;
@@ -265,7 +342,7 @@ impl LetterReplay<'_> {
 
     fn output(&self) -> DeadLetterOutput {
         let (DeadLetterTopic { source, topic, .. }, is_dry) = (self.target, self.is_dry);
-        let [sent, kept]: [u64; 2] = [&self.sent, &self.kept].map(|it| it.values().sum());
+        let (sent, kept) = (self.replayed_letters, self.kept.values().sum::<u64>());
         let (verb, stay) = if is_dry { ("would be", "would stay") } else { ("were", "stay") };
         let row = |(name, count): (&String, &u64)| vec![count.to_string(), printable(name)];
         let mut text = String::new();
@@ -285,29 +362,21 @@ impl LetterReplay<'_> {
     }
 }
 
-/// A letter that `encode` has refused and now accepts.
-struct Encoded {
-    payload: Vec<u8>,
-    /// Of the letter as it is stored.
-    digest: u64,
-}
-
-/// The encoded letters by offset.
-fn encode_refused(records: &[Record], plan: &DeliveryPlan) -> BTreeMap<u64, Encoded> {
-    let mut encoded = BTreeMap::new();
-    for message in records.iter().flat_map(Record::messages) {
-        let letter = DeadLetterMessage::parse(message.payload, message.user_headers);
-        if letter.is_unencoded()
-            && let Some(payload) = letter.encoded(plan, message.origin_timestamp)
-        {
-            encoded.insert(message.offset, Encoded { payload, digest: digest(&message) });
-        }
+/// The letters that are replayed once `batch` has arrived, by their partition.
+fn completed_letters(batch: &[OutgoingMessage]) -> Vec<SentLetters> {
+    let mut by_partition = BTreeMap::<u32, SentLetters>::new();
+    for message in batch {
+        let Some(letter) = message.completes else { continue };
+        let sent = by_partition.entry(letter.partition).or_default();
+        sent.partition = letter.partition;
+        sent.letters.push((letter.offset, digest(&message.view())));
+        sent.last_digest = Some(letter.digest);
     }
-    encoded
+    by_partition.into_values().collect()
 }
 
 /// How many of these letters, at least one, fit into one batch by their size and origin times.
-fn batch_len(letters: &[MessageView<'_>], max_bytes: u32) -> usize {
+fn batch_len(letters: &[OutgoingMessage], max_bytes: u32) -> usize {
     let (mut bytes, mut earliest, mut latest) = (0, u64::MAX, 0);
     let fitting = letters.iter().take_while(|it| {
         bytes += it.payload.len() + it.user_headers.len();

@@ -24,7 +24,7 @@ use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
 use crate::statefile::control::{ControlState, is_destination};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
-use crate::statefile::routed::{OFFSETS_KIND, RESET_KIND, RESET_SHARD};
+use crate::statefile::routed::RESET_SHARD;
 
 /// Which positions to forget.
 pub(crate) struct ResetRequest<'a> {
@@ -127,8 +127,7 @@ fn next_start(plan: &Config, files: &StateFiles, source: &str) -> &'static str {
     // Without a position, only the configuration tells the kind.
     let is_capture = routed.filter(|_| files.is_new(source)).map(|it| it.capture().is_some());
     let opaque = files.newest_opaque(source);
-    let is_position = |kind: &str| ![OFFSETS_KIND, RESET_KIND].contains(&kind);
-    if opaque.iter().any(|(_, it)| is_position(&it.checkpoint.kind)) || is_capture == Some(false) {
+    if opaque.iter().any(|(_, it)| it.checkpoint.is_of_source()) || is_capture == Some(false) {
         return "the next start begins as the first one did, so messages may be sent again; unread \
             ones are skipped if initial_offset is \"latest\" or \"now\", which records a gap";
     }

@@ -91,8 +91,11 @@ impl AnyFeed {
         match self {
             AnyFeed::Mirror(feed) => mirrors.extend(feed.entry().cloned()),
             AnyFeed::Routed(feed) => {
-                routed.extend(feed.state_file_entry());
+                let own_entry = feed.state_file_entry();
+                let tails_entry = own_entry.as_ref().and_then(|entry| feed.tails_entry(entry));
+                routed.extend(own_entry);
                 routed.extend(feed.begin_offsets_save());
+                routed.extend(tails_entry);
             }
         }
     }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets;
 use super::sender::{self, RequestSender};
+use super::{offsets, tails};
 use crate::commit::barrier::Barrier;
 use crate::config::DeliveryPlan;
 use crate::fanout::producer::exactly_once::{ExactlyOnce, ReadBackOffsets};
@@ -17,7 +17,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::routed::{DeliveryState, RoutedState, record_destination};
 use crate::status::reason;
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// How long status keeps showing the note that messages may have been repeated.
 const REPEAT_NOTE_DISPLAY_TIME: Duration = Duration::from_secs(3600);
@@ -93,6 +93,20 @@ impl FeedDelivery {
             self.producer.exactly_once.as_mut().filter(|_| self.has_state_file_entry)?;
         let saved = exactly_once.begin_save(self.state.clean_stop);
         Some(offsets::encode_offsets_entry(self.plan.exactly_once?, &saved, &self.state))
+    }
+
+    /// Schedules a check that the destination still has the acked messages in the saved `entry`.
+    pub fn restore_tails(&mut self, now: Now, entry: Option<&RoutedState>) {
+        if self.has_state_file_entry {
+            let saved = entry.and_then(tails::decode_tails_entry).unwrap_or_default();
+            self.producer.restore_tails(now, &saved, &self.state.destinations);
+        }
+    }
+
+    /// The state-file entry with the last ack of each partition, if there is one to save.
+    pub fn tails_entry(&self, now: Now, includes_durable_topics: bool) -> Option<RoutedState> {
+        let saved = self.producer.tails_to_save(now, includes_durable_topics);
+        (!saved.is_empty()).then(|| tails::encode_tails_entry(&saved, &self.state))
     }
 
     /// The reason why messages may have been repeated within the last [`REPEAT_NOTE_DISPLAY_TIME`],

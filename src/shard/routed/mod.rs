@@ -16,6 +16,7 @@ mod offsets;
 mod runner;
 mod sender;
 mod sizing;
+mod tails;
 #[cfg(test)]
 mod tests;
 
@@ -36,7 +37,7 @@ use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::source::{Source, SourceError, Stop};
-use crate::statefile::routed::{DeliveryState, RoutedState};
+use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
 use crate::status::outcomes::MessageOutcome;
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
@@ -56,6 +57,8 @@ pub(crate) struct RoutedFeedSpec {
     pub saved_delivery_state: Option<DeliveryState>,
     /// The destination offsets that `exactly_once` saved in the state file, if any.
     pub saved_exactly_once_offsets: Option<RoutedState>,
+    /// The last ack of each destination partition, if the state file has them.
+    pub saved_tails: Option<RoutedState>,
     /// State-file entries from earlier configurations of this source. Every save writes them again,
     /// so that a return to such a configuration finds its position.
     pub entries_of_earlier_configs: Vec<RoutedState>,
@@ -115,6 +118,8 @@ pub(crate) struct RoutedFeed {
     /// The total of acked bytes when the last save began. The bytes acked since then would be sent
     /// again if the daemon were killed.
     acked_bytes_at_last_save: u64,
+    /// Both clocks at the latest turn, which convert the time of an ack for the state file.
+    last_turn_at: Now,
 }
 
 impl RoutedFeed {
@@ -126,6 +131,7 @@ impl RoutedFeed {
             saved_delivery_state: saved,
             saved_exactly_once_offsets: offsets,
             reset_gap,
+            saved_tails,
             ..
         } = spec;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
@@ -139,10 +145,12 @@ impl RoutedFeed {
             outcomes.set_time(ctx.now.wall);
             outcomes.record((MessageOutcome::Lost, "gap"), 1, || gap.why.clone());
         }
+        delivery.restore_tails(ctx.now, saved_tails.as_ref());
         RoutedFeed {
             id,
             has_reset_gap: reset_gap.is_some(),
             stage: RoutedStage::Backoff { until: ctx.now.mono },
+            last_turn_at: ctx.now,
             commit_policy: policy,
             acked_bytes_at_last_save: delivery.state.counters.bytes,
             runner: SourceRunner::new(ctx.now, id, source, delivery, backoff),
@@ -152,6 +160,7 @@ impl RoutedFeed {
     /// Runs one turn of the feed: commits, polls the source, seals a batch, sends, and passes acks
     /// on, as far as the current stage allows.
     pub fn turn(&mut self, ctx: &mut Ctx<'_>) {
+        self.last_turn_at = ctx.now;
         self.runner.answer_saved_commands(ctx);
         self.commit_upstream(ctx);
         self.update_stage(ctx);
@@ -309,6 +318,17 @@ impl RoutedFeed {
         self.runner.delivery.begin_offsets_save()
     }
 
+    /// The state-file entry with the last ack of each destination partition. It is saved together
+    /// with `own_entry`, the result of [`RoutedFeed::state_file_entry`].
+    pub fn tails_entry(&self, own_entry: &RoutedState) -> Option<RoutedState> {
+        let delivery = &self.runner.delivery;
+        // A further entry needs version 6 of the state file. A capture that needs it for nothing
+        // else stays at version 5, which every release reads, unless a topic acks from memory.
+        let has_version_6 = matches!(own_entry.checkpoint, Checkpoint::Opaque(_))
+            || delivery.plan.exactly_once.is_some();
+        delivery.tails_entry(self.last_turn_at, has_version_6)
+    }
+
     /// Handles the completion of the latest save: its checkpoint is on disk, so the source may
     /// commit it.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
@@ -373,6 +393,7 @@ impl RoutedFeed {
             outlet: producer.counters(),
             outcomes: producer.outcomes.clone(),
             destinations: producer.destinations(),
+            topics_acking_from_memory: producer.topics_acking_from_memory(),
             last_error: last_error.into(),
             failures: barrier.failures_since_progress(),
             last_abandon_at: state.last_abandon_at,

@@ -5,7 +5,7 @@ use super::sizing::SendSizer;
 use crate::batch::FeedId;
 use crate::config::{DeliveryPlan, Settle};
 use crate::fanout::Failure as SendFailure;
-use crate::fanout::producer::{Producer, ProducerRequest, Token};
+use crate::fanout::producer::{Producer, ProducerRequest, TAIL_CHECK_TOKEN, Token};
 use crate::fanout::queues::QueueId;
 use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::{Reply, Request, ServerError};
@@ -153,14 +153,7 @@ impl RequestSender {
                 let bytes = (HEADER_LEN + record.len()) as u64;
                 transfer = Some(PacedTransfer { feed: self.feed, bytes, allowed_bytes: allowance });
             }
-            let limit = match next.token {
-                Token::Send(_) => RESERVE_LEAST,
-                Token::Ensure(_) if is_poll_request(&next) => {
-                    read_back_queue_and_limit(producer, &next)
-                        .map_or(self.max_poll_reply_bytes, |(_, limit)| limit)
-                }
-                Token::Ensure(_) => MAX_TOPIC_REPLY_BYTES,
-            };
+            let limit = self.max_reply_bytes(producer, &next);
             let wanted = match next.suspect {
                 true => ConnChoice::Suspect,
                 false => ConnChoice::Plain { most: self.send_sizer.wanted_connection_count() },
@@ -179,6 +172,19 @@ impl RequestSender {
             if let Some(transfer) = transfer {
                 ctx.conns.paced_paths.begin_request(path, ctx.now, ticket, transfer);
             }
+        }
+    }
+
+    /// The size of the largest reply that is accepted for this request.
+    fn max_reply_bytes(&self, producer: &Producer, next: &ProducerRequest) -> u64 {
+        match next.token {
+            Token::Send(_) => RESERVE_LEAST,
+            Token::Ensure(_) if is_poll_request(next) => {
+                let of_tail_check =
+                    self.max_poll_reply_bytes.saturating_add(producer.bytes_under_tail_check());
+                read_back_queue_and_limit(producer, next).map_or(of_tail_check, |(_, limit)| limit)
+            }
+            Token::Ensure(_) => MAX_TOPIC_REPLY_BYTES,
         }
     }
 
@@ -238,6 +244,8 @@ pub(super) fn counts_as_feed_error(
     match (token, reply) {
         // A lost connection is counted once, when it goes down.
         (_, Ok(_) | Err(Failure::Lost)) => false,
+        // A check for lost messages holds nothing up, and the user may lack the right to poll.
+        (TAIL_CHECK_TOKEN, _) => false,
         // These refusals are normal while a topic is created: the topic is missing, it exists
         // already, or the server has no topic options. So is a denied creation of the stream,
         // because the stream may exist.

@@ -171,6 +171,7 @@ impl Shard {
             saved_delivery_state: None,
             saved_exactly_once_offsets: None,
             reset_gap: None,
+            saved_tails: None,
             entries_of_earlier_configs: Vec::new(),
             state_file_generation: 0,
         };

@@ -108,3 +108,78 @@ fn a_letter_that_did_not_fit_its_avro_schema_is_encoded_by_the_corrected_one() {
     replay(&rig, "replay", [0, 1]);
     assert_eq!(rig.payloads("new"), ["\u{2}"]);
 }
+
+const LETTERS: &str = "[sources.hooks.routing.admission]\non_admission_failure = 'dead_letter'\n\
+                       dead_letter = { stream = 'hooks', topic = 'dead' }\n";
+
+/// Routes by `type` with this mapping, and then applies the transform `edit`.
+fn routed(mapping: &str, edit: &str, on_missing: &str) -> String {
+    format!(
+        "[sources.hooks.transforms.route]\ntopic_field = 'type'\npartition_key_field = 'key'\n\
+         default_stream = 'hooks'\nmapping = {{ {mapping} }}\n[sources.hooks.transforms.{edit}\n\
+         {LETTERS}on_missing_destination = '{on_missing}'"
+    )
+}
+
+#[test]
+fn a_message_without_a_destination_is_replayed_once_the_mapping_has_it() {
+    let edits = [
+        ("unwrap_envelope]\nfield = 'data'", "1", true),
+        ("delete_fields]\nfields = ['type']", r#"{"data":1}"#, false),
+    ];
+    for (edit, payload, shows_value) in edits {
+        let rig = Rig::new(&routed("lamp = 'lamps'", edit, "dead_letter"));
+        let _daemon = rig.start();
+        rig.post("", r#"{"type":"plug","data":1}"#).assert(200, "");
+        rig.post("", "online").assert(200, "");
+        let letter = ask(&rig, "show 0", 0);
+        assert_eq!(letter["reason"], "no_destination");
+        assert_eq!(letter.to_string().contains("plug"), shows_value, "{letter}");
+        replay(&rig, "replay", [0, 2]);
+        rig.configure(&[("hooks", "/events", &routed("plug = 'plugs'", edit, "drop"))]);
+        replay(&rig, "replay", [1, 1]);
+        assert_eq!(rig.payloads("plugs"), [payload]);
+        let (_, said) = rig.run(&["check", "--offline"]);
+        assert!(said.contains("although the source has a dead-letter topic"), "{said}");
+    }
+}
+
+#[test]
+fn a_letter_that_a_transform_refused_keeps_its_payload_and_is_transformed_by_the_replay() {
+    let keys = |split: &str| {
+        let unwrap = "[sources.hooks.transforms.unwrap_envelope]\npath = 'data.event'";
+        format!("{}{split}\n{unwrap}\n{LETTERS}", super::BOUND)
+    };
+    let rig = Rig::new(&keys(""));
+    let _daemon = rig.start();
+    let bodies = [r#"[{"data":{"event":1}},{"data":{"event":2}}]"#, "[]", "text"];
+    bodies.iter().for_each(|body| rig.post("", body).assert(200, ""));
+    assert_eq!(rig.payloads("dead"), bodies);
+    replay(&rig, "replay", [0, 3]);
+    rig.configure(&[("hooks", "/events", &keys("[sources.hooks.transforms.split]"))]);
+    replay(&rig, "replay", [2, 1]);
+    replay(&rig, "replay", [0, 1]);
+    assert_eq!(rig.payloads("all"), ["1", "2"]);
+}
+
+#[test]
+fn a_replay_keeps_the_order_of_a_key_whose_letters_lie_in_several_partitions() {
+    let unwrap = "unwrap_envelope]\nfield = 'data'";
+    // Without a key the letters take turns among the partitions, as all did in earlier releases.
+    for (key, used_partitions) in [("null", 3), ("7", 1)] {
+        let rig = Rig::new(&routed("lamp = 'lamps'", unwrap, "dead_letter"));
+        assert!(rig.broker.create_topic("hooks", "dead", 3));
+        let _daemon = rig.start();
+        let numbers: Vec<String> = (0..12).map(|number: u32| number.to_string()).collect();
+        for number in &numbers {
+            rig.post("", format!(r#"{{"type":"plug","key":{key},"data":{number}}}"#))
+                .assert(200, "");
+        }
+        let is_used = |partition: &u32| rig.broker.end("hooks", "dead", *partition).unwrap() > 0;
+        assert_eq!((0..3).filter(is_used).count(), used_partitions);
+        rig.configure(&[("hooks", "/events", &routed("plug = 'plugs'", unwrap, "dead_letter"))]);
+        replay(&rig, "replay", [12, 0]);
+        replay(&rig, "replay", [0, 0]);
+        assert_eq!(rig.payloads("plugs"), numbers);
+    }
+}

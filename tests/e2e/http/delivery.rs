@@ -119,3 +119,22 @@ fn a_source_that_cannot_start_answers_503() {
     daemon.says("state_unreadable");
     rig.post("", "x").assert(503, "is not running");
 }
+
+#[test]
+fn a_topic_that_acks_from_memory_is_named_and_its_loss_is_found_after_a_restart() {
+    let rig = Rig::new(BOUND);
+    assert!(rig.broker.create_topic("hooks", "all", 1));
+    let daemon = rig.start();
+    rig.post("", "first").assert(200, "");
+    let says = |words: &str| {
+        eventually(limit(), words, || when(rig.run(&["status"]).1.contains(words)));
+    };
+    says("warning (not_durable), hooks/all");
+    daemon.stop();
+    let crash = tidegate::loopback::Crash { lose_tail: 1, ..Default::default() };
+    rig.broker.crash(crash).expect("a restart");
+    let _daemon = rig.start();
+    rig.post("", "second").assert(200, "");
+    says("1 lost (destination_lost_tail)");
+    assert_eq!(rig.run(&["status"]).0, 1);
+}

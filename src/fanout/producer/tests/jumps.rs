@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::iggy_wire::{BatchBuilder, PollFrom, Polled};
+use crate::time::UnixMicros;
 
 const NEXT: u64 = 65_537;
 const HOUR: Duration = Duration::from_secs(3600);
@@ -47,7 +48,8 @@ impl Crashed {
         self.polls += 1;
         let from = if let PollFrom::Offset(offset) = from { offset } else { 0 };
         let mut batch = BatchBuilder::default();
-        assert!(batch.add(1, 1, usize::MAX, copy_of(b"payload", b"")).is_ok());
+        let id = if from == NEXT { 4 } else { 1 };
+        assert!(batch.add(id, 1, usize::MAX, copy_of(b"payload", b"")).is_ok());
         let found = self.offsets.iter().find(|offset| **offset >= from);
         let records = found.map(|at| batch.seal().unwrap().stored(0, *at, 0)).unwrap_or_default();
         let count = found.is_some().into();
@@ -87,8 +89,7 @@ fn an_empty_poll_proves_nothing_and_is_repeated_later() {
     let mut crashed = Crashed { offsets: Vec::new(), ..Crashed::new(&[]) };
     assert_eq!((crashed.run(), crashed.polls), (0, 1));
     crashed.offsets = vec![0, NEXT];
-    crashed.world.producer.handle_timeout(crashed.world.now);
-    assert_eq!(crashed.run(), 1);
+    assert_eq!(crashed.run_for(1), 1);
 }
 
 #[test]
@@ -101,4 +102,86 @@ fn another_producer_causes_no_polls() {
         world.topics.get_mut("s/a").unwrap()[0].push(100 + id);
     }
     assert_eq!(world.ids("s/a"), [1, 101, 2, 102, 3, 103]);
+}
+
+impl Crashed {
+    /// Replaces the producer by a new one that has only the saved state, `downtime` later.
+    fn restart_daemon(&mut self, downtime: Duration) {
+        let world = &mut self.world;
+        let at = |mono, wall: Duration| Now { mono, wall: UnixMicros(wall.as_micros() as u64) };
+        let saved = world.producer.tails_to_save(at(world.now, 2 * HOUR), true);
+        let topics = [(TopicName::new("s", "a"), world.created_at)].into();
+        let fresh = World::new(&routed(""));
+        world.producer = fresh.producer;
+        world.bound = fresh.bound;
+        world.producer.restore_tails(at(world.now, 2 * HOUR + downtime), &saved, &topics);
+    }
+
+    /// Runs the checks for `seconds`. Returns the lost tails that were counted.
+    fn run_for(&mut self, seconds: u32) -> u64 {
+        for _ in 0..seconds {
+            self.world.now = self.world.now + Duration::from_secs(1);
+            self.world.producer.handle_timeout(self.world.now);
+            self.run();
+        }
+        self.run()
+    }
+}
+
+#[test]
+fn a_lost_tail_is_found_after_a_restart_of_the_daemon_without_a_further_message() {
+    for (survivors, lost) in [(&[0, 1, 2][..], 0), (&[0, 1], 1), (&[], 1)] {
+        let mut crashed = Crashed::new(survivors);
+        // The second restart comes before the first one has checked anything.
+        crashed.restart_daemon(HOUR);
+        crashed.restart_daemon(HOUR);
+        assert_eq!(crashed.run_for(10), lost, "{survivors:?}");
+        assert_eq!(crashed.world.reasons().len() as u64, lost);
+        assert_eq!(crashed.world.told().contains("acked at offset 2"), lost == 1);
+        assert_eq!(crashed.world.producer.outcomes.count(MessageOutcome::Lost), lost);
+        crashed.world.batch(&[(5, "a")]);
+        assert_eq!(crashed.run(), lost, "a loss is reported once");
+    }
+}
+
+#[test]
+fn what_expired_while_the_daemon_was_stopped_is_no_loss() {
+    let retention = (3 * HOUR.as_micros() as u64, 0);
+    for (downtime, lost) in [(HOUR, 1), (2 * HOUR, 0)] {
+        let mut crashed = Crashed { retention, ..Crashed::new(&[]) };
+        crashed.restart_daemon(downtime);
+        assert_eq!(crashed.run_for(5), lost);
+    }
+}
+
+#[test]
+fn an_offset_of_an_earlier_run_that_is_given_out_again_is_a_loss() {
+    let mut crashed = Crashed::new(&[]);
+    crashed.restart_daemon(HOUR);
+    let world = &mut crashed.world;
+    world.topics.get_mut("s/a").unwrap()[0].truncate(1);
+    world.batch(&[(5, "a")]);
+    world.run();
+    assert!(world.told().contains("gave out offset 1, at least 3 was expected"));
+    assert_eq!(world.producer.outcomes.count(MessageOutcome::Lost), 2);
+}
+
+#[test]
+fn an_ack_that_cannot_be_read_back_is_shown_at_once_and_counted_after_a_minute() {
+    let mut crashed = Crashed { offsets: vec![0, 1, 2], ..Crashed::new(&[]) };
+    assert_eq!(crashed.run_for(10), 0);
+    assert_eq!(crashed.world.reasons(), [("destination_lost_tail", "s/a".to_owned())]);
+    assert_eq!(crashed.run_for(60), 1);
+    assert!(
+        crashed.world.told().contains("does not return the message that it acked at offset 65537")
+    );
+}
+
+#[test]
+fn a_server_that_looks_empty_while_it_starts_has_lost_nothing() {
+    let mut crashed = Crashed { offsets: Vec::new(), ..Crashed::new(&[]) };
+    crashed.restart_daemon(HOUR);
+    assert_eq!(crashed.run_for(30), 0);
+    crashed.offsets = vec![0, 1, 2];
+    assert_eq!((crashed.run_for(60), crashed.world.reasons()), (0, vec![]));
 }

@@ -141,3 +141,39 @@ fn a_path_reads_a_field_of_a_form_or_the_json_in_one() {
         assert_eq!(selected(&field, github.as_bytes(), b""), None, "nothing says it is a form");
     }
 }
+
+#[test]
+fn an_input_whose_messages_would_grow_too_much_is_refused_whole() {
+    let add =
+        format!("add_fields.fields = [{{ key = 'n', value.static = '{}' }}]", "n".repeat(50_000));
+    let array = |count: usize| format!("[{}{{}}]", "{},".repeat(count - 1));
+    for (count, refused) in [(500, 0), (510, 1)] {
+        let mut rig = Rig::new(&format!("split = {{}}\n{add}"));
+        let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
+        let Ok(()) = batch.append(&rig.route, Bytes(2, array(count).as_bytes()));
+        assert_eq!(rig.producer.transform_buffers.unreadable_counts.refused_messages, refused);
+        assert_eq!(rig.producer.open_messages(), if refused == 1 { 1 } else { 500 });
+
+        // The lines of one request count together.
+        let mut rig = Rig::new(&add);
+        let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
+        let lines = std::iter::repeat_n(Bytes(2, b"{}"), count);
+        let refusal = batch.admit_all_or_none(&rig.route, lines).err();
+        let cause = refusal.and_then(|refusal| refusal.unreadable).map(|why| why.cause);
+        assert_eq!(cause, (refused == 1).then_some(ScanError::TooMuchOutput));
+    }
+}
+
+#[test]
+fn the_headers_of_dead_letters_count_as_growth() {
+    let mut rig = Rig::new(&format!(
+        "split = {{}}\n{ROUTE}[sources.x.routing.admission]\n\
+         on_missing_destination = 'dead_letter'\n\
+         on_admission_failure = 'dead_letter'\ndead_letter = {{ stream = 's', topic = 'dead' }}"
+    ));
+    let array = format!("[{}0]", "0,".repeat(60_000));
+    let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
+    let Ok(()) = batch.append(&rig.route, Bytes(2, array.as_bytes()));
+    assert_eq!(rig.producer.open_messages(), 1);
+    assert!(rig.producer.open_bytes() > array.len(), "the one letter has the whole array");
+}

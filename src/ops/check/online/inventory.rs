@@ -38,6 +38,8 @@ const MESSAGE_REPLY_LIMIT: u64 = 1 << 20;
 /// Positions by source, in the order of the plan.
 #[derive(Debug, Default)]
 pub(super) struct SavedPositions {
+    /// For each routed source, the destinations that only its saved state names.
+    pub used_destinations: Vec<Vec<TopicName>>,
     /// Mirror positions; `None` for a mirror that would not start.
     pub mirrors: Vec<Option<Vec<FeedState>>>,
     /// Capture positions.
@@ -117,7 +119,11 @@ impl Inventory {
     pub(super) async fn take(plan: &Config, saved: SavedPositions) -> io::Result<Inventory> {
         let resolver = Resolver::new(ResolverThread::for_clusters(&plan.access)?)?;
         let mut asked = Vec::new();
-        for (key, questions) in questions(plan, &saved.mirrors) {
+        let mut all = questions(plan, &saved.mirrors);
+        for (source, used) in plan.routed.iter().zip(saved.used_destinations) {
+            all.entry(source.delivery.to.key.clone()).or_default().topics.extend(used);
+        }
+        for (key, questions) in all {
             let Some(cluster) = plan.clusters.get(&key) else { continue };
             let has_tls = plan.access.get(&key).is_some_and(|access| access.tls.is_some());
             let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);

@@ -18,7 +18,13 @@ use crate::ops::finding::{Class, Finding};
 use crate::shard::event::{PgConnError, TlsFault};
 
 /// All findings about one source. `running`: a daemon moves its position during the check.
-pub(super) fn findings(source: &RoutedPlan, inventory: &Inventory, running: bool) -> Vec<Finding> {
+/// `used` has the destinations that only its saved state names.
+pub(super) fn findings(
+    source: &RoutedPlan,
+    used: &[TopicName],
+    inventory: &Inventory,
+    running: bool,
+) -> Vec<Finding> {
     let plan = &*source.delivery;
     let mut findings = match source.postgres().zip(inventory.database(&plan.key)) {
         None => Vec::new(),
@@ -37,7 +43,12 @@ pub(super) fn findings(source: &RoutedPlan, inventory: &Inventory, running: bool
     };
     if let Some(answers) = inventory.reached(&plan.to.key) {
         let table = if source.postgres().is_some() { ".routing" } else { "" };
-        findings.extend(NamedDestinations { plan, answers, table }.findings());
+        let named = NamedDestinations { plan, answers, table };
+        findings.extend(named.findings());
+        findings.extend(used.iter().filter_map(|topic| {
+            let TopicLookup::Found(info) = answers.topics.get(topic)? else { return None };
+            named.durability(topic, info)
+        }));
         findings.extend(plan.literals().into_iter().filter_map(|topic| {
             let TopicLookup::Found(info) = answers.topics.get(&topic)? else { return None };
             snapshot_order::existing_topic(source, &topic.to_string(), info.partitions_count)
@@ -169,12 +180,12 @@ impl NamedDestinations<'_> {
             RequireDurable::Off => return None,
             RequireDurable::Warn => (
                 Class::Warning,
-                "recreate it with durability = \"persisted\", or set require_durable = \"off\" if \
-                 that loss is acceptable",
+                "send to a new topic with durability = \"persisted\", or set require_durable = \
+                 \"off\" if that loss is acceptable",
             ),
             RequireDurable::Refuse => (
                 Class::Other,
-                "recreate it with durability = \"persisted\"; until then nothing is sent there \
+                "send to a new topic with durability = \"persisted\"; nothing is sent to this one \
                  (require_durable = \"refuse\")",
             ),
         };

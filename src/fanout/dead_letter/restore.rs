@@ -1,0 +1,156 @@
+//! Turns a dead letter back into the messages that a replay sends. A letter that a transform
+//! refused passes the transforms that it has missed, as they are configured now.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use super::{DeadLetterMessage, RereadValues, UntransformedPart};
+use crate::batch::TopicName;
+use crate::config::{DeliveryPlan, Transform};
+use crate::fanout::destinations::Destinations;
+use crate::fanout::partition::{self, PartitionRequest};
+use crate::fanout::route::{BoundRoute, Columns, Router};
+use crate::fanout::transform::{
+    TransformBuffers, TransformOutcome, TransformedMessage, UNREADABLE_PAYLOAD_REASON,
+};
+use crate::fanout::writer::SourceMessage;
+use crate::iggy_wire::assemble::LeftOut;
+
+/// One message that a dead letter stands for, with its place under the present configuration.
+#[derive(Debug)]
+pub(crate) struct RestoredMessage<'a> {
+    pub id: u128,
+    pub payload: Cow<'a, [u8]>,
+    pub to: TopicName,
+    pub partition: PartitionRequest,
+}
+
+/// Restores the dead letters of one source.
+pub(crate) struct LetterRestorer {
+    plan: Arc<DeliveryPlan>,
+    /// The route with all transforms.
+    route_of_message: BoundRoute,
+    /// The route with the transforms after `split`.
+    route_of_element: BoundRoute,
+    buffers: TransformBuffers,
+}
+
+impl LetterRestorer {
+    pub fn new(plan: &Arc<DeliveryPlan>) -> LetterRestorer {
+        let is_split = |transform: &Transform| matches!(transform, Transform::Split(_));
+        let after_split = plan.transforms.iter().position(is_split).map_or(0, |index| index + 1);
+        let transforms = plan.transforms[after_split..].to_vec();
+        let of_element = DeliveryPlan { transforms, ..DeliveryPlan::clone(plan) };
+        LetterRestorer {
+            plan: plan.clone(),
+            route_of_message: tableless_route(plan.clone()),
+            route_of_element: tableless_route(Arc::new(of_element)),
+            buffers: TransformBuffers::default(),
+        }
+    }
+
+    /// The messages of a letter with this id and origin time, or the reason why it must stay. They
+    /// are several, or none, if `split` finds an array in the letter.
+    pub fn restore<'a>(
+        &mut self,
+        letter: &DeadLetterMessage<'a>,
+        id: u128,
+        origin_us: u64,
+    ) -> Result<Vec<RestoredMessage<'a>>, &'a str> {
+        let route = match letter.untransformed_part() {
+            Some(UntransformedPart::Message) => &self.route_of_message,
+            Some(UntransformedPart::Element) => &self.route_of_element,
+            None => {
+                let payload = match letter.is_unencoded() {
+                    true => letter.encoded(&self.plan, origin_us).map(Cow::Owned),
+                    false => Some(Cow::Borrowed(letter.payload)),
+                };
+                let payload = payload.ok_or(UNREADABLE_PAYLOAD_REASON)?;
+                let (to, partition) = letter.route(&self.plan)?;
+                return Ok(vec![RestoredMessage { id, payload, to, partition }]);
+            }
+        };
+        let (input, mut values) = (LetterInput { letter, id, origin_us }, RereadValues::default());
+        let Ok(mut message) =
+            TransformedMessage::new(route, input, &mut self.buffers, |_, outcome| {
+                values.observe(outcome);
+            });
+        let (mut restored, mut has_message) = (Vec::new(), !message.is_empty_split());
+        while has_message {
+            if message.decisions.unreadable_and_refused.is_some() {
+                return Err(UNREADABLE_PAYLOAD_REASON);
+            }
+            let (to, partition) = letter.route_by(&self.plan, &values)?;
+            let mut current = &mut message;
+            let payload = Cow::Owned(SourceMessage::payload(&current).unwrap_or_default().to_vec());
+            let (id, _) = SourceMessage::identity(&mut current);
+            restored.push(RestoredMessage { id, payload, to, partition });
+            has_message = message
+                .advance_to_next_element(&mut self.buffers, |_, outcome| values.observe(outcome));
+        }
+        Ok(restored)
+    }
+}
+
+impl RereadValues {
+    /// Notes what the `route` transform has read.
+    fn observe(&mut self, outcome: TransformOutcome<'_>) {
+        match outcome {
+            TransformOutcome::Mapped(value) | TransformOutcome::Unmapped(value) => {
+                self.topic_value = Some(String::from_utf8_lossy(&value.text).into_owned());
+            }
+            TransformOutcome::NoValue | TransformOutcome::Unreadable(_) => self.topic_value = None,
+            TransformOutcome::Key(key) => self.key_hash = key.map(|key| partition::hash(&key.text)),
+            _ => {}
+        }
+    }
+}
+
+fn tableless_route(plan: Arc<DeliveryPlan>) -> BoundRoute {
+    let routing = &plan.routing;
+    let mut destinations = Destinations::new(routing.admission.max_destinations, routing.breaker);
+    let route = Router::with_plan(plan, &mut destinations).bind(&mut destinations, "", "", &[]);
+    route.expect("only a table that had columns can lose one")
+}
+
+/// Presents a letter to the transforms as the message that it was.
+struct LetterInput<'l, 'a> {
+    letter: &'l DeadLetterMessage<'a>,
+    id: u128,
+    origin_us: u64,
+}
+
+impl Columns for LetterInput<'_, '_> {
+    fn text(&self, _: usize) -> Option<&[u8]> {
+        None
+    }
+}
+
+impl SourceMessage for LetterInput<'_, '_> {
+    type Error = std::convert::Infallible;
+
+    fn identity(&mut self) -> (u128, u64) {
+        (self.id, self.origin_us)
+    }
+
+    fn payload(&self) -> Option<&[u8]> {
+        Some(self.letter.payload)
+    }
+
+    fn write_payload(
+        &mut self,
+        out: &mut Vec<u8>,
+        _: &[usize],
+    ) -> Result<(), LeftOut<Self::Error>> {
+        out.extend_from_slice(self.letter.payload);
+        Ok(())
+    }
+
+    fn write_headers(&mut self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.letter.own_headers);
+    }
+
+    fn describe(&self) -> String {
+        "a dead letter".to_owned()
+    }
+}
