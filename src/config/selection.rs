@@ -11,27 +11,45 @@ use crate::batch::TopicName;
 /// The default of `max_topics`.
 pub(crate) const DEFAULT_MAX_TOPICS: u32 = 4096;
 
-/// A name, or the beginning of a name followed by `*`.
+/// A name in which each `*` stands for any text, including none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamePattern(Arc<str>);
 
 impl NamePattern {
-    /// `None` if a `*` stands anywhere but at the end.
-    pub fn new(text: &str) -> Option<NamePattern> {
-        let stem = text.strip_suffix('*').unwrap_or(text);
-        (!stem.contains('*')).then(|| NamePattern(text.into()))
+    pub fn new(text: &str) -> NamePattern {
+        NamePattern(text.into())
     }
 
     /// The one name that matches, unless there is a `*`.
     pub fn literal(&self) -> Option<&str> {
-        Some(&*self.0).filter(|text| !text.ends_with('*'))
+        Some(&*self.0).filter(|text| !text.contains('*'))
     }
 
     pub fn matches(&self, name: &str) -> bool {
-        match self.0.strip_suffix('*') {
-            Some(stem) => name.starts_with(stem),
-            None => name == &*self.0,
+        let mut parts = self.0.split('*');
+        let Some(rest) = name.strip_prefix(parts.next().unwrap_or_default()) else { return false };
+        let Some(last) = parts.next_back() else { return rest.is_empty() };
+        let Some(middle) = rest.strip_suffix(last) else { return false };
+        // The earliest place of each part leaves the most room for the following ones.
+        parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    }
+
+    /// Whether this pattern matches every name that `other` does. Only a `*` can match a `*` in the
+    /// other's text, so it is enough to match that text.
+    fn covers(&self, other: &NamePattern) -> bool {
+        self.matches(&other.0)
+    }
+
+    /// Whether some name matches both patterns.
+    fn overlaps(&self, other: &NamePattern) -> bool {
+        fn ends(pattern: &NamePattern) -> Option<(&str, &str)> {
+            Some((pattern.0.split_once('*')?.0, pattern.0.rsplit_once('*')?.1))
         }
+        let (Some((start, end)), Some((other_start, other_end))) = (ends(self), ends(other)) else {
+            return self.covers(other) || other.covers(self);
+        };
+        (start.starts_with(other_start) || other_start.starts_with(start))
+            && (end.ends_with(other_end) || other_end.ends_with(end))
     }
 }
 
@@ -112,15 +130,12 @@ impl Rename {
         }
     }
 
-    /// The pattern for the copies of the names that both patterns match, if there are any.
-    fn copies(&self, one: &NamePattern, other: &NamePattern) -> Option<NamePattern> {
-        // Of two patterns that overlap, one covers the other.
-        let covers = |wide: &NamePattern, narrow: &NamePattern| {
-            wide.matches(narrow.literal().unwrap_or_else(|| &narrow.0[..narrow.0.len() - 1]))
-                && (wide.literal().is_none() || narrow.literal().is_some())
-        };
-        let both = if covers(one, other) { other } else { covers(other, one).then_some(one)? };
-        Some(NamePattern(self.apply(&both.0).into()))
+    /// A pattern for the copies of those `included` names that `other` matches, if there are any.
+    /// No single pattern describes the names that `orders-*` and `*-dlq` have in common, so the
+    /// result may also match the copies of further names that `other` matches.
+    fn copies(&self, included: &NamePattern, other: &NamePattern) -> Option<NamePattern> {
+        let both = if other.covers(included) { included } else { other };
+        included.overlaps(other).then(|| NamePattern::new(&self.apply(&both.0)))
     }
 }
 

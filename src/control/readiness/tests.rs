@@ -23,7 +23,7 @@ fn catalog<'a>(topics: impl IntoIterator<Item = &'a str>) -> IdCatalog {
 }
 
 fn pattern(stream: &str, prefix: &str) -> Names {
-    let [stream, topic] = [stream, "*"].map(|it| NamePattern::new(it).unwrap());
+    let [stream, topic] = [stream, "*"].map(NamePattern::new);
     let pattern = TopicPattern { stream, topic };
     let [stream, topic] = [prefix, ""].map(|it| Rename::Prefix(it.to_owned()));
     let patterns = vec![Include { pattern, stream, topic }];

@@ -77,8 +77,29 @@ fn patterns_match_whole_names_or_beginnings_and_exclude_wins() {
 }
 
 #[test]
+fn a_star_stands_anywhere_in_a_name_and_in_both_directions() {
+    let keys = "include = [{ stream = \"eu-*-shop\", topic = \"orders*\" }]\n\
+                exclude = [{ stream = \"*\", topic = \"*-dlq\" }]\ntopic_prefix = \"c.\"";
+    let forward = parse(keys).unwrap().mirror_options("m").selection.clone();
+    let back = forward.reversed();
+    for (stream, topic, is_copied) in [
+        ("eu-1-shop", "orders", true),
+        ("eu--shop", "orders-dlq-2", true),
+        ("eu-shop", "orders", false),
+        ("eu-1-shop", "orders-dlq", false),
+        ("eu-1-shop", "orders.new-dlq", false),
+    ] {
+        let original = TopicName::new(stream, topic);
+        let copy = TopicName::new(stream, &format!("c.{topic}"));
+        assert_eq!(forward.matching(&original).is_some(), is_copied, "{original}");
+        assert_eq!(back.reversed().matching(&original).is_some(), is_copied, "{original}");
+        let returned = back.matching(&copy).map(|plan| plan.downstream);
+        assert_eq!(returned, is_copied.then_some(original));
+    }
+}
+
+#[test]
 fn patterns_that_cannot_work_are_refused() {
-    refuses("include = [{ stream = \"a*b\", topic = \"*\" }]", "* before its end");
     refuses("include = [{ stream = \"*\", topic = \"t\", to_stream = \"s\" }]", "stream_prefix");
     refuses(&format!("{ALL}\n{}", ALL.replace("include", "exclude")), "every entry of include");
     let prefix = format!("topic_prefix = \"{}\"", "p".repeat(255));
@@ -120,12 +141,8 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(8), ..ProptestConfig::default() })]
 
     #[test]
-    fn a_pattern_matches_the_names_that_begin_with_its_stem(stem in "[aé*]{0,3}", name in "[aé]*") {
-        let (literal, open) = (NamePattern::new(&stem), NamePattern::new(&format!("{stem}*")));
-        prop_assert_eq!(open.is_none(), stem.contains('*'));
-        if let (Some(literal), Some(open)) = (literal, open) {
-            prop_assert_eq!(literal.matches(&name), name == stem);
-            prop_assert_eq!(open.matches(&name), name.starts_with(&stem));
-        }
+    fn a_pattern_matches_what_its_regex_does(pattern in "[aé*]{0,6}", name in "[aé]{0,6}") {
+        let expected = regex::Regex::new(&format!("^{}$", pattern.replace('*', ".*"))).unwrap();
+        prop_assert_eq!(NamePattern::new(&pattern).matches(&name), expected.is_match(&name));
     }
 }

@@ -120,16 +120,13 @@ fn read_pattern(entry: &Section<'_>, allows_patterns: bool) -> Option<TopicPatte
         entry.require(key, &format!("the {key}'s name"), &format!("add {key} = \"…\""));
         let text = entry.text(key)?;
         if !allows_patterns || !text.value.contains('*') {
-            return NamePattern::new(&checked_name(entry, key)?);
+            return Some(NamePattern::new(&checked_name(entry, key)?));
         }
-        let pattern = NamePattern::new(&text.value);
-        let problem = match pattern {
-            Some(_) => name_problem(&text.value.replace('*', "x")),
-            None => Some(("a pattern with * before its end", "write \"orders-*\" or \"*\"")),
+        let Some((problem, advice)) = name_problem(&text.value.replace('*', "x")) else {
+            return Some(NamePattern::new(&text.value));
         };
-        let Some((problem, advice)) = problem else { return pattern };
         let seen = format!("{:?} is {problem}", short(&text.shown));
-        entry.fail(key, words(seen, "a name, or the beginning of a name and one *", advice));
+        entry.fail(key, words(seen, "a name, in which * stands for any text", advice));
         None
     });
     Some(TopicPattern { stream: stream?, topic: topic? })
