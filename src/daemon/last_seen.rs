@@ -1,5 +1,6 @@
-//! Saves the end offsets that the daemon last saw on a mirror's upstream. If that cluster is lost,
-//! a cutover can then report how many messages were not copied, even after a restart of the daemon.
+//! Saves the end offsets that the daemon last saw on a mirror's upstream, and the topics that it
+//! left out. If that cluster is lost, a cutover can then report what was not copied, even after a
+//! restart of the daemon.
 //!
 //! ```text
 //! <state_dir>/<source>.seen    a `LastSeen` as JSON
@@ -7,7 +8,7 @@
 //! No position depends on the file, so it is not synced, and one that cannot be read is ignored.
 #![allow(clippy::disallowed_methods, reason = "runs on a thread of its own, or in a command")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,10 +19,12 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::left_out::{self, LeftOut};
 use crate::admin::member_report::group_view;
 use crate::admin::overview::{Overview, SourceOverview};
-use crate::batch::SourceKey;
+use crate::batch::{SourceKey, TopicName};
 use crate::config::MirrorPlan;
+use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::store::MODE;
 use crate::status::Status;
@@ -43,6 +46,11 @@ pub(crate) struct LastSeen {
     offsets_synced_at_us: Option<u64>,
     /// By stream, topic and partition.
     ends: BTreeMap<String, BTreeMap<String, BTreeMap<u32, u64>>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    left_out: Vec<LeftOut>,
+    /// Whether the source was copying at the previous update.
+    #[serde(skip)]
+    was_copying: bool,
 }
 
 fn path(dir: &Path, source: &str) -> PathBuf {
@@ -99,6 +107,36 @@ impl LastSeen {
             let topics = self.ends.entry(stream.to_owned()).or_default();
             topics.entry(topic.to_owned()).or_default().insert(partition, end);
         }
+    }
+
+    /// A source that starts, pauses or cannot reach upstream does not show all its findings. The
+    /// earlier ones therefore stay, unless it has been copying since the previous update.
+    fn update_left_out(&mut self, source: &SourceOverview) {
+        let feeds = || source.feeds.iter().map(|feed| &feed.snapshot);
+        let is_copying = source.condition.status == Status::Running
+            || feeds().any(|feed| feed.condition.status == Status::Running);
+        let was_copying = std::mem::replace(&mut self.was_copying, is_copying);
+        let copied: BTreeSet<_> = feeds().map(|feed| &feed.upstream).collect();
+        let has_feeds = |topic: &TopicName| copied.contains(topic);
+        // A stop is saved with the positions, and other members of a group have feeds too.
+        let findings = source.findings.iter().filter(|finding| {
+            finding.condition.status != Status::Error
+                && (source.share.is_none() || finding.condition.status == Status::Degraded)
+        });
+        let shown = findings.map(|SourceFinding { topic, condition, .. }| {
+            LeftOut::new(topic.as_ref(), condition.reason, &condition.detail)
+        });
+        let earlier = std::mem::replace(&mut self.left_out, shown.collect());
+        self.left_out.retain(|entry| entry.applies(has_feeds));
+        if !(was_copying && is_copying) {
+            let earlier = earlier.into_iter().filter(|entry| entry.applies(has_feeds));
+            left_out::merge(&mut self.left_out, earlier);
+        }
+    }
+
+    /// What the daemon has last known not to be copied.
+    pub fn left_out(dir: &Path, plan: &MirrorPlan) -> Vec<LeftOut> {
+        LastSeen::read(dir, &plan.key, &plan.from.key).left_out
     }
 
     /// Adds what a source's object in `/status` lacks. The object is null without a daemon.
@@ -173,18 +211,24 @@ impl Recorder {
         }
         self.due = Instant::now() + INTERVAL;
         let mut files = Vec::new();
-        let has_feeds = |it: &SourceOverview| it.share.is_some() || !it.feeds.is_empty();
-        for source in view.sources.iter().filter(|it| it.info.is_mirror() && has_feeds(it)) {
+        for source in view.sources.iter().filter(|it| it.info.is_mirror()) {
             let (key, from) = (&source.info.key, &*source.info.from);
             if self.mirrors.get(key).is_none_or(|(seen, _)| seen.from != from) {
                 let saved = LastSeen::read(&self.dir, key, from);
                 self.mirrors.insert(key.clone(), (saved.clone(), saved));
             }
             let Some((seen, saved)) = self.mirrors.get_mut(key) else { continue };
-            seen.update(source, group_view(view, source, now).as_ref());
+            if source.share.is_some() || !source.feeds.is_empty() {
+                seen.update(source, group_view(view, source, now).as_ref());
+            }
+            if !is_draining {
+                seen.update_left_out(source);
+                saved.was_copying = seen.was_copying;
+            }
             // The times alone are not worth a write while the mirror runs and nothing arrives.
             let is_running = source.condition.status == Status::Running;
-            if !is_draining && (seen.ends != saved.ends || (!is_running && seen != saved)) {
+            let has_news = seen.ends != saved.ends || seen.left_out != saved.left_out;
+            if !is_draining && (has_news || (!is_running && seen != saved)) {
                 *saved = seen.clone();
                 files.push((path(&self.dir, key), seen.clone()));
             }
@@ -219,7 +263,6 @@ fn write_all(files: Vec<(PathBuf, LastSeen)>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::TopicName;
 
     #[test]
     fn the_golden_file_completes_the_status_of_its_own_direction() {
@@ -238,5 +281,14 @@ mod tests {
         assert_eq!(feeds.collect::<Value>(), json!([[0, 7, 30], [2, null, 5], [3, 7, null]]));
         assert!(status["totals"]["lag_as_of"].as_str().unwrap().starts_with("2023-11-14T22:13:20"));
         assert!(status["consumer_offsets"]["last_round"].is_string());
+    }
+
+    #[test]
+    fn the_golden_file_keeps_what_was_left_out() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/state");
+        let seen = LastSeen::read(&dir, "v2", "east");
+        assert_eq!(serde_json::to_vec(&seen).unwrap(), fs::read(path(&dir, "v2")).unwrap());
+        let lines: Vec<_> = seen.left_out.iter().map(LeftOut::text).collect();
+        assert_eq!(lines, ["too_many_topics: a", "s/u: topic_refused: b"]);
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod announce;
 pub(crate) mod last_seen;
+pub(crate) mod left_out;
 pub(crate) mod notify;
 pub(crate) mod observer;
 mod outages;

@@ -36,8 +36,9 @@ use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::offsets::Rules;
 use crate::control::readiness::Names;
 use crate::daemon::last_seen::LastSeen;
+use crate::daemon::left_out::{self, LeftOut};
 use crate::shard::driver::clock::wall;
-use crate::statefile::StateFiles;
+use crate::statefile::{FeedState, StateFiles};
 
 /// The messages at the end of each partition that are compared.
 const TAIL_MESSAGES: u64 = 1_000;
@@ -83,6 +84,8 @@ pub(crate) fn cut_over(
     let mut summary = CutoverSummary {
         is_dry_run: args.dry_run,
         is_forced: args.force,
+        has_exclusions: args.topic.is_empty()
+            && !config.mirror_options(&source.key).selection.exclude.is_empty(),
         ..CutoverSummary::default()
     };
     summary.warnings.extend(warning);
@@ -217,6 +220,10 @@ impl Cutover<'_> {
             Ok(inventory) => {
                 self.topics.extend(inventory.topics.iter().cloned());
                 self.summary.missing = Missing::of_inventory(&inventory);
+                let refused = inventory.refused.iter().map(|refusal| {
+                    LeftOut::new(Some(&refusal.upstream), refusal.reason.code, &refusal.why)
+                });
+                self.summary.left_out = refused.collect();
                 self.summary.upstream_seen_at = Some(text::utc(now.0));
                 Ok(Some(inventory))
             }
@@ -290,12 +297,13 @@ impl Cutover<'_> {
         let behind = now.behind(first).map(|((topic, id), _)| format!("{topic} partition {id}"));
         let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
         let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
+        let refused: Vec<_> = now.refused.iter().map(verify::refusal_text).collect();
         for (obstacle, names, seen, fix) in [
             (CutoverObstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
             (CutoverObstacle::Behind, &behind, "the copy is behind", cause.as_str()),
             (
                 CutoverObstacle::TopicsRefused,
-                &now.refused,
+                &refused,
                 "topics are left out",
                 "exclude or fix them",
             ),
@@ -350,6 +358,7 @@ impl Cutover<'_> {
     fn recall(&mut self, files: &StateFiles) -> Result<(), CommandFailure> {
         let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
         let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
+        let shown = LeftOut::of_status(&status);
         LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);
         let copied: BTreeSet<_> = self.topics.iter().map(|topic| &topic.upstream).collect();
         mirror::keep_topics(&mut status, |name| {
@@ -362,6 +371,7 @@ impl Cutover<'_> {
             self.summary.missing = Missing::of_status(&status);
             self.summary.upstream_seen_at = seen_at;
         }
+        self.recall_left_out(shown, &entries);
         self.summary.warnings.push(match &self.summary.upstream_seen_at {
             Some(at) => {
                 format!("whether upstream received messages or topics after {at} is unknown")
@@ -378,6 +388,24 @@ impl Cutover<'_> {
             self.summary.warnings.push(why.to_owned());
         }
         Ok(())
+    }
+
+    /// Records what the mirror has never begun to copy. `shown` is what a running daemon knows.
+    fn recall_left_out(&mut self, shown: Vec<LeftOut>, entries: &[&FeedState]) {
+        let all = &mut self.summary.left_out;
+        left_out::merge(all, shown);
+        left_out::merge(all, LastSeen::left_out(&self.config.daemon.state_dir, self.source));
+        let begun: BTreeSet<_> = entries.iter().map(|entry| &entry.upstream).collect();
+        let topics: BTreeSet<_> = self.topics.iter().map(|topic| &topic.upstream).collect();
+        let not_begun = topics.difference(&begun).map(|&topic| {
+            LeftOut::new(Some(topic), "not_started", "no position in this topic is saved")
+        });
+        left_out::merge(all, not_begun);
+        if !self.args.topic.is_empty() {
+            all.retain(|entry| entry.topic().is_some_and(|topic| topics.contains(&topic)));
+        }
+        let mut starts = entries.iter().filter_map(|entry| entry.deltas.first());
+        self.summary.starts_late = starts.any(|start| start.from_upstream > 0);
     }
 }
 

@@ -9,8 +9,8 @@ use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::PollFrom;
 use crate::ops::clusters::MirrorClusters;
-use crate::ops::topics;
-use crate::ops::verify::{self, SavedEntries};
+use crate::ops::topics::{self, Refusal};
+use crate::ops::verify::SavedEntries;
 use crate::statefile::FeedState;
 
 /// One upstream partition.
@@ -28,8 +28,8 @@ pub(super) struct CopyProgress {
 pub(super) struct UpstreamInventory {
     /// The listed topics and the matching ones.
     pub topics: Vec<TopicPlan>,
-    /// One line for each matching topic that is not copied.
-    pub refused: Vec<String>,
+    /// The matching topics that are not copied.
+    pub refused: Vec<Refusal>,
     pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
 }
 
@@ -55,8 +55,7 @@ impl UpstreamInventory {
             Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
         });
         let partitions = partitions.await?.into_iter().collect();
-        let refused = found.refused.iter().map(verify::refusal_text).collect();
-        Ok(UpstreamInventory { topics, refused, partitions })
+        Ok(UpstreamInventory { topics, refused: found.refused, partitions })
     }
 
     /// One line for each partition that is new or longer.

@@ -10,6 +10,7 @@ use super::inventory::UpstreamInventory;
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::offsets::Report;
+use crate::daemon::left_out::LeftOut;
 use crate::ops::exit::Exit;
 use crate::ops::verify::outcome::{Verified, topic_json};
 use crate::statefile::control::ControlState;
@@ -115,6 +116,13 @@ pub(crate) struct CutoverSummary {
     pub obstacles: BTreeMap<CutoverObstacle, (Exit, String)>,
     pub(super) stops: Stops,
     pub missing: Vec<Missing>,
+    /// The topics that are not copied, and that `missing` therefore lacks.
+    pub left_out: Vec<LeftOut>,
+    /// Whether the source has `exclude`.
+    pub has_exclusions: bool,
+    /// Whether a saved copy begins above upstream offset 0. This is set only without upstream,
+    /// which can otherwise tell whether it has older messages.
+    pub starts_late: bool,
     /// The time up to which `missing` is complete.
     pub upstream_seen_at: Option<String>,
     /// What cannot be known, and what the operator should do next.
@@ -168,13 +176,16 @@ impl CutoverSummary {
     /// What the destination may lack although the positions have reached upstream's ends.
     fn exceptions(&self) -> String {
         let has = |obstacle| self.obstacles.contains_key(&obstacle);
-        let starts_late = self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
+        let starts_late =
+            self.starts_late || self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
         let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
         let all = [
             (true, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, "older messages that the destination does not hold"),
-            (has(CutoverObstacle::TopicsRefused), "the topics that are left out"),
+            (!self.left_out.is_empty(), "the topics that are left out"),
+            (self.has_exclusions, "the topics that exclude matches"),
+            (!self.stops.0.is_empty(), "the effects of the stops"),
             (has(CutoverObstacle::Tails), "the findings of the tail comparison"),
         ];
         let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
@@ -188,6 +199,7 @@ impl CutoverSummary {
         };
         self.stops.lines().for_each(|it| add("stopped: ", &it));
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
+        self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
         if let Some(at) = &self.upstream_seen_at {
             let rest = if self.missing.is_empty() { "nothing" } else { "nothing else" };
             let except = self.exceptions();
@@ -225,6 +237,7 @@ impl CutoverSummary {
             "obstacles": obstacles.collect::<Vec<_>>(),
             "stopped": self.stops.json(),
             "missing": self.missing.iter().map(Missing::json).collect::<Vec<_>>(),
+            "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
             "warnings": self.all_warnings(),
             "readiness": self.offsets.as_ref().map(|_| &self.readiness),

@@ -352,3 +352,28 @@ fn an_interrupted_or_unreadable_cutover_of_a_topic_copies_nothing() {
     assert_eq!(rig.pair.down.end(&rig.topic, 0), 10);
     rig.says(&cutover(&["--topic", &rig.topic.to_string()]), 0, &["20 messages compared"]);
 }
+
+#[test]
+fn the_loss_report_names_the_topics_that_were_left_out_even_without_a_daemon() {
+    let Some(brokers) = Loopbacks::start("topics left out") else { return };
+    let mut rig = Rig::new(&brokers.pair, 1, 10);
+    rig.has_pattern = true;
+    rig.config = rig.config.clone().source("max_topics", 1);
+    let daemon = rig.mirror();
+    let names = ["payments", "refunds"].map(|topic| TopicName::new(&rig.topic.stream, topic));
+    names.iter().for_each(|name| rig.pair.up.create_topic(name, 1));
+    let [payments, refunds] = names.map(|name| name.to_string());
+    eventually(LIMIT, "the saved names", || {
+        let seen = std::fs::read_to_string(rig.home.state_dir().join("mirror.seen")).ok()?;
+        when(seen.contains(&payments) && seen.contains(&refunds))
+    });
+    let dry_run = cutover(&["--dry-run"]);
+    rig.says(&dry_run, 1, &[&format!("left out: {refunds}: too_many_topics")]);
+
+    brokers.up.stop();
+    let phrases = ["left out: too_many_topics", &payments, &refunds];
+    rig.says(&dry_run, 4, &phrases);
+    daemon.stop();
+    let text = rig.says(&dry_run, 4, &phrases);
+    assert!(!text.contains("apart from gaps, nothing"), "{text}");
+}
