@@ -337,11 +337,23 @@ async fn search_partition(
             text::complain(&format!("{name} partition {partition}: read {read} of {end}"));
         }
     };
-    it.verdict = logs.search(&mut search, progress).await?;
+    it.verdict = logs.search(&mut search, &progress).await?;
+    // If the destination is ahead of a new upstream, its last messages are not there. Two copies of
+    // one topic often have the same offsets, so the old map may still show where they part.
+    let former =
+        wanted.saved.iter().find(|old| saved.is_none() && it.identity.had_other_upstream(old));
+    if let (Some(former), Verdict::Refused(Refusal::Nowhere { .. })) = (former, &it.verdict) {
+        let mut second = Search::new(accept, counted, Some(former.map()));
+        let verdict = logs.search(&mut second, &progress).await?;
+        if matches!(verdict, Verdict::Refused(Refusal::Forked { .. } | Refusal::Mingled { .. })) {
+            it.verdict = verdict;
+            search = second;
+        }
+    }
     it.evidence.is_reversed = turned.is_some();
     (it.evidence.unmapped, it.evidence.common_end) = (search.unmapped(), search.common_end());
     if !matches!(it.verdict, Verdict::Found { .. }) {
-        logs.gather(&mut it, saved, down).await?;
+        logs.gather(&mut it, saved.or(former), down).await?;
     }
     it.reversed = old.cloned().zip(turned);
     Ok(LookupAnswer::Searched(Box::new(it)))

@@ -10,6 +10,7 @@
 //! Every step polls both sides. The polls for messages follow from the offsets alone, so several
 //! are in flight while the replies to the earlier ones are compared.
 
+mod earlier;
 mod logs;
 #[cfg(test)]
 mod tests;
@@ -20,12 +21,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use serde::Serialize;
 
+use self::earlier::EarlierMessages;
 use self::logs::{CheckedReply, LogReader, ReplyPair};
 pub(super) use self::logs::{ComparedLogs, ReplyMemory};
 use super::difference::{Aligned, DifferingField, MessageDifference};
 use super::spans::{OffsetSpan, Sampler};
 use crate::admin_client::AdminError;
-use crate::iggy_wire::PollFrom;
+use crate::iggy_wire::{PollFrom, Record};
 use crate::ingest::history::fingerprint;
 use crate::ingest::iggy::COUNT_MOST;
 use crate::statefile::FeedState;
@@ -120,6 +122,7 @@ pub(super) struct PartitionComparison<'a, L> {
     /// The end of each log when the comparison began.
     upstream_end: u64,
     destination_end: u64,
+    earlier: EarlierMessages,
     tally: MessageTally,
     /// The offsets that were reported as progress.
     reported: u64,
@@ -150,6 +153,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             missed: None,
             upstream_end: 0,
             destination_end: 0,
+            earlier: EarlierMessages::default(),
             tally: MessageTally::default(),
             reported: 0,
         })
@@ -179,6 +183,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             let first = self.read_one(PollFrom::First, PollFrom::First).await?;
             self.tally.before_start = self.span.from.saturating_sub(first.originals.start());
         }
+        self.earlier = EarlierMessages::read(self.logs, self.span, self.message_bytes).await?;
         loop {
             let from = self.options.from.clamp(self.span.from, self.span.to);
             self.tally.before_since += from - self.span.from;
@@ -287,12 +292,17 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
         // A few small messages must not make the next poll very large.
         let seen = originals.message_bytes.max(copies.message_bytes);
         self.message_bytes = seen.max(self.message_bytes / 2);
+        let copied = copies.records.iter().flat_map(Record::messages).take(count as usize);
+        let duplicate = self.earlier.find_duplicate(copied, self.span, self.entry);
         let compared =
             Aligned { originals: originals.records, copies: copies.records, count }.compare();
         self.tally.compared += compared.messages;
         self.tally.compared_bytes += compared.bytes;
         self.cursor += count;
-        compared.difference.map_or(Ok(None), |found| Err(ComparisonEnd::Different(found)))
+        compared
+            .difference
+            .or(duplicate)
+            .map_or(Ok(None), |found| Err(ComparisonEnd::Different(found)))
     }
 
     /// Reads where the logs begin, and passes over the messages that retention has removed.

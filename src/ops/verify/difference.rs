@@ -20,6 +20,8 @@ pub(crate) enum DifferingField {
     MissingOriginal,
     /// The destination has a message that is no copy.
     Foreign,
+    /// The destination has a message twice, and no repeat record says so.
+    Duplicate,
     /// A topic is not the one that the position belongs to.
     Topic,
 }

@@ -54,7 +54,9 @@ pub(crate) fn agreed(
     seen: &PartitionEvidence,
 ) -> Option<Agreement> {
     let own = saved.filter(|saved| identity.is_of(saved));
-    let (known, map) = (own.map(|it| it.position), own.map(FeedState::map).unwrap_or_default());
+    let former = saved.filter(|saved| identity.had_other_upstream(saved));
+    let known = own.map(|it| it.position);
+    let map = own.or(former).map(FeedState::map).unwrap_or_default();
     let unconfirmed = |end, position| Agreement { end, position, common_end: None };
     // The destination's last message equals the one before `position`.
     let matched = |end: u64, position: u64| {
@@ -73,6 +75,8 @@ pub(crate) fn agreed(
     };
     let refusal = match verdict {
         Verdict::Refused(refusal) => refusal,
+        // Nothing that a new upstream holds can be at an empty destination.
+        Verdict::Empty if former.is_some() => return Some(unconfirmed(0, seen.earliest?)),
         Verdict::Empty => return Some(unconfirmed(0, refill(identity, saved, 0, seen)?)),
         _ => return None,
     };
@@ -102,7 +106,12 @@ pub(crate) fn agreed(
             let found = matched(end, place.offset + 1);
             let is_known =
                 known == Some(found.position) && lost(identity, own, end, None).is_none();
-            (found.common_end.is_some() || is_known).then_some(found).or_else(|| at_last(end))
+            // A new upstream has the only match, and the destination ends where its copy did.
+            let is_followed =
+                former.is_some_and(|old| old.map().downstream(old.position) == Some(end));
+            (found.common_end.is_some() || is_known || is_followed)
+                .then_some(found)
+                .or_else(|| at_last(end))
         }
         Refusal::TwoPlaces { end, .. } => at_last(end),
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => None,

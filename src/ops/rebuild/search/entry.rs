@@ -54,8 +54,11 @@ pub fn found(
     let is_before_gap = saved.is_some_and(|it| identity.is_of(it) && it.has_gap_at(next))
         && map.downstream(place.offset).is_some_and(|at| at + 1 == end);
     let position = map.upstream(end).filter(|_| is_before_gap).unwrap_or(next);
-    let known = saved.filter(|saved| identity.is_of(saved) && map.upstream(end) == Some(position));
-    if known.is_some_and(|known| known.position == position && known.last == last) {
+    // The map also holds for a new upstream that has the last copy at the same offset.
+    let applies = |saved: &&FeedState| identity.is_of(saved) || identity.had_other_upstream(saved);
+    let known = saved.filter(applies).filter(|_| map.upstream(end) == Some(position));
+    let own = known.filter(|known| identity.is_of(known));
+    if own.is_some_and(|own| own.position == position && own.last == last) {
         return None;
     }
     let mut entry = identity.next_epoch(saved);
@@ -147,6 +150,14 @@ impl Identity {
             == (&self.upstream, &self.downstream, self.partition)
             && saved.upstream_created_at == self.upstream_created_at
             && saved.downstream_created_at == self.downstream_created_at
+    }
+
+    /// Whether the entry belongs to this destination partition, and was copied from another
+    /// upstream topic of the same name.
+    pub(crate) fn had_other_upstream(&self, saved: &FeedState) -> bool {
+        let upstream_created_at = saved.upstream_created_at;
+        upstream_created_at != self.upstream_created_at
+            && Identity { upstream_created_at, ..self.clone() }.is_of(saved)
     }
 
     /// The saved entry, or an empty one, in a new epoch.

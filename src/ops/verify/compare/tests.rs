@@ -432,3 +432,24 @@ fn a_long_partition_is_read_ahead_in_polls_of_the_size_that_the_path_allows() {
     assert!(round_trips.get() <= 30, "{round_trips:?} round trips for 286 polls");
     assert_eq!(polled.get(), 2 * 2_001, "only the last message is read twice");
 }
+
+#[test]
+fn a_history_that_was_copied_twice_differs_unless_a_repeat_record_says_so() {
+    let again = |expired: u64| {
+        let mut mirror = Mirror::of(20);
+        mirror.up.expire(expired);
+        mirror.entry.deltas = OffsetMap::starting(expired, 20).pieces().to_vec();
+        (expired..20).for_each(|offset| mirror.down.append([offset; 4]));
+        mirror
+    };
+    assert_eq!(again(0).different(ALL), (Some(0), Some(20), DifferingField::Duplicate));
+    assert_eq!(again(5).different(ALL), (Some(19), Some(34), DifferingField::Duplicate));
+
+    let mut recorded = again(5);
+    recorded.entry.record_repeat(crate::batch::Repeat { first: 5, last: 19, found_at: 0 });
+    assert_eq!(recorded.equal(ALL).compared, 15);
+
+    let mut other_history = again(0);
+    (0..20).for_each(|offset| _ = other_history.down.messages.insert(offset, [offset + 100; 4]));
+    assert_eq!(other_history.equal(ALL).compared, 20);
+}
