@@ -12,6 +12,7 @@ use super::report;
 use crate::batch::TopicName;
 use crate::ops::check::online::dry_run::{MirrorDryRun, TopicAction, TopicDryRun};
 use crate::ops::exit::Exit;
+use crate::ops::finding::Finding;
 use crate::ops::plan::plan;
 use crate::status::advice::is_unprintable;
 use crate::status::readiness::CutoverReadiness;
@@ -151,6 +152,7 @@ fn source_json(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>) -> V
     for (kind, list) in left_out(mirror) {
         object[kind] = list.iter().map(|it| json!({"upstream": name(it.0), "why": it.1})).collect();
     }
+    object["warnings"] = mirror.selected.second_copies.iter().map(Finding::json).collect();
     object["readiness"] = json!(readiness);
     object["totals"] = json!(totals);
     object
@@ -175,6 +177,9 @@ fn source_text(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>, most
             text += &(one_line(&format!("{kind}: {name}: {why}")) + "\n");
         }
         text += &more(list.len(), kind);
+    }
+    if let Some(Finding { seen, advice, .. }) = &mirror.selected.second_copies {
+        text += &(one_line(&format!("warning: {seen}; {advice}")) + "\n");
     }
     let lists = readiness.map(|it| [("obstacle", &it.obstacles), ("warning", &it.warnings)]);
     for (label, list) in lists.into_iter().flatten() {

@@ -117,7 +117,9 @@ impl From<RequestPurpose> for ReleasedPurpose {
             RequestPurpose::Locate => ReleasedPurpose::Locate,
             RequestPurpose::CompareDownstream => ReleasedPurpose::CompareDownstream,
             RequestPurpose::CompareUpstream => ReleasedPurpose::CompareUpstream,
-            RequestPurpose::CompareSaved => ReleasedPurpose::CompareSaved,
+            RequestPurpose::CompareSaved | RequestPurpose::ReadBack => {
+                ReleasedPurpose::CompareSaved
+            }
             RequestPurpose::Identity => ReleasedPurpose::Identity,
             RequestPurpose::Earliest => ReleasedPurpose::Earliest,
             RequestPurpose::Watch => ReleasedPurpose::Watch,

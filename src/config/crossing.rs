@@ -229,7 +229,8 @@ fn second_feed(doc: &Document<'_>, edge: &Edge, first: &Edge) -> FindingText {
     words(
         format!("{} on line {line} already writes to {topic} on {place}", first.path),
         "one writer for every destination partition",
-        "rename one of the two with to_stream or to_topic, or remove it",
+        "rename one of the two with to_stream or to_topic, or remove it; to merge them in one \
+         topic, make both routed mirrors with exactly_once (see docs/guides/topologies.md)",
     )
 }
 

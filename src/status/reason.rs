@@ -208,7 +208,8 @@ reasons! {
     /// The name of a matching topic's copy is too long, or has another writer.
     TOPIC_REFUSED = Degraded "topic_refused",
         "in [sources.<source>], add <topic> to exclude, or list it in include with a to_stream or \
-         to_topic, and <reload>; the other topics are copied meanwhile";
+         to_topic, and <reload>; only routed mirrors can share a destination topic; the other \
+         topics are copied meanwhile";
     /// A discovered topic was [deleted upstream](mirrors.md#deleted-topics). The status is
     /// `Degraded` if messages were still uncopied.
     UPSTREAM_DELETED = Running "upstream_deleted",
@@ -265,11 +266,15 @@ reasons! {
     OFFSET_EXPIRED = Error "offset_expired",
         "retention removed messages before they were copied; to continue after the gap, set \
          `on_offset_expired = \"earliest_available\"` in [sources.<source>] and <reload>";
-    /// The upstream topic was recreated, and the policy is `fail`; or `from` and `to` were
-    /// [swapped](cutover.md#fail-back). `detail` says which.
+    /// The upstream topic was recreated or `from` names [another
+    /// cluster](../guides/topologies.md#follow-a-new-primary), and the policy is `fail`; or `from`
+    /// and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
-        "the upstream topic was replaced; to copy the new one from its first message, set \
-         `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
+        "upstream is not the topic that was copied; if it holds the same messages, as after a \
+         failover, continue where both sides agree: run `tidegate state rebuild --config <config> \
+         --source <source> --accept-tail auto`<start>; or if the topic was recreated and all its \
+         messages are new, copy them after the old ones: set `on_history_changed = \"restart\"` in \
+         [sources.<source>] and <reload>";
     /// The upstream topic was purged or [lost its
     /// tail](../guides/recovery.md#after-an-upstream-crash), and the policy is `fail`.
     HISTORY_LOST = Error "history_changed",
@@ -280,10 +285,12 @@ reasons! {
     /// The destination differs from the copy, also after an append later than `settle` or by a
     /// [frozen member](groups.md#a-process-that-is-frozen-past-its-lease). No policy overrides
     /// this: [rebuild](../guides/recovery.md#rebuild-a-mirrors-position), if need be after
-    /// restoring the destination.
+    /// restoring the destination. A destination that [does not return what it
+    /// acked](mirrors.md#reading-back) gets other advice.
     DIVERGED = Error "diverged",
         "another client wrote to the destination partition, the partition lost messages, or an old \
-         state file was restored; stop any other writer, and continue where both sides agree: run \
+         state file was restored; stop any other writer (several sites can share a topic only \
+         through routed mirrors with exactly_once), and continue where both sides agree: run \
          `tidegate state rebuild --config <config> --source <source> --topic <topic> --partition \
          <partition> --accept-tail auto`<start>; or continue at the last acked position, which may \
          repeat messages: run `tidegate state rebuild --config <config> --source <source> --topic \
@@ -299,12 +306,13 @@ reasons! {
          `on_destination_lost = \"refill\"` in [sources.<source>] and <reload>; or restore it from \
          a backup, and run `tidegate state rebuild --config <config> --source <source> --topic \
          <topic> --yes`<start>";
-    /// The destination has messages but no position is saved, and the policy is `fail`.
+    /// The destination has messages but no position is saved, and the policy is `fail`. If another
+    /// mirror wrote them, the advice is to [merge the sites](../guides/topologies.md#fan-in).
     NONEMPTY_DESTINATION = Error "nonempty_destination",
         "the destination has messages and no position is saved; if this mirror wrote them, run \
-         `tidegate state rebuild --config <config> --source <source> --yes`<start>; or to write \
-         after them, set `on_nonempty_destination = \"append\"` in [sources.<source>] and \
-         <reload>; or empty the topic and <restart>";
+         `tidegate state rebuild --config <config> --source <source> --yes`<start>; or if nothing \
+         else writes there any more, write after them: set `on_nonempty_destination = \"append\"` \
+         in [sources.<source>] and <reload>; or empty the topic and <restart>";
     /// A [message](delivery.md#bad-records) is corrupt, too large for a frame, refused for its
     /// content, or never acked while others are, and the policy is `fail`.
     BAD_RECORD = Error "bad_record",

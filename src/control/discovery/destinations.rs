@@ -135,7 +135,7 @@ impl Destinations {
     }
 }
 
-pub(super) fn is_same_cluster(left: &ClusterPlan, right: &ClusterPlan) -> bool {
+pub(crate) fn is_same_cluster(left: &ClusterPlan, right: &ClusterPlan) -> bool {
     let is_shared = |address: &String| right.addresses.iter().any(|it| same_address(it, address));
     left.key == right.key || left.addresses.iter().any(is_shared)
 }

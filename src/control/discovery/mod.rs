@@ -16,8 +16,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use self::destinations::Destinations;
-use self::destinations::is_same_cluster;
+pub(crate) use self::destinations::{Destinations, is_same_cluster};
 use self::listing::ListingProblem;
 pub(crate) use self::listing::{ListingResult, TopicListing};
 use crate::batch::TopicName;
@@ -301,8 +300,10 @@ impl Discovery {
             self.refused.iter().partition(|it| it.reason == reason::TOO_MANY_TOPICS);
         let mut found: Vec<(Option<TopicName>, ListingProblem)> = Vec::new();
         found.extend(self.listing.problems.iter().take(MAX_FINDINGS).map(|it| (None, it.clone())));
-        found.extend(over.first().map(|Refusal { upstream, reason, why }| {
-            (None, (*reason, format!("{why}; not copied: {}, such as {upstream}", over.len())))
+        found.extend(over.first().map(|Refusal { reason, why, .. }| {
+            let names = over.iter().take(MAX_FINDINGS).map(|refusal| refusal.upstream.to_string());
+            let names = names.collect::<Vec<_>>().join(", ");
+            (None, (*reason, format!("{why}; not copied: {}, such as {names}", over.len())))
         }));
         let refused = refused.into_iter().take(MAX_FINDINGS);
         found.extend(refused.map(|it| (Some(it.upstream.clone()), (it.reason, it.why.clone()))));

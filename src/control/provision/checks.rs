@@ -45,6 +45,8 @@ pub(super) enum CheckOutcome {
 pub(super) struct TopicChecks {
     pub loop_guard: LoopGuard,
     pub options: OptionSync,
+    /// What the feeds were last told about another mirror's mark on the destination.
+    pub other_mirror: Option<String>,
     /// The creation time of the upstream topic that the feeds start with, and when it was first
     /// seen.
     first_seen: Option<(u64, Millis)>,

@@ -146,7 +146,8 @@ impl LoopGuard {
             (Some(origin), _) if facts.has_feeds || !origin.has_name(downstream) => {
                 LoopGuardDecision::Echo(origin)
             }
-            (None, _) if facts.destination.is_none() || facts.is_foreign => LoopGuardDecision::Pass,
+            (None, _) if facts.destination.is_none() => LoopGuardDecision::Pass,
+            (None, Some(_)) if facts.is_foreign => LoopGuardDecision::Pass,
             (origin, _) if self.is_read_only => {
                 origin.map_or(LoopGuardDecision::Pass, LoopGuardDecision::Echo)
             }
@@ -162,6 +163,12 @@ impl LoopGuard {
                 self.ask_about(LoopGuardStep::Mark, missing.cloned())
             }
         }
+    }
+
+    /// Describes a mark that a mirror of another topic than `upstream` has left on the destination.
+    pub fn other_mirror(&self, upstream: &TopicName) -> Option<String> {
+        let own = Origin::of(upstream, self.read_at.0);
+        mark::other_mirror(self.marks.as_ref()?, &own, self.origins.as_ref()?)
     }
 
     /// The step, if there is an origin to take it for.

@@ -37,6 +37,16 @@ pub(crate) fn origins<'a>(groups: impl IntoIterator<Item = &'a str>) -> BTreeSet
     groups.into_iter().filter_map(Origin::parse).collect()
 }
 
+/// Describes a mark among the destination's `marks` that a mirror of another topic has left. A
+/// mirror of the topic `own` leaves only that mark, and those of its `origins`.
+pub(crate) fn other_mirror(
+    marks: &BTreeSet<Origin>,
+    own: &Origin,
+    origins: &BTreeSet<Origin>,
+) -> Option<String> {
+    marks.difference(origins).filter(|mark| *mark != own).last().map(Origin::describe_mark)
+}
+
 impl Origin {
     pub fn of(name: &TopicName, created_at: u64) -> Origin {
         let names = format!("{}.{}/{}", name.stream.len(), name.stream, name.topic);
@@ -55,6 +65,11 @@ impl Origin {
     /// The name of the consumer group that marks a copy of this topic.
     pub fn group(&self) -> &str {
         &self.group
+    }
+
+    /// Tells an operator that a destination topic has this mark.
+    pub fn describe_mark(&self) -> String {
+        format!("the consumer group {:?} marks it as another mirror's copy of {self}", self.group)
     }
 
     /// The name to look the topic up by. A pattern skips a copy if the destination cluster has a

@@ -336,11 +336,12 @@ impl Provisioner {
 
     /// What the feeds of a topic have been told for good. A feed that starts later needs it too.
     pub(crate) fn lasting_events(&self, topic: usize) -> impl Iterator<Item = MirrorEvent> + use<> {
-        let condition = &self.topics[&self.names[topic]].condition;
+        let ProvisionedTopic { condition, checks, .. } = &self.topics[&self.names[topic]];
+        let other_mirror = checks.other_mirror.clone().map(Some).map(MirrorEvent::OtherMirror);
         let loop_detail = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
         let deleted =
             self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
-        loop_detail.map(MirrorEvent::LoopDetected).into_iter().chain(deleted)
+        loop_detail.map(MirrorEvent::LoopDetected).into_iter().chain(deleted).chain(other_mirror)
     }
 
     /// Looks for a topic or its new partitions now, because another member has found them.

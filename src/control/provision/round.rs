@@ -368,6 +368,13 @@ impl ProvisionRounds {
     /// Both topics exist. Adds feeds for the first `partitions` partitions and ends the round.
     fn found(&mut self, now: Now, topic: &mut ProvisionedTopic, created_at: u64, partitions: u32) {
         let upstream_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
+        let other_mirror = topic.checks.loop_guard.other_mirror(&topic.name.upstream);
+        if topic.checks.other_mirror != other_mirror {
+            let event =
+                |id: &u32| ((topic.index, *id), MirrorEvent::OtherMirror(other_mirror.clone()));
+            self.events.extend(topic.added.iter().map(event));
+            topic.checks.other_mirror = other_mirror;
+        }
         for partition in 0..partitions {
             if topic.added.insert(partition) {
                 self.outputs.push(topic.add(partition, None, upstream_created_at, created_at));

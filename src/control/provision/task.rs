@@ -339,7 +339,7 @@ impl MirrorTask {
         let shard = self.placement.shard(number, feed.partition);
         let id = control.register_feed(FeedHome { shard });
         self.feeds.borrow_mut().insert((feed.topic, feed.partition), shard, id);
-        let lasting = machine.lasting_events(feed.topic).filter(|_| self.shared.is_some());
+        let lasting = machine.lasting_events(feed.topic);
         let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
         let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
         let spec = machine.spec(feed, id, generation);

@@ -4,7 +4,8 @@
 //! [`database`] does the same for each captured database. [`validate`] and [`routed`] compare the
 //! replies with the plan and the saved positions, without I/O. [`alias`] detects one server that is
 //! configured as two clusters. [`rights`] compares the user's grants
-//! with what each source needs. [`selection`] expands the patterns of mirrors beforehand.
+//! with what each source needs. [`selection`] expands the patterns of mirrors beforehand, and
+//! [`second_copies`] finds the topics that would arrive twice.
 
 mod alias;
 mod bbr;
@@ -15,6 +16,7 @@ mod gateway;
 mod inventory;
 mod rights;
 mod routed;
+mod second_copies;
 mod selection;
 mod snapshots;
 mod validate;
@@ -108,6 +110,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             &inventory,
             running,
         ));
+        findings.extend(validate::mirrored_destinations(&source.delivery, &inventory));
     }
     findings.extend(bbr::findings(plan, &inventory));
     findings.extend(rights::findings(plan, &selected, &inventory));

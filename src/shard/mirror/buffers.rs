@@ -45,8 +45,8 @@ pub(super) struct FeedBuffers {
     /// The bytes that the shard's budget has booked for this feed's polled messages.
     pub poll_reservation: Reservation,
     permit: OversizePermit,
-    /// Whether a poll that checks for an empty destination is using the memory that the feed has
-    /// borrowed from the shard's reserve. Other queries wait for its reply.
+    /// Whether a request that checks the destination while the feed copies is using the memory that
+    /// the feed has borrowed from the shard's reserve. Other queries wait for its reply.
     is_checking_destination: bool,
     /// Whether all memory is to be released as soon as no request is in flight.
     pub is_release_pending: bool,
@@ -90,7 +90,7 @@ impl FeedBuffers {
         }
     }
 
-    /// Borrows memory for the reply to a poll that checks for an empty destination. Returns false
+    /// Borrows memory for the reply to a request that checks the destination. Returns false
     /// if the feed has already borrowed memory, or would have to wait for it.
     pub fn begin_destination_check(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
         let is_lent = ctx.budget.reserve.borrow_now(self.feed, Use::Question, bytes);

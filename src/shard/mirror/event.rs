@@ -13,6 +13,9 @@ pub(crate) enum MirrorEvent {
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.
     LoopDetected(String),
+    /// Describes the mark that a mirror of another topic has left on the destination, if there is
+    /// one. This changes only the advice for a destination that is not empty.
+    OtherMirror(Option<String>),
     /// A topic lookup shows that the feed's destination partition has never been written to. The
     /// value is the topic's number of partitions.
     DestinationEmpty(u32),

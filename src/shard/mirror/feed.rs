@@ -18,6 +18,7 @@ use super::parts::{
     FeedConfig, FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
 };
 use super::poll::FeedPoller;
+use super::read_back::ReadBack;
 use super::resume::Resume;
 use super::stop::UnresolvedStop;
 use super::watch::IdleFeedView;
@@ -66,6 +67,7 @@ pub(crate) struct Feed {
     parts: MirrorFeedComponents,
     resume: Resume,
     poller: FeedPoller,
+    read_back: ReadBack,
     /// The position in the latest state file that is on disk.
     durable_position: u64,
     control_findings: TopicLookupFindings,
@@ -83,6 +85,7 @@ impl Feed {
             parts,
             resume,
             poller: FeedPoller::default(),
+            read_back: ReadBack::default(),
             durable_position,
             control_findings: TopicLookupFindings::default(),
             cutover_pause: None,
@@ -161,6 +164,7 @@ impl Feed {
                 }
             }
             FeedStage::Copying => {
+                self.read_back.turn(&mut self.parts, ctx);
                 send::turn(&mut self.parts, ctx)?;
                 self.poller.turn(&mut self.parts, ctx)?;
             }
@@ -327,6 +331,7 @@ impl Feed {
         parts.buffers.return_query_memory(ctx);
         parts.buffers.release_permit(ctx);
         self.poller.start(parts.checkpoint.position());
+        self.read_back = ReadBack::starting_at(end);
         self.stage =
             parts.checkpoint.handle_resumed(ctx).map_or(FeedStage::Copying, FeedStage::Saving);
     }
@@ -418,11 +423,10 @@ impl Feed {
         if reply.is_ok() && parts.rtt.handle_reply(purpose, ctx.now) {
             ctx.conns.near(conn);
         }
-        if let Some(cause) =
-            ctx.conns.unreachable_primary_cause().filter(|_| purpose != RequestPurpose::Vote)
-        {
-            let (reason, detail) =
-                (parts.handle_primary_unreachable(conn, cause), cause.to_string());
+        let unreachable = ctx.conns.unreachable_primary_cause();
+        if let Some(cause) = unreachable.filter(|_| purpose != RequestPurpose::Vote) {
+            let reason = parts.handle_primary_unreachable(conn, cause);
+            let detail = cause.to_string();
             match purpose {
                 RequestPurpose::Poll | Earliest => {
                     poller.handle_failure(parts, ctx, purpose, &Failure::TimedOut)?;
@@ -445,6 +449,7 @@ impl Feed {
             (RequestPurpose::Tail, reply) if parts.buffers.is_checking_destination() => {
                 self.control_findings.handle_emptiness_check_reply(parts, ctx, &reply)
             }
+            (RequestPurpose::ReadBack, reply) => self.read_back.handle_reply(parts, ctx, &reply),
             (RequestPurpose::Send, reply) if parts.bad_records.has_pending_skip() => {
                 bad_record::handle_reply(parts, ctx, reply)
             }
@@ -548,6 +553,7 @@ impl Feed {
             MirrorEvent::LoopDetected(detail) => {
                 self.control_findings.mirror_loop_detail = Some(detail)
             }
+            MirrorEvent::OtherMirror(detail) => self.control_findings.other_mirror_detail = detail,
             MirrorEvent::DestinationEmpty(partitions) => {
                 self.control_findings.empty_topic_partition_count = Some(partitions)
             }
@@ -679,6 +685,7 @@ impl Feed {
         let own = own.or_note(reason::DESTINATION_EMPTY, || {
             self.control_findings.empty_destination_detail(&self.parts, now)
         });
+        let own = self.control_findings.condition_beside_other_mirror(own);
         FeedSnapshot {
             id: self.parts.config.id,
             source: plan.key.clone(),

@@ -17,7 +17,7 @@ use crate::iggy_wire::{PollFrom, Reply, Request};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::status::reason;
+use crate::status::{Condition, reason};
 use crate::time::{Millis, Now};
 
 /// The reply limit, in bytes, of a poll that checks whether the destination is empty. The size of a
@@ -38,6 +38,8 @@ pub(super) struct TopicLookupFindings {
     pub destination_end_offset: Option<u64>,
     /// The detail to stop with, if the upstream topic is itself a copy of the destination.
     pub mirror_loop_detail: Option<String>,
+    /// Describes the mark that a mirror of another topic has left on the destination.
+    pub other_mirror_detail: Option<String>,
     /// With balanced partitions, the destination partitions that are yet to be checked for
     /// messages.
     unchecked_partitions: Range<u32>,
@@ -83,6 +85,19 @@ impl TopicLookupFindings {
             self.verify_destination_empty(parts, ctx, expected_end, partitions)?;
         }
         end.map_or(Continue(()), |end| send::check_destination_end(parts, end))
+    }
+
+    /// Replaces the advice for a destination that another mirror has filled, because appending to
+    /// it would stop both mirrors.
+    pub fn condition_beside_other_mirror(&self, own: Condition) -> Condition {
+        match &self.other_mirror_detail {
+            Some(mark) if own.reason == reason::OTHER_MIRROR.code => Condition {
+                detail: format!("{}; {mark}", own.detail),
+                advice: reason::OTHER_MIRROR.advice,
+                ..own
+            },
+            _ => own,
+        }
     }
 
     /// The detail of [`reason::DESTINATION_EMPTY`], as long as lookups keep showing an empty

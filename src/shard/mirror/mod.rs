@@ -8,7 +8,7 @@
 //! * The copy phase reads upstream in [`poll`] and writes to the destination in [`send`]. [`gap`]
 //!   explains missing offsets, [`bad_record`] skips a message that cannot be copied, and
 //!   [`throttle`] limits the rate. For a distant cluster, [`read_ahead`] and [`send_claims`] spread
-//!   the work over several connections.
+//!   the work over several connections. [`read_back`] checks that acked messages can be read.
 //!
 //! Both phases work on the same [`parts`], mainly the [`upstream`] side, the [`destination`] side
 //! and the [`checkpoint`]. Idle feeds rarely poll: [`watch`] wakes them when their topic changes.
@@ -35,6 +35,7 @@ mod poison;
 mod poll;
 mod purge;
 mod read_ahead;
+mod read_back;
 pub(crate) mod read_pool;
 mod resume;
 mod rtt;

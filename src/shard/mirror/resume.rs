@@ -579,8 +579,7 @@ impl Resume {
         }
         if let Some(stop) = self
             .unresolved_stop_with_cause(StopCause::Diverged)
-            .filter(|stop| !stop.was_restarted_by_operator)
-            && end > expected_end
+            .filter(|stop| stop.needs_operator(end, expected_end))
         {
             return self.apply_stop_policy(parts, ctx, stop, end);
         }

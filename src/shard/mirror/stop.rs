@@ -7,7 +7,7 @@
 
 use super::parts::FeedConfig;
 use crate::statefile::control::StopCause;
-use crate::statefile::markers::{is_acked_loss, mark_acked_loss};
+use crate::statefile::markers::{is_acked_loss, is_unreadable_copy, mark_acked_loss};
 use crate::status::reason::{self, Reason};
 
 #[derive(Clone, Debug)]
@@ -31,9 +31,16 @@ pub(super) fn mark_if_acked_messages_lost(detail: String, end: u64, expected_end
     )
 }
 
-/// Chooses the advice for a divergence, which differs if acknowledged messages were lost.
+/// Chooses the advice for a divergence, which differs if acknowledged messages were lost or cannot
+/// be read.
 pub(crate) fn divergence_reason(detail: &str) -> Reason {
-    if is_acked_loss(detail) { reason::ACKED_LOST } else { reason::DIVERGED }
+    if is_unreadable_copy(detail) {
+        reason::UNREADABLE_COPY
+    } else if is_acked_loss(detail) {
+        reason::ACKED_LOST
+    } else {
+        reason::DIVERGED
+    }
 }
 
 impl UnresolvedStop {
@@ -71,6 +78,13 @@ impl UnresolvedStop {
              below offset {first}"
         );
         UnresolvedStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
+    }
+
+    /// Whether the last messages of a destination that ends at `end` cannot show that a divergence
+    /// is gone. A longer destination may hold another writer's messages before them. One that could
+    /// not return older copies still returns the newest from memory.
+    pub fn needs_operator(&self, end: u64, expected_end: u64) -> bool {
+        !self.was_restarted_by_operator && (end > expected_end || is_unreadable_copy(&self.detail))
     }
 
     /// Whether the feed may copy again after a comparison that found no difference. Retention may

@@ -43,6 +43,8 @@ pub(crate) enum RequestPurpose {
     CompareUpstream,
     /// To read the destination's message whose fingerprint is in the state file.
     CompareSaved,
+    /// To check, while copying, that the destination returns a message that it has acked.
+    ReadBack,
     /// To check, while copying, that the upstream topic has not been replaced.
     Identity,
     /// To find where the upstream log begins, after a poll has skipped offsets.

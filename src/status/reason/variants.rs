@@ -26,6 +26,21 @@ variants! {
          again, from where both sides agree or else from the start of the copy: run `tidegate \
          state rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
          --accept-tail auto`<start>";
+    /// [`DIVERGED`] of a destination that counts acked messages, and does not return them.
+    UNREADABLE_COPY = DIVERGED,
+        "the destination's files are damaged, as after a full disk, and later messages would be \
+         unreadable too; to copy the topic again, save what upstream no longer has, delete the \
+         destination topic, set `on_destination_lost = \"refill\"` in [sources.<source>] and \
+         <reload>; or restore the destination from a backup, and run `tidegate state rebuild \
+         --config <config> --source <source> --topic <topic> --yes`<start>";
+    /// [`NONEMPTY_DESTINATION`] of a topic that is marked as the copy of another one.
+    OTHER_MIRROR = NONEMPTY_DESTINATION,
+        "another mirror has written to the destination topic, and a second writer would stop both; \
+         to merge several sites in one topic, make every source that writes there a routed mirror \
+         with exactly_once, the other site's first (see docs/guides/topologies.md); or give \
+         <topic> a destination of its own, with to_topic or topic_prefix; or if the other mirror \
+         has ended and upstream holds the same messages, as after a failover, run `tidegate state \
+         rebuild --config <config> --source <source> --yes`<start>";
     /// [`HISTORY_CHANGED`] after `from` and `to` were swapped. No policy overrides this.
     REVERSED = HISTORY_CHANGED,
         "from and to were swapped; for a failback, continue where both sides agree: run `tidegate \

@@ -10,6 +10,7 @@ mod postgres_failover;
 mod reader;
 mod snapshot;
 mod sources;
+mod topologies;
 
 use std::fs;
 use std::ops::Range;

@@ -65,7 +65,7 @@ fn cause(
             rig.pair.up.delete_topic(&rig.topic);
             rig.pair.up.create_topic(&rig.topic, 1);
             rig.write(0, 100..110);
-            ("history_changed", "", 30)
+            ("history_changed", "recreated", 30)
         }
         "upstream crashed" => {
             brokers.up.built_in(case)?.lose_tail(stream, topic, 0, 10).expect("a partition");

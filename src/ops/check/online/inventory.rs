@@ -20,6 +20,7 @@ use crate::admin_client::{
 };
 use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
+use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
@@ -73,6 +74,8 @@ pub(super) struct ClusterAnswers {
     pub options: Option<BTreeSet<String>>,
     /// The topics a source reads or writes there.
     pub topics: BTreeMap<TopicName, TopicLookup>,
+    /// The origins that those topics are marked as copies of, as far as they could be read.
+    pub marks: BTreeMap<TopicName, BTreeSet<Origin>>,
     /// The logs of the partitions that have a saved position.
     pub logs: BTreeMap<LogAt, ObservedLog>,
     /// What the user may do; `None` when the cluster does not say.
@@ -322,6 +325,10 @@ impl ClusterAnswers {
             Ok((name, look))
         });
         self.topics.extend(topics.await?);
+        let found = self.topics.iter().filter(|(_, look)| matches!(look, TopicLookup::Found(_)));
+        let marks =
+            side_by_side(found, async |(name, _)| (name.clone(), marks(client, name).await));
+        self.marks = marks.await.into_iter().collect();
         // This needs the open connection, which the poll of a large message ends.
         self.access = UserAccess::ask(client, &self.topics).await?;
         let logs = try_side_by_side(questions.logs, async |at| {
@@ -333,6 +340,13 @@ impl ClusterAnswers {
         self.logs = logs.await?.into_iter().flatten().collect();
         Ok(())
     }
+}
+
+/// The origins that a topic is marked as a copy of. They only improve advice, so a failure to read
+/// them is not reported.
+pub(super) async fn marks(client: &AdminClient, name: &TopicName) -> BTreeSet<Origin> {
+    let groups = client.groups(name).await.unwrap_or_default();
+    mark::origins(groups.iter().map(|group| &*group.name))
 }
 
 /// Reads the message and the log end with one poll; `None` if the message is too large to read.

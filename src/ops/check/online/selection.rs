@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use super::second_copies;
 use crate::admin_client::{
     AdminClient, AdminError, AdminErrorCause, ClusterAdmin, or_refusal, try_side_by_side,
 };
 use crate::batch::TopicName;
-use crate::config::selection::Selection;
+use crate::config::selection::TopicPattern;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark::Origin;
 use crate::iggy_wire::{Reply, Request};
@@ -27,6 +28,8 @@ pub(crate) struct Selected {
     pub skipped: Vec<(TopicName, String)>,
     /// The discovered topics with saved state that upstream no longer has.
     pub deleted: Vec<TopicPlan>,
+    /// Set if the patterns select topics whose messages also arrive by a shorter way.
+    pub second_copies: Option<Finding>,
     /// Why the lists are incomplete.
     pub failure: Option<AdminError>,
 }
@@ -34,8 +37,8 @@ pub(crate) struct Selected {
 impl Selected {
     /// The listed topics alone.
     pub(super) fn listed(plan: &MirrorPlan) -> Selected {
-        let (excluded, refused, skipped, deleted, failure) = Default::default();
-        Selected { plan: plan.clone(), excluded, refused, skipped, deleted, failure }
+        let (excluded, refused, skipped, deleted, second_copies, failure) = Default::default();
+        Selected { plan: plan.clone(), excluded, refused, skipped, deleted, second_copies, failure }
     }
 
     pub(super) async fn ask(
@@ -52,7 +55,8 @@ impl Selected {
     async fn fill(&mut self, config: &Config, clusters: &MirrorClusters) -> Result<(), AdminError> {
         let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
         // This comes first, so that a topic that is created meanwhile does not seem left out.
-        let mut left_out = matching(&options.selection, &clusters.up).await?;
+        let patterns = options.selection.patterns.iter().map(|include| include.pattern.clone());
+        let mut left_out = matching(&Vec::from_iter(patterns), &clusters.up).await?;
         let DiscoveredTopics { plan, refused, deleted, copies } =
             topics::discover(config, &self.plan, clusters).await?;
         let skipped =
@@ -93,6 +97,9 @@ impl Selected {
                 None => copied.push(topic),
             }
         }
+        let is_discovered = |topic: &&TopicPlan| !self.plan.topics.contains(topic);
+        let discovered: Vec<&TopicPlan> = copied.iter().filter(is_discovered).collect();
+        self.second_copies = second_copies::find(config, &self.plan, &discovered, clusters).await;
         self.plan.topics = copied;
         Ok(())
     }
@@ -138,6 +145,7 @@ impl Selected {
             advice: AdviceNames::default().with("topic", &it.upstream).fill(it.reason.advice),
             ..about(&it.upstream, &format!("is not copied: {}", it.why))
         }));
+        findings.extend(self.second_copies.clone());
         let skipped = self.skipped.iter();
         findings
             .extend(skipped.map(|(name, why)| about(name, &format!("is not copied: it {why}"))));
@@ -155,14 +163,14 @@ fn expected(refusal: &Refusal) -> &'static str {
     }
 }
 
-/// The topics that a pattern of `include` matches, whatever `exclude` says. Refused lists are left
-/// out: discovery reports those that it needs.
-async fn matching(
-    selection: &Selection,
-    up: &AdminClient,
+/// The topics of a cluster that a pattern matches. Refused lists are left out: discovery reports
+/// those that it needs.
+pub(super) async fn matching(
+    patterns: &[TopicPattern],
+    cluster: &AdminClient,
 ) -> Result<BTreeSet<TopicName>, AdminError> {
-    let patterns = || selection.patterns.iter().map(|it| &it.pattern);
-    let list = async |request| or_refusal(up.ask(request).await);
+    let patterns = || patterns.iter();
+    let list = async |request| or_refusal(cluster.ask(request).await);
     let mut streams: BTreeSet<String> =
         patterns().filter_map(|it| it.stream.literal()).map(str::to_owned).collect();
     if patterns().any(|it| it.stream.literal().is_none())

@@ -7,9 +7,10 @@ use super::LISTED_TOPICS;
 use super::inventory::{ClusterAnswers, Inventory, ObservedLog, TopicLookup, by_topic, log_at};
 use crate::batch::TopicName;
 use crate::config::{
-    MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream, OnNonemptyDestination,
-    OnOffsetExpired, Partitions, TopicPlan,
+    DeliveryPlan, MirrorPlan, OnDestinationLost, OnHistoryChanged, OnMissingUpstream,
+    OnNonemptyDestination, OnOffsetExpired, Partitions, TopicPlan,
 };
+use crate::control::provision::mark::{self, Origin};
 use crate::control::provision::options::options_for;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{ServerError, TopicInfo};
@@ -211,7 +212,7 @@ impl<'a> TopicValidator<'a> {
         match down {
             Some(TopicLookup::Found(info)) => {
                 self.destination_identity(info);
-                self.destination_content(info);
+                self.destination_content(upstream, info);
                 if let Some(upstream) = upstream {
                     self.partitions(upstream, info);
                 }
@@ -403,9 +404,24 @@ impl<'a> TopicValidator<'a> {
         }
     }
 
-    fn destination_content(&mut self, info: &TopicInfo) {
+    /// Describes a mark that a mirror of another topic has left on the destination.
+    fn other_mirror(&self, upstream: &TopicInfo) -> Option<String> {
+        let own = Origin::of(&self.topic.upstream, upstream.created_at);
+        let origins = self.up?.marks.get(&self.topic.upstream)?;
+        mark::other_mirror(self.down?.marks.get(&self.topic.downstream)?, &own, origins)
+    }
+
+    fn destination_content(&mut self, upstream: Option<&TopicInfo>, info: &TopicInfo) {
         let Some(entries) = &self.entries else { return };
-        if self.source.partitions == Partitions::Balanced {
+        let other_mirror = upstream.and_then(|upstream| self.other_mirror(upstream));
+        let is_balanced = self.source.partitions == Partitions::Balanced;
+        let would_write = is_balanced
+            || info.is_unwritten()
+            || self.source.on_nonempty_destination == OnNonemptyDestination::Append;
+        if let Some(mark) = other_mirror.as_ref().filter(|_| would_write && entries.is_empty()) {
+            self.findings.push(second_writer(self.subject(&self.topic.downstream), mark));
+        }
+        if is_balanced {
             return;
         }
         let has_entry = |partition| entries.iter().any(|feed| feed.partition == partition);
@@ -432,12 +448,14 @@ impl<'a> TopicValidator<'a> {
                     "{seen}; the copy is appended after that (on_nonempty_destination = \"append\")"
                 ),
             ),
-            OnNonemptyDestination::Fail => self.wrong(
-                &self.topic.downstream,
-                seen,
-                "an empty destination, or the state file of the copy that filled it",
-                reason::NONEMPTY_DESTINATION.advice,
-            ),
+            OnNonemptyDestination::Fail => {
+                let (seen, reason) = match other_mirror {
+                    Some(mark) => (format!("{seen}; {mark}"), reason::OTHER_MIRROR),
+                    None => (seen, reason::NONEMPTY_DESTINATION),
+                };
+                let expected = "an empty destination, or the state file of the copy that filled it";
+                self.wrong(&self.topic.downstream, seen, expected, reason.advice);
+            }
         }
     }
 
@@ -528,6 +546,30 @@ impl<'a> TopicValidator<'a> {
                 .with("topic", &self.topic.upstream)
                 .fill(advice),
         });
+    }
+}
+
+/// Warns of the destinations of a routed source that a mirror has marked as its copies.
+pub(super) fn mirrored_destinations(plan: &DeliveryPlan, inventory: &Inventory) -> Vec<Finding> {
+    let warning = |name: TopicName| {
+        let origin = inventory.reached(&plan.to.key)?.marks.get(&name)?.last()?;
+        Some(second_writer(format!("sources.{}: {name}", plan.key), &origin.describe_mark()))
+    };
+    plan.literals().into_iter().filter_map(warning).collect()
+}
+
+/// The warning for a source that would write to another mirror's copy, which `mark` describes.
+fn second_writer(subject: String, mark: &str) -> Finding {
+    Finding {
+        class: Class::Warning,
+        subject,
+        seen: format!("{mark}; a mirror that preserves partitions stops at a second writer"),
+        expected: "a topic that no such mirror writes to".to_owned(),
+        advice:
+            "if that mirror still runs, choose another topic, or first make it a routed mirror \
+                 with exactly_once (see docs/guides/topologies.md); once it has ended, delete that \
+                 consumer group"
+                .to_owned(),
     }
 }
 
