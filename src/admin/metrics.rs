@@ -2,8 +2,9 @@
 //!
 //! Labels are `source` or `connector_key`, `cluster`, `shard`, `status`, `reason` and `action`
 //! only, so the number of series follows the configuration and never the number of streams, topics
-//! or partitions. Counters are derived so that they never fall while the process lives. The help
-//! texts are also the tables of `docs/reference/metrics.md`.
+//! or partitions. The one exception is [`super::topic_lag`], which has a configured limit. Counters
+//! are derived so that they never fall while the process lives. The help texts are also the tables
+//! of `docs/reference/metrics.md`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -98,6 +99,7 @@ impl Collector for Exposition {
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, &mut out)?;
+        super::topic_lag::encode(&self.view, &mut out)?;
         super::bottleneck::encode(&self.view, &mut out)?;
         super::traffic::encode(&self.view.clusters, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;

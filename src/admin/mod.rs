@@ -40,6 +40,7 @@ pub(crate) mod snapshot_request;
 mod snapshots;
 pub(crate) mod status_cache;
 pub(crate) mod tls;
+mod topic_lag;
 mod traffic;
 
 #[doc(hidden, no_inline)]

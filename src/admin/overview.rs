@@ -57,6 +57,7 @@ impl DaemonFacts {
     pub fn new(config: &Config, shards: u16) -> DaemonFacts {
         let mirrors = config.mirrors.iter().map(|plan| ConfiguredSource {
             lag_interval: Some(config.mirror_options(&plan.key).idle_pace.poll()),
+            topic_lag_metrics: config.mirror_options(&plan.key).topic_lag_metrics,
             ..ConfiguredSource::from(&**plan)
         });
         let sources = mirrors.chain(config.routed.iter().map(ConfiguredSource::from));
@@ -121,6 +122,8 @@ pub(crate) struct ConfiguredSource {
     pub advisor: Arc<Advisor>,
     /// How often an idle mirror renews its lag.
     pub lag_interval: Option<std::time::Duration>,
+    /// The most topics of a mirror whose lag `/metrics` shows. `None` shows none.
+    pub topic_lag_metrics: Option<usize>,
 }
 
 impl ConfiguredSource {
@@ -139,6 +142,7 @@ impl ConfiguredSource {
             is_shared,
             advisor,
             lag_interval,
+            topic_lag_metrics: None,
         }
     }
 

@@ -25,6 +25,8 @@ pub(crate) struct MirrorOptions {
     pub max_bytes_per_second: Option<u64>,
     pub max_upstream_connections: MaxConnections,
     pub idle_pace: IdlePace,
+    /// The most topics whose lag the metrics show. `None` shows none.
+    pub topic_lag_metrics: Option<usize>,
     /// `initial_offset` as a time. The plan then says `InitialOffset::Earliest`.
     pub start_time: Option<Timestamp>,
 }

@@ -146,6 +146,7 @@ fn read_options(
         on_bad_record: read_on_bad_record(section),
         max_bytes_per_second: section.size_in("max_bytes_per_second", BYTES_PER_SECOND),
         idle_pace: IdlePace::read(section),
+        topic_lag_metrics: section.count("topic_lag_metrics", 10_000).map(|limit| limit as usize),
         start_time,
     }
 }

@@ -23,7 +23,7 @@ use crate::config::{
 pub(crate) const KIND: &str = "iggy_routed";
 
 /// The keys of the exactly-once mirror that have no meaning here, each with the reason.
-const MIRROR_KEYS: [(&[&str], &str); 12] = [
+const MIRROR_KEYS: [(&[&str], &str); 13] = [
     (&["exclude", "max_topics"], "it reads only the topics that include lists by name"),
     (&["partitions"], "the number of the upstream partition is the partition key"),
     (&["state_interval"], "it saves its position after each acked batch"),
@@ -36,6 +36,7 @@ const MIRROR_KEYS: [(&[&str], &str); 12] = [
     (&["max_bytes_per_second"], "it has no bandwidth limit"),
     (&["idle_interval"], "poll_interval sets how often it polls an idle partition"),
     (&["max_upstream_connections"], "it reads over one connection"),
+    (&["topic_lag_metrics"], "it reports only the lag of the whole source"),
 ];
 
 /// The topics of one source, whose names must fit a state file.
