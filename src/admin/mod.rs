@@ -20,6 +20,7 @@ mod console;
 mod derive;
 pub(crate) mod gateway;
 mod group;
+mod history;
 mod lag;
 mod ledger;
 pub(crate) mod member_report;

@@ -4,7 +4,7 @@
 //! On other addresses, every route but `/livez` and the console's files needs it. A refused request
 //! changes nothing. [`ApiAccess`] has what `iggy_api` adds to these rules.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -21,6 +21,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::connectors::{connector, connectors, destinations};
+use super::history::{self, FlowHistory};
 use super::metrics::{Exposition, TextFormat};
 use super::overview::ConfiguredSource;
 use super::process::ProcessUsage;
@@ -35,12 +36,14 @@ use crate::shard::admin_command::{
 use crate::shard::mailbox::ChannelSender;
 
 /// The paths that answer `GET`.
-const PATHS: [&str; 11] = [
+const PATHS: [&str; 13] = [
     "/livez",
     "/readyz",
     "/status",
     "/status/schema.json",
     "/metrics",
+    "/history",
+    "/history/{key}",
     "/connectors",
     "/connectors/{key}",
     "/connectors/{key}/destinations",
@@ -69,6 +72,7 @@ pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(super) struct HandlerState {
     pub cache: StatusCache,
+    pub history: Arc<Mutex<FlowHistory>>,
     pub orders: ChannelSender<AdminRequest>,
     pub source_commands: Option<ChannelSender<SourceCommand>>,
     pub token: Option<AdminToken>,
@@ -99,8 +103,9 @@ pub(super) fn router(shared: HandlerState) -> Router {
         .route("/sources/{key}/lock", reopen(Reopen::Lock))
         .route("/sources/{key}/unlock", reopen(Reopen::Unlock))
         .merge(console::routes())
+        .merge(history::routes())
         .merge(super::reloads::routes())
-        .merge(if shared.runtime.is_some() { runtime::routes() } else { Router::new() })
+        .merge(if shared.runtime.is_some() { runtime::routes() } else { console::root() })
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -424,7 +429,7 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 #[derive(Serialize)]
 struct UnknownRouteBody {
     error: String,
-    paths: [&'static str; 11],
+    paths: [&'static str; 13],
     orders: [&'static str; 9],
 }
 

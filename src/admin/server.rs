@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 
+use super::history::{FlowHistory, keep_sampling};
 use super::routes::{HandlerState, router};
 use super::status_cache::StatusCache;
 use super::tls::ServerCertificate;
@@ -122,26 +123,31 @@ pub(crate) fn start_with(
     let bound = BoundSocket::bind(&plan.listen).map_err(explain)?;
     let is_exposed = !bound.address()?.is_local();
     let runtime = cache.overview().info.runtime.clone();
+    let history = Arc::new(Mutex::new(FlowHistory::default()));
+    let sampling = keep_sampling(cache.clone(), history.clone());
     let shared = HandlerState {
         cache,
+        history,
         orders,
         source_commands,
         token: plan.token.clone(),
         is_exposed,
         runtime,
     };
-    serve(bound, certificate, router(shared))
+    serve(bound, certificate, router(shared), sampling)
 }
 
 /// Serves other routes than a daemon's, in plain HTTP and within the same limits.
 pub(super) fn start_routes(listen: &Listen, routes: Router) -> io::Result<AdminServer> {
-    serve(BoundSocket::bind(listen)?, None, routes)
+    serve(BoundSocket::bind(listen)?, None, routes, async {})
 }
 
+/// `background` runs on the same thread, for as long as the server does.
 fn serve(
     bound: BoundSocket,
     certificate: Option<ServerCertificate>,
     routes: Router,
+    background: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<AdminServer> {
     let address = bound.address()?;
     let runtime =
@@ -153,6 +159,7 @@ fn serve(
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = move || {
         runtime.block_on(async move {
+            tokio::spawn(background);
             tokio::spawn(accept_all(listener, certificate, routes));
             // Ends when the sender is dropped; the runtime then drops every connection.
             let _ = stopped.await;
@@ -443,6 +450,8 @@ mod tests {
             ("/livez", "application/json"),
             ("/readyz", "application/json"),
             ("/status", "application/json"),
+            ("/history", "application/json"),
+            ("/history/orders", "application/json"),
             ("/status/schema.json", "application/schema+json"),
             ("/metrics", "text/plain; version=0.0.4; charset=utf-8"),
         ] {
@@ -483,6 +492,7 @@ mod tests {
         let (status, _, body) = ask(&server, "GET", "/nothing/here");
         assert_eq!(status, 404);
         assert!(body.contains("/nothing/here") && body.contains("/connectors/{key}"), "{body}");
+        assert_eq!(ask(&server, "GET", "/history/nobody").0, 404);
         let (server, _, _orders) = serve_with(&plan("127.0.0.1:0", Some("secret")));
         for method in ["POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"] {
             let (status, head, body) = ask_with(&server, method, "/status", TOKEN);
@@ -638,7 +648,9 @@ mod tests {
         }
         let (status, head, _) = ask(&server, "GET", "/console/");
         assert!(status == 303 && head.contains("location: ../console"), "{head}");
-        for path in ["/console/../status", "/console/status", "/consoles"] {
+        let (status, head, _) = ask(&server, "GET", "/");
+        assert!(status == 303 && head.contains("location: console"), "{head}");
+        for path in ["/console/../status", "/console/status", "/consoles", "/history"] {
             assert_eq!(ask(&server, "GET", path).0, 401, "{path}");
         }
     }

@@ -5,6 +5,10 @@ use std::time::Duration;
 /// A shorter backlog has no rates yet. Every busy feed has one now and then.
 pub(crate) const MIN_RATE_SPAN: Duration = Duration::from_secs(2);
 
+/// A lag older than this is only a lower bound. A healthy source renews it every 10 s. An idle
+/// mirror states its own interval, which is added while it runs, because it watches upstream.
+pub(crate) const LAG_STALE_AFTER: Duration = Duration::from_secs(30);
+
 /// `None` is unknown, or does not apply. All but `age` are estimates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LagFigures {

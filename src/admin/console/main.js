@@ -2,8 +2,10 @@
 
 import { Unauthorized, get, hasToken, setToken } from "./api.js";
 import { update } from "./dom.js";
+import { flow } from "./flow.js";
 import { clock, duration } from "./format.js";
-import { History, coverGroup, markStaleLag, ownersOf } from "./model.js";
+import { coverGroup, markStaleLag, ownersOf } from "./model.js";
+import { isStandby, standbys } from "./standby.js";
 import * as views from "./views.js";
 
 const POLL_MS = 2000;
@@ -12,7 +14,6 @@ const PAUSE_FACTOR = 3;
 const MAX_PAUSE_MS = 15_000;
 
 const find = (selector) => document.querySelector(selector);
-const history = new History();
 /** The last answers, and when they arrived. */
 let latest = null;
 /** Why the last poll failed; null if it did not. */
@@ -31,8 +32,9 @@ async function poll() {
   markStaleLag(status);
   const key = chosen(status)?.key;
   const rows = key ? await get(`connectors/${encodeURIComponent(key)}/destinations`) : [];
-  latest = { status, destinations: { key, rows }, time: Date.now() };
-  history.record(status, latest.time);
+  const trends = await get("history");
+  const history = key && await get(`history/${encodeURIComponent(key)}`);
+  latest = { status, destinations: { key, rows }, trends, history, time: Date.now() };
 }
 
 /** Resolves when a token was entered. */
@@ -55,7 +57,7 @@ function askForToken() {
   });
 }
 
-/** While text is selected, new data is recorded and not drawn, so that the text can be copied. */
+/** While text is selected, new data is not drawn, so that the text can be copied. */
 function isSelecting() {
   const selection = getSelection();
   return !selection.isCollapsed && selection.containsNode(find("main"), true);
@@ -82,11 +84,15 @@ function freshness() {
 
 function draw() {
   if (latest === null) return;
-  const { status, destinations } = latest;
+  const { status, destinations, trends, history } = latest;
   const source = chosen(status);
   find("main").hidden = false;
   update(find("#daemon"), views.daemon(status.daemon));
-  update(find("#sources .rows"), views.sources(status, history, source));
+  update(find("#flow .picture"), flow(status, source, find("#flow").clientWidth));
+  const standbySources = status.sources.filter(isStandby);
+  find("#standby").hidden = standbySources.length === 0;
+  update(find("#standby .list"), standbys(standbySources, status.daemon.now));
+  update(find("#sources .rows"), views.sources(status, trends, source));
   update(find("#findings .list"), views.findings(status));
   update(find("#shards .rows"), views.shards(status));
   find("#clusters").hidden = !status.clusters;
@@ -95,18 +101,19 @@ function draw() {
   find("#source").hidden = !source;
   if (!source) return;
   update(find("#summary"), views.summary(source));
-  const plotWidth = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
-  update(find("#plots"), views.plots(source, history, plotWidth));
+  const width = parseInt(getComputedStyle(find("#plots")).gridTemplateColumns);
+  update(find("#plots"), views.plots(source, { history, now: status.daemon.now, width }));
   drawRows("#partitions", views.partitions, source.feeds.length > 0 && source.feeds);
   const snapshots = source.capture?.snapshots.tables;
   drawRows("#snapshots", views.snapshots, snapshots?.length > 0 && snapshots);
-  drawRows("#destinations", views.destinations, destinations.key === source.key && destinations.rows);
+  const destinationsView = (rows, filter) => views.destinations(rows, filter, source);
+  drawRows("#destinations", destinationsView, destinations.key === source.key && destinations.rows);
 }
 
 function drawGroup({ group, sources }) {
-  find("#group").hidden = find("#sources .shown").hidden = !group;
+  find("#group").hidden = find("#sources .shown").hidden = find("#flow .shown").hidden = !group;
   if (!group) return;
-  update(find("#sources .shown"), views.scope(group, sources));
+  for (const card of ["#flow", "#sources"]) update(find(`${card} .shown`), views.scope(group, sources));
   update(find("#group .facts"), views.group(group));
   update(find("#group .members"), views.members(group));
   drawRows("#owners", views.owners, ownersOf(group));
@@ -138,7 +145,6 @@ for (;;) {
     await poll();
     failure = null;
   } catch (error) {
-    history.interrupt();
     failure = error instanceof Unauthorized ? null : error.message;
     if (failure === null) {
       await askForToken();

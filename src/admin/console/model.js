@@ -1,11 +1,7 @@
-// What the page derives from `/status`: lag, order, findings and history. It touches no element.
+// What the page derives from the API: lag, order, findings and history. It touches no element.
 
 import { topic } from "./format.js";
 
-/** How much history the plots keep. */
-export const HISTORY_MS = 10 * 60_000;
-/** A longer time without a sample is a break in the line. */
-const GAP_MS = 30_000;
 /** A lag older than this is a lower bound, as in `tidegate status`. */
 const STALE_MS = 30_000;
 const SEVERITY = ["Running", "Stopped", "Stopping", "Starting", "Degraded", "Error"];
@@ -42,6 +38,9 @@ export function lagOf(source) {
       return lag("bytes", "of WAL", totals.lag_bytes, isStale || !capture?.confirmed);
     case "file_bytes":
       return lag("bytes", "in files", routed?.files?.backlog_bytes, isStale || isHalted(source));
+    case "rows":
+      // A poller knows only whether it has reached the end.
+      return lag("rows", "rows", 0, isStale);
     default:
       // These sources cannot know what they have yet to read.
       return { ...lag("bytes", "unacked", routed?.pending.bytes, false), name: "Unacked" };
@@ -79,6 +78,26 @@ function severity(part) {
   return SEVERITY.indexOf(part.status);
 }
 
+/** The condition of a source, and those of its findings and partitions. */
+export function conditionsOf(source) {
+  return [source, ...source.findings, ...source.feeds];
+}
+
+/** The source's own condition, unless it runs and another member of its group reports a fault. */
+export function worstCondition(source) {
+  const isFault = (finding) => severity(finding) >= SEVERITY.indexOf("Degraded");
+  return (source.status === "Running" && source.findings.find(isFault)) || source;
+}
+
+/** Whether only other members run the source, and their figures are not known. */
+export function isElsewhere({ units, group }) {
+  return !group && units?.owned === 0 && units.total > 0;
+}
+
+export function worstSources(sources) {
+  return descending(sources, (source) => [severity(worstCondition(source))]);
+}
+
 /** Unhealthy partitions first, then those nearest to a loss by retention, then by lag. */
 export function worstPartitions(feeds) {
   return descending(feeds, (it) => [severity(it), it.reason !== "",
@@ -101,7 +120,10 @@ export function ownersOf(group) {
   return [...rows(null, group.unowned), ...membersOf(group).flatMap((it) => rows(it.name, it.owns))];
 }
 
-/** Everything that has a reason, worst first. Partitions with the same reason count as one. */
+/**
+ * Everything that has a reason, worst first. Partitions with the same reason count as one,
+ * and so do findings that differ only in their topic.
+ */
 export function findingsOf(sources) {
   return descending(sources.flatMap(findingsOfSource), (finding) => [severity(finding)]);
 }
@@ -114,41 +136,32 @@ function findingsOfSource(source) {
     if (found.has(key)) found.get(key).others += 1;
     else found.set(key, { ...part, source: source.key, subject, others: 0 });
   };
-  source.findings.forEach((it, at) => add(it, it.topic ? topic(it.topic) : "", at));
+  source.findings.forEach((it) => add(it, it.topic ? topic(it.topic) : "", it.detail));
   for (const feed of source.feeds) {
     add(feed, `${topic(feed.upstream)}, partition ${feed.partition}`, "feeds");
   }
   const routed = source.capture ?? source.routed;
   if (routed) add({ ...routed, member: source.member }, "", "routed");
   if (found.size === 0) add(source, source.subject, "source");
-  return [...found.values()];
+  // An outage stops the partitions and the tasks of a source alike, and its cause is shown once.
+  const all = descending([...found.values()], (finding) => [severity(finding), !finding.subject]);
+  const causes = new Set();
+  return all.filter(({ detail, subject, member }) => {
+    const isRepeated = causes.has(detail);
+    if (detail && !subject && !member) causes.add(detail);
+    return !isRepeated;
+  });
 }
 
-/** The recent rate and lag of each source. Rates are the daemon's, not differences of counters. */
-export class History {
-  #samples = [];
-  #startedAt = null;
-
-  record(status, time) {
-    const last = this.#samples.at(-1);
-    if (status.daemon.started_at !== this.#startedAt || time - last?.time > GAP_MS) this.interrupt();
-    this.#startedAt = status.daemon.started_at;
-    const figures = (it) => [it.key, { rate: it.totals.messages_per_second, lag: lagOf(it).value }];
-    this.#samples = this.#samples.filter((it) => it.time >= time - HISTORY_MS && it.time <= time);
-    this.#samples.push({ time, sources: new Map(status.sources.map(figures)) });
-  }
-
-  /** Ends the lines, so that none is drawn across a time about which nothing is known. */
-  interrupt() {
-    const last = this.#samples.at(-1);
-    if (last?.sources.size) this.#samples.push({ time: last.time, sources: new Map() });
-  }
-
-  /** The points of "rate" or "lag". A null value is a break. */
-  series(key, figure) {
-    return this.#samples.map(({ time, sources }) => {
-      const value = sources.get(key)?.[figure] ?? null;
-      return { time, value: value === null ? null : Number(value) };
-    });
-  }
+/**
+ * The points of "messages_per_second" or "lag" from a reply of `/history`, followed by the source's
+ * present figure. A null value is a break in the line.
+ */
+export function seriesOf(history, source, figure, now) {
+  const recorded = history?.sources.find(({ key }) => key === source.key);
+  const values = recorded?.[figure] ?? [];
+  const point = (time, value) => ({ time, value: value === null ? null : Number(value) });
+  const timeAt = (at) => Date.parse(history.end) - (values.length - 1 - at) * recorded.step_seconds * 1000;
+  const present = point(Date.parse(now), figure === "lag" ? lagOf(source).value : source.totals[figure]);
+  return [...values.map((value, at) => point(timeAt(at), value)).filter(({ time }) => time < present.time), present];
 }

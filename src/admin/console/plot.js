@@ -2,13 +2,12 @@
 
 import { svg } from "./dom.js";
 import { bytes, clock, compact } from "./format.js";
-import { HISTORY_MS } from "./model.js";
 
 const HEIGHT = 150;
 const MARGIN = { top: 10, right: 12, bottom: 22, left: 64 };
-/** The time axis has the shortest of these lengths that holds the series. */
-const SPANS_MS = [60_000, 120_000, 300_000, HISTORY_MS];
-const TIME_STEPS_MS = [15_000, 30_000, 60_000, 120_000, 300_000];
+/** The shortest time axis, so that the first points of a new daemon are not spread far apart. */
+const MIN_SPAN_MS = 30_000;
+const TIME_STEPS_MS = [10, 30, 60, 120, 300, 600, 900, 1800].map((seconds) => seconds * 1000);
 /** The width that a label of the time axis needs. */
 const TIME_LABEL = 90;
 
@@ -72,7 +71,7 @@ function highest(points) {
 
 function timeRange(points) {
   const end = points.at(-1).time;
-  return [end - (SPANS_MS.find((span) => span >= end - points[0].time) ?? HISTORY_MS), end];
+  return [Math.min(points[0].time, end - MIN_SPAN_MS), end];
 }
 
 /** Round values from zero to at least `most`, in four steps at most. */
@@ -86,7 +85,7 @@ function valueTicks(most, unit) {
 
 function timeTicks(start, end, width) {
   const fits = (step) => (step / (end - start)) * width >= TIME_LABEL;
-  const step = TIME_STEPS_MS.find(fits) ?? HISTORY_MS;
+  const step = TIME_STEPS_MS.find(fits) ?? TIME_STEPS_MS.at(-1);
   const ticks = [];
   for (let time = Math.ceil(start / step) * step; time <= end; time += step) ticks.push(time);
   return ticks;

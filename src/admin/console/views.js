@@ -1,8 +1,12 @@
 // Turns the daemon's answers into elements.
 
 import { html, table } from "./dom.js";
+import { blockingTopic } from "./flow.js";
 import { bytes, count, duration, ranges, rounded, topic } from "./format.js";
-import { findingsOf, lagOf, membersOf, partitionLag, worstDestinations, worstPartitions } from "./model.js";
+import {
+  findingsOf, isElsewhere, lagOf, membersOf, partitionLag, seriesOf, worstDestinations, worstPartitions,
+} from "./model.js";
+import { badge, facts, lagText, muted, name, prose, sourceLink, state, toneOf } from "./parts.js";
 import { plot, sparkline } from "./plot.js";
 
 const MAX_ROWS = 25;
@@ -11,34 +15,9 @@ const MAX_MEMBERS = 100;
 const MAX_RANGES = 12;
 /** For a text that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
-const TONES = { Running: "good", Degraded: "warn", Error: "bad" };
 const OUTCOMES = { lost: "bad", unmatched: "idle" };
 const STAGES = { done: "good", blocked: "warn" };
-const BREAKERS = { closed: ["good", "Closed"], half_open: ["warn", "Half open"], open: ["bad", "Open"] };
-
-/** A state as a word, with a shape and a colour. */
-function badge(tone, word) {
-  return html("span", { class: `badge ${tone}` }, word);
-}
-
-function state({ status, reason }) {
-  return [badge(TONES[status] ?? "idle", status), reason && [" ", html("code", {}, reason)]];
-}
-
-/** A name from outside. Its writing direction cannot reorder the text around it. */
-function name(text) {
-  return html("bdi", {}, text);
-}
-
-function muted(...content) {
-  return html("span", { class: "muted" }, content);
-}
-
-function lagText({ value, unit, suffix, isLowerBound }) {
-  if (value === null) return muted("unknown");
-  const amount = unit === "bytes" ? bytes(value) : count(value);
-  return [isLowerBound && muted("at least "), amount, suffix && muted(` ${suffix}`)];
-}
+const BREAKERS = { closed: "closed", half_open: "half open", open: "open" };
 
 /** A time that may be unknown, or may not apply. */
 function span(seconds) {
@@ -62,21 +41,27 @@ export function daemon({ version, uptime_seconds, live, ready }) {
 }
 
 export function sources(status, history, chosen) {
-  const link = (it) => html("a", { href: `#/${it.key}`, "aria-current": it === chosen }, it.key);
   const owned = ({ units }) => (units ? `${count(units.owned)} of ${count(units.total)}` : muted("local"));
-  const isElsewhere = ({ units, group }) => !group && units?.owned === 0 && units.total > 0;
   return table([
-    ["Source", "", link],
+    ["Source", "", (source) => sourceLink(source, chosen)],
     ["Kind", "wide", (it) => it.kind],
     ["State", "", (it) => [state(it), snapshotProgress(it.capture) && muted(" snapshot")]],
     ...(status.group ? [["Units owned", "number", owned]] : []),
     ["Messages/s", "number", (it) => rounded(it.totals.messages_per_second)],
-    ["Trend", "wide", (it) => sparkline(history.series(it.key, "rate"))],
+    ["Trend", "wide", (source) => sparkline(seriesOf(history, source, "messages_per_second", status.daemon.now))],
     ["Lag", "number", (it) => (isElsewhere(it) ? muted("–") : lagText(lagOf(it)))],
     ["Lag age", "number", (it) => span(it.totals.lag_seconds)],
     ["Messages", "number", (it) => count(it.totals.messages)],
     ["Errors", "number", (it) => count(it.totals.errors)],
   ], status.sources);
+}
+
+/** The remedies, best first and each on its own line. An older member of a group sends only `advice`. */
+function whatToDo({ remedies, advice }) {
+  const all = remedies?.length > 0 ? remedies : [advice].filter(Boolean);
+  if (all.length < 2) return all.map((remedy) => html("p", {}, html("strong", {}, "To do: "), prose(remedy)));
+  return [html("p", {}, html("strong", {}, "To do, best first:")),
+    html("ul", { class: "remedies" }, all.map((remedy) => html("li", {}, prose(remedy))))];
 }
 
 export function findings(status) {
@@ -90,20 +75,20 @@ export function findings(status) {
     ((source.capture ?? source.routed)?.outcomes ?? []).map((it) => ({ ...it, source: source.key })));
   if (all.length + outcomes.length === 0) return muted("None.");
   const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
-  const item = (it) => html("article", { class: TONES[it.status] ?? "idle" },
+  const item = (it) => html("article", { class: toneOf(it.status) },
     html("p", {},
       html("strong", {}, it.source), " ", state(it), it.subject && [" ", name(it.subject)],
       it.member && [" on member ", brief(it.member)],
       it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
-    it.detail && html("p", {}, it.detail),
-    it.advice && html("p", {}, html("strong", {}, "Advice: "), it.advice));
+    it.detail && html("p", {}, prose(it.detail.replace(`; to do: ${it.advice}`, ""))),
+    whatToDo(it));
   const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
     html("p", {},
       html("strong", {}, it.source), " ",
       badge(OUTCOMES[it.outcome] ?? "warn", `${count(it.count)} ${it.outcome.replace("_", "-")}`), " ",
       html("code", {}, it.reason), " ", muted(`the last ${age(it.last_at)} ago`)),
-    html("p", {}, name(it.last_cause)),
-    it.advice && html("p", {}, html("strong", {}, "Advice: "), it.advice));
+    html("p", {}, name(prose(it.last_cause))),
+    whatToDo(it));
   const shown = [...all.slice(0, MAX_FINDINGS).map(item), ...outcomes.slice(0, MAX_FINDINGS).map(outcome)];
   const rest = all.length + outcomes.length - shown.length;
   return [shown, rest > 0 && muted(`${rest} more are in /status.`)];
@@ -114,7 +99,7 @@ export function summary(source) {
   const routed = capture ?? source.routed;
   const isBehind = totals.lag_messages > 0;
   const estimate = (value, show, otherwise) => isBehind && (value === null ? otherwise : show(value));
-  const facts = [
+  const all = [
     ["From", source.from],
     ["To", source.to],
     ["Delivery", source.guarantee.replaceAll("_", " ")],
@@ -124,8 +109,8 @@ export function summary(source) {
     ["Backlog (estimate)", estimate(totals.lag_bytes, bytes, "unknown")],
     ["Caught up in (estimate)", estimate(totals.catch_up_eta_seconds, duration, "not catching up")],
     ["Retention headroom (estimate)", estimate(totals.retention_headroom_seconds, duration, "no limit in sight")],
-    ["Limited by", bottleneck && [html("code", {}, bottleneck.reason), ` ${bottleneck.detail}`]],
-    ["To go faster", bottleneck?.advice],
+    ["Limited by", bottleneck && [html("code", {}, bottleneck.reason), " ", prose(bottleneck.detail)]],
+    ["To go faster", bottleneck?.advice && prose(bottleneck.advice)],
     ["Gaps", count(totals.gaps)],
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],
@@ -135,21 +120,20 @@ export function summary(source) {
     ["Files", routed?.files && count(routed.files.followed)],
     ["Position", routed?.position],
     ["Held by", routed?.pending.held_by && topic(routed.pending.held_by)],
-    ["Note", source.reason === "" && source.detail],
-    ["Last error", routed?.last_error],
+    ["Note", source.reason === "" && source.detail && prose(source.detail)],
+    ["Last error", routed?.last_error && prose(routed.last_error)],
   ];
-  const fact = ([term, value]) => value && html("div", {}, html("dt", {}, term), html("dd", {}, value));
-  return [html("h2", {}, muted("Source "), source.key), html("dl", {}, facts.map(fact))];
+  return [html("h2", {}, muted("Source "), source.key), facts(all)];
 }
 
-export function plots(source, history, width) {
-  const figure = (title, figureName, unit, now) => html("figure", {},
-    html("figcaption", {}, html("h3", {}, title, " ", muted(`in ${unit}`)), html("span", {}, now)),
-    plot(history.series(source.key, figureName), { label: `${title} over time`, unit, width }));
+export function plots(source, { history, now, width }) {
+  const figure = (title, field, unit, present) => html("figure", {},
+    html("figcaption", {}, html("h3", {}, title, " ", muted(`in ${unit}`)), html("span", {}, present)),
+    plot(seriesOf(history, source, field, now), { label: `${title} over time`, unit, width }));
   const { messages_per_second, bytes_per_second } = source.totals;
   const rate = [rounded(messages_per_second), muted(` messages/s, ${bytes(bytes_per_second)}/s`)];
   const lag = lagOf(source);
-  return [figure("Rate", "rate", "messages/s", rate), figure(lag.name, "lag", lag.unit, lagText(lag))];
+  return [figure("Rate", "messages_per_second", "messages/s", rate), figure(lag.name, "lag", lag.unit, lagText(lag))];
 }
 
 /**
@@ -183,7 +167,7 @@ export function partitions(feeds, filter) {
     ["Lag age", "number", (it) => span(it.lag_seconds)],
     ["Headroom (estimate)", "number", (it) => span(it.retention_headroom_seconds)],
     ["Shard", "number", (it) => (it.member ? ["on ", brief(it.member)] : it.shard)],
-    ["Last error", "prose", (it) => it.last_error],
+    ["Last error", "prose", (it) => prose(it.last_error ?? "")],
   ], worstPartitions(feeds), filter, textOf);
 }
 
@@ -197,14 +181,27 @@ export function snapshots(tables, filter) {
     ["Rows/s", "number", (it) => (it.rows_per_second === null ? muted("–") : rounded(it.rows_per_second))],
     ["Done in (estimate)", "number", (it) => span(it.eta_seconds)],
     ["Condition", "prose", (it) => it.where && name(it.where)],
-    ["Blocked by", "prose", (it) => it.detail],
+    ["Blocked by", "prose", (it) => prose(it.detail ?? "")],
   ], tables, filter, (it) => [it.table, it.stage]);
 }
 
-export function destinations(rows, filter) {
+/** A closed breaker is no sign of health, because a destination can block its source without failing. */
+function destinationState(row, source) {
+  const blocker = blockingTopic(source);
+  const isBlocker = blocker?.stream === row.stream && blocker.topic === row.topic;
+  const isHeld = row.state !== "ready" && row.state !== "preparing";
+  const reason = isHeld && [" ", html("code", {}, row.state)];
+  if (isBlocker || (isHeld && row.waiting_groups > 0)) return [badge("bad", "Blocks the source"), reason];
+  if (row.failures > 0 || row.breaker !== "closed") return [badge("warn", "Failing"), reason];
+  if (isHeld) return [badge("warn", "Refused"), reason];
+  if (row.state === "preparing") return badge("idle", "Preparing");
+  return row.waiting_groups > 0 && source.status !== "Running" ? badge("idle", "Waiting") : badge("good", "Ready");
+}
+
+export function destinations(rows, filter, source) {
   const routed = [
-    ["Breaker", "", (it) => badge(...(BREAKERS[it.breaker] ?? ["idle", it.breaker]))],
-    ["State", "", (it) => html("code", {}, it.state)],
+    ["State", "", (row) => destinationState(row, source)],
+    ["Breaker", "", (row) => BREAKERS[row.breaker] ?? row.breaker],
     ["Trips", "number", (it) => count(it.trips)],
     ["Waiting", "number", (it) => bytes(it.waiting_bytes)],
   ];
@@ -215,7 +212,7 @@ export function destinations(rows, filter) {
     ["Messages", "number", (it) => count(it.messages)],
     ["Size", "number", (it) => bytes(it.bytes)],
     ["Errors", "number", (it) => count(it.errors)],
-    ["Last error", "prose", (it) => it.last_error],
+    ["Last error", "prose", (it) => prose(it.last_error)],
   ], worstDestinations(rows), filter, (it) => [topic(it), it.breaker, it.state]);
 }
 

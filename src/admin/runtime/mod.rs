@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::header::ALLOW;
+use axum::http::header::{ACCEPT, ALLOW};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get};
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use self::host::HostSampler;
 pub(crate) use self::report::RuntimeApi;
 pub(super) use self::report::encode_metrics;
+use super::console;
 use super::routes::{HandlerState, answer, json, send_command};
 use crate::shard::admin_command::Action;
 
@@ -69,7 +70,6 @@ pub(super) fn routes() -> Router<Arc<HandlerState>> {
         let stats = report::stats(&shared.cache.overview(), shared.cache.now(), usage);
         std::future::ready(json(StatusCode::OK, &stats))
     };
-    let banner = async || answer(StatusCode::OK, "text/plain", "Connector Runtime API".into());
     let health = async || json(StatusCode::OK, &json!({ "status": "healthy" }));
     let only = |route: MethodRouter<Arc<HandlerState>>| route.fallback(read_only);
     Router::new()
@@ -82,6 +82,15 @@ pub(super) fn routes() -> Router<Arc<HandlerState>> {
         .route("/sources/{key}/transforms", any(no_configuration))
         .route("/sources/{key}/configs", any(no_configuration))
         .route("/sources/{key}/configs/{*rest}", any(no_configuration))
+}
+
+/// A browser is led to the console. Any other client gets the text that the runtime has here.
+async fn banner(headers: HeaderMap) -> Response {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if accept.starts_with("text/html") {
+        return console::redirect_from_root();
+    }
+    answer(StatusCode::OK, "text/plain", "Connector Runtime API".into())
 }
 
 async fn sources(State(shared): Api) -> Response {

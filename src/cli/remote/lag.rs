@@ -9,10 +9,7 @@ use indicatif::{HumanBytes, HumanCount};
 use super::model::{Report, Source};
 pub(super) use crate::config::LagUnit as Unit;
 use crate::status::Status;
-
-/// A lag older than this is shown as a lower bound. A healthy source renews it every 10 s. An idle
-/// mirror states its own interval, which is added while it runs, because it watches upstream.
-const STALE_AFTER: Duration = Duration::from_secs(30);
+use crate::status::lag::LAG_STALE_AFTER;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lag {
@@ -47,7 +44,7 @@ impl Lag {
     /// The age beyond which a lag of this source is a lower bound.
     pub fn stale_after(source: &Source) -> Duration {
         let interval = source.lag_interval_seconds.filter(|_| source.condition.is(Status::Running));
-        STALE_AFTER.saturating_add(Duration::from_secs(interval.unwrap_or(0)))
+        LAG_STALE_AFTER.saturating_add(Duration::from_secs(interval.unwrap_or(0)))
     }
 
     /// The amount, unless it is a zero that upstream has not confirmed lately.

@@ -3,6 +3,7 @@
 //! One test makes all checks, because starting a browser is what takes the time.
 
 mod browser;
+mod flow;
 mod group;
 mod picture;
 
@@ -14,7 +15,7 @@ use serde_json::json;
 use tidegate::batch::TopicName;
 use tidegate::loopback::{Fault, Scope, Times};
 
-use crate::support::{ADMIN_TOKEN, Config, Daemon, Home, Loopbacks, Workload};
+use crate::support::{ADMIN_TOKEN, Config, Daemon, Groups, Home, Loopbacks, Workload};
 use browser::{Browser, ENTER};
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -34,16 +35,21 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     let browser = Browser::start();
     browser.resize(1200, 600);
     let origin = format!("http://{}/", home.admin());
-    browser.open(&format!("{origin}console"));
+    browser.open(&origin);
     browser.eval("performance.setResourceTimingBufferSize(100000)");
 
     asks_for_the_token(&browser);
+    flow::shows_what_flows_where(&browser);
+    flow::draws_chains_cycles_and_many_sources(&browser);
+    flow::lists_remedies_one_by_one(&browser);
     shows_partitions(&browser);
+    keeps_history_and_lag_by_topic(&browser);
     refreshes_without_disturbing(&browser);
     shows_breakers_and_advice(&browser);
     shows_numbers_exactly(&browser);
     shows_a_bottleneck(&browser);
     shows_what_a_gateway_saves(&browser);
+    flow::shows_what_a_failover_would_lose(&browser, &brokers);
     browser.resize(360, 600);
     browser.until("document.documentElement.scrollWidth <= innerWidth && innerWidth == 360");
     stays_within(&browser, &origin);
@@ -63,7 +69,7 @@ fn the_console_shows_a_daemon_and_treats_its_names_as_text() {
     browser.until("$('#outage').hidden");
 }
 
-/// A mirror with one stuck partition, and a source whose breaker opens. Both write to [`MARKUP`].
+/// A standby with one stuck partition, and a source whose breaker opens. Both write to [`MARKUP`].
 fn prepare(brokers: &Loopbacks, home: &Home) {
     let topic = TopicName::new("shop", MARKUP);
     brokers.pair.up.create_topic(&topic, PARTITIONS);
@@ -72,10 +78,13 @@ fn prepare(brokers: &Loopbacks, home: &Home) {
         let batch: Vec<_> = (0..7).map(|at| workload.message(partition, at, 9_000)).collect();
         brokers.pair.up.append(&topic, partition, &batch);
     }
+    Groups::at(&brokers.pair.up.address()).commit(&topic, MARKUP, 3, 2);
     let stuck = Scope::sends().topic("shop", MARKUP).partition(STUCK);
     brokers.down.fault(REFUSE, stuck, Times::UntilCleared);
     brokers.down.fault(REFUSE, Scope::sends().topic("trial", MARKUP), Times::UntilCleared);
     let config = Config::new(&brokers.pair).topic(&topic).source("commit_failure_threshold", 2);
+    let config = config.source("sync_consumer_offsets", true).source("topic_lag_metrics", 5);
+    let config = config.source("consumer_offsets_interval", "200ms");
     // Only off loopback does reading need the token.
     let exposed = format!("\"0.0.0.0:{}\"", home.admin().port());
     let mirror = config.text(home).replace(&format!("\"{}\"", home.admin()), &exposed);
@@ -116,6 +125,20 @@ fn shows_partitions(browser: &Browser) {
     assert_eq!(browser.eval("$$('img').length"), 0);
 }
 
+fn keeps_history_and_lag_by_topic(browser: &Browser) {
+    let read = |path: &str| {
+        let headers = json!({"authorization": format!("Bearer {ADMIN_TOKEN}")});
+        format!("fetch('{path}', {{ headers: {headers} }})")
+    };
+    browser.until(&format!(
+        "{}.then((reply) => reply.json()).then(({{ sources }}) => sources[0].lag.includes(7))",
+        read("history/mirror")
+    ));
+    let metrics = browser.eval(&format!("{}.then((reply) => reply.text())", read("metrics")));
+    let series = format!("lag_messages{{source=\"mirror\",stream=\"shop\",topic=\"{MARKUP}\"}} 7");
+    assert!(metrics.as_str().expect("text").contains(&series), "{metrics}");
+}
+
 fn refreshes_without_disturbing(browser: &Browser) {
     let next_poll = || {
         let polls = "performance.getEntriesByName(new URL('status', location).href).length";
@@ -137,10 +160,11 @@ fn refreshes_without_disturbing(browser: &Browser) {
 fn shows_breakers_and_advice(browser: &Browser) {
     browser.press("#sources a[href='#/load']", &ENTER.to_string());
     browser.shows("#destinations tbody", &format!("trial/{MARKUP}"));
-    browser.shows("#destinations tbody", "Open");
+    browser.shows("#destinations tbody .bad", "Blocks the source");
+    assert_eq!(browser.eval("$$('#destinations .good').length"), 0);
     browser.shows("#findings", "circuit_open");
     browser.shows("#findings", MARKUP);
-    browser.shows("#findings", "Advice: remove the cause of the destination's error");
+    browser.shows("#findings", "To do");
     browser.shows("#plots", "Unacked");
     assert_eq!(browser.eval("[$('#partitions').hidden, $$('img').length]"), json!([true, 0]));
 }
@@ -180,7 +204,7 @@ fn shows_numbers_exactly(browser: &Browser) {
     let shown = browser.eval(
         r#"(async () => {
             const load = (name) => import(new URL(`console/${name}.js`, location));
-            const [{ parse }, { count }, { History, lagOf, markStaleLag, partitionLag }] =
+            const [{ parse }, { count }, { lagOf, markStaleLag, partitionLag, seriesOf }] =
                 await Promise.all(["api", "format", "model"].map(load));
             const [most, least, rate, text] = parse(`[18446744073709551615, -9007199254740993,
                 0.12345678901234566, "\\" 18446744073709551615"]`);
@@ -188,17 +212,18 @@ fn shows_numbers_exactly(browser: &Browser) {
                 key: "a", lag_unit, feeds: [], capture: null,
                 totals: { lag_messages: null, lag_bytes: null, messages_per_second: 5 }, ...more,
             });
-            const history = new History();
-            for (const [time, started_at] of [[0, "x"], [2000, "x"], [4000, "y"]]) {
-                history.record({ daemon: { started_at }, sources: [source("messages")] }, time);
-            }
+            const history = {
+                end: "1970-01-01T00:01:00Z",
+                sources: [{ key: "a", step_seconds: 5, messages_per_second: [3, null, 4] }],
+            };
             return [
                 count(most), count(least), rate < 1, text,
                 ["messages", "wal_bytes", "file_bytes", null].map((it) => lagOf(source(it)).value),
                 lagOf(source("file_bytes", { routed: { files: { backlog_bytes: 9 } } })).value,
                 [0, 4].map((lag_messages) => partitionLag({ lag_messages, upstream_node: null }))
                     .map((lag) => [lag.value, lag.isLowerBound]),
-                history.series("a", "rate").map((point) => point.value),
+                seriesOf(history, source("messages"), "messages_per_second", "1970-01-01T00:01:02Z")
+                    .map((point) => [point.time, point.value]),
                 ["2030-01-01T00:00:40Z", "2030-01-01T00:00:20Z", null].map((lag_as_of) => {
                     const totals = { lag_messages: 0, lag_as_of };
                     const sources = [source("messages", { totals })];
@@ -216,7 +241,7 @@ fn shows_numbers_exactly(browser: &Browser) {
         [null, null, null, null],
         9,
         [[null, true], [4, true]],
-        [5, 5, null, 5],
+        [[50_000, 3], [55_000, null], [60_000, 4], [62_000, 5]],
         [0, null, null],
     ]);
     assert_eq!(shown, expected);

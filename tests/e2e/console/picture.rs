@@ -1,4 +1,4 @@
-//! Takes the README's picture of the console, from a daemon under traffic.
+//! Takes the README's picture of the console, from a healthy daemon under traffic.
 
 use std::fs::File;
 use std::io::Write;
@@ -10,11 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use tidegate::batch::TopicName;
-use tidegate::loopback::{Scope, Times};
 
-use super::REFUSE;
 use super::browser::Browser;
-use crate::support::{Daemon, Home, Loopbacks, Writer};
+use crate::support::{Daemon, Groups, Home, Loopbacks, Writer};
 
 const CONFIG: &str = r#"
 [daemon]
@@ -30,23 +28,23 @@ address = "$down"
 username = "iggy"
 password = "iggy"
 
-[sources.orders]
+[sources.standby]
 kind = "iggy"
 from = "frankfurt"
 to = "dublin"
 include = [{ stream = "commerce", topic = "orders" }, { stream = "commerce", topic = "shipments" }]
-max_retry_interval = "1s"
+sync_consumer_offsets = true
 
 [sources.access-log]
 kind = "file"
-to = "dublin"
+to = "frankfurt"
 paths = ["$home/access.log"]
 stream = "logs"
 topic = "access"
 
 [sources.load-test]
 kind = "random"
-to = "dublin"
+to = "frankfurt"
 stream = "staging"
 topic = "payments"
 interval = "100ms"
@@ -72,23 +70,29 @@ fn for_the_readme() {
     });
     let daemon = Daemon::start_written(&home, &[]);
     daemon.says("running");
-    browser.resize(1200, 800);
-    browser.devtools("Emulation.setScrollbarsHidden", &json!({ "hidden": true }));
-    browser.open(&format!("http://{}/console", home.admin()));
+    let mut groups = Groups::at(&brokers.pair.up.address());
     for second in 0..112 {
-        let sends = |stream, topic| Scope::sends().topic(stream, topic);
         match second {
-            45 => _ = brokers.down.fault(REFUSE, sends("commerce", "orders"), Times::UntilCleared),
-            58 => brokers.down.clear_all(),
-            80 => _ = brokers.down.fault(REFUSE, sends("staging", "payments"), Times::UntilCleared),
+            5 => {
+                for group in ["billing", "search", "warehouse"] {
+                    groups.commit(&TopicName::new("commerce", "orders"), group, 0, 0);
+                }
+            }
+            // A short outage of the standby gives the plots something to show.
+            45 => brokers.down.pause(),
+            53 => brokers.down.resume(),
             _ => {}
         }
         let lines = "GET /cart 200\n".repeat(fastrand::usize(200..600));
         log.write_all(lines.as_bytes()).expect("written");
         std::thread::sleep(Duration::from_secs(1));
     }
-    browser.shows("#findings", "circuit_open");
-    let height = browser.eval("document.documentElement.scrollHeight");
+    browser.resize(1200, 800);
+    browser.devtools("Emulation.setScrollbarsHidden", &json!({ "hidden": true }));
+    browser.open(&format!("http://{}/", home.admin()));
+    browser.shows("#standby", "Clients can move");
+    browser.shows("#findings", "None");
+    let height = browser.eval("Math.ceil($('#plots').getBoundingClientRect().bottom) + 12");
     browser.resize(1200, height.as_u64().expect("a height"));
     let picture = browser.devtools("Page.captureScreenshot", &json!({}));
     let png = STANDARD.decode(picture["data"].as_str().expect("text")).expect("base64");

@@ -24,7 +24,7 @@ fn a_running_daemon_answers_every_path_and_no_other() {
         assert_eq!(code(&daemon, "POST", path), 405, "{path}: no order, so no token either");
         assert_eq!(daemon.order(path).expect("an answer").0, 405, "{path}");
     }
-    for path in ["/", "/nope", "/status/", "/metricsx"] {
+    for path in ["/nope", "/status/", "/metricsx"] {
         assert_eq!(code(&daemon, "GET", path), 404, "{path}");
     }
     let copied = eventually(limit(), "the figures", || {

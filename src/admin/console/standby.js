@@ -1,0 +1,82 @@
+// What a failover to a standby would lose now, and whether its clients could move.
+
+import { html } from "./dom.js";
+import { count, duration } from "./format.js";
+import { conditionsOf, isElsewhere, lagOf } from "./model.js";
+import { badge, facts, muted, name, prose } from "./parts.js";
+
+const MAX_STANDBYS = 10;
+const GROUP_STATES = [["failed", "bad"], ["ahead", "warn"], ["behind", "warn"], ["active", "idle"], ["synced", "good"]];
+
+/** A standby is a mirror that syncs consumer offsets or permissions. */
+export function isStandby(source) {
+  return Boolean(source.readiness ?? source.consumer_offsets) && !isElsewhere(source);
+}
+
+export function standbys(sources, now) {
+  const rest = sources.length - MAX_STANDBYS;
+  return [sources.slice(0, MAX_STANDBYS).map((source) => standby(source, now)),
+    rest > 0 && muted(`${count(rest)} more are in /status.`)];
+}
+
+function standby(source, now) {
+  const title = html("h3", {}, name(source.from), " → ", name(source.to), " ", muted(source.key));
+  if (conditionsOf(source).some((condition) => condition.reason === "cut_over")) {
+    return html("div", {}, title, html("p", {}, badge("idle", "Cut over"), " The mirror has stopped copying."));
+  }
+  const { obstacles = [], warnings = [] } = source.readiness ?? {};
+  // Every standby has this warning, so it is left to `tidegate plan` and `tidegate cutover`.
+  const shownWarnings = warnings.filter(({ kind }) => kind !== "standalone_consumers");
+  const concern = (tone, word) => ({ detail }) => html("li", {}, badge(tone, word), " ", prose(detail));
+  return html("div", {}, title,
+    facts([
+      ["A failover now would lose", failoverLoss(source, now)],
+      ["Consumer groups", consumerGroups(source.consumer_offsets, now)],
+      ["Readiness", readiness(source.readiness, now)],
+    ]),
+    html("ul", {}, obstacles.map(concern("bad", "Obstacle")), shownWarnings.map(concern("idle", "Warning"))));
+}
+
+/** A figure, and below it a note that qualifies it. */
+function figure(main, note) {
+  return [html("strong", {}, main), html("p", { class: "muted" }, note)];
+}
+
+function ago(timestamp, now) {
+  return `${duration((Date.parse(now) - Date.parse(timestamp)) / 1000)} ago`;
+}
+
+function counted(number, noun) {
+  return `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+}
+
+/** While the primary is not followed, it may have accepted messages of which the daemon knows nothing. */
+function failoverLoss(source, now) {
+  const { lag_messages, lag_seconds, lag_as_of, gap_messages } = source.totals;
+  const isUnreachable = conditionsOf(source).some((condition) => condition.reason === "upstream_unreachable");
+  const isCertain = !lagOf(source).isLowerBound && !isUnreachable && lag_seconds !== null;
+  const age = lag_seconds < 10 ? `${lag_seconds} s` : duration(lag_seconds);
+  const amount = [counted(lag_messages, "message"), lag_seconds !== null && `, ${age}`];
+  const gaps = gap_messages > 0 && `; gaps have already skipped ${counted(gap_messages, "message")}`;
+  if (isCertain) return figure(amount, [`measured ${ago(lag_as_of, now)}`, gaps]);
+  const unseen = lag_as_of
+    ? ["all that ", name(source.from), ` has accepted since it was last measured, ${ago(lag_as_of, now)}`]
+    : ["some partitions of ", name(source.from), " have not been measured"];
+  const isBehind = lag_messages > 0;
+  return figure(badge("warn", isBehind ? ["At least ", amount] : "Unknown"), [isBehind && "and ", unseen, gaps]);
+}
+
+function consumerGroups(offsets, now) {
+  if (!offsets) return figure(muted("Not synced"), prose("set `sync_consumer_offsets = true` to sync them"));
+  if (!offsets.last_round) return figure(badge("idle", "Not synced yet"), "no round has been complete");
+  const states = GROUP_STATES.filter(([word]) => offsets[`groups_${word}`] > 0)
+    .map(([word, tone]) => [badge(tone, `${count(offsets[`groups_${word}`])} ${word}`), " "]);
+  return figure(states.length > 0 ? states : "None", `last complete round ${ago(offsets.last_round, now)}`);
+}
+
+function readiness(report, now) {
+  const obstacles = report?.obstacles.length ?? 0;
+  const checked = report?.checked_at ? `checked ${ago(report.checked_at, now)}` : "no check has been complete";
+  if (obstacles > 0) return figure(badge("bad", counted(obstacles, "obstacle")), checked);
+  return figure(report?.checked_at ? badge("good", "Clients can move") : badge("idle", "Not known yet"), checked);
+}

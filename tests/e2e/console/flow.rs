@@ -1,0 +1,94 @@
+//! The console's first screen: the picture of what flows where, and the standby.
+
+use serde_json::json;
+
+use super::MARKUP;
+use super::browser::Browser;
+use crate::support::Loopbacks;
+
+/// The mirror has a stuck partition, and the breaker of `load` is open. Both write to `down`.
+pub fn shows_what_flows_where(browser: &Browser) {
+    browser.shows("#flow", &format!("waits for trial/{MARKUP}"));
+    browser.shows("#flow .arrow:has(a[href='#/mirror'])", "lag 7 messages");
+    let boxes = browser.eval("$$('#flow .box strong').map((title) => title.innerText)");
+    assert_eq!(boxes, json!(["up", "Generator", "down"]));
+    browser.shows("#flow .tree > .box", "Blocks");
+    browser.until("$$('#flow .good').length == 0");
+}
+
+/// Shapes and names that would take many clusters and servers to configure.
+pub fn draws_chains_cycles_and_many_sources(browser: &Browser) {
+    let shown = browser.eval(
+        r#"(async () => {
+            const { flow } = await import(new URL("console/flow.js", location));
+            const source = (key, kind, from, to, reason = "") => ({
+                key, kind, from, to, reason, status: reason ? "Degraded" : "Running",
+                findings: [], feeds: [], totals: { messages_per_second: 1 },
+            });
+            const draw = (sources, width, live = true) => {
+                const page = document.createElement("div");
+                const trees = flow({ daemon: { live }, sources }, null, width);
+                page.append(...trees.flat().filter(Boolean));
+                return page;
+            };
+            const outline = (page) => [...page.children].map((tree) =>
+                [...tree.querySelectorAll(".box, .arrow")].map((part) =>
+                    `${part.querySelector("strong, a").textContent}:${part.classList[1]}`)
+                    .join(" "));
+            const rows = source("rows", "postgres_cdc", "postgresql://u@db/<img src=x>", "a");
+            const chain = [source("dr", "iggy", "a", "b", "destination_unreachable"), rows];
+            const cycle = [source("ab", "iggy", "a", "b"), source("ba", "iggy", "b", "a")];
+            const many = Array.from({ length: 99 }, (_, at) =>
+                source(`s${at}`, "http", "", "a", at == 98 ? "circuit_open" : ""));
+            const arrows = [...draw(many, 1200).querySelectorAll(".arrow a")];
+            return [
+                outline(draw(chain, 1200)), outline(draw(chain, 360)), outline(draw(cycle, 1200)),
+                outline(draw([rows], 1200, false)),
+                draw([rows], 1200).querySelector(".box .muted").textContent,
+                [arrows.length, arrows.at(-1).textContent],
+            ];
+        })()"#,
+    );
+    let expected = json!([
+        ["Postgres:good rows:good a:idle dr:warn b:bad"],
+        ["a:idle dr:warn b:bad", "Postgres:good rows:good a:idle"],
+        ["b:good ba:good a:good ab:good b:good"],
+        ["Postgres:idle rows:idle a:idle"],
+        "db/<img src=x>",
+        [24, "s98"],
+    ]);
+    assert_eq!(shown, expected);
+}
+
+pub fn shows_what_a_failover_would_lose(browser: &Browser, brokers: &Loopbacks) {
+    browser.shows("#standby h3", "up → down");
+    browser.until(r"/^7 messages, [\d.]+ (s|min)$/.test($('#standby dd strong').innerText)");
+    browser.shows("#standby", "1 synced");
+    browser.shows("#standby", "checked");
+    // Without the primary, the daemon cannot know what else that cluster has accepted.
+    brokers.up.stop();
+    browser.shows("#standby", "At least 7 messages");
+    browser.shows("#flow .box.bad", "Unreachable");
+    browser.until("$$('#findings .step').length > 0 && !document.body.innerText.includes('`')");
+    assert_eq!(browser.eval("$$('img').length"), 0);
+}
+
+pub fn lists_remedies_one_by_one(browser: &Browser) {
+    let shown = browser.eval(
+        r#"(async () => {
+            const { findings } = await import(new URL("console/views.js", location));
+            const now = "2030-01-01T00:00:00Z";
+            const source = {
+                key: "a", status: "Error", reason: "diverged", since: now, findings: [], feeds: [],
+                detail: "it differs; to do: run `<b>`", advice: "run `<b>`",
+            };
+            return [source, { ...source, remedies: ["wait", "run `<b>`"] }].map((shown) => {
+                const [[article]] = findings({ daemon: { now }, sources: [shown] });
+                const parts = article.querySelectorAll("p + p, li, .step");
+                return [...parts].map((part) => part.textContent);
+            });
+        })()"#,
+    );
+    let listed = ["it differs", "To do, best first:", "wait", "run <b>", "<b>"];
+    assert_eq!(shown, json!([["it differs", "To do: run <b>", "<b>"], listed]));
+}
