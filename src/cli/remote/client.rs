@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use ureq::Agent;
 use ureq::http::Request;
 
-use super::model::{Destination, Report, Text};
+use super::model::{Destination, History, Report, Text};
 use super::target::{AdminAddress, DaemonTarget, TOKEN_VARIABLE, TargetArgs};
 use super::{Error, tls, unix};
 use crate::cli::Exit;
@@ -99,6 +99,10 @@ impl DaemonClient {
         let mut all: Vec<Destination> = self.parse(&self.read(&path, REQUEST_TIMEOUT)?)?;
         all.sort_by(|a, b| a.topic.cmp(&b.topic));
         Ok(all)
+    }
+
+    pub fn history(&self, source: &str) -> Result<History, Error> {
+        self.parse(&self.read(&format!("/history/{}", segment(source)), REQUEST_TIMEOUT)?)
     }
 
     /// Sends a command, and returns what the daemon has done.

@@ -274,6 +274,21 @@ pub(super) struct Files {
     pub backlog_bytes: u64,
 }
 
+/// `/history/{key}`. It lists no source until the daemon has taken a sample of it.
+#[derive(Debug, Deserialize)]
+pub(super) struct History {
+    pub sources: Vec<SourceHistory>,
+}
+
+/// The rate and lag of a source over time, the oldest point first. `None` is unknown.
+#[derive(Debug, Deserialize)]
+pub(super) struct SourceHistory {
+    pub key: Text,
+    pub step_seconds: u32,
+    pub messages_per_second: Vec<Option<f64>>,
+    pub lag: Vec<Option<u64>>,
+}
+
 /// A row of `/connectors/{key}/destinations`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]

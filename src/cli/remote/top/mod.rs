@@ -3,6 +3,7 @@
 //! One thread polls the daemon and one reads the keyboard. So neither a silent daemon nor a closed
 //! terminal keeps the main thread from ending and restoring the terminal.
 
+mod layout;
 mod screen;
 mod view;
 
@@ -24,7 +25,7 @@ use super::model::Text;
 use super::target::TargetArgs;
 use crate::cli::Exit;
 
-/// Time between two requests, and so between two points of the history.
+/// Time between two requests.
 const REFRESH: Duration = Duration::from_secs(1);
 /// The longest time until a signal is noticed.
 const TICK: Duration = Duration::from_millis(250);
@@ -83,7 +84,7 @@ fn show(
         if selected != told && select.try_send(selected.clone()).is_ok() {
             told = selected;
         }
-        terminal.draw(|frame| view::draw(frame, &screen, began.elapsed()))?;
+        terminal.draw(|frame| screen.scroll = view::draw(frame, &screen, began.elapsed()))?;
         match events.recv_timeout(TICK) {
             Ok(ScreenEvent::Update(update)) => screen.handle_update(began.elapsed(), *update),
             Ok(ScreenEvent::Terminal(event)) => match event?.as_key_press_event() {
@@ -119,7 +120,9 @@ fn poll(client: &DaemonClient, selections: &Receiver<Option<Text>>, events: &Sen
                 Some(source) => Some((source.key.clone(), client.destinations(&source.key)?)),
                 None => None,
             };
-            Ok(StatusUpdate { report, destinations })
+            // A daemon of an older release keeps no history, and the rest is shown without it.
+            let history = source.and_then(|source| client.history(&source.key).ok()?.sources.pop());
+            Ok(StatusUpdate { report, destinations, history })
         });
         if events.send(ScreenEvent::Update(Box::new(update))).is_err() {
             return;

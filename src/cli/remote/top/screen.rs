@@ -1,17 +1,13 @@
 //! What `top` shows: the latest status, its history and the selection. The code is pure.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ratatui::crossterm::event::KeyCode;
 
 use crate::cli::remote::Error;
-use crate::cli::remote::lag::Lag;
-use crate::cli::remote::model::{Destination, Report, Source, Text};
+use crate::cli::remote::model::{Destination, Report, Source, SourceHistory, Text};
 use crate::cli::remote::tables::{self, TextTable, span};
 
-/// Seconds of history per source, more than a terminal has columns for.
-const MAX_HISTORY: usize = 300;
 /// Without a reply for this long, the figures are marked as stale.
 const STALE_AFTER: Duration = Duration::from_secs(4);
 /// The rows by which a page key scrolls.
@@ -22,13 +18,8 @@ pub(super) struct StatusUpdate {
     pub report: Report,
     /// A routed source and its destinations.
     pub destinations: Option<(Text, Vec<Destination>)>,
-}
-
-/// One second of history. `None` is unknown.
-#[derive(Clone, Copy, Default)]
-pub(super) struct HistoryPoint {
-    pub rate: Option<u64>,
-    pub lag: Option<u64>,
+    /// Of the selected source.
+    pub history: Option<SourceHistory>,
 }
 
 pub(super) struct Screen {
@@ -36,54 +27,41 @@ pub(super) struct Screen {
     pub report: Report,
     /// The index of the selected source.
     pub selected: usize,
-    /// The first row of its details that is shown.
+    /// The lines of its findings, and then the rows of its details, that are scrolled out of view.
+    /// Only drawing can find their end, because the lines depend on the terminal's width.
     pub scroll: usize,
+    /// Whether the plots show only the last minutes.
+    pub is_zoomed: bool,
     destinations: Option<(Text, Vec<Destination>)>,
-    /// The newest point comes first.
-    history: BTreeMap<Text, VecDeque<HistoryPoint>>,
+    history: Option<SourceHistory>,
     updated_at: Duration,
     failure: Option<String>,
 }
 
 impl Screen {
     pub fn new(address: String, report: Report) -> Screen {
-        let (destinations, history, updated_at, failure) = Default::default();
         Screen {
             address,
             report,
             selected: 0,
             scroll: 0,
-            destinations,
-            history,
-            updated_at,
-            failure,
+            is_zoomed: false,
+            destinations: None,
+            history: None,
+            updated_at: Duration::ZERO,
+            failure: None,
         }
     }
 
     pub fn handle_update(&mut self, now: Duration, update: Result<StatusUpdate, Error>) {
-        let StatusUpdate { report, destinations } = match update {
+        let StatusUpdate { report, destinations, history } = match update {
             Ok(update) => update,
             Err(error) => return self.failure = Some(error.to_string()),
         };
         // A restarted daemon may have other sources.
         let key = self.source().map(|source| &source.key);
         self.selected = report.sources.iter().position(|it| Some(&it.key) == key).unwrap_or(0);
-        self.history.retain(|key, _| report.sources.iter().any(|it| it.key == *key));
-        let passed = now.as_secs().saturating_sub(self.updated_at.as_secs());
-        let is_outage = self.staleness(now).is_some();
-        for source in &report.sources {
-            let rate = Some(source.totals.messages_per_second.ceil() as u64);
-            let point = HistoryPoint { rate, lag: Lag::of(&report, source).known() };
-            let history = self.history.entry(source.key.clone()).or_default();
-            for second in (0..passed.min(MAX_HISTORY as u64)).rev() {
-                history.push_front(if is_outage && second > 0 {
-                    HistoryPoint::default()
-                } else {
-                    point
-                });
-            }
-            history.truncate(MAX_HISTORY);
-        }
+        self.history = history;
         (self.report, self.destinations) = (report, destinations);
         (self.updated_at, self.failure) = (now, None);
     }
@@ -94,10 +72,8 @@ impl Screen {
             KeyCode::Up | KeyCode::Char('k') => (self.selected.saturating_sub(1), 0),
             KeyCode::Down | KeyCode::Char('j') => ((self.selected + 1).min(last_source), 0),
             KeyCode::PageUp => (self.selected, self.scroll.saturating_sub(PAGE)),
-            KeyCode::PageDown => {
-                let rows = self.details().map_or(0, |table| table.rows.len());
-                (self.selected, (self.scroll + PAGE).min(rows.saturating_sub(1)))
-            }
+            KeyCode::PageDown => (self.selected, self.scroll + PAGE),
+            KeyCode::Char('z') => return self.is_zoomed = !self.is_zoomed,
             _ => return,
         };
     }
@@ -115,9 +91,10 @@ impl Screen {
         }
     }
 
-    /// The history of the selected source, newest first.
-    pub fn history(&self) -> impl Iterator<Item = &HistoryPoint> {
-        self.source().and_then(|source| self.history.get(&source.key)).into_iter().flatten()
+    /// The history of the selected source, once it has arrived.
+    pub fn history(&self) -> Option<&SourceHistory> {
+        let key = &self.source()?.key;
+        self.history.as_ref().filter(|history| history.key == *key)
     }
 
     /// Why the figures are out of date, if they are.

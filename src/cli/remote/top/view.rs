@@ -1,5 +1,4 @@
-//! Draws a [`Screen`]. The code is pure. A small terminal loses the tables at the bottom and the
-//! plots first.
+//! Draws a [`Screen`]. The code is pure, and [`super::layout`] decides the height of each part.
 
 use std::time::Duration;
 
@@ -8,85 +7,82 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{
-    Block, Borders, Cell, Paragraph, RenderDirection, Row, Sparkline, Table as Grid, TableState,
-    Wrap,
+    Block, Borders, Cell, Paragraph, Row, Sparkline, Table as Grid, TableState,
 };
 
-use super::screen::{HistoryPoint, Screen};
+use super::layout::{Needs, wrap};
+use super::screen::Screen;
 use crate::cli::remote::lag::{Lag, Unit};
 use crate::cli::remote::model::Source;
 use crate::cli::remote::snapshots;
 use crate::cli::remote::tables::{self, TextTable, span};
 
-const KEYS: &str = "q quit   ↑↓ source   PgUp PgDn scroll";
+const KEYS: &str = "q quit   ↑↓ source   PgUp PgDn scroll   z zoom";
 /// A longer cell is cut, so that one name cannot push the other columns out.
 const MAX_COLUMN_WIDTH: usize = 40;
-/// The terminal heights from which the plots, the shards and the clusters are shown. With a gateway
-/// the clusters matter more, and are shown as soon as the shards are.
-const HEIGHT_FOR_PLOTS: u16 = 18;
-const HEIGHT_FOR_SHARDS: u16 = 24;
-const HEIGHT_FOR_CLUSTERS: u16 = 32;
-const PLOT_HEIGHT: u16 = 4;
 /// The title and the head of a table.
 const TABLE_CHROME: usize = 2;
+/// With this many rows, the plots are drawn one above the other, each at the full width.
+const HEIGHT_FOR_STACKED_PLOTS: u16 = 12;
+/// The time that zoomed plots cover.
+const ZOOMED_SECONDS: u32 = 300;
 
-pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
+/// Returns the scroll position that was drawn, which is never beyond the last row.
+pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) -> usize {
     let (area, report) = (frame.area(), &screen.report);
-    let at_most = |rows: usize, most: u16| u16::try_from(rows).unwrap_or(most).min(most);
-    let from = |height: u16, rows: u16| if area.height >= height { rows } else { 0 };
     let stale = screen.staleness(now);
-    let banner = banner(screen, stale.as_deref());
-    let problems = problems(screen);
+    let banner = wrap(&banner(screen, stale.as_deref()), area.width);
     let selected = screen.source().map_or(&[][..], std::slice::from_ref);
     // Only a capture has snapshots, and only a mirror has this kind of backlog.
-    let (behind_title, behind) = match snapshots::overview(selected) {
+    let (backlog_title, backlog) = match snapshots::overview(selected) {
         table if table.rows.is_empty() => ("Backlog", tables::backlogs(selected)),
         table => ("Snapshots", table),
     };
-    let behind_rows = if behind.rows.is_empty() { 0 } else { behind.rows.len() + TABLE_CHROME };
+    let details = screen.details();
+    let detail_rows = details.as_ref().map_or(0, |table| table.rows.len());
+    let mut findings =
+        Vec::from_iter(problems(screen).iter().flat_map(|line| wrap(line, area.width)));
+    let scroll = screen.scroll.min((findings.len() + detail_rows).saturating_sub(1));
+    let first_row = scroll.saturating_sub(findings.len());
+    findings.drain(..scroll - first_row);
     let traffic = tables::traffic(report);
-    let traffic_rows = if traffic.rows.is_empty() { 0 } else { traffic.rows.len() + TABLE_CHROME };
-    let traffic_from = if report.has_gateway() { HEIGHT_FOR_SHARDS } else { HEIGHT_FOR_CLUSTERS };
-    let [top, sources, backlog, plots, notes, details, clusters, shards, keys] =
-        Layout::vertical([
-            Constraint::Length(at_most(height(std::slice::from_ref(&banner), area.width), 3)),
-            Constraint::Length(at_most(
-                report.sources.len() + TABLE_CHROME,
-                (area.height / 3).max(3),
-            )),
-            Constraint::Length(from(HEIGHT_FOR_PLOTS, at_most(behind_rows, area.height))),
-            Constraint::Length(from(HEIGHT_FOR_PLOTS, PLOT_HEIGHT)),
-            Constraint::Length(at_most(height(&problems, area.width), area.height / 3)),
-            Constraint::Fill(1),
-            Constraint::Length(from(traffic_from, at_most(traffic_rows, area.height / 5))),
-            Constraint::Length(from(
-                HEIGHT_FOR_SHARDS,
-                at_most(report.shards.len() + TABLE_CHROME, area.height / 5),
-            )),
-            Constraint::Length(1),
-        ])
-        .areas(area);
+    let table_height = |rows: usize| if rows == 0 { 0 } else { rows + TABLE_CHROME };
+    let needs = Needs {
+        banner: banner.len(),
+        sources: report.sources.len() + TABLE_CHROME,
+        findings: findings.len(),
+        backlog: table_height(backlog.rows.len()),
+        details: table_height(detail_rows - first_row),
+        clusters: table_height(traffic.rows.len()),
+        shards: table_height(report.shards.len()),
+        has_gateway: report.has_gateway(),
+    };
+    let areas = needs.arrange(area);
     let mut selection = TableState::new().with_selected(screen.selected);
     let table = grid("Sources", &tables::sources(report, &report.sources), 0, usize::MAX);
-    frame.render_stateful_widget(table, sources, &mut selection);
-    frame.render_widget(grid(behind_title, &behind, 0, usize::MAX), backlog);
+    frame.render_stateful_widget(table, areas.sources, &mut selection);
+    frame.render_widget(grid(backlog_title, &backlog, 0, usize::MAX), areas.backlog);
     if let Some(source) = screen.source() {
-        draw_plots(frame, plots, screen, source);
-        if let Some(table) = screen.details() {
-            let (count, first) = (table.rows.len(), screen.scroll);
-            let first = first.min(count.saturating_sub(1));
-            let title = format!("{}: from row {} of {count}", source.key, count.min(first + 1));
-            frame.render_widget(grid(&title, &table, first, details.height.into()), details);
+        draw_plots(frame, areas.plots, screen, source);
+        if let Some(table) = details {
+            let title = format!("{}: from row {} of {detail_rows}", source.key, first_row + 1);
+            let table = grid(&title, &table, first_row, areas.details.height.into());
+            frame.render_widget(table, areas.details);
         }
     }
-    frame.render_widget(Paragraph::new(problems).wrap(Wrap { trim: false }), notes);
-    frame.render_widget(grid("Clusters", &traffic, 0, usize::MAX), clusters);
-    frame.render_widget(grid("Shards", &tables::shards(report), 0, usize::MAX), shards);
-    frame.render_widget(Line::styled(KEYS, Style::new().dim()), keys);
+    let keys = match findings.len().saturating_sub(areas.findings.height.into()) {
+        0 => Line::styled(KEYS, Style::new().dim()),
+        more => Line::styled(format!("PgDn shows {more} more lines   q quit"), Style::new().bold()),
+    };
+    frame.render_widget(Paragraph::new(findings), areas.findings);
+    frame.render_widget(grid("Clusters", &traffic, 0, usize::MAX), areas.clusters);
+    frame.render_widget(grid("Shards", &tables::shards(report), 0, usize::MAX), areas.shards);
+    frame.render_widget(keys, areas.keys);
     if stale.is_some() {
         frame.buffer_mut().set_style(area, Style::new().fg(Color::DarkGray));
     }
-    frame.render_widget(Paragraph::new(banner).wrap(Wrap { trim: false }), top);
+    frame.render_widget(Paragraph::new(banner), areas.banner);
+    scroll
 }
 
 fn banner(screen: &Screen, stale: Option<&str>) -> Line<'static> {
@@ -116,29 +112,43 @@ fn problems(screen: &Screen) -> Vec<Line<'static>> {
     lines
 }
 
-/// About the rows that `lines` take. Wrapping at words leaves the end of each row unused.
-fn height(lines: &[Line<'_>], width: u16) -> usize {
-    let width = usize::from(width).max(1);
-    let rows = |used: usize| if used <= width { 1 } else { (used + used / 6).div_ceil(width) };
-    lines.iter().map(|line| rows(line.width())).sum()
-}
-
 fn draw_plots(frame: &mut Frame<'_>, area: Rect, screen: &Screen, source: &Source) {
-    let [left, right] = Layout::horizontal([Constraint::Fill(1); 2]).spacing(1).areas(area);
+    let Some(history) = screen.history() else {
+        return frame.render_widget(section("Rate and lag: no history yet"), area);
+    };
+    let halves = [Constraint::Fill(1); 2];
+    let [first, second] = match area.height >= HEIGHT_FOR_STACKED_PLOTS {
+        true => Layout::vertical(halves).areas(area),
+        false => Layout::horizontal(halves).spacing(1).areas(area),
+    };
+    let step = history.step_seconds.max(1);
+    let most_points = if screen.is_zoomed { (ZOOMED_SECONDS / step) as usize } else { usize::MAX };
     let mut plot = |area: Rect,
                     name: &str,
-                    value: fn(&HistoryPoint) -> Option<u64>,
+                    points: &[Option<u64>],
                     show: &dyn Fn(u64) -> String| {
-        let points: Vec<_> = screen.history().take(area.width.into()).map(value).collect();
-        let peak = points.iter().flatten().max().map_or("unknown".to_owned(), |it| show(*it));
-        let title = format!("{name}, {}s, peak {peak}", area.width);
-        let plot = Sparkline::default().block(section(&title)).data(points);
-        let plot = plot.direction(RenderDirection::RightToLeft).absent_value_symbol(" ");
-        frame.render_widget(plot.style(Style::new().cyan()), area);
+        let points = &points[points.len().saturating_sub(most_points)..];
+        let peak = points.iter().flatten().max().map_or("unknown".to_owned(), |peak| show(*peak));
+        let covered = span(Duration::from_secs(u64::from(step) * points.len() as u64));
+        let title = format!("{name}, last {covered}, peak {peak}");
+        let plot = Sparkline::default().block(section(&title)).data(columns(points, area.width));
+        frame.render_widget(plot.absent_value_symbol(" ").style(Style::new().cyan()), area);
     };
+    let rates = history.messages_per_second.iter().map(|rate| rate.map(|rate| rate.ceil() as u64));
     let unit = Lag::of(&screen.report, source).unit.unwrap_or(Unit::Messages);
-    plot(left, "Rate", |point| point.rate, &|peak| tables::rate(peak as f64));
-    plot(right, "Lag", |point| point.lag, &|peak| unit.show(peak));
+    plot(first, "Rate", &Vec::from_iter(rates), &|peak| tables::rate(peak as f64));
+    plot(second, "Lag", &history.lag, &|peak| unit.show(peak));
+}
+
+/// Spreads the points over `width` columns. A column shows the largest of its points.
+fn columns(points: &[Option<u64>], width: u16) -> Vec<Option<u64>> {
+    let width = usize::from(width);
+    let largest = |column: usize| {
+        let start = column * points.len() / width;
+        let end = ((column + 1) * points.len() / width).max(start + 1);
+        points.get(start..end)?.iter().flatten().copied().max()
+    };
+    (0..width).map(largest).collect()
 }
 
 fn section(title: &str) -> Block<'static> {
@@ -167,9 +177,12 @@ fn grid(title: &str, table: &TextTable, first: usize, count: usize) -> Grid<'sta
         .block(section(title))
 }
 
+/// A destination is never green, because one that is `ready` with a `closed` breaker can still hold
+/// up its source.
 fn color(state: &str) -> Color {
     match state.split(' ').next().unwrap_or_default() {
-        "Running" | "ready" | "closed" | "live" => Color::Green,
+        "Running" | "live" => Color::Green,
+        "ready" | "closed" => Color::Reset,
         "Error" | "open" | "circuit_open" | "STUCK" => Color::Red,
         _ => Color::Yellow,
     }
@@ -194,7 +207,12 @@ mod tests {
         set(&mut shop, "Degraded", "circuit_open");
         let rows = json!([{"stream": "app", "topic": "users", "state": "held", "breaker": "open"}]);
         let destinations = ("shop".to_owned().into(), serde_json::from_value(rows).unwrap());
-        StatusUpdate { report: report([orders, shop]), destinations: Some(destinations) }
+        let history = json!({
+            "key": "orders", "step_seconds": 5,
+            "messages_per_second": vec![1234.5; 720], "lag": vec![1200; 720],
+        });
+        let history = serde_json::from_value(history).unwrap();
+        StatusUpdate { report: report([orders, shop]), destinations: Some(destinations), history }
     }
 
     fn screen() -> Screen {
@@ -205,7 +223,7 @@ mod tests {
 
     fn drawn(screen: &Screen, second: u64, (width, height): (u16, u16)) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-        terminal.draw(|frame| draw(frame, screen, Duration::from_secs(second))).unwrap();
+        terminal.draw(|frame| _ = draw(frame, screen, Duration::from_secs(second))).unwrap();
         let cells = terminal.backend().buffer().content().iter().map(|cell| cell.symbol());
         cells.collect::<String>().split_whitespace().collect::<Vec<_>>().join(" ")
     }
@@ -249,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_figures_are_marked_and_an_outage_leaves_a_hole_in_the_history() {
+    fn stale_figures_are_marked() {
         let mut screen = screen();
         assert!(!drawn(&screen, 4, (100, 30)).contains("STALE"));
         assert_shows(&screen, 9, &["STALE, 6s old: the daemon does not answer"]);
@@ -257,8 +275,38 @@ mod tests {
         assert_shows(&screen, 4, &["STALE, 1s old: refused"]);
         screen.handle_update(Duration::from_secs(6), Ok(update()));
         assert!(!drawn(&screen, 6, (100, 30)).contains("STALE"));
-        let known: Vec<bool> = screen.history().map(|point| point.rate.is_some()).collect();
-        assert_eq!(known, [true, false, false, true, true, true]);
+    }
+
+    #[test]
+    fn the_plots_are_full_after_one_update_and_fill_a_large_terminal() {
+        let mut screen = Screen::new("unix:/run/t".into(), report([]));
+        let report = report([mirror(&[Some(40)], Some(1))]);
+        screen.handle_update(Duration::ZERO, Ok(StatusUpdate { report, ..update() }));
+        let text = drawn(&screen, 0, (120, 40));
+        assert!(text.contains("Rate, last 1h 0m, peak 1,235 msg/s"), "{text}");
+        assert!(text.matches('█').count() >= 120 * 24, "{text}");
+        screen.handle_key(KeyCode::Char('z'));
+        assert_shows(&screen, 0, &["Lag, last 5m 0s, peak 1,200 msg"]);
+        assert_eq!(columns(&[Some(1), None], 4), [Some(1), Some(1), None, None]);
+        assert_eq!(columns(&[Some(1), Some(9), None, Some(2)], 2), [Some(9), Some(2)]);
+        assert_eq!(columns(&[], 2), [None, None]);
+    }
+
+    #[test]
+    fn a_small_terminal_shows_all_advice_or_scrolls_to_it() {
+        let advising = |words: usize| {
+            let mut orders = mirror(&[Some(40); 30], Some(1));
+            set(&mut orders, "Error", "diverged");
+            orders["detail"] = format!("{}end", "word ".repeat(words)).into();
+            Screen::new("unix:/run/t".into(), report([orders]))
+        };
+        let text = drawn(&advising(200), 0, (80, 24));
+        assert!(text.matches("word").count() == 200 && text.contains("fix diverged"), "{text}");
+        let mut screen = advising(300);
+        let text = drawn(&screen, 0, (80, 24));
+        assert!(text.contains("more lines") && !text.contains("fix diverged"), "{text}");
+        screen.handle_key(KeyCode::PageDown);
+        assert!(drawn(&screen, 0, (80, 24)).contains("fix diverged"));
     }
 
     #[test]
@@ -267,7 +315,7 @@ mod tests {
         full.handle_key(KeyCode::Down);
         empty.handle_update(
             Duration::ZERO,
-            Ok(StatusUpdate { report: report([]), destinations: None }),
+            Ok(StatusUpdate { report: report([]), destinations: None, history: None }),
         );
         empty.handle_key(KeyCode::Down);
         for size in [(0, 0), (1, 1), (2, 30), (7, 3), (200, 1), (30, 18)] {
