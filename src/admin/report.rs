@@ -474,7 +474,8 @@ pub(super) fn rfc3339(micros: u64) -> String {
 
 /// Rounds to one decimal. Rates are averages over seconds, so more digits would be noise.
 pub(super) fn tenths(rate: f64) -> f64 {
-    (rate * 10.0).round() / 10.0
+    // The sum of no rates is -0.0, which would be printed with its sign.
+    (rate * 10.0).round().abs() / 10.0
 }
 
 #[cfg(test)]
