@@ -57,7 +57,10 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
             part.status["status"] = Status::Degraded.as_str().into();
             part.status["reason"] = "shard_stuck".into();
             part.status["detail"] = "a shard does not turn, so its figures are out of date".into();
-            part.status["advice"] = "restart that member and report it with the log".into();
+            let remedy = "restart that member and report it with the log";
+            part.status["advice"] = remedy.into();
+            part.status["cause"] = "".into();
+            part.status["remedies"] = vec![remedy].into();
         }
         (source.info.key.to_string(), part)
     });

@@ -22,7 +22,7 @@ use crate::config::{
 };
 use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, ShardSnapshot, SourceFinding};
 use crate::status::Condition;
-use crate::status::advice::{AdviceNames, Advisor};
+use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -272,7 +272,7 @@ impl SourceOverview {
     }
 
     /// The completed advice of the feed or finding that `condition` is about.
-    pub fn advice(&self) -> String {
+    pub fn advice(&self) -> Advice {
         let is_worst = |condition: &Condition, subject: String| {
             condition.reason == self.condition.reason
                 && (subject == self.subject || self.subject.is_empty())
@@ -287,7 +287,7 @@ impl SourceOverview {
         let names = (finding.map(SourceFinding::names))
             .or_else(|| feed.map(FeedSnapshot::names))
             .unwrap_or_else(|| AdviceNames::of(&self.info.key));
-        self.info.advisor.fill(self.condition.advice, &names)
+        self.info.advisor.advise(self.condition.advice, &names)
     }
 
     /// The lag summed over the partitions that know theirs. A zero needs all of them.

@@ -22,7 +22,8 @@ use super::traffic::ClusterTrafficReport;
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
-use crate::status::advice::{Advisor, TO_DO, split_detail};
+use crate::status::advice::{Advice, AdviceNames, Advisor};
+use crate::status::fix::{TO_DO, split_detail};
 use crate::status::group::GroupStatus;
 use crate::status::reason::{Reason, SHARD_STUCK};
 use crate::status::reload::ReloadReport;
@@ -98,6 +99,8 @@ pub(super) struct ConditionReport {
     since: String,
     detail: String,
     advice: String,
+    cause: String,
+    remedies: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -257,7 +260,8 @@ pub(crate) fn readiness(view: &Overview, now: Now) -> Readiness {
             advice,
             since: now.wall.0.saturating_sub(u64::try_from(silence.as_micros()).unwrap_or(0)),
         };
-        let condition = ConditionReport::new(&condition, condition.advice.to_owned());
+        let advice = Advisor::default().advise(advice, &AdviceNames::default());
+        let condition = ConditionReport::new(&condition, advice);
         UnreadyReport { source: None, subject: String::new(), condition }
     });
     let waiting = view.sources.iter().filter(|s| s.condition.status != Status::Running);
@@ -377,7 +381,7 @@ fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedStatus
     let shown = &feed.snapshot;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
-    let advice = advisor.fill(shown.condition.advice, &shown.names());
+    let advice = advisor.advise(shown.condition.advice, &shown.names());
     FeedStatusReport {
         upstream: (&shown.upstream).into(),
         downstream: (&shown.downstream).into(),
@@ -420,7 +424,7 @@ impl From<&SourceOverview> for ConditionReport {
 }
 
 impl ConditionReport {
-    pub(super) fn new(condition: &Condition, advice: String) -> ConditionReport {
+    pub(super) fn new(condition: &Condition, advice: Advice) -> ConditionReport {
         let detail = match split_detail(condition) {
             (seen, Some(_)) => format!("{seen}{TO_DO}{advice}"),
             (seen, None) => seen.to_owned(),
@@ -430,7 +434,9 @@ impl ConditionReport {
             reason: condition.reason,
             since: rfc3339(condition.since),
             detail,
-            advice,
+            advice: advice.to_string(),
+            cause: advice.cause,
+            remedies: advice.remedies,
         }
     }
 }
@@ -444,7 +450,7 @@ impl From<&Change> for ChangeReport {
 
 fn finding_report(finding: &SourceFinding, advisor: &Advisor) -> FindingReport {
     let topic = finding.topic.as_ref().map(TopicNameReport::from);
-    let advice = advisor.fill(finding.condition.advice, &finding.names());
+    let advice = advisor.advise(finding.condition.advice, &finding.names());
     FindingReport { topic, condition: ConditionReport::new(&finding.condition, advice) }
 }
 
@@ -541,6 +547,7 @@ mod tests {
         assert_eq!((&feed["position"], &feed["durable_position"]), (&900.into(), &850.into()));
         assert_eq!(feed["delta"], -3);
         assert_eq!(feed["advice"], "look at it");
+        assert_eq!(feed["remedies"], serde_json::json!(["look at it"]));
         assert_eq!(feed["recent_gaps"][0]["messages"], 10);
         assert_eq!(feed["recent_repeats"][0]["messages"], 5);
         assert_eq!(status["sources"][1]["reason"], "unreachable");

@@ -121,17 +121,20 @@ struct OutcomeReport {
     last_at: String,
     last_cause: String,
     advice: String,
+    remedies: Vec<String>,
 }
 
 impl OutcomeReport {
     fn of(entry: &OutcomeCount, source: &str, advisor: &Advisor) -> OutcomeReport {
+        let advice = advisor.advise(entry.advice(), &AdviceNames::of(source));
         OutcomeReport {
             outcome: entry.outcome.as_str(),
             reason: entry.reason,
             count: entry.count,
             last_at: entry.last_at.to_string(),
             last_cause: entry.last_cause.clone(),
-            advice: advisor.fill(entry.advice(), &AdviceNames::of(source)),
+            advice: advice.to_string(),
+            remedies: advice.remedies,
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::metric_writer::MetricWriter;
 use super::report::tenths;
 use crate::shard::snapshot::RoutedSnapshot;
-use crate::status::advice::{TO_DO, with_fix};
+use crate::status::fix::{TO_DO, with_fix};
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 use crate::status::{Condition, Status, condition, reason};

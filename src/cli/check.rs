@@ -51,7 +51,9 @@ pub fn run(args: &CheckArgs) -> Exit {
     } else {
         // Scripts compare the standard output of a check without findings.
         sizing.iter().for_each(|sizing| report::complain(&sizing.to_string()));
-        findings.iter().for_each(|finding| report::out(&finding.text()));
+        for finding in &findings {
+            report::out(&report::without_default_config(&finding.text()));
+        }
         let wrong = findings.iter().filter(|finding| finding.class.is_wrong()).count();
         let verdict = match wrong {
             0 => "ok".to_owned(),

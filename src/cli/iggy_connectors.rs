@@ -96,7 +96,7 @@ const DEFAULT_CONFIG_HELP: &str = "default: ./tidegate.toml, or else /etc/tidega
 
 /// A file that exists and cannot be read is chosen too, so that no other daemon is addressed.
 #[allow(clippy::disallowed_methods, reason = "looks for a file before any shard runs")]
-fn default_config() -> Result<&'static Path, String> {
+pub(super) fn default_config() -> Result<&'static Path, String> {
     let is_absent = |path: &Path| {
         path.symlink_metadata().is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound)
     };

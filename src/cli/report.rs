@@ -19,6 +19,21 @@ pub fn out(text: &str) {
     let _ = writeln!(stdout, "{}", printable(text)).and_then(|()| stdout.flush());
 }
 
+/// Removes `--config` from the commands in `text` where it names the file that a command in this
+/// directory would find by itself.
+pub(super) fn without_default_config(text: &str) -> String {
+    let default = super::iggy_connectors::default_config().ok();
+    match default.and_then(|path| std::path::absolute(path).ok()) {
+        Some(path) => without_config(text, &path.display().to_string()),
+        None => text.to_owned(),
+    }
+}
+
+fn without_config(text: &str, path: &str) -> String {
+    let flag = format!(" --config {}", crate::status::advice::shell_word(path));
+    text.replace(&format!("{flag} "), " ").replace(&format!("{flag}`"), "`")
+}
+
 /// Reports why a command did nothing, and returns its exit code.
 pub fn fail(json: bool, exit: Exit, message: &str) -> Exit {
     if json {
@@ -88,4 +103,15 @@ pub(super) fn printable_json(value: &Value) -> String {
         false => c.to_string(),
     };
     value.to_string().chars().map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_flag_for_that_very_file_is_removed() {
+        let text = "`a --config /t.toml`, `b --config /t.toml dr`, `c --config /t.toml.old dr`";
+        assert_eq!(without_config(text, "/t.toml"), "`a`, `b dr`, `c --config /t.toml.old dr`");
+    }
 }

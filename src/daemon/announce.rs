@@ -11,7 +11,8 @@ use super::outages::{AffectedPart, OutagePlace, Outages};
 use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SourceFinding};
-use crate::status::advice::{Advisor, split_detail};
+use crate::status::advice::Advisor;
+use crate::status::fix::split_detail;
 use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
 
@@ -160,7 +161,7 @@ impl Announcer {
     fn announce_routed(&mut self, feed: &RoutedSnapshot) {
         let now = (feed.condition.status, feed.condition.reason);
         if self.feeds.insert(feed.id, now) != Some(now) {
-            let advice = feed.advice(&self.advisor);
+            let advice = feed.advice(&self.advisor).to_string();
             let at =
                 OutagePlace { source: &feed.source, topic: "", partition: None, advice: &advice };
             self.log_condition(AffectedPart::Feed(feed.id), at, &feed.condition);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::batch::{FeedId, SourceKey};
-use crate::status::advice::split_detail;
+use crate::status::fix::split_detail;
 use crate::status::{Condition, Status, reason};
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.

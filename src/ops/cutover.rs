@@ -82,6 +82,8 @@ pub(crate) fn cut_over(
     let CutoverScope { config, mirror, warning } = topics::select(config, source, args, mirror)?;
     let source = verify::exact_mirror(&config, &args.source).map_err(usage)?;
     let mut summary = CutoverSummary {
+        from: source.from.key.to_string(),
+        to: source.to.key.to_string(),
         is_dry_run: args.dry_run,
         is_forced: args.force,
         has_exclusions: args.topic.is_empty()
@@ -187,13 +189,17 @@ impl Cutover<'_> {
         self.connections.run(async |both| destination::count_marked(&both.down, topics).await)
     }
 
-    /// Records the stops, also of partitions that are not behind.
+    /// Records the stops, also of partitions that are not behind, and whether there are gaps.
     fn find_stops(&mut self) -> Result<(), CommandFailure> {
         let (files, saved) = self.read_state()?;
         let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
         let control = files.control(&self.source.key).without_superseded(&entries);
         self.summary.stops.add_saved(control, &self.topics);
-        self.summary.stops.add_shown(&self.mirror.status()?.unwrap_or_default());
+        let status = self.mirror.status()?.unwrap_or_default();
+        self.summary.stops.add_shown(&status);
+        // A running daemon may know of a gap that it has not saved yet.
+        self.summary.is_gapless = status["totals"]["gaps"].as_u64().unwrap_or(0) == 0
+            && entries.iter().all(|entry| entry.counters.gaps == 0 && entry.gaps.is_empty());
         Ok(())
     }
 
@@ -228,7 +234,7 @@ impl Cutover<'_> {
                 Ok(Some(inventory))
             }
             Err(error) => {
-                let why = format!("upstream cannot be read: {error}");
+                let why = format!("{} cannot be read: {error}", source.from.key);
                 self.summary
                     .obstacles
                     .insert(CutoverObstacle::UpstreamUnreachable, (Exit::Peer, why));
@@ -374,7 +380,8 @@ impl Cutover<'_> {
         self.recall_left_out(shown, &entries);
         self.summary.warnings.push(match &self.summary.upstream_seen_at {
             Some(at) => {
-                format!("whether upstream received messages or topics after {at} is unknown")
+                let from = &self.source.from.key;
+                format!("whether {from} received messages or topics after {at} is unknown")
             }
             None => format!(
                 "how much is missing is unknown, because no running daemon has seen every upstream \

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use self::lookup::{LookupAnswer, LookupRequest, PartitionLookup};
-use self::outcome::{RebuildOutcome, RebuildResult};
+use self::outcome::{MirrorClusters, RebuildOutcome, RebuildResult};
 use self::tail::Tail;
 use super::exit::{CommandError, Exit};
 use super::operator::Operator;
@@ -127,6 +127,7 @@ pub(crate) fn rebuild(
 
 /// A rebuild that has written nothing yet.
 pub(crate) struct PlannedRebuild {
+    clusters: MirrorClusters,
     /// The files of the source.
     files: StateFiles,
     pub outcomes: Vec<RebuildOutcome>,
@@ -156,6 +157,8 @@ impl PlannedRebuild {
         let wanted = LookupRequest { source, selection, accept, saved: &saved, skips_new, quiet };
         let looked = lookup::look_up(plan, wanted).map_err(peer)?;
 
+        let clusters =
+            MirrorClusters { from: source.from.key.to_string(), to: source.to.key.to_string() };
         let (now, mut outcomes) = (wall().0, Vec::new());
         for mut looked in looked {
             let Some(topic) = source.topics.get(looked.topic) else { continue };
@@ -168,7 +171,7 @@ impl PlannedRebuild {
             if is_auto {
                 outcome::accept_agreed(&mut looked);
             }
-            outcomes.push(RebuildOutcome::of(looked, topic, saved, now));
+            outcomes.push(RebuildOutcome::of(looked, &clusters, topic, saved, now));
         }
         let first_topic = first_topics(plan).get(index).copied().unwrap_or(0);
         let home = |entry: &FeedState| {
@@ -179,7 +182,7 @@ impl PlannedRebuild {
         let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
         let removed: Vec<_> = outcomes.iter().filter_map(RebuildOutcome::removed).collect();
         forget::remove(&mut states, &files, &removed, now);
-        Ok(PlannedRebuild { files, outcomes, states })
+        Ok(PlannedRebuild { clusters, files, outcomes, states })
     }
 
     /// Removes the positions of these topics, for which the daemon would otherwise wait for ever.
@@ -194,7 +197,13 @@ impl PlannedRebuild {
             for entry in entries {
                 let answer = LookupAnswer::Deleted(Box::new(entry.clone()));
                 let looked = PartitionLookup { topic: 0, partition: Some(entry.partition), answer };
-                self.outcomes.push(RebuildOutcome::of(looked, topic, Some(entry), now));
+                self.outcomes.push(RebuildOutcome::of(
+                    looked,
+                    &self.clusters,
+                    topic,
+                    Some(entry),
+                    now,
+                ));
             }
         }
     }

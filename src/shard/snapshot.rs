@@ -21,8 +21,9 @@ pub use crate::statefile::LsnGap;
 use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
-use crate::status::advice::{self, AdviceNames, Advisor};
+use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
+use crate::status::fix;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
@@ -337,18 +338,17 @@ impl FeedSnapshot {
 
 impl RoutedSnapshot {
     /// The completed advice. A capture can also give up the rows that it cannot deliver.
-    pub fn advice(&self, advisor: &Advisor) -> String {
-        let mut template = advice::template(&self.condition);
+    pub fn advice(&self, advisor: &Advisor) -> Advice {
+        let mut template = fix::template(&self.condition);
         let slot = self.status.slot.as_ref();
         let oldest = slot.and_then(|it| it.oldest_pending).map(Lsn);
         let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION, reason::UNREADABLE];
         if oldest.is_some() && is_held.iter().any(|it| it.code == self.condition.reason) {
-            template.push_str(
-                "; or lose the oldest batch for good with `tidegate abandon-batch --config \
-                 <config> <source> --oldest <oldest>`",
-            );
+            let abandon = "lose the oldest batch for good with `tidegate abandon-batch --config \
+                           <config> <source> --oldest <oldest>`<needs-admin>";
+            template.remedies.push(abandon.to_owned());
         }
-        advisor.fill(&template, &AdviceNames::of(&self.source).with_some("oldest", oldest))
+        advisor.advise(template, &AdviceNames::of(&self.source).with_some("oldest", oldest))
     }
 }
 

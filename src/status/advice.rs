@@ -1,6 +1,6 @@
 //! Completes advice with the names and positions of the case at hand, so that it can be pasted.
 //!
-//! Advice is prose in which every step stands between backticks, in the order of execution:
+//! Advice is a cause and a list of remedies. Every step of a remedy stands between backticks:
 //!
 //! | step | form |
 //! |---|---|
@@ -8,25 +8,19 @@
 //! | SQL | starts with a keyword in capitals |
 //! | setting | `key = value`, followed by ` in [table]` |
 //!
-//! "; or " separates alternatives. A template names values as `<source>`. [`AdviceNames`] supplies
-//! those of one feed. The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and
-//! the [`STEPS`] that suit the daemon. A quoted value contains neither a backtick nor `<`, so a
-//! name can never become a step or a placeholder. A command that destroys data has no `--yes`. A
-//! reason has one template. Advice that depends on the case ends the detail ([`with_fix`]).
+//! An [`AdviceTemplate`] names values as `<source>`. [`AdviceNames`] supplies those of one feed.
+//! The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and the [`STEPS`] that
+//! suit the daemon. It leaves out a remedy whose guard, such as `<if-mirror>`, does not hold. A
+//! quoted value contains no backtick, line break or `<`, so a name can never become a step, a
+//! remedy or a placeholder. A command that destroys data has no `--yes`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
-use super::reason::{CHECKPOINT_UNREADABLE, NONEMPTY_DESTINATION, Reason, STATE_UNREADABLE};
-use super::remedies::{self, Remedies};
-use super::{Condition, Status};
+use super::remedies::{self, SourceRemedies};
 use crate::config::iggy_connectors::unmarked;
 use crate::config::{Config, RoutedPlan};
 
-/// The advice of a reason whose detail always ends with a fix.
-const IN_DETAIL: &str = "see the end of the detail";
-/// Separates a detail from its fix. No quoted name contains it, so the last one counts.
-pub(crate) const TO_DO: &str = "; to do: ";
 const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <config>`";
 const RELOAD: &str = "reload with `tidegate reload --config <config>`";
 const RESTART_SOURCE: &str =
@@ -47,35 +41,44 @@ const STEPS: [(&str, &str, &str); 7] = [
     ("<resume>", ", and resume it with `tidegate resume --config <config> <source>`", START),
 ];
 const ACCEPT_GAP: &str = "<restart --accept-gap>";
-/// The steps that only the admin interface can take.
-const ADMIN_STEPS: [&str; 3] = ["`tidegate pause", "`tidegate resume", "`tidegate abandon-batch"];
+const NEEDS_ADMIN: &str = " (that command needs listen and token in [admin])";
 
-/// A reason and a detail whose advice is the template `fix`.
-pub(crate) fn with_fix(reason: Reason, seen: &str, fix: &str) -> (Reason, String) {
-    (Reason { advice: IN_DETAIL, ..reason }, format!("{seen}{TO_DO}{fix}"))
+/// Whether a template has a placeholder for a reload or a restart.
+pub(super) fn has_step(template: &str) -> bool {
+    STEPS.iter().any(|(placeholder, ..)| template.contains(placeholder))
 }
 
-/// What was seen, and the fix of a condition that has one.
-pub(crate) fn split_detail(condition: &Condition) -> (&str, Option<&str>) {
-    let parts = condition.detail.rsplit_once(TO_DO).filter(|_| condition.advice == IN_DETAIL);
-    parts.map_or((&condition.detail, None), |(seen, fix)| (seen, Some(fix)))
+/// A cause and its remedies, with placeholders.
+#[derive(Clone, Debug)]
+pub(crate) struct AdviceTemplate {
+    pub cause: String,
+    pub remedies: Vec<String>,
 }
 
-/// The template of a condition's advice. Each alternative of a fix ends with the restart it needs.
-pub(crate) fn template(condition: &Condition) -> String {
-    let Some(fix) = split_detail(condition).1 else { return condition.advice.to_owned() };
-    let complete = |steps: &str| {
-        let has_sql =
-            steps.split('`').skip(1).step_by(2).any(|it| it.starts_with(char::is_uppercase));
-        match (steps.contains("[sources."), condition.status == Status::Error) {
-            _ if STEPS.iter().any(|(step, ..)| steps.contains(step)) => steps.to_owned(),
-            (false, false) => steps.to_owned(),
-            (false, true) if has_sql => format!("{steps}, then <restart>"),
-            (false, true) => format!("{steps}, then <apply>"),
-            (true, _) => format!("{steps}, then <reload>"),
-        }
-    };
-    fix.split("; or").map(complete).collect::<Vec<_>>().join("; or")
+/// The released `Reason` can hold only one string. That has a remedy on each line, and may begin
+/// with the cause and an empty line.
+impl From<&str> for AdviceTemplate {
+    fn from(lines: &str) -> AdviceTemplate {
+        let (cause, remedies) = lines.split_once("\n\n").unwrap_or(("", lines));
+        let remedies = remedies.lines().map(str::to_owned).collect();
+        AdviceTemplate { cause: cause.to_owned(), remedies }
+    }
+}
+
+/// Completed advice. It displays as one line, for the log and for the field `advice`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Advice {
+    /// Empty if the condition's detail says it all.
+    pub cause: String,
+    /// The best comes first.
+    pub remedies: Vec<String>,
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.cause.is_empty() || self.remedies.is_empty() { "" } else { "; " };
+        write!(f, "{}{separator}{}", self.cause, self.remedies.join("; or "))
+    }
 }
 
 /// The values for the placeholders of one source, feed or finding.
@@ -130,12 +133,19 @@ pub(crate) struct Advisor {
     is_stopped: bool,
     /// The sources that the group shares.
     shared: BTreeSet<String>,
-    /// What the configuration says about each routed source.
-    sources: BTreeMap<String, (AdviceNames, Remedies)>,
+    state_dir: Option<String>,
+    /// What the configuration says about each source.
+    sources: BTreeMap<String, (AdviceNames, SourceRemedies)>,
 }
 
 impl Advisor {
     pub fn new(config: &Config) -> Advisor {
+        let mirrors = config.mirrors.iter().map(|plan| {
+            (plan.key.to_string(), (AdviceNames::default(), remedies::of_mirror(config, plan)))
+        });
+        let routed = config.routed.iter().map(|plan| {
+            (plan.delivery.key.to_string(), (configured(plan), remedies::of_routed(config, plan)))
+        });
         Advisor {
             config: config.file.as_ref().map(|it| unmarked(it).unwrap_or(it).display().to_string()),
             is_translated: config.is_translated(),
@@ -147,11 +157,8 @@ impl Advisor {
                 .map(|(key, _)| key.to_string())
                 .filter(|key| config.is_shared(key))
                 .collect(),
-            sources: config
-                .routed
-                .iter()
-                .map(|it| (it.delivery.key.to_string(), (configured(it), remedies::of(it))))
-                .collect(),
+            state_dir: Some(config.daemon.state_dir.display().to_string()),
+            sources: mirrors.chain(routed).collect(),
         }
     }
 
@@ -160,15 +167,17 @@ impl Advisor {
         Advisor { is_stopped: !is_running, ..self }
     }
 
-    /// Replaces the remedies and the steps.
-    fn expand(&self, template: &str, source: &str) -> String {
-        let remedies = self.sources.get(source).map(|(_, remedies)| remedies);
-        let is_for_mirror = remedies.is_some() && template == STATE_UNREADABLE.advice;
-        let mut text =
-            if is_for_mirror { CHECKPOINT_UNREADABLE.advice } else { template }.to_owned();
-        for (placeholder, remedy) in remedies.unwrap_or(&remedies::generic()) {
-            text = text.replace(placeholder, remedy);
-        }
+    /// Replaces the steps.
+    fn expand_steps(&self, mut text: String, source: &str) -> String {
+        // A member with a mistyped group takes the copy of the right group for one without state.
+        let outside_group = self.group.as_ref().map(|group| {
+            format!(
+                "first make sure that no daemon outside group {group:?} makes this copy, because \
+                 two writers damage it; then, "
+            )
+        });
+        text = text.replace("<outside-group>", &outside_group.unwrap_or_default());
+        text = text.replace("<needs-admin>", if self.has_admin { "" } else { NEEDS_ADMIN });
         if self.shared.contains(source) && !self.is_stopped {
             // A command locks the state in etcd, and a running group accepts no gap.
             let accept = format!("{ACCEPT_AT_START} after all members have stopped");
@@ -184,32 +193,41 @@ impl Advisor {
     }
 
     /// The advice as an operator reads it.
+    pub fn advise(&self, template: impl Into<AdviceTemplate>, names: &AdviceNames) -> Advice {
+        let AdviceTemplate { cause, remedies } = template.into();
+        if remedies.is_empty() {
+            return Advice::default();
+        }
+        let source = names.get("source").unwrap_or_default();
+        let unknown = (AdviceNames::default(), remedies::generic());
+        let (configured, suited) = self.sources.get(source).unwrap_or(&unknown);
+        let mut all_names = (names.clone().with_some("config", self.config.as_ref()))
+            .with("state-dir", self.state_dir.as_deref().unwrap_or("state_dir"));
+        all_names.0.extend(configured.0.iter().cloned());
+        let complete = |line: &String| {
+            let text = self.expand_steps(suited.expand(line)?, source);
+            Some(all_names.fill(&self.translate(text))).filter(|text| !text.is_empty())
+        };
+        Advice {
+            cause: complete(&cause).unwrap_or_default(),
+            remedies: remedies.iter().filter_map(complete).collect(),
+        }
+    }
+
+    /// The advice in one line.
     pub fn fill(&self, template: &str, names: &AdviceNames) -> String {
-        if !template.contains('<') && !self.is_translated {
-            return template.to_owned();
-        }
-        let mut text = self.expand(template, names.get("source").unwrap_or_default());
-        // A member with a mistyped group takes the copy of the right group for one without state.
-        if let Some(group) = self.group.as_ref().filter(|_| template == NONEMPTY_DESTINATION.advice)
-        {
-            text = format!(
-                "first make sure that no daemon outside group {group:?} makes this copy, because \
-                 two writers damage it; otherwise {text}"
-            );
-        }
-        if !self.has_admin && ADMIN_STEPS.iter().any(|step| text.contains(step)) {
-            text.push_str(" (that command needs listen and token in [admin])");
-        }
+        self.advise(template, names).to_string()
+    }
+
+    /// Names the flag and the tables as a file of Iggy's connectors runtime has them.
+    fn translate(&self, mut text: String) -> String {
         if self.is_translated {
             text = text.replace("--config <config>", "--iggy-connectors <config>");
             for table in ["admin", "clusters", "daemon", "sources"] {
                 text = text.replace(&format!(" in [{table}"), &format!(" in [tidegate.{table}"));
             }
         }
-        let mut names = names.clone().with_some("config", self.config.as_ref());
-        let configured = names.get("source").and_then(|key| self.sources.get(key));
-        names.0.extend(configured.into_iter().flat_map(|(it, _)| it.0.clone()));
-        names.fill(&text)
+        text
     }
 }
 
@@ -316,20 +334,6 @@ mod tests {
     }
 
     #[test]
-    fn only_the_end_of_a_detail_is_its_fix() {
-        let name = "a; to do: `b`";
-        let fix =
-            format!("`DROP {}`; or set `k = {}` in [sources.s]", sql_name(name), toml_text(name));
-        let (reason, detail) = with_fix(super::super::reason::CAPTURE_REFUSED, name, &fix);
-        let condition = super::super::condition(reason, detail, Default::default());
-        let expected = String::from(
-            "`DROP U&\"a\\003b to do: \\0060b\\0060\"`, then <restart>; or set \
-             `k = \"a\\u003b to do: \\u0060b\\u0060\"` in [sources.s], then <reload>",
-        );
-        assert_eq!((split_detail(&condition).0, template(&condition)), (name, expected));
-    }
-
-    #[test]
     fn a_restart_goes_through_the_admin_interface_if_that_accepts_commands() {
         let advice = |has_admin, template| {
             Advisor { config: Some("/etc/a b.toml".into()), has_admin, ..Advisor::default() }
@@ -358,18 +362,10 @@ mod tests {
         use crate::manual::{check, marker, read, row};
         use crate::status::reason::SECTIONS;
 
-        let advisor = Advisor { has_admin: true, ..Advisor::default() };
-        let names = ["source", "topic", "partition", "position", "position+1"];
-        let names = AdviceNames(names.map(|name| (name, name.to_uppercase())).into());
-        let describe = |(reason, cause): &(Reason, &str)| {
-            let advice = (advisor.expand(reason.advice, ""))
-                .replace(RELOAD, "reload")
-                .replace(RESTART_SOURCE, "restart the source")
-                .replace(" --config <config>", "");
-            let advice = if advice.is_empty() { "none".to_owned() } else { names.fill(&advice) };
-            row(&[&format!("`{}`", reason.code), reason.status.as_str(), cause.trim(), &advice])
+        let describe = |(reason, cause): &(crate::status::reason::Reason, &str)| {
+            row(&[&format!("`{}`", reason.code), reason.status.as_str(), cause.trim()])
         };
-        check("reasons.md", "reasons", &["reason", "status", "cause", "advice"], |name| {
+        check("reasons.md", "reasons", &["reason", "status", "cause"], |name| {
             let (_, reasons) = SECTIONS.iter().find(|it| it.0 == name).expect(name);
             reasons.iter().filter(|it| !it.0.code.is_empty()).map(describe).collect()
         });

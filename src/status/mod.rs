@@ -7,6 +7,7 @@
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
 pub(crate) mod files;
+pub(crate) mod fix;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod member_report;

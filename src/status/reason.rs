@@ -1,7 +1,10 @@
 //! The reason codes that status reports, each with its [`Status`] and its advice for the operator.
 //!
-//! The tables of `docs/reference/reasons.md` are generated from the comments and the advice, so a
-//! link in a comment starts at that page.
+//! After its code, a reason has its cause, `=>`, and its remedies. The best remedy comes first, and
+//! one that loses data says so and comes last. [`super::advice`] explains the placeholders.
+//!
+//! The tables of `docs/reference/reasons.md` are generated from the comments, so a link in a
+//! comment starts at that page. `docs/internals/findings.md` is generated from the other texts.
 
 #[macro_use]
 mod macros;
@@ -9,6 +12,7 @@ mod variants;
 
 pub(crate) use self::variants::*;
 use super::Status;
+use crate::batch::TopicName;
 
 /// One reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,331 +28,437 @@ pub struct Reason {
 reasons! {
     [every]
     /// Copying, or caught up.
-    RUNNING = Running "", "";
+    RUNNING = Running "";
     /// Connections are being opened, or wait for [a turn to log in](iggy-servers.md#logins).
-    CONNECTING = Starting "connecting", "";
+    CONNECTING = Starting "connecting";
     /// The upstream server does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
-        "restore the upstream server, or correct its address and <reload>; the daemon retries";
+        "the daemon cannot reach <from>" =>
+        "<if-from-gateway>start the gateway at <from-gateway> if it has stopped; the daemon \
+         retries",
+        "start <from>, or repair the network to it; the daemon retries",
+        "if its address is wrong, correct it and <reload>",
+        "<if-standby>if <from> will not return soon, see which messages a failover to <to> \
+         would lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
     /// The destination cluster does not answer.
     DESTINATION_UNREACHABLE = Degraded "destination_unreachable",
-        "restore the destination cluster, or correct its address and <reload>; the daemon retries";
+        "the daemon cannot reach <to>" =>
+        "<if-to-gateway>start the gateway at <to-gateway> if it has stopped; the daemon retries",
+        "start <to>, or repair the network to it; the daemon retries",
+        "if its address is wrong, correct it and <reload>";
     /// TLS is on at one end only, or a node's certificate is refused under `ca_file` or `domain` of
     /// [the cluster's `tls` table](config.md#tls).
     CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
-        "correct the certificate or CA file that the detail names, and the daemon retries; or \
-         correct the cluster's tls table, and <reload>";
+        "the TLS handshake with a cluster fails" =>
+        "correct the server's certificate or the CA file; the daemon retries",
+        "correct the cluster's tls table, and <reload>";
     /// A cluster or a database (see its `pg_hba.conf`) refuses the login.
     LOGIN_REFUSED = Degraded "login_refused",
-        "correct the user on the server that the detail names, and the daemon retries; or correct \
-         the credentials in the configuration, and <reload>";
+        "a server refuses the login" =>
+        "correct the credentials in the configuration, and <reload>",
+        "create or correct the user on that server; the daemon retries";
     /// The server is neither 0.9.x nor 0.10.x. Read its release notes before you allow it.
     UNTESTED_SERVER = Degraded "untested_server",
-        "run a 0.9.x or 0.10.x server or set allow_untested_server = true on the cluster";
+        "Tidegate was not tested with this version of Iggy" =>
+        "run a 0.9.x or 0.10.x server",
+        "read the server's release notes, then set allow_untested_server = true on the cluster, \
+         and <reload>";
     /// The server accepts neither protocol 0.11.0 nor 0.12.2; `detail` names its own.
     UNKNOWN_PROTOCOL = Degraded "unknown_protocol",
-        "run a 0.9.x or 0.10.x server, or a release of Tidegate that speaks the server's protocol";
+        "the server speaks a protocol that this release does not know" =>
+        "run a 0.9.x or 0.10.x server",
+        "install a release of Tidegate that speaks the server's protocol";
     /// The user lacks a [permission](iggy-servers.md#permissions).
     UNAUTHORIZED = Degraded "unauthorized",
-        "give the user the grant that the detail names; the daemon retries";
+        "the daemon's Iggy user lacks a permission" =>
+        "grant the user that permission; the daemon retries";
     /// The destination topic or partition is missing. A mirror needs upstream's partition count.
     WAITING_DESTINATION = Degraded "waiting_destination",
-        "create the destination topic or its missing partitions, and the daemon retries; or if the \
-         daemon may create them, set `auto_create = true` in [sources.<source>] and <reload>";
+        "a topic or a partition is missing on <to>" =>
+        "create the topic or its missing partitions on <to>; the daemon retries",
+        "if the daemon may create them, set `auto_create = true` in [sources.<source>] and \
+         <reload>";
     /// A feed has work and has not moved for `degraded_after`, or had `commit_failure_threshold`
     /// consecutive failures. It may wait for `pending.held_by` or [memory](../../tuning.md#memory).
     STALLED = Degraded "stalled",
-        "check the detail, the last error and the destination's load; if the source waits for \
-         memory, find the source that holds it, or raise max_buffered_bytes";
+        "the source has work to do, and makes no progress" =>
+        "if it waits for <to> or for state_dir, check the load and the log of that machine; the \
+         daemon retries",
+        "if it waits for memory, repair the source that holds the memory, or raise \
+         max_buffered_bytes and restart the daemon";
     /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) what the
     /// destination had, and sent it again.
     POSSIBLE_REPEATS = Running "possible_repeats",
-        "have the consumers of that partition drop repeats by message id";
+        "the daemon could not tell which messages <to> already had, and sent them again" =>
+        "have the consumers of that partition drop duplicates by message id";
     /// The destination closed the connection on large sends, so [they are
     /// split](../../tuning.md#the-destinations-frame-limit); `detail` has the size.
     SEND_LIMITED = Running "send_limited",
-        "no message is lost; for larger sends, raise message_bus.max_message_size on the \
-         destination, or the limit of its proxy; a max_batch_bytes below the limit avoids most \
-         connection resets";
+        "<to> closes the connection on large requests, so the daemon sends smaller ones and \
+         loses no message" =>
+        "raise message_bus.max_message_size on <to>, or the limit of its proxy",
+        "set max_batch_bytes below that limit, which avoids most connection resets, and \
+         <reload>";
     /// The destination closes the connection on one message, which `detail` names. A capture can
     /// abandon its batch.
     MESSAGE_TOO_LARGE = Degraded "message_too_large",
-        "raise message_bus.max_message_size on the destination, or the limit of its proxy, to at \
-         least the size in the detail; the daemon retries";
+        "one message is larger than <to> accepts" =>
+        "raise message_bus.max_message_size on <to>, or the limit of its proxy, to at least the \
+         size of that message; the daemon retries";
     /// The destination closes the connection on one message of a mirror. An operator can [skip that
     /// message](../guides/recovery.md#name-the-position).
     MIRRORED_TOO_LARGE = Degraded "message_too_large",
-        "raise message_bus.max_message_size on the destination, or the limit of its proxy, to at \
-         least the size in the detail, and the daemon retries; or skip the message with a gap \
-         record: <pause>run `tidegate state rebuild --config <config> --source <source> --topic \
-         <topic> --partition <partition> --accept-tail <position+1>`<resume>; or skip all such \
-         messages: set `on_bad_record = \"skip\"` in [sources.<source>] and <reload>";
+        "one message is larger than <to> accepts" =>
+        "raise message_bus.max_message_size on <to>, or the limit of its proxy, to at least the \
+         size of that message; the daemon retries",
+        "skip the message, which <to> then never gets: <pause>run `tidegate state rebuild \
+         --config <config> --source <source> --topic <topic> --partition <partition> \
+         --accept-tail <position+1>`<resume>",
+        "skip all such messages, which <to> then never gets: set `on_bad_record = \"skip\"` in \
+         [sources.<source>] and <reload>";
     /// The buffers are too small for all partitions. Only release 0.1.0 reports this.
-    BUFFERS_SHORT = Running "buffers_short", "raise max_buffered_bytes, or lower shards";
+    BUFFERS_SHORT = Running "buffers_short",
+        "the buffers are too small for all partitions" =>
+        "raise max_buffered_bytes",
+        "lower shards";
     /// A state file cannot be saved for lack of space.
     DISK_FULL = Degraded "disk_full",
-        "free space in state_dir; the daemon retries the save";
+        "the disk of <state-dir> is full, so the position cannot be saved" =>
+        "free space on that disk; the daemon retries";
     /// A state file cannot be saved for another reason.
     SAVE_FAILED = Degraded "save_failed",
-        "check the disk of state_dir for the error in the detail; the daemon retries with a new \
+        "the position cannot be saved in <state-dir>" =>
+        "check the permissions and the disk of that directory; the daemon retries with a new \
          file";
     /// A state file or checkpoint is [unreadable](../guides/recovery.md#lost-or-damaged-state).
     STATE_UNREADABLE = Error "state_unreadable",
-        "to read the positions back from the destination, run `tidegate state rebuild --config \
-         <config> --source <source> --yes`<start>; or if partitions are balanced, start again at \
-         initial_offset: run `tidegate state reset --config <config> --source <source>`<start>";
+        "the saved position cannot be read" =>
+        "<if-mirror>read the positions back from <to>: run `tidegate state rebuild --config \
+         <config> --source <source> --yes`<start>",
+        "<if-mirror>if partitions are balanced, start again at initial_offset, which may repeat \
+         or lose messages: run `tidegate state reset --config <config> --source \
+         <source>`<start>",
+        "<if-routed>to discard the state, run `tidegate state reset --config <config> --source \
+         <source>`<start>; <after-reset>";
     /// With `--iggy-connectors`: a connector file has an error, or asks for [what is not
     /// available](iggy-connectors.md#what-is-refused).
     SOURCE_REFUSED = Error "source_refused",
-        "correct what the detail names, then <reload>";
+        "the connector's file has an error, or asks for a feature that is not available" =>
+        "correct the file, then <reload>";
     /// A source [could not get](reload.md#a-source-that-cannot-start) its mapping, its listener, a
     /// thread, the state directory, or its destination topic to itself.
     START_FAILED = Error "start_failed",
-        "remove the cause that the detail names; the daemon retries a mapping_url and a listener, \
-         and for any other cause <reload>";
+        "the source could not start" =>
+        "if its mapping_url or its listener is unavailable, make it available; the daemon \
+         retries",
+        "correct any other error, and <reload>";
     /// In `/readyz` only: a shard's event loop is stuck.
     SHARD_STUCK = Error "shard_stuck",
+        "a thread of the daemon is stuck" =>
         "restart the daemon and report the stuck shard with the log";
     /// An orderly stop is in progress.
-    DRAINING = Stopping "draining", "";
+    DRAINING = Stopping "draining";
     /// An orderly stop has finished.
-    DRAINED = Stopped "drained", "";
+    DRAINED = Stopped "drained";
     /// An operator paused the source. A paused capture logs in every 10 s to query retained WAL, or
     /// 15 minutes after a refused login.
-    PAUSED = Stopped "paused", "resume it with `tidegate resume --config <config> <source>`";
+    PAUSED = Stopped "paused", "" =>
+        "resume it with `tidegate resume --config <config> <source>`<needs-admin>";
     /// [`tidegate cutover`](cutover.md) has stopped the mirror for good, unless you
     /// [undo it](cutover.md#undo-a-cutover).
     CUT_OVER = Stopped "cut_over",
-        "no action is needed; to copy in the opposite direction, run `tidegate failback --config \
-         <config> --source <source>`; or to copy again as before, delete the file that the detail \
-         names, then resume the source with `tidegate resume --config <config> <source>`";
+        "the mirror was cut over, so it no longer copies from <from> to <to>" =>
+        "no action is needed",
+        "to copy from <to> back to <from>, run `tidegate failback --config <config> --source \
+         <source>`",
+        "if no client has written to <to>, copy as before: delete the marker file, then resume \
+         the source with `tidegate resume --config <config> <source>`<needs-admin>";
     /// [`cutover --topic`](cutover.md#one-topic-at-a-time) has paused a topic for its last checks.
     CUTTING_OVER = Stopped "cutting_over",
-        "let the cutover end; if it was interrupted, repeat it, or copy the topic again with \
-         `tidegate cutover --config <config> --source <source> --topic <topic> --undo`";
+        "a cutover has paused <topic> for its last checks" =>
+        "let the cutover end, or repeat it if it was interrupted",
+        "to copy the topic again, run `tidegate cutover --config <config> --source <source> \
+         --topic <topic> --undo`";
     /// `cutover --topic` has stopped one topic for good, and the others are copied.
     TOPIC_CUT_OVER = Running "topic_cut_over",
-        "no action is needed; to copy the topic again, run `tidegate cutover --config <config> \
-         --source <source> --topic <topic> --undo`";
+        "<topic> was cut over, and the other topics are still copied" =>
+        "no action is needed",
+        "to copy the topic again, run `tidegate cutover --config <config> --source <source> \
+         --topic <topic> --undo`";
     /// The pause marker or the list of cut-over topics in `state_dir` cannot be read.
     PAUSE_UNKNOWN = Error "pause_unknown",
+        "the daemon cannot read whether the source is paused" =>
         "make the marker file readable, then resume the source with `tidegate resume --config \
-         <config> <source>`; or pause it with `tidegate pause --config <config> <source>`";
+         <config> <source>`<needs-admin>",
+        "pause it with `tidegate pause --config <config> <source>`<needs-admin>";
 
     [groups]
     /// The daemon is joining, or the source waits for an owner, for its report, or for a member
     /// that may have its state.
-    JOINING = Starting "joining", "";
+    JOINING = Starting "joining";
     /// Other members own all units of the source; `detail` names them.
-    STANDBY = Running "standby", "";
+    STANDBY = Running "standby";
     /// Units have failed on this member alone, and it [takes none for a
     /// while](groups.md#a-member-that-cannot-run-a-source).
     UNITS_GIVEN_UP = Running "units_given_up",
-        "look for the failure in this member's log; the member takes units again later";
+        "the source failed on this member alone, which leaves it to the others for a while" =>
+        "look for the failure in this member's log; the member tries again later";
     /// etcd refuses a request or does not answer it, and the lease has not run out yet.
     COORDINATION_FAILING = Degraded "coordination_failing",
-        "check etcd's log for the error in the detail; the daemon retries";
+        "etcd refuses a request or does not answer it" =>
+        "check the health and the log of etcd; the daemon retries";
     /// The daemon has no lease in etcd, so it runs no shared source.
     COORDINATION_LOST = Degraded "coordination_lost",
-        "restore etcd, or correct [coordination]; the daemon retries, and members that reach etcd \
-         take over";
+        "this member has lost its lease in etcd, so the members that reach etcd take over" =>
+        "restore etcd, or the network to it; the daemon retries",
+        "correct [coordination], and restart the daemon";
     /// A member that has offered the source for longer has [another
     /// configuration](../guides/coordination.md#stops-upgrades-and-changes) of it.
     CONFIG_DISAGREES = Degraded "config_disagrees",
+        "another member has a different configuration of this source" =>
         "compare `tidegate config show --config <config>` on both members, give all the same \
          [sources.<source>] and cluster addresses, and reload them";
     /// A `state` command or a failback edits the source, or its state is being adopted or exported.
     STATE_LOCKED = Degraded "state_locked",
-        "wait for the command to end; if it was interrupted, start the daemon or repeat the \
-         command on the machine that the detail names";
+        "a command is changing the source's state" =>
+        "wait for the command to end",
+        "if it was interrupted, start the daemon or repeat the command on the machine where it \
+         ran";
     /// The source has run in a group, and etcd has [no state](groups.md#a-lost-or-restored-etcd) of
     /// it.
     SHARED_STATE_MISSING = Error "shared_state_missing",
-        "correct etcd and group in [coordination], or restore etcd from a backup; if the state was \
-         exported, remove the source here; if it is lost, see docs/reference/groups.md";
+        "the source has run in a group, but etcd has no state of it" =>
+        "correct etcd and group in [coordination], and restart the daemon",
+        "if the state was exported, remove the source from this member's configuration",
+        "if etcd has lost its data, restore it as docs/reference/groups.md describes";
     /// The source's state is in etcd, and the daemon has [no
     /// `[coordination]`](../guides/coordination.md#leave-the-group).
     STATE_SHARED = Error "state_shared",
-        "restore [coordination]; to run without a group, first export the state with that \
-         configuration";
+        "the source's state is in etcd, but the configuration has no [coordination]" =>
+        "restore [coordination], and restart the daemon",
+        "to run without a group, first export the state with the former configuration";
 
     [mirrors]
     /// No partition is known yet, or a source with patterns has not listed upstream yet. If this
     /// persists, read the source's `findings`.
-    DISCOVERING = Starting "discovering", "";
+    DISCOVERING = Starting "discovering";
     /// The feed waits for `settle`, because a request on a lost connection may still append.
-    SETTLING = Starting "settling", "";
+    SETTLING = Starting "settling";
     /// The feed compares both logs, or is queued for that. If this persists, read `detail`.
-    RESUMING = Starting "resuming", "";
+    RESUMING = Starting "resuming";
     /// The upstream topic or partition is missing, or its log is shorter than before.
     /// [Reset](../guides/recovery.md#reset-a-position) a partition that was removed.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
-        "check whether the upstream topic was deleted or its server is still starting; the daemon \
-         retries";
+        "<from> lacks the topic or the partition, or has fewer messages in it than before" =>
+        "wait if <from> is still starting, or create the topic there; the daemon retries",
+        "if the name is wrong, correct it in [sources.<source>] and <reload>";
     /// A multi-node upstream has lacked the partition, or shown a shorter log than before, for
     /// longer than `reset_grace`.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
-        "wait if the upstream node lags, or list a current node first in addresses; or if the \
-         topic was purged or restored, append its messages to the old copy: set \
+        "a node of <from> lacks the partition, or has fewer messages in it than before" =>
+        "wait if that node lags behind its cluster; the daemon retries",
+        "list a current node first in addresses, and <reload>",
+        "if the topic was purged or restored, append its messages to the old copy: set \
          `on_nonempty_destination = \"append\"` in [sources.<source>] and <reload>, then \
          <pause>run `tidegate state reset --config <config> --source <source> --topic <topic> \
          --partition <partition>`<resume>";
     /// The [patterns](../guides/mirror.md#mirror-a-whole-cluster) match no upstream topic.
     NO_TOPICS = Running "no_topics",
-        "no action is needed if the topics are created later; otherwise correct include or exclude \
-         in [sources.<source>], and <reload>";
+        "no topic on <from> matches the patterns" =>
+        "no action is needed if the topics are created later",
+        "correct include or exclude in [sources.<source>], and <reload>";
     /// Upstream gives no list of its streams or of a stream's topics.
     LISTING_FAILED = Degraded "listing_failed",
-        "check the upstream server's log for the error in the detail; the daemon retries, and \
-         keeps copying the known topics";
+        "<from> does not list its topics, so only the known ones are copied" =>
+        "look for the error in the log of <from>; the daemon retries";
     /// More topics match than `max_topics` allows.
     TOO_MANY_TOPICS = Degraded "too_many_topics",
-        "raise max_topics, or narrow include or exclude, in [sources.<source>], and <reload>; the \
-         other topics are copied meanwhile";
+        "more topics match than max_topics allows, so some are not copied" =>
+        "raise max_topics in [sources.<source>], and <reload>",
+        "narrow include or exclude in [sources.<source>], and <reload>";
     /// The name of a matching topic's copy is too long, or has another writer.
     TOPIC_REFUSED = Degraded "topic_refused",
-        "in [sources.<source>], add <topic> to exclude, or list it in include with a to_stream or \
-         to_topic, and <reload>; only routed mirrors can share a destination topic; the other \
-         topics are copied meanwhile";
+        "<topic> is not copied, because the name of its copy is too long or has another writer" =>
+        "give it another name on <to>: list it in include with a to_stream or to_topic in \
+         [sources.<source>], and <reload>",
+        "to merge several topics in one, use routed mirrors, because only they can share a \
+         topic",
+        "leave it without a copy: add it to exclude in [sources.<source>], and <reload>";
     /// A discovered topic was [deleted upstream](mirrors.md#deleted-topics). The status is
     /// `Degraded` if messages were still uncopied.
     UPSTREAM_DELETED = Running "upstream_deleted",
-        "the destination keeps the copy; to forget the topic, <pause>run `tidegate state reset \
-         --config <config> --source <source> --topic <topic>`<resume>";
+        "<topic> was deleted on <from>, and <to> keeps what was copied" =>
+        "to forget the topic, <pause>run `tidegate state reset --config <config> --source \
+         <source> --topic <topic>`<resume>";
     /// The destination refuses to create or grow a topic.
     CREATE_REFUSED = Degraded "create_refused",
-        "create the destination topic with as many partitions as upstream, or correct the server's \
-         error in the detail; the daemon retries";
+        "<to> refuses to create a topic or to add partitions" =>
+        "correct the error that <to> reports; the daemon retries",
+        "create the topic on <to> yourself, with as many partitions as on <from>";
     /// The destination ends below its acks, as it may while it starts, or too few nodes answer. If
     /// `detail` says so, list every node in `addresses`.
     DESTINATION_NOT_READY = Degraded "destination_not_ready",
-        "no action is needed: the daemon reads the destination until its end offset is stable";
+        "<to> does not show all messages that it acked, as happens while it starts or lacks \
+         nodes" =>
+        "wait while <to> starts; the daemon retries",
+        "if this persists, start the missing nodes of <to>, list every node in addresses, and \
+         <reload>";
     /// The destination refuses sends for now (code 58), or its nodes name each other as primary.
     NOT_ACCEPTED = Degraded "not_accepted",
-        "check whether the destination cluster has a leader; the daemon retries";
+        "<to> accepts no messages at the moment" =>
+        "check whether <to> has a leader; the daemon retries";
     /// The destination answers reads but none of this source's sends.
     UNANSWERED = Degraded "unanswered",
-        "check the destination's log; the daemon retries. If other clients can send, compare the \
-         message in the detail with the destination's limits";
+        "<to> answers reads, but does not answer this source's writes" =>
+        "check the log of <to>; the daemon retries",
+        "if other clients can write, compare the waiting message with the limits of <to>";
     /// The destination refuses sends with an error that blames no message, such as a full topic or
     /// an unknown code.
     SEND_REFUSED = Degraded "send_refused",
-        "check the destination's log for the error in the detail; the daemon retries the send, and \
-         skips no message";
+        "<to> refuses the messages, for example because the topic is full" =>
+        "correct the error that <to> reports; the daemon retries, and skips no message";
     /// The destination refuses sends with an error code that says the batch is too large.
     BATCH_REFUSED = Degraded "send_refused",
+        "<to> refuses a batch as too large" =>
         "lower `max_batch_bytes` in [sources.<source>] and <reload>; no message is skipped";
     /// The destination of a balanced copy shows no message, but [too few were
     /// copied](mirrors.md#a-purged-destination) to prove a loss.
     DESTINATION_EMPTY = Running "destination_empty",
-        "no action is needed if retention removed the messages, or if the configured node lags; to \
-         copy an emptied topic again, <pause>run `tidegate state reset --config <config> --source \
-         <source> --topic <topic>`<resume>";
+        "the copy on <to> shows no messages" =>
+        "no action is needed if retention removed the messages, or if the configured node lags",
+        "to copy an emptied topic again, <pause>run `tidegate state reset --config <config> \
+         --source <source> --topic <topic>`<resume>";
     /// [`max_bytes_per_second`](delivery.md#the-bandwidth-limit) delays a partition with a backlog.
     THROTTLED = Running "throttled",
-        "no message is lost; to copy faster, raise max_bytes_per_second in [sources.<source>], and \
-         <reload>";
+        "the bandwidth limit delays the copy, and no message is lost" =>
+        "to copy faster, raise max_bytes_per_second in [sources.<source>], and <reload>";
     /// A [bad message](delivery.md#bad-records) cannot be written to the dead-letter topic, and its
     /// partition waits.
     DEAD_LETTER_UNAVAILABLE = Degraded "dead_letter_unavailable",
-        "create the dead-letter topic, or remove the cause that the detail names; the daemon \
-         retries, and skips no message meanwhile";
+        "a partition waits, because a bad message cannot be written to the dead-letter topic" =>
+        "create the dead-letter topic on <to>, or correct the error that <to> reports; the \
+         daemon retries";
     /// An advertised address belongs to another cluster.
-    FOREIGN_NODE = Running "foreign_node",
-        "correct the address that the cluster's nodes advertise, or name every node in addresses; \
-         meanwhile the configured addresses are used";
+    FOREIGN_NODE = Running "foreign_node", "" =>
+        "correct the address that the cluster's nodes advertise, or name every node in \
+         addresses; meanwhile the configured addresses are used";
     /// The last round could not [sync a consumer group](cutover.md#problems).
     OFFSETS_NOT_SYNCED = Running "offsets_not_synced",
-        "give the user the grant that the detail names, or correct the other cause that it names; \
-         the daemon keeps copying messages, and retries the offsets";
+        "consumer offsets are not copied from <from> to <to>, so consumers would read more \
+         messages twice after a failover" =>
+        "correct the reported error; the daemon retries";
     /// Upstream's retention deleted messages before they were copied, and the policy is `fail`. If
     /// you restore them upstream, the copy has no gap.
     OFFSET_EXPIRED = Error "offset_expired",
-        "retention removed messages before they were copied; to continue after the gap, set \
-         `on_offset_expired = \"earliest_available\"` in [sources.<source>] and <reload>";
+        "retention on <from> removed messages before they were copied" =>
+        "continue after the gap, which loses those messages: set `on_offset_expired = \
+         \"earliest_available\"` in [sources.<source>] and <reload>";
     /// The upstream topic was recreated or `from` names [another
     /// cluster](../guides/topologies.md#follow-a-new-primary), and the policy is `fail`; or `from`
     /// and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
-        "upstream is not the topic that was copied; if it holds the same messages, as after a \
-         failover, continue where both sides agree: run `tidegate state rebuild --config <config> \
-         --source <source> --accept-tail auto`<start>; or if the topic was recreated and all its \
-         messages are new, copy them after the old ones: set `on_history_changed = \"restart\"` in \
-         [sources.<source>] and <reload>";
+        "the topic on <from> is not the one that was copied" =>
+        "if it holds the same messages, as after a failover, continue where both sides agree: \
+         run `tidegate state rebuild --config <config> --source <source> --accept-tail \
+         auto`<start>",
+        "if the topic was recreated and all its messages are new, copy them after the old ones: \
+         set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
     /// The upstream topic was purged or [lost its
     /// tail](../guides/recovery.md#after-an-upstream-crash), and the policy is `fail`.
     HISTORY_LOST = Error "history_changed",
-        "the upstream topic has lost messages that were copied; after a crash, continue where both \
-         sides agree: run `tidegate state rebuild --config <config> --source <source> --topic \
-         <topic> --partition <partition> --accept-tail auto`<start>; or after a purge, copy all of \
-         its messages: set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
+        "<from> has lost messages of <topic> that were already copied" =>
+        "after a crash, continue where both sides agree: run `tidegate state rebuild --config \
+         <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
+         auto`<start>",
+        "after a purge, copy all of its messages: set `on_history_changed = \"restart\"` in \
+         [sources.<source>] and <reload>";
     /// The destination differs from the copy, also after an append later than `settle` or by a
     /// [frozen member](groups.md#a-process-that-is-frozen-past-its-lease). No policy overrides
     /// this: [rebuild](../guides/recovery.md#rebuild-a-mirrors-position), if need be after
     /// restoring the destination. A destination that [does not return what it
     /// acked](mirrors.md#reading-back) gets other advice.
     DIVERGED = Error "diverged",
-        "another client wrote to the destination partition, the partition lost messages, or an old \
-         state file was restored; stop any other writer (several sites can share a topic only \
-         through routed mirrors with exactly_once), and continue where both sides agree: run \
-         `tidegate state rebuild --config <config> --source <source> --topic <topic> --partition \
-         <partition> --accept-tail auto`<start>; or continue at the last acked position, which may \
-         repeat messages: run `tidegate state rebuild --config <config> --source <source> --topic \
-         <topic> --partition <partition> --accept-tail <position>`<start>";
+        "the partition on <to> differs from what was copied: another client wrote to it, it \
+         lost messages, or an old state file was restored" =>
+        "stop any other writer (several sites can share a topic only through routed mirrors \
+         with exactly_once), and continue where both sides agree: run `tidegate state rebuild \
+         --config <config> --source <source> --topic <topic> --partition <partition> \
+         --accept-tail auto`<start>",
+        "continue at the last acked position, which may repeat messages: run `tidegate state \
+         rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
+         --accept-tail <position>`<start>";
     /// An internal check withheld a batch that does not follow the last one.
     OUT_OF_ORDER = Error "out_of_order",
-        "no message is lost: <restart>, after which the source reads its position from the \
-         destination; please report this stop with the log before it";
+        "an internal check withheld a batch, and no message is lost" =>
+        "<restart>, after which the source reads its position from <to>; please report this \
+         error with the log before it";
     /// The destination topic was deleted, replaced or purged, and the policy is `fail`. A
     /// [reset](../guides/recovery.md#reset-a-position) also ends the error.
     DESTINATION_LOST = Error "destination_lost",
-        "the destination topic was deleted, replaced or purged; to copy everything again, set \
-         `on_destination_lost = \"refill\"` in [sources.<source>] and <reload>; or restore it from \
-         a backup, and run `tidegate state rebuild --config <config> --source <source> --topic \
-         <topic> --yes`<start>";
+        "the copy of <topic> on <to> was deleted, replaced or purged" =>
+        "copy everything that <from> still has: set `on_destination_lost = \"refill\"` in \
+         [sources.<source>] and <reload>",
+        "restore the copy from a backup, and run `tidegate state rebuild --config <config> \
+         --source <source> --topic <topic> --yes`<start>";
     /// The destination has messages but no position is saved, and the policy is `fail`. If another
     /// mirror wrote them, the advice is to [merge the sites](../guides/topologies.md#fan-in).
     NONEMPTY_DESTINATION = Error "nonempty_destination",
-        "the destination has messages and no position is saved; if this mirror wrote them, run \
-         `tidegate state rebuild --config <config> --source <source> --yes`<start>; or if nothing \
-         else writes there any more, write after them: set `on_nonempty_destination = \"append\"` \
-         in [sources.<source>] and <reload>; or empty the topic and <restart>";
+        "the topic on <to> already has messages, and no position is saved" =>
+        "<outside-group>if this mirror wrote them, run `tidegate state rebuild --config \
+         <config> --source <source> --yes`<start>",
+        "if nothing else writes there any more, write after them: set `on_nonempty_destination \
+         = \"append\"` in [sources.<source>] and <reload>",
+        "purge the topic on <to>, which loses those messages, and <restart>";
     /// A [message](delivery.md#bad-records) is corrupt, too large for a frame, refused for its
     /// content, or never acked while others are, and the policy is `fail`.
     BAD_RECORD = Error "bad_record",
-        "the message at upstream offset <position> cannot be copied; to skip it with a gap record, \
-         run `tidegate state rebuild --config <config> --source <source> --topic <topic> \
-         --partition <partition> --accept-tail <position+1>`<start>; or skip all such messages: \
-         set `on_bad_record = \"skip\"` in [sources.<source>] and <reload>; or remove it upstream \
-         and <restart>";
+        "the message at offset <position> on <from> cannot be copied" =>
+        "skip it, so that <to> never gets it: run `tidegate state rebuild --config <config> \
+         --source <source> --topic <topic> --partition <partition> --accept-tail \
+         <position+1>`<start>",
+        "skip all such messages, so that <to> never gets them: set `on_bad_record = \"skip\"` \
+         in [sources.<source>] and <reload>";
     /// Under a policy that skips, more than 100 consecutive messages are bad.
     BAD_RECORDS = Error "bad_record",
-        "so many consecutive failures probably have a cause outside the messages: remove the cause \
-         that the detail names, and <restart>; or continue at a later offset, which leaves a gap \
-         record, with the option --accept-tail of tidegate state rebuild";
+        "so many consecutive messages fail that the fault is probably not in the messages" =>
+        "correct the reported error, and <restart>",
+        "continue at a later offset, which loses the messages before it, with the option \
+         --accept-tail of tidegate state rebuild";
     /// The upstream topic is a [copy of the destination](mirrors.md#mirrors-in-both-directions).
     ECHO = Error "echo",
-        "stop the mirror that writes to <topic>; then for a failback, continue where both sides \
+        "<topic> on <from> is itself a copy from <to>, so its messages would return there" =>
+        "for a failback, stop the mirror that writes to <topic>, and continue where both sides \
          agree: run `tidegate state rebuild --config <config> --source <source> --topic <topic> \
-         --accept-tail auto`<start>; or remove <topic> from [sources.<source>] and <reload>";
+         --accept-tail auto`<start>",
+        "remove <topic> from [sources.<source>] and <reload>";
     /// A pattern matches topics that are copies from the destination cluster.
     COPY_SKIPPED = Running "copy_skipped",
-        "no action is needed; to copy such a topic under a new name, list it in include";
+        "some matching topics are left out, because they are themselves copies from <to>" =>
+        "no action is needed",
+        "to copy such a topic under a new name, list it in include, and <reload>";
     /// A topic and its copy have [different options](mirrors.md#topic-options); `detail` says why.
     /// `sync_topic_options = true` copies them.
     OPTIONS_DIFFER = Running "options_differ",
-        "the mirror keeps copying; remove the cause that the detail names, or change the topic's \
-         options yourself";
+        "a topic has other options on <to> than on <from>, and its messages are still copied" =>
+        "correct the reported error, if there is one; the daemon retries",
+        "change the topic's options on <to> yourself";
     /// `initial_offset` is a time that has not come.
-    WAITING_START = Starting "waiting_start", "wait, or set an earlier initial_offset";
+    WAITING_START = Starting "waiting_start",
+        "the time in initial_offset has not come yet" =>
+        "wait for that time",
+        "set an earlier initial_offset, and <reload>";
     /// The upstream and the destination are the same topic on the same server.
     ONTO_ITSELF = Error "onto_itself",
-        "correct the addresses of the clusters, or give <topic> a to_stream or to_topic in \
-         [sources.<source>], and <reload>";
+        "<from> and <to> are the same server, so <topic> would be copied onto itself" =>
+        "correct the addresses of the clusters, and <reload>",
+        "give <topic> a to_stream or to_topic in [sources.<source>], and <reload>";
     /// The upstream topic does not exist, and the policy is `fail`.
     MISSING_UPSTREAM = Error "missing_upstream",
-        "create the upstream topic <topic>, then <restart>; or set `on_missing_upstream = \
-         \"wait\"` in [sources.<source>] and <reload>";
+        "<from> has no topic <topic>" =>
+        "create the topic on <from>, then <restart>",
+        "if the name is wrong, correct it in [sources.<source>] and <reload>",
+        "wait for the topic: set `on_missing_upstream = \"wait\"` in [sources.<source>] and \
+         <reload>";
 
     [routed]
     /// A message is held; `detail` has the destination and one of `cap`, `denylist`, `unknown`,
@@ -357,197 +467,252 @@ reasons! {
     /// [abandoned](../guides/recover-capture.md#abandon-a-batch). A polled row can be corrected
     /// before a restart.
     DESTINATION_REFUSED = Degraded "destination_refused",
-        "correct the routing, admit the destination or raise max_destinations in \
-         [sources.<source>.routing.admission] (the detail names a held message), and <reload>; or \
-         keep such messages as dead letters: <set-dead-letter>, and <reload><at-origin>";
+        "a message is held, because the source may not write to its topic" =>
+        "admit the topic in [sources.<source>.routing.admission], or correct the routing, and \
+         <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>";
     /// Messages without a destination are held.
     NO_DESTINATION = Degraded "no_destination",
-        "send such messages to a default topic: <set-default>, and <reload>; or drop them: set \
-         `on_missing_destination = \"drop\"` in [sources.<source>.routing.admission] and \
-         <reload><at-origin>";
+        "a message is held, because the routing gives it no topic" =>
+        "send such messages to a default topic: <set-default>, and <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "drop them, which loses them: set `on_missing_destination = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
     /// A transform [refuses a payload](transforms.md#unreadable-payloads), and the message is held.
     UNREADABLE = Degraded "unreadable",
-        "drop such messages: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>; or send them with all their fields: \
-         set on_unreadable to \"pass\" in the field transform that the detail names, and \
-         <reload>; or correct the Avro schema if the detail names encode, and <reload><at-origin>";
+        "a message is held, because a transform cannot read or encode its payload" =>
+        "if encode refuses it, correct the Avro schema, and <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "if a field transform refuses it, send such messages with all their fields: set \
+         on_unreadable to \"pass\" in that transform, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
     /// A destination's circuit breaker is open; `/connectors/{key}/destinations` has its error.
     CIRCUIT_OPEN = Degraded "circuit_open",
-        "remove the cause of the destination's error in the detail; the daemon retries after \
-         cool_down";
+        "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
+        "correct the error that <to> reports; the daemon retries after cool_down";
     /// A destination acks before it writes to disk, and `require_durable` refuses that.
     NOT_DURABLE = Degraded "not_durable",
-        "create the topic with durability = \"persisted\"; or set `require_durable = \"warn\"` in \
+        "<to> acks a topic's messages before they are on disk, which require_durable forbids" =>
+        "create the topic with durability = \"persisted\"",
+        "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated. They are not resent.
     /// The reason is shown for `degraded_after`, and the loss stays among the outcomes.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
-        "the destination has lost acked messages; give its topic durability = \"persisted\", and \
-         send the missing messages again";
+        "<to> has lost acked messages, and the daemon does not send them again" =>
+        "send the missing messages again from their origin, and give the topic durability = \
+         \"persisted\" to prevent another loss";
     /// A file waits at a line above `max_line_bytes`, and `detail` has its offset.
     LINE_TOO_LONG = Degraded "line_too_long",
-        "raise max_line_bytes, or set on_admission_failure to \"drop\" or \"dead_letter\", and \
-         <reload>; the other files are read meanwhile";
+        "a file waits at a line that is longer than max_line_bytes, while the other files are \
+         read" =>
+        "raise max_line_bytes, and <reload>",
+        "skip such lines, which loses their content: set on_admission_failure to \
+         \"dead_letter\" or \"drop\", and <reload>";
     /// A matched file is not read, and each scan tries again.
     FILE_UNREADABLE = Degraded "file_unreadable",
-        "remove the cause that the detail names, or narrow paths and <reload>; the daemon retries, \
-         and keeps reading the other files";
+        "a file cannot be read, while the other files are" =>
+        "make the file readable for the daemon's user; the daemon retries",
+        "leave the file out: narrow paths, and <reload>";
     /// A plug-in's library does not implement the configured `abi`; `detail` has both.
     INCOMPATIBLE_ABI = Error "incompatible_abi",
+        "the plug-in's library does not implement the configured ABI" =>
         "install a library that is built for this ABI at path, then <restart>";
     /// A plug-in has crashed, hung, sent what cannot be delivered, or refused its configuration.
     PLUGIN_FAILED = Error "plugin_failed",
-        "remove the cause that the detail and the log name, then <apply>; the plug-in continues at \
+        "the plug-in has failed" =>
+        "correct the error, which the log may explain, then <apply>; the plug-in continues at \
          its saved state";
     /// A plug-in's call returned an error, and the plug-in is opened again with back-off.
     PLUGIN_RETRYING = Degraded "plugin_retrying",
-        "remove the cause of the plug-in's error in the detail; the daemon retries from the saved \
-         state";
+        "the plug-in returns an error" =>
+        "correct that error; the daemon retries from the saved state";
     /// A plug-in does not know the version of its saved state.
     PLUGIN_STATE_VERSION = Error "plugin_state_version",
-        "restore the library that saved the state, and <restart>; or discard the state: set \
-         `on_state_mismatch = \"reset\"` in [sources.<source>] and <reload>";
+        "the plug-in does not know the version of its saved state" =>
+        "restore the library that saved the state, and <restart>",
+        "discard the state, which may repeat or lose messages: set `on_state_mismatch = \
+         \"reset\"` in [sources.<source>] and <reload>";
     /// The source cannot commit its position upstream.
     COMMIT_FAILING = Degraded "commit_failing",
-        "remove the cause of the error in the detail; the daemon retries";
+        "the source cannot confirm its position to <from>" =>
+        "correct the reported error; the daemon retries";
     /// The source cannot commit its position upstream, and cannot repeat that commit.
     COMMIT_FAILED = Error "commit_failed",
-        "remove the cause of the error in the detail, then <restart>";
+        "the source cannot confirm its position to <from>" =>
+        "correct the reported error, then <restart>";
 
     [pollers]
     /// A polled server gives no complete reply.
     SERVER_UNREACHABLE = Degraded "upstream_unreachable",
-        "restore the server, and the daemon retries; or correct url, ca_file or timeout, and \
-         <reload>";
+        "the polled server gives no complete reply" =>
+        "start the server, or repair the network to it; the daemon retries",
+        "correct url, ca_file or timeout, and <reload>";
     /// The server refuses the query, or its reply is partial or malformed; no row of it is used.
     QUERY_FAILED = Degraded "query_failed",
-        "correct the error in the detail on the server, and the daemon retries; or correct it in \
-         [sources.<source>], and <reload>; no row is skipped";
+        "the query fails, and no row is skipped" =>
+        "correct the error on the server; the daemon retries",
+        "correct the query in [sources.<source>], and <reload>";
     /// The reply for one row exceeds `max_reply_bytes`; the rows before it are delivered.
     REPLY_TOO_LARGE = Error "reply_too_large",
-        "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and <reload>; or exclude the row \
-         in the query, and <reload><at-origin>";
+        "the reply for one row is larger than max_reply_bytes" =>
+        "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "exclude the row in the query, so that it is never sent, and <reload>";
 
     [mqtt]
     /// This connection found the session lost, or follows an interrupted login; `detail` has the
     /// times of the gap.
     SESSION_LOST = Running "session_lost",
-        "the gap is recorded; to prevent another, turn on the broker's persistence, keep \
-         client_id, and raise session_expiry_interval above the longest outage";
+        "the broker has lost the session, so messages may be missing; the gap is recorded" =>
+        "to prevent another gap, turn on the broker's persistence, keep client_id, and raise \
+         session_expiry_interval above the longest outage";
     /// Within the last hour, messages have waited in [the broker's
     /// queue](../guides/mqtt.md#the-brokers-queue), which drops without notice when it is full.
     POSSIBLE_DROPS = Running "possible_drops",
+        "messages have waited in the broker's queue, which drops them without notice when it is \
+         full" =>
         "look for dropped messages in the broker's log or metrics; to prevent drops, give the \
          broker's queue room for all messages of the longest outage";
     /// An MQTT broker refuses a filter.
     SUBSCRIPTION_REFUSED = Degraded "subscription_refused",
-        "allow the filter at the broker, or correct it and <reload>; the daemon retries, and \
-         keeps reading the other filters";
+        "the broker refuses a filter, while the other filters are read" =>
+        "allow the filter at the broker; the daemon retries",
+        "correct the filter, and <reload>";
     /// The broker grants only QoS 0, or keeps no session.
     DELIVERY_DOWNGRADED = Degraded "delivery_downgraded",
-        "raise the limit at the broker and <restart>; or accept losses: give the filter that the \
-         detail names qos = 0, and <reload>; or if it names none, set `clean_start = true` in \
-         [sources.<source>] and <reload>";
+        "the broker grants only QoS 0 or keeps no session, so messages can be lost" =>
+        "raise the limit at the broker and <restart>",
+        "if it limits a filter, accept losses: give that filter qos = 0, and <reload>",
+        "if it keeps no session, accept losses: set `clean_start = true` in [sources.<source>] \
+         and <reload>";
     /// A packet exceeds `max_packet_bytes` under `on_admission_failure = "error"`.
     PACKET_TOO_LARGE = Error "packet_too_large",
-        "raise max_packet_bytes in [sources.<source>] to the size in the detail, and <reload>; or \
-         drop such messages: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>; the broker keeps a message of QoS 1 or \
-         2 meanwhile";
+        "a message is larger than max_packet_bytes; the broker keeps it if its QoS is 1 or 2" =>
+        "raise max_packet_bytes in [sources.<source>] to the size of that message, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
 
     [captures]
     /// The capture checks or creates its publication and slot. If this persists, read `detail`.
-    SETTING_UP = Starting "setting_up", "";
+    SETTING_UP = Starting "setting_up";
     /// The capture's checks of the database found a problem, and are repeated. `detail` starts with
     /// the [code of the finding](postgres-setup.md#findings).
     CAPTURE_WAITING = Degraded "capture_waiting",
-        "remove the cause that the detail names; the daemon retries";
+        "the database is not ready for the capture" =>
+        "correct the reported problem; the daemon retries";
     /// A capture cannot start until an operator acts.
     CAPTURE_REFUSED = Error "capture_refused",
-        "remove the cause that the detail names";
+        "the capture cannot start" =>
+        "correct the reported problem";
     /// Postgres holds the changes of a failover slot back [for a
     /// standby](../guides/postgres-failover.md#while-a-standby-is-down).
     STANDBY_AWAITED = Degraded "standby_awaited",
-        "start the standby, or remove its slot from synchronized_standby_slots; the capture then \
-         continues";
+        "Postgres holds changes back until a standby has them" =>
+        "start the standby; the capture then continues",
+        "remove its slot from synchronized_standby_slots; a failover to that standby can then \
+         lose changes";
     /// The publication has no tables, or does not exist. Changes of a table are not captured until
     /// you add it, so send its existing rows again.
     PUBLICATION_EMPTY = Degraded "publication_empty",
+        "the publication has no tables, so no change is captured" =>
         "add the tables to the publication; the capture then continues";
     /// With `tables = "*"`, a table that still exists has [left the
     /// publication](postgres-setup.md#tables-that-leave-the-publication), and needs a backfill.
     TABLE_UNPUBLISHED = Degraded "table_unpublished",
+        "a table has left the publication, so its changes are not captured" =>
         "add the table to the publication again; the capture then continues";
     /// The TLS handshake failed.
     TLS_FAILED = Degraded "tls_failed",
-        "correct the server's certificate, and the daemon retries; or correct sslmode or \
-         sslrootcert, and <reload>";
+        "the TLS handshake with the database fails" =>
+        "correct the server's certificate; the daemon retries",
+        "correct sslmode or sslrootcert, and <reload>";
     /// `sslmode=verify-ca` has no [root certificate](postgres-setup.md#root-certificates), and
     /// accepts any public certificate.
     TLS_ANY_AUTHORITY = Running "tls_any_authority",
-        "set sslrootcert to the file of the server's authority, or set sslmode=verify-full, and \
-         <reload>";
+        "without a root certificate, sslmode=verify-ca accepts any public certificate" =>
+        "set sslrootcert to the file of the server's authority, and <reload>",
+        "set sslmode=verify-full, and <reload>";
     /// The server ended the replication stream. For a poller: a standby has paused its replay or
     /// lost its primary for `degraded_after`, so resume the replay or see the standby's log. With a
     /// `restore_command`, a lost primary shows only in `detail`.
     UPSTREAM_ENDED_STREAM = Degraded "upstream_ended_stream",
+        "the database has stopped sending changes" =>
         "check the database's log; the daemon reconnects";
     /// Tidegate disconnected so that undelivered rows do not block the server's shutdown. The rows
     /// are read again.
     UPSTREAM_STOPPING = Degraded "upstream_stopping",
+        "the database is shutting down" =>
         "let the database stop; the capture continues when the database has restarted";
     /// The server sent inconsistent data; a new session may succeed.
     UPSTREAM_PROTOCOL = Degraded "upstream_protocol",
-        "the daemon retries; please report the error if it persists";
+        "<from> sent inconsistent data" =>
+        "wait while the daemon retries, and please report the error if it persists";
     /// The server sends data that this version does not support, and would send it again.
     UPSTREAM_UNSUITED = Error "upstream_unsuited",
-        "remove the cause that the detail names, then <apply>";
+        "<from> sends data that this release does not support" =>
+        "correct the reported problem, then <apply>";
     /// The [snapshot](captures.md#requirements) of a table cannot be read.
     SNAPSHOT_BLOCKED = Degraded "snapshot_blocked",
-        "remove the cause that the detail names; the daemon retries, and keeps delivering changes";
+        "the existing rows of a table cannot be read, while changes are still delivered" =>
+        "correct the reported problem; the daemon retries";
     /// A spill file cannot be written or read.
     SPILL_FAILED = Degraded "spill_failed",
-        "free space in state_dir, and the daemon retries; or set `streaming = \"off\"` in \
-         [sources.<source>] and <reload>";
+        "a large transaction cannot be buffered in <state-dir>" =>
+        "free space on that disk; the daemon retries",
+        "set `streaming = \"off\"` in [sources.<source>] and <reload>";
     /// A table lost a column that routing reads. This is remembered across restarts.
     ROUTING_COLUMN_MISSING = Error "routing_column_missing",
-        "name the table in by_table, or change the routing of the source, and <reload>; restoring \
-         the column helps only the rows that are written afterwards";
+        "a table has lost a column that the routing reads; restoring it helps only later rows" =>
+        "name the table in by_table, and <reload>",
+        "change the routing of the source, and <reload>";
     /// A [listed column](postgres-messages.md#schema-changes) or its table has changed, so that an
     /// excluded value could be sent.
     COLUMNS_CHANGED = Error "columns_changed",
+        "a table or a listed column has changed, so an excluded value could be sent" =>
         "make exclude_columns and include_columns in [sources.<source>] name the table and its \
-         columns as they are now, and <reload>; or, if no excluded column was renamed, \
-         <restart>";
+         columns as they are now, and <reload>",
+        "if no excluded column was renamed, <restart>";
     /// The payload column is missing or does not match `payload_format`.
     PAYLOAD_COLUMN = Error "payload_column",
-        "if the detail names the form of the value, set `payload_format = \"text\"` in \
-         [sources.<source>] and <reload>; or, if rows lack the column, correct payload_column, or \
-         remove it until they have passed, and <reload><at-origin>";
+        "a row lacks the payload column, or its value does not match payload_format" =>
+        "if the value has another form, set `payload_format = \"text\"` in [sources.<source>] \
+         and <reload>",
+        "if rows lack the column, correct payload_column, or remove it until they have passed, \
+         and <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>";
     /// Rows of a captured table arrive under a [new
     /// name](../guides/recover-capture.md#rename-a-table), and are held.
     TABLE_RENAMED = Error "table_renamed",
-        "to capture the table, write its new name in `tables` and <reload>; or to skip its rows, \
-         remove the old name from `tables` and <reload>; or if another table has the old name now, \
-         skip them with <restart --accept-gap>";
+        "rows of a captured table arrive under a new name, and are held" =>
+        "to capture the table, write its new name in `tables` and <reload>",
+        "to skip its rows, which loses them, remove the old name from `tables` and <reload>",
+        "if another table has the old name now, skip them, which loses them, with <restart \
+         --accept-gap>";
 
     [polling]
     /// One table cannot be read; `detail` starts with `table_missing`, `column_missing`,
     /// `no_primary_key`, `key_not_unique`, `privilege_missing`, `not_writable`, `processed_column`,
     /// `column_rule` or `query_failed`.
     TABLE_UNREADABLE = Degraded "table_unreadable",
-        "remove the cause that the detail names; the daemon retries, and keeps reading the other \
-         tables";
+        "a table cannot be read, while the other tables are" =>
+        "correct the reported problem; the daemon retries";
     /// A table has [waited for a transaction](pollers.md#when-a-value-settles) for
     /// `degraded_after`; `detail` has its pid.
     TRANSACTION_OPEN = Degraded "transaction_open",
-        "end the transaction that the detail names; polling then continues";
+        "polling waits for an open transaction, which may still commit earlier rows" =>
+        "end that transaction; polling then continues";
     /// A table has [too many rows that cannot settle](pollers.md#when-a-value-settles). Lower
     /// `look_back`, track a finer column, or move the sequence past the rows.
     JOURNAL_FULL = Degraded "journal_full",
-        "polling continues when the oldest rows have settled; the detail says what they wait for";
+        "too many rows are so recent that earlier ones may still appear" =>
+        "wait; polling continues when the oldest rows have settled",
+        "if this persists, lower look_back or track a finer column, and <reload>";
     /// Within the last hour, a count found unsent rows behind a poller's cursor.
     ROWS_MISSED = Degraded "rows_missed",
+        "rows have appeared behind the poller's position, and were not sent" =>
         "raise look_back in [sources.<source>] and <reload>; to send the missed rows, reset the \
          source's state, which sends the other rows again too";
 }
@@ -565,5 +730,17 @@ pub fn of_destination(word: &str) -> Reason {
         "destination_lost_tail" => DESTINATION_LOST_TAIL,
         "waiting_destination" => WAITING_DESTINATION,
         _ => DESTINATION_REFUSED,
+    }
+}
+
+/// Like [`of_destination`], with the remedies that can work for this refusal of `topic`.
+pub(crate) fn of_held_message(word: &str, topic: &TopicName) -> Reason {
+    match word {
+        "invalid_name" if topic.stream.is_empty() || topic.topic.is_empty() => EMPTY_NAME,
+        "invalid_name" => INVALID_NAME,
+        "cap" => TOO_MANY_DESTINATIONS,
+        "partition_id_out_of_range" => NO_SUCH_PARTITION,
+        "too_large" => HELD_TOO_LARGE,
+        _ => of_destination(word),
     }
 }

@@ -1,18 +1,77 @@
-//! The parts of advice that depend on the kind and the configuration of a routed source.
+//! The parts of advice that depend on the kind and the configuration of a source.
 
-use super::advice::toml_text;
+use super::advice::{shell_word, toml_text};
 use crate::batch::TopicName;
-use crate::config::{AdmissionMode, DeliveryPlan, LagUnit, RoutedPlan, SourcePlan};
+use crate::config::{
+    AdmissionMode, Config, DeliveryPlan, LagUnit, MirrorPlan, Partitions, RoutedPlan, SourcePlan,
+};
 
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
+/// A remedy that begins with one of these is offered only to the sources for which it holds.
+const GUARDS: [&str; 6] = [
+    "<if-mirror>",
+    "<if-routed>",
+    "<if-standby>",
+    "<if-polled>",
+    "<if-from-gateway>",
+    "<if-to-gateway>",
+];
 
-/// Each placeholder with its template.
-pub(super) type Remedies = [(&'static str, String); 6];
+/// Placeholders with their templates. A guard that holds has an empty template.
+#[derive(Clone, Debug)]
+pub(super) struct SourceRemedies(Vec<(&'static str, String)>);
 
-pub(super) fn of(plan: &RoutedPlan) -> Remedies {
+impl SourceRemedies {
+    /// Replaces the placeholders of one line. `None` if its guard does not hold.
+    pub fn expand(&self, line: &str) -> Option<String> {
+        let replace = |text: String, (name, value): &(&str, String)| text.replace(name, value);
+        let text = self.0.iter().fold(line.to_owned(), replace);
+        (!GUARDS.iter().any(|guard| text.starts_with(guard))).then_some(text)
+    }
+
+    fn add(&mut self, placeholder: &'static str, template: impl Into<String>) {
+        self.0.push((placeholder, template.into()));
+    }
+
+    fn allow(&mut self, guard: &'static str, holds: bool) {
+        self.0.extend(holds.then(|| (guard, String::new())));
+    }
+
+    /// `placeholders` are those of the cluster's name, its gateways, and the guard for having any.
+    fn add_cluster(&mut self, config: &Config, key: &str, placeholders: [&'static str; 3]) {
+        let [name, gateway, guard] = placeholders;
+        let gateways = config.access.get(key).into_iter().flat_map(|access| &access.gateways);
+        let gateways: Vec<String> = gateways.map(|address| shell_word(address)).collect();
+        self.add(name, shell_word(key));
+        self.add(gateway, gateways.join(" or "));
+        self.allow(guard, !gateways.is_empty());
+    }
+}
+
+const FROM: [&str; 3] = ["<from>", "<from-gateway>", "<if-from-gateway>"];
+const TO: [&str; 3] = ["<to>", "<to-gateway>", "<if-to-gateway>"];
+
+pub(super) fn of_mirror(config: &Config, plan: &MirrorPlan) -> SourceRemedies {
+    let mut all = SourceRemedies(Vec::new());
+    all.add_cluster(config, &plan.from.key, FROM);
+    all.add_cluster(config, &plan.to.key, TO);
+    // Only a copy that keeps its partitions can be cut over.
+    all.allow("<if-standby>", matches!(plan.partitions, Partitions::Preserve));
+    all.0.extend(generic().0);
+    all
+}
+
+pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
+    let mut all = SourceRemedies(Vec::new());
+    match (plan.mirror(), plan.postgres()) {
+        (Some(mirror), _) => all.add_cluster(config, &mirror.from.key, FROM),
+        (_, Some(_)) => all.add("<from>", "the database"),
+        _ => all.add("<from>", "the source's server"),
+    }
+    all.add_cluster(config, &plan.delivery.to.key, TO);
+    all.allow("<if-routed>", true);
     // A poller reads the present rows at a restart, whereas a log keeps what was written to it.
-    let reads_again = plan.source.capabilities().lag_unit == Some(LagUnit::Rows);
-    let at_origin = "; or correct the row where it is stored, and <restart>";
+    all.allow("<if-polled>", plan.source.capabilities().lag_unit == Some(LagUnit::Rows));
     let after_reset = match (plan.capture(), plan.http()) {
         (Some(_), _) => "the capture continues at its slot, and repeats some rows",
         (_, Some(_)) => "the source forgets its imported and revoked endpoints",
@@ -22,14 +81,12 @@ pub(super) fn of(plan: &RoutedPlan) -> Remedies {
         SourcePlan::Mqtt(plan) => format!("; until you resume it, {}", plan.loss_of_unread()),
         _ => String::new(),
     };
-    [
-        ("<while-paused>", while_paused),
-        ("<set-default>", set_default(&plan.delivery)),
-        ("<set-dead-letter>", set_dead_letter(&plan.delivery)),
-        ("<at-origin>", if reads_again { at_origin } else { "" }.to_owned()),
-        ("<after-reset>", after_reset.to_owned()),
-        ("<raise-size-limit>", raise_size_limit(plan.kind)),
-    ]
+    all.add("<while-paused>", while_paused);
+    all.add("<set-default>", set_default(&plan.delivery));
+    all.add("<set-dead-letter>", set_dead_letter(&plan.delivery));
+    all.add("<after-reset>", after_reset);
+    all.add("<raise-size-limit>", raise_size_limit(plan.kind));
+    all
 }
 
 /// Empty for a kind whose only limit is that of Iggy.
@@ -43,15 +100,18 @@ fn raise_size_limit(kind: &str) -> String {
 }
 
 /// For a source whose configuration is not known.
-pub(super) fn generic() -> Remedies {
-    [
-        ("<while-paused>", String::new()),
-        ("<set-default>", "give the source a default destination".to_owned()),
-        ("<set-dead-letter>", "give the source a dead-letter topic".to_owned()),
-        ("<at-origin>", String::new()),
-        ("<after-reset>", "the source may repeat or skip messages".to_owned()),
-        ("<raise-size-limit>", String::new()),
-    ]
+pub(super) fn generic() -> SourceRemedies {
+    let all = [
+        ("<from>", "the upstream cluster"),
+        ("<to>", "the destination cluster"),
+        ("<if-mirror>", ""),
+        ("<while-paused>", ""),
+        ("<set-default>", "give the source a default destination"),
+        ("<set-dead-letter>", "give the source a dead-letter topic"),
+        ("<after-reset>", "the source may repeat or skip messages"),
+        ("<raise-size-limit>", ""),
+    ];
+    SourceRemedies(all.map(|(placeholder, template)| (placeholder, template.to_owned())).into())
 }
 
 fn set_default(plan: &DeliveryPlan) -> String {

@@ -130,7 +130,7 @@ impl Rig {
         self.check_names(case.named);
         let daemon = Daemon::start_written(&self.home, &[]);
         shows(&daemon, &format!("the user lacks {}", case.named));
-        shows(&daemon, "give the user the grant that the detail names");
+        shows(&daemon, "grant the user that permission");
         match case.missing.starts_with("manage") {
             true => grant(&self.brokers.down, &[case.missing]),
             false => grant(&self.brokers.down, &[READ, SEND]),

@@ -41,10 +41,15 @@ pub(crate) fn check(page: &str, kind: &str, header: &[&str], rows: impl Fn(&str)
         generated.extend(names.into_iter().flat_map(&rows).map(|row| keep_link(row, &old)));
     }
     assert!(text.contains(&format!("<!-- {kind}: ")), "{page} has no table of {kind}");
-    if generated != text {
+    check_page(page, &generated);
+}
+
+/// Compares a whole page with what the code generates, or rewrites it.
+pub(crate) fn check_page(page: &str, generated: &str) {
+    if generated != read(page) {
         assert!(
             std::env::var_os(WRITE).is_some(),
-            "docs/reference/{page} differs from the {kind} in the code. Make the change in the \
+            "docs/reference/{page} differs from the code. Make the change in the \
              code, then run\n    {WRITE}=1 cargo test --lib the_manual_has"
         );
         fs::write(path(page), generated).unwrap();

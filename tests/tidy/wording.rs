@@ -32,8 +32,8 @@ const ALLOWED: [(&str, &str); 5] = [
     ("src/compat/conn_error.rs", "its prefixes are part of a released type that cannot grow"),
     ("src/fuzz/gateway.rs", "it asserts what a message says, as a test does"),
     ("src/statefile/markers.rs", "its phrases are part of the file formats"),
-    ("src/status/advice.rs", "it turns templates into text, and decides nothing else"),
-    ("/remote/tables.rs", "it avoids printing the same advice twice"),
+    ("src/status/fix.rs", "it takes a fix out of a detail, and decides nothing else"),
+    ("/remote/problems.rs", "it avoids printing the same advice twice"),
 ];
 
 #[test]

@@ -16,6 +16,7 @@ mod handle;
 mod lag;
 mod model;
 mod owners;
+mod problems;
 mod reload;
 mod snapshots;
 mod status;

@@ -104,6 +104,9 @@ pub(super) struct Condition {
     pub since: Text,
     pub detail: Text,
     pub advice: Text,
+    /// An older daemon sends neither this nor `remedies`.
+    pub cause: Text,
+    pub remedies: Vec<Text>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -111,6 +114,8 @@ pub(super) struct Condition {
 pub(super) struct Source {
     pub key: Text,
     pub kind: Text,
+    pub from: Text,
+    pub to: Text,
     /// Both are absent from the report of an older daemon.
     lag_unit: Option<serde_json::Value>,
     commands: Option<Vec<Text>>,
@@ -251,6 +256,7 @@ pub(super) struct Outcome {
     pub last_at: Text,
     pub last_cause: Text,
     pub advice: Text,
+    pub remedies: Vec<Text>,
 }
 
 #[derive(Debug, Default, Deserialize)]

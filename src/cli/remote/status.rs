@@ -9,10 +9,11 @@ use super::client::DaemonClient;
 use super::model::{Condition, Report, Source};
 use super::tables::{self, TextTable};
 use super::target::TargetArgs;
-use super::{Error, snapshots, wait};
+use super::{Error, problems, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
+use crate::status::readiness::kind;
 use crate::status::reason::CUT_OVER;
 
 /// The partitions, destinations or snapshots that are printed.
@@ -92,7 +93,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
         Some(_) => snapshots::table(sources, MAX_DETAILS),
         None => snapshots::overview(sources),
     };
-    let shown = [tables::sources(status, sources), tables::backlogs(sources), snapshots];
+    let shown = [with_directions(status, sources), tables::backlogs(sources), snapshots];
     let block = |it: TextTable| {
         (!it.rows.is_empty()).then(|| report::table(it.head, &it.rows).trim_end().to_owned())
     };
@@ -107,12 +108,8 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
     blocks.extend(block(tables::traffic(status)));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
-    let problems = sources.iter().flat_map(|source| tables::problems(status, source));
-    for problem in tables::shard_problems(status).chain(problems) {
-        let lines: Vec<String> =
-            [problem.title.clone()].into_iter().chain(problem.details()).collect();
-        blocks.push(lines.join("\n"));
-    }
+    let problems = problems::shard_problems(status).chain(problems::of_all(status, sources));
+    blocks.extend(problems.map(|problem| problem.text()));
     blocks.extend(sources.iter().filter_map(|source| {
         let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;
         Some(format!("{} is limited by {reason}: {detail}\n  to do: {advice}", source.key))
@@ -121,6 +118,24 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
     blocks.extend(sources.iter().filter_map(readiness));
     blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));
     blocks.join("\n\n")
+}
+
+/// The table of sources. If one is a mirror, a last column says which way it copies.
+fn with_directions(status: &Report, sources: &[Source]) -> TextTable {
+    const HEAD: [&str; 8] =
+        ["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS", "DIRECTION"];
+    const GROUP_HEAD: [&str; 9] =
+        ["SOURCE", "KIND", "STATE", "RATE", "LAG", "MESSAGES", "GAPS", "OWNED", "DIRECTION"];
+    let is_mirror = |source: &Source| *source.kind == *"iggy" && !source.from.is_empty();
+    let mut table = tables::sources(status, sources);
+    if sources.iter().any(is_mirror) {
+        table.head = if status.group.is_some() { &GROUP_HEAD } else { &HEAD };
+        for (row, source) in table.rows.iter_mut().zip(sources) {
+            let from = if source.kind.starts_with("iggy") { &*source.from } else { "" };
+            row.push(format!("{from} → {}", source.to).trim_start().to_owned());
+        }
+    }
+    table
 }
 
 /// Names the destinations of a routed source that can lose acked messages in a crash.
@@ -132,7 +147,7 @@ fn durability_warning(source: &Source) -> Option<String> {
     Some(format!(
         "{}: warning (not_durable), {}\n  seen:  Iggy acks these topics from memory, so a crash of \
          the server can lose acked messages\n  to do: send to a new topic with durability = \
-         \"persisted\", or accept that risk with require_durable = \"off\"",
+         \"persisted\"\n     or: accept that risk with require_durable = \"off\"",
         source.key,
         names.join(", ")
     ))
@@ -142,8 +157,14 @@ fn durability_warning(source: &Source) -> Option<String> {
 fn readiness(source: &Source) -> Option<String> {
     let lists =
         [("obstacle", &source.readiness.obstacles), ("warning", &source.readiness.warnings)];
+    // Every mirror has the first warning, and the other two only repeat an outage.
+    let hidden: &[&str] = match problems::has_outage(source) {
+        true => &[kind::STANDALONE_CONSUMERS, kind::OFFSETS, kind::CHECK_FAILED],
+        false => &[kind::STANDALONE_CONSUMERS],
+    };
     let lines = lists.into_iter().flat_map(|(label, list)| {
-        list.iter().map(move |it| format!("\n  {label} ({}): {}", it.kind, it.detail))
+        let shown = list.iter().filter(move |concern| !hidden.contains(&&*concern.kind));
+        shown.map(move |concern| format!("\n  {label} ({}): {}", concern.kind, concern.detail))
     });
     let lines: String = lines.collect();
     let is_shown = !lines.is_empty() && *source.condition.reason != *CUT_OVER.code;
@@ -184,6 +205,40 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
     }
 
     #[test]
+    fn an_outage_is_shown_once_for_all_that_it_stops() {
+        let standby = |key: &str| {
+            let mut source = mirror(&[Some(0), Some(0)], Some(1));
+            (source["key"], source["from"], source["to"]) =
+                (key.into(), "east".into(), "west".into());
+            source["findings"] = json!([{}, {"topic": {"stream": "a", "topic": "b"}}, {}]);
+            for part in ["", "/feeds/0", "/feeds/1", "/findings/0", "/findings/1"] {
+                let condition = source.pointer_mut(part).unwrap();
+                set(condition, "Degraded", "upstream_unreachable");
+                condition["detail"] = format!("{part}: refused").into();
+                condition["cause"] = "the daemon cannot reach east".into();
+                condition["remedies"] = json!(["start east", format!("cut {key} over")]);
+            }
+            set(&mut source["findings"][2], "Running", "offsets_not_synced");
+            source["readiness"] = json!({
+                "obstacles": [{"kind": "offsets", "detail": "refused"}],
+                "warnings": [{"kind": "standalone_consumers", "detail": "always"}],
+            });
+            source
+        };
+        let status = report([standby("dr"), standby("logs")]);
+        let shown = text(&status, &status.sources, None);
+        let expected = "east → west
+
+dr, logs: Degraded (upstream_unreachable)
+  cause: the daemon cannot reach east
+  seen:  /findings/0: refused
+  to do: start east
+     or: cut dr over
+     or: cut logs over";
+        assert!(shown.ends_with(expected), "{shown}");
+    }
+
+    #[test]
     fn a_thousand_topics_are_shown_worst_first_on_one_page() {
         let mut orders = mirror(&[Some(1); 1000], Some(1));
         for part in ["/totals", "/feeds/700"] {
@@ -197,7 +252,7 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
         let partitions = tables::partitions(&status, &status.sources[0]);
         assert_eq!(partitions.rows[0][1], "700");
         let text = text(&status, &status.sources, Some(partitions));
-        for words in ["orders  2h 1m  2.00 KiB  -     1m 30s", "950 more rows", "and 497 more"] {
+        for words in ["orders  2h 1m  2.00 KiB  -     1m 30s", "950 more rows", "and 499 more"] {
             assert!(text.contains(words), "{words}: {text}");
         }
         assert!(text.lines().count() < 70, "{text}");

@@ -1,32 +1,19 @@
-//! The tables and the list of problems that `status` and `top` both show, as plain strings.
+//! The tables that `status` and `top` both show, as plain strings.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount};
 
 use super::lag::{Lag, Unit};
-use super::model::{
-    Backlog, Condition, Destination, Feed, Finding, Outcome, Report, Source, Text, Units,
-};
+use super::model::{Backlog, Destination, Feed, Report, Source, Units};
+use super::problems::is_standby;
+pub(super) use super::problems::{outcomes, problems, shard_problems};
 use crate::status::Status;
-use crate::status::advice::TO_DO;
-use crate::status::reason::STANDBY;
-
-/// Further findings of a source with the same reason are only counted.
-const FINDINGS_PER_REASON: usize = 3;
 
 pub(super) struct TextTable {
     pub head: &'static [&'static str],
     pub rows: Vec<Vec<String>>,
-}
-
-/// A condition that an operator should know of.
-pub(super) struct ShownProblem {
-    pub title: String,
-    pub seen: String,
-    pub advice: String,
 }
 
 pub(super) fn sources(report: &Report, sources: &[Source]) -> TextTable {
@@ -185,91 +172,6 @@ pub(super) fn shards(report: &Report) -> TextTable {
     });
     let head = &["SHARD", "STATE", "CPU", "I/O", "FEEDS", "BUFFERS", "MAX TURN", "FAILED SAVES"];
     TextTable { head, rows: rows.collect() }
-}
-
-/// The stuck shards, whose sources show out-of-date figures.
-pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = ShownProblem> {
-    report.stuck_shards().map(|it| ShownProblem {
-        title: format!("shard {}: Error (shard_stuck)", it.shard),
-        seen: format!(
-            "its event loop has not run for {:.0} s, so the figures of its sources are out of date",
-            it.seconds_since_turn
-        ),
-        advice: "restart the daemon and report the stuck shard with the log".to_owned(),
-    })
-}
-
-/// The source's own condition, its findings, and the first partition for each other reason.
-pub(super) fn problems(report: &Report, source: &Source) -> Vec<ShownProblem> {
-    let mut feeds: BTreeMap<&str, (String, &Condition, usize)> = BTreeMap::new();
-    for feed in &source.feeds {
-        let subject =
-            || on(format!("{} partition {}", feed.upstream, feed.partition), feed.member.as_ref());
-        feeds.entry(&feed.condition.reason).or_insert_with(|| (subject(), &feed.condition, 0)).2 +=
-            1;
-    }
-    let mut findings: Vec<(String, &Condition, usize)> = Vec::new();
-    for Finding { topic, member, condition } in &source.findings {
-        let mut same = findings.iter_mut().filter(|it| it.1.reason == condition.reason);
-        match same.nth(FINDINGS_PER_REASON - 1) {
-            Some(last) => last.2 += 1,
-            None => {
-                let subject = topic.as_ref().map(ToString::to_string).unwrap_or_default();
-                findings.push((on(subject, member.as_ref()), condition, 1));
-            }
-        }
-    }
-    let is_other = |member: &&Text| report.group.as_ref().is_some_and(|it| it.member != **member);
-    let member = source.whole.as_ref().map(|whole| &whole.member).filter(is_other);
-    let routed = source.routed().map(|it| (on(String::new(), member), &it.condition, 1));
-    let mut parts: Vec<_> = findings.into_iter().chain(feeds.into_values()).chain(routed).collect();
-    let own = &source.condition;
-    if !parts.iter().any(|(_, it, _)| it.reason == own.reason && it.status == own.status) {
-        parts.push((on(source.subject.to_string(), member), own, 1));
-    }
-    parts.retain(|(_, it, _)| {
-        let is_quiet = it.is(Status::Running) || it.status.is_empty();
-        !is_standby(it) && (!is_quiet || !it.reason.is_empty() || !it.detail.is_empty())
-    });
-    parts.sort_by_key(|(_, it, _)| it.reason != own.reason);
-    let problem = |(subject, it, count): (String, &Condition, usize)| {
-        let mut title = format!("{}: {it}", source.key);
-        title.extend(report.age(&it.since).map(|age| format!(" for {}", span(age))));
-        title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
-        title.extend((count > 1).then(|| format!(" and {} more", count - 1)));
-        let seen = it.detail.strip_suffix(&format!("{TO_DO}{}", it.advice)).unwrap_or(&it.detail);
-        ShownProblem { title, seen: seen.to_owned(), advice: it.advice.to_string() }
-    };
-    parts.into_iter().map(problem).chain(outcomes(report, source)).collect()
-}
-
-/// The messages that did not reach their destination as configured.
-pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<ShownProblem> {
-    let problem = |Outcome { name, reason, count, last_at, last_cause, advice }: &Outcome| {
-        let mut title = format!("{}: {count} {} ({reason})", source.key, name.replace('_', "-"));
-        title.extend(report.age(last_at).map(|age| format!(", the last {} ago", span(age))));
-        ShownProblem { title, seen: last_cause.to_string(), advice: advice.to_string() }
-    };
-    source.routed().into_iter().flat_map(|it| &it.outcomes).map(problem).collect()
-}
-
-/// Adds the member to a subject, if it is not the one that was asked.
-fn on(subject: String, member: Option<&Text>) -> String {
-    let Some(member) = member else { return subject };
-    format!("{subject} on member {member}").trim_start().to_owned()
-}
-
-/// Other members run the source, which is no problem.
-fn is_standby(condition: &Condition) -> bool {
-    *condition.reason == *STANDBY.code
-}
-
-impl ShownProblem {
-    /// The lines below the title.
-    pub fn details(&self) -> impl Iterator<Item = String> {
-        let parts = [("seen: ", &self.seen), ("to do:", &self.advice)];
-        parts.into_iter().filter(|it| !it.1.is_empty()).map(|it| format!("  {} {}", it.0, it.1))
-    }
 }
 
 pub(super) fn rate(per_second: f64) -> String {

@@ -6,7 +6,8 @@ use crate::fanout::route::RouteError;
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
-use crate::status::advice::{toml_text, with_fix};
+use crate::status::advice::toml_text;
+use crate::status::fix::with_fix;
 use crate::status::reason::{self, Reason};
 
 /// A finding that prevents streaming. One that needs an operator becomes a reason of its own.

@@ -6,7 +6,8 @@ use std::fmt;
 
 use crate::config::TableName;
 use crate::pg_wire::ServerError;
-use crate::status::advice::{TO_DO, sql_name, with_fix};
+use crate::status::advice::sql_name;
+use crate::status::fix::{TO_DO, with_fix};
 use crate::status::reason::Reason;
 
 /// The severity of a finding.

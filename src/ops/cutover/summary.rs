@@ -106,6 +106,11 @@ pub(crate) fn few(names: &[String]) -> String {
 
 #[derive(Debug, Default)]
 pub(crate) struct CutoverSummary {
+    /// The names of the upstream and the destination cluster.
+    pub from: String,
+    pub to: String,
+    /// Whether the copy is known to have no gaps.
+    pub is_gapless: bool,
     pub is_dry_run: bool,
     pub is_forced: bool,
     /// Those of `--topic`.
@@ -167,7 +172,7 @@ impl CutoverSummary {
         match (self.is_cut_over, self.failure.is_some()) {
             (true, true) => ("incomplete", "stopped for good; run this command again to finish"),
             (false, true) => ("failed", "not cut over"),
-            (true, false) => ("cut_over", "cut over; move the clients to the destination"),
+            (true, false) => ("cut_over", "cut over; move the clients to "),
             _ if self.is_refused() => ("refused", "not cut over; --force accepts what is listed"),
             _ => ("ready", "ready to cut over; nothing was changed"),
         }
@@ -180,7 +185,7 @@ impl CutoverSummary {
             self.starts_late || self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
         let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
         let all = [
-            (true, "gaps"),
+            (!self.is_gapless, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, "older messages that the destination does not hold"),
             (!self.left_out.is_empty(), "the topics that are left out"),
@@ -192,6 +197,29 @@ impl CutoverSummary {
         named.collect::<Vec<_>>().join(" and ")
     }
 
+    /// The sum of `missing`, unless it is empty.
+    fn total_loss(&self) -> Option<String> {
+        let counts = self.missing.iter().map(|part| Some(part.to?.saturating_sub(part.from?)));
+        let known = counts.clone().flatten().fold(0, u64::saturating_add);
+        let least = if counts.clone().any(|count| count.is_none()) { "at least " } else { "" };
+        match known {
+            _ if self.missing.is_empty() => None,
+            0 => Some(format!("an unknown number of messages exist only on {}", self.from)),
+            1 => Some(format!("{least}1 message exists only on {}", self.from)),
+            _ => Some(format!("{least}{known} messages exist only on {}", self.from)),
+        }
+    }
+
+    /// What the destination has of all that upstream had at the time `at`.
+    fn coverage(&self, at: &str) -> String {
+        let rest = if self.missing.is_empty() { "everything" } else { "everything else" };
+        let has = format!("{} has {rest} that {} had at {at}", self.to, self.from);
+        match self.exceptions() {
+            except if except.is_empty() => has,
+            except => format!("apart from {except}, {has}"),
+        }
+    }
+
     pub fn text(&self, source: &str) -> String {
         let mut lines: Vec<String> = Vec::new();
         let mut add = |label: &str, text: &str| {
@@ -200,11 +228,8 @@ impl CutoverSummary {
         self.stops.lines().for_each(|it| add("stopped: ", &it));
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
         self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
-        if let Some(at) = &self.upstream_seen_at {
-            let rest = if self.missing.is_empty() { "nothing" } else { "nothing else" };
-            let except = self.exceptions();
-            add("", &format!("apart from {except}, {rest} that upstream had at {at} is missing"));
-        }
+        self.total_loss().iter().for_each(|total| add("", total));
+        self.upstream_seen_at.iter().for_each(|at| add("", &self.coverage(at)));
         if let Some(tails) = &self.tails {
             tails.details().iter().chain([&tails.summary()]).for_each(|it| add("tails: ", it));
         }
@@ -222,7 +247,8 @@ impl CutoverSummary {
         self.all_obstacles().for_each(|(_, _, why)| add(label, why));
         self.failure.iter().for_each(|(_, why)| add("error: ", why));
         let only = if self.topics.is_empty() { String::new() } else { few(&self.topics) + ": " };
-        add(&only, self.result().1);
+        let target = if self.is_cut_over && self.failure.is_none() { &*self.to } else { "" };
+        add(&only, &format!("{}{target}", self.result().1));
         lines.join("\n")
     }
 
@@ -349,5 +375,31 @@ impl Stops {
             json!({"upstream": topic, "partition": partition, "reason": reason, "detail": detail})
         });
         each.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_report_totals_the_loss_and_mentions_gaps_only_if_there_may_be_some() {
+        let mut summary = CutoverSummary {
+            from: "east".into(),
+            to: "west".into(),
+            is_gapless: true,
+            upstream_seen_at: Some("noon".into()),
+            ..CutoverSummary::default()
+        };
+        assert!(summary.text("dr").starts_with("dr: west has everything that east had at noon\n"));
+        let missing =
+            |from, to| Missing { topic: TopicName::new("s", "t"), partition: 0, from, to };
+        summary.missing = vec![missing(Some(100), Some(105)), missing(Some(0), Some(2))];
+        summary.is_gapless = false;
+        let text = summary.text("dr");
+        assert!(text.contains("dr: 7 messages exist only on east\n"), "{text}");
+        assert!(text.contains("apart from gaps, west has everything else that"), "{text}");
+        summary.missing.push(missing(Some(3), None));
+        assert!(summary.text("dr").contains("dr: at least 7 messages exist only on east"));
     }
 }

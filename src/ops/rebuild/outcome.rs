@@ -23,6 +23,8 @@ pub(crate) struct RebuildOutcome {
     pub downstream: TopicName,
     pub partition: Option<u32>,
     pub kind: RebuildResult,
+    /// The clusters, by whose names the detail calls the two sides.
+    clusters: MirrorClusters,
     /// The destination's end offset, if known.
     pub end: Option<u64>,
     /// Saved position, if there is one.
@@ -45,6 +47,13 @@ pub(crate) struct RebuildOutcome {
     candidates: Vec<u64>,
     /// The candidate up to which both sides agree. The others are guesses.
     agreed: Option<u64>,
+}
+
+/// The keys of the clusters between which a mirror copies.
+#[derive(Clone, Debug)]
+pub(crate) struct MirrorClusters {
+    pub from: String,
+    pub to: String,
 }
 
 /// The result for a partition.
@@ -94,6 +103,7 @@ impl RebuildOutcome {
     /// `saved`: the newest entry of that partition. `now`: microseconds since the Unix epoch.
     pub(crate) fn of(
         looked: PartitionLookup,
+        clusters: &MirrorClusters,
         topic: &TopicPlan,
         saved: Option<&FeedState>,
         now: u64,
@@ -103,6 +113,7 @@ impl RebuildOutcome {
             downstream: topic.downstream.clone(),
             partition: looked.partition,
             kind: RebuildResult::Refused,
+            clusters: clusters.clone(),
             end: None,
             saved: saved.map(|saved| saved.position),
             entry: None,
@@ -123,13 +134,15 @@ impl RebuildOutcome {
             }
             LookupAnswer::Absent(old) => {
                 (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
-                outcome.detail = "the destination no longer has it: the next start creates it, \
-                                  and copies all that upstream has"
-                    .to_owned();
+                outcome.detail = format!(
+                    "{} no longer has it: the next start creates it, and copies all that {} has",
+                    clusters.to, clusters.from
+                );
             }
             LookupAnswer::Deleted(old) => {
                 (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
-                outcome.detail = "upstream no longer has it: its position is forgotten".to_owned();
+                outcome.detail =
+                    format!("{} no longer has it: its position is forgotten", clusters.from);
             }
             LookupAnswer::Searched(mut searched) => match searched.reversed.take() {
                 Some((old, turned)) => outcome.turn_around(*searched, (old, turned), saved, now),
@@ -267,7 +280,8 @@ impl RebuildOutcome {
         entry.last = *before;
         (self.end, self.kind) = (Some(end), RebuildResult::Accepted);
         (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
-        let lost = lost(identity, saved, end, agreed).map(|lost| describe_lost(&lost, position));
+        let lost = lost(identity, saved, end, agreed)
+            .map(|lost| describe_lost(&self.clusters, &lost, position));
         let compared = match saved {
             None => Some("no saved position to compare with".to_owned()),
             Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
@@ -275,7 +289,8 @@ impl RebuildOutcome {
             }
             Some(_) => skipped(gap, repeats),
         };
-        let reversed = evidence.is_reversed.then(|| describe_reversed(self.unshared.as_ref()));
+        let reversed =
+            evidence.is_reversed.then(|| describe_reversed(&self.clusters, self.unshared.as_ref()));
         let expired = evidence.earliest.filter(|earliest| *earliest > position);
         let expired = expired.map(|earliest| describe_expired(&(position..earliest)));
         let said: Vec<_> = [reversed, lost, compared, expired].into_iter().flatten().collect();
@@ -458,23 +473,23 @@ fn thin(place: Place, tail: u64) -> String {
     }
 }
 
-fn describe_lost(lost: &Range<u64>, position: u64) -> String {
-    let (first, last) = (lost.start, lost.end - 1);
-    let text = format!(
-        "the destination has lost acked messages: upstream offsets {first} to {last} are not found \
-         there"
-    );
+fn describe_lost(clusters: &MirrorClusters, lost: &Range<u64>, position: u64) -> String {
+    let (MirrorClusters { from, to }, first, last) = (clusters, lost.start, lost.end - 1);
+    let text =
+        format!("{to} no longer has the messages that {from} has at offsets {first} to {last}");
     if position > last {
         return text;
     }
     format!("{text}, and the copy goes back to offset {position}")
 }
 
-fn describe_reversed(unshared: Option<&Range<u64>>) -> String {
+fn describe_reversed(clusters: &MirrorClusters, unshared: Option<&Range<u64>>) -> String {
+    let MirrorClusters { from, to } = clusters;
     let only = unshared.map(|Range { start, end }| {
-        format!("; the destination keeps offsets {start} to {}, which upstream lacks", end - 1)
+        format!("; {to} keeps offsets {start} to {}, which {from} lacks", end - 1)
     });
-    format!("the saved position is that of the opposite direction{}", only.unwrap_or_default())
+    let only = only.unwrap_or_default();
+    format!("the last copy went from {to} to {from}, so the direction is reversed{only}")
 }
 
 fn describe_expired(expired: &Range<u64>) -> String {

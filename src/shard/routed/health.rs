@@ -8,7 +8,7 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnFailure;
-use crate::status::advice::{TO_DO, split_detail};
+use crate::status::fix::{TO_DO, split_detail};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
@@ -89,7 +89,7 @@ impl RoutedHealth<'_> {
             let is_named = !(error.topic.stream.is_empty() && error.topic.topic.is_empty());
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
             let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
-            let reason = match reason::of_destination(error.reason) {
+            let reason = match reason::of_held_message(error.reason, &error.topic) {
                 hold_reason
                     if means_requests_are_failing(hold_reason)
                         && self.producer.is_permission_denied(&error.topic) =>

@@ -6,64 +6,113 @@ use super::*;
 variants! {
     /// This and the next three are for an MQTT source.
     BROKER_UNREACHABLE = UPSTREAM_UNREACHABLE,
-        "start the broker, and the daemon retries; or correct broker_url, protocol or client_id, \
-         and <reload>";
+        "the daemon cannot reach the broker" =>
+        "start the broker, or repair the network to it; the daemon retries",
+        "correct broker_url, protocol or client_id, and <reload>";
     BROKER_LOGIN_REFUSED = LOGIN_REFUSED,
-        "allow the client at the broker, and the daemon retries; or correct username and \
-         password, and <reload>";
+        "the broker refuses the login" =>
+        "correct username and password, and <reload>",
+        "allow the client at the broker; the daemon retries";
     BROKER_PROTOCOL_REFUSED = UPSTREAM_PROTOCOL,
-        "give the source the protocol that the detail names, and <reload>";
+        "the broker refuses this version of MQTT" =>
+        "set protocol to a version that the broker speaks, and <reload>";
     BROKER_TLS_FAILED = TLS_FAILED,
-        "correct the broker's certificate or the files in tls, and the daemon retries; or correct \
-         broker_url, and <reload>";
+        "the TLS handshake with the broker fails" =>
+        "correct the broker's certificate or the files in tls; the daemon retries",
+        "correct broker_url, and <reload>";
     /// [`STATE_UNREADABLE`] of a routed source.
     CHECKPOINT_UNREADABLE = STATE_UNREADABLE,
+        "the saved position cannot be read" =>
         "to discard the state, run `tidegate state reset --config <config> --source \
          <source>`<start>; <after-reset>";
     /// [`DIVERGED`] of a destination that ends below what it acked.
     ACKED_LOST = DIVERGED,
-        "the destination partition has lost acked messages; stop any other writer, and copy them \
-         again, from where both sides agree or else from the start of the copy: run `tidegate \
-         state rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
-         --accept-tail auto`<start>";
+        "the partition on <to> has lost acked messages" =>
+        "stop any other writer, and copy them again, from where both sides agree or else from \
+         the start of the copy: run `tidegate state rebuild --config <config> --source <source> \
+         --topic <topic> --partition <partition> --accept-tail auto`<start>";
     /// [`DIVERGED`] of a destination that counts acked messages, and does not return them.
     UNREADABLE_COPY = DIVERGED,
-        "the destination's files are damaged, as after a full disk, and later messages would be \
-         unreadable too; to copy the topic again, save what upstream no longer has, delete the \
-         destination topic, set `on_destination_lost = \"refill\"` in [sources.<source>] and \
-         <reload>; or restore the destination from a backup, and run `tidegate state rebuild \
-         --config <config> --source <source> --topic <topic> --yes`<start>";
+        "the files of <to> are damaged, as after a full disk, and later messages would be \
+         unreadable too" =>
+        "restore <to> from a backup, and run `tidegate state rebuild --config <config> --source \
+         <source> --topic <topic> --yes`<start>",
+        "copy the topic again, which loses the messages that <from> no longer has unless you \
+         save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
+         [sources.<source>] and <reload>";
     /// [`NONEMPTY_DESTINATION`] of a topic that is marked as the copy of another one.
     OTHER_MIRROR = NONEMPTY_DESTINATION,
-        "another mirror has written to the destination topic, and a second writer would stop both; \
-         to merge several sites in one topic, make every source that writes there a routed mirror \
-         with exactly_once, the other site's first (see docs/guides/topologies.md); or give \
-         <topic> a destination of its own, with to_topic or topic_prefix; or if the other mirror \
-         has ended and upstream holds the same messages, as after a failover, run `tidegate state \
-         rebuild --config <config> --source <source> --yes`<start>";
+        "another mirror has written to the topic on <to>, and a second writer would stop both" =>
+        "to merge several sites in one topic, make every source that writes there a routed \
+         mirror with exactly_once, the other site's first (see docs/guides/topologies.md)",
+        "give <topic> a copy of its own with to_topic or topic_prefix, and <reload>",
+        "if the other mirror has ended and <from> holds the same messages, as after a failover, \
+         run `tidegate state rebuild --config <config> --source <source> --yes`<start>";
     /// [`HISTORY_CHANGED`] after `from` and `to` were swapped. No policy overrides this.
     REVERSED = HISTORY_CHANGED,
-        "from and to were swapped; for a failback, continue where both sides agree: run `tidegate \
-         state rebuild --config <config> --source <source> --topic <topic> --accept-tail \
-         auto`<start>; or if nothing was ever copied, run `tidegate state reset --config <config> \
-         --source <source> --topic <topic>`<start>; or swap them back and <reload>";
+        "from and to were swapped, so the saved position is that of a copy from <to> to <from>" =>
+        "for a failback, continue where both sides agree: run `tidegate state rebuild --config \
+         <config> --source <source> --topic <topic> --accept-tail auto`<start>",
+        "if nothing was ever copied, run `tidegate state reset --config <config> --source \
+         <source> --topic <topic>`<start>",
+        "swap them back and <reload>";
     /// [`WAITING_UPSTREAM`] for a partition that its topic no longer has.
     PARTITION_REMOVED = WAITING_UPSTREAM,
-        "partition <partition> was removed upstream, and the destination keeps its copy; to forget \
-         its position, <pause>run `tidegate state reset --config <config> --source <source> \
-         --topic <topic> --partition <partition>`<resume>";
+        "partition <partition> was removed on <from>, and <to> keeps its copy" =>
+        "to forget its position, <pause>run `tidegate state reset --config <config> --source \
+         <source> --topic <topic> --partition <partition>`<resume>";
     /// This and the next three are for a routed mirror, whose state cannot be rebuilt.
     ROUTED_HISTORY_LOST = HISTORY_LOST,
-        "the upstream topic was purged or lost messages in a crash; to copy all messages of the \
-         partition, set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
+        "the topic on <from> was purged, or lost messages in a crash" =>
+        "copy all messages of the partition, which may repeat some: set `on_history_changed = \
+         \"restart\"` in [sources.<source>] and <reload>";
     ROUTED_UPSTREAM_BEHIND = UPSTREAM_BEHIND,
-        "wait if the upstream node lags, or list a current node first in addresses; or if the \
-         topic was purged, copy all topics again: <pause>run `tidegate state reset --config \
-         <config> --source <source>`<resume>";
+        "a node of <from> lacks the partition, or has fewer messages in it than before" =>
+        "wait if that node lags behind its cluster; the daemon retries",
+        "list a current node first in addresses, and <reload>",
+        "if the topic was purged, copy all topics again, which repeats messages: <pause>run \
+         `tidegate state reset --config <config> --source <source>`<resume>";
     ROUTED_MISSING_UPSTREAM = MISSING_UPSTREAM,
-        "create the upstream topic, then <restart>; or set `on_missing_upstream = \"wait\"` in \
-         [sources.<source>] and <reload>";
+        "<from> lacks a topic that the source reads" =>
+        "create the topic on <from>, then <restart>",
+        "if the name is wrong, correct it in [sources.<source>] and <reload>",
+        "wait for the topic: set `on_missing_upstream = \"wait\"` in [sources.<source>] and \
+         <reload>";
     ROUTED_BAD_RECORD = BAD_RECORD,
-        "remove the message upstream and <restart>; or if only its checksum is wrong, set \
-         `verify_checksums = false` in [sources.<source>] and <reload>";
+        "a message on <from> cannot be copied" =>
+        "if only its checksum is wrong, set `verify_checksums = false` in [sources.<source>] \
+         and <reload>",
+        "remove the message on <from>, which loses it, and <restart>";
+    /// This and the next four are for a message that no change of the allowlist would release.
+    EMPTY_NAME = DESTINATION_REFUSED,
+        "a message is held, because the name of its stream or topic is empty" =>
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
+    INVALID_NAME = DESTINATION_REFUSED,
+        "a message is held, because the name of its stream or topic is blank, is longer than \
+         255 bytes, or is not printable text" =>
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
+    TOO_MANY_DESTINATIONS = DESTINATION_REFUSED,
+        "a message is held, because its topic would exceed max_destinations" =>
+        "raise max_destinations in [sources.<source>.routing.admission], and <reload>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>";
+    NO_SUCH_PARTITION = DESTINATION_REFUSED,
+        "a message is held, because its topic has no partition with that number" =>
+        "add partitions to the topic on <to>, and <restart>",
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
+    HELD_TOO_LARGE = DESTINATION_REFUSED,
+        "a message is held, because it is larger than Iggy allows" =>
+        "<if-polled>correct the row where it is stored, and <restart>",
+        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
+        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
+         [sources.<source>.routing.admission] and <reload>";
 }

@@ -276,7 +276,7 @@ fn advice_ends_a_copy_onto_itself() {
     let mut daemon = rig.start();
     let advice = Advice::of(&rig.source_reason(&mut daemon, "onto_itself"));
     // The new name is the operator's choice, so the advice has no step for it.
-    assert!(advice.contains("to_topic"));
+    let advice = advice.choose("to_topic");
     let renamed = TopicName::new(&rig.topic.stream, "copy");
     let config = one_server.topic_to(&rig.topic, &renamed).text(&rig.home);
     std::fs::write(rig.home.config_file(), config).expect("a configuration file");

@@ -22,7 +22,7 @@ fn a_copy_that_cannot_be_read_back_stops_until_it_is_refilled() {
     brokers.down.clear_all();
     let mut daemon = rig.start();
     let advice = Advice::of(&rig.source_reason(&mut daemon, "diverged"));
-    assert!(advice.contains("delete the destination topic"));
+    let advice = advice.choose("delete the topic on");
     rig.pair.down.delete_topic(&rig.topic);
     let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
     rig.reason(&mut daemon, 0, "");

@@ -88,7 +88,7 @@ fn an_operator_sees_pauses_and_resumes_a_source() {
     assert_eq!(done.parse::<Value>().expect("JSON")["source"], "mirror");
 
     rig.source_reason(&mut daemon, "paused");
-    run(home, "status", 1, "to do: resume it with `tidegate resume --config /");
+    run(home, "status", 1, "to do: resume it with `tidegate resume ");
     run(home, "status --wait-caught-up", 1, "will not catch up by itself");
     let status: Value = run(home, "status --json", 1, "").parse().expect("JSON");
     assert_eq!(status["sources"][0]["reason"], "paused");

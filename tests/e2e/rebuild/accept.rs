@@ -179,7 +179,7 @@ fn acked_messages_that_the_destination_lost_are_named_and_a_gap_if_passed() {
     assert!(text(&refused["advice"]).ends_with("again with --accept-tail 0"), "{refused:#}");
     let accepted = &rig.accept(100).exits(0).json()["partitions"][0];
     let detail = text(&accepted["detail"]);
-    assert!(detail.contains("lost acked messages: upstream offsets 0 to 99"), "{detail}");
+    assert!(detail.contains("has at offsets 0 to 99"), "{detail}");
     assert!(!detail.contains("nothing"), "{detail}");
     assert_eq!(accepted["gap"], serde_json::json!({"first": 0, "last": 99, "messages": 100}));
     assert_eq!(rig.saved(0)["counters"]["gap_messages"], 100);

@@ -113,7 +113,7 @@ fn the_report_names_what_the_positions_do_not_cover() {
     rig.mirror().stop();
     rig.pair.down.purge(&rig.topic);
     let except = "offsets before the start of the saved copy and the findings of the tail \
-                  comparison, nothing";
+                  comparison, down has everything";
     rig.says(&CUTOVER, 1, &[except]);
 }
 
@@ -229,7 +229,7 @@ fn a_forced_cutover_is_failed_back_with_the_old_state_or_a_named_offset() {
     rig.write(&*rig.pair.down, 0, 100..110);
     turn_around(&mut rig);
     let auto = [&REBUILD[..], &["--accept-tail", "auto"]].concat();
-    rig.says(&auto, 0, &["the saved position is that of the opposite direction"]);
+    rig.says(&auto, 0, &["so the direction is reversed"]);
 
     rig.home = Home::new();
     let mut daemon = rig.start();
@@ -251,10 +251,10 @@ fn a_lost_upstream_is_reported_and_needs_force() {
         when(daemon.status()?["sources"][0]["totals"]["lag_as_of"].is_string())
     });
     brokers.up.stop();
-    let phrases = ["upstream cannot be read", "or topics after 20", "tails: not compared"];
+    let phrases = ["up cannot be read", "or topics after 20", "tails: not compared"];
     rig.says(&CUTOVER, 4, &phrases);
     assert!(markers(&rig).is_empty());
-    rig.says(&cutover(&["--force"]), 0, &["forced: upstream cannot be read", "mirror: cut over"]);
+    rig.says(&cutover(&["--force"]), 0, &["forced: up cannot be read", "mirror: cut over"]);
     source_reason(&daemon, "cut_over");
     assert!(!is_marked(&rig));
 
@@ -375,5 +375,5 @@ fn the_loss_report_names_the_topics_that_were_left_out_even_without_a_daemon() {
     rig.says(&dry_run, 4, &phrases);
     daemon.stop();
     let text = rig.says(&dry_run, 4, &phrases);
-    assert!(!text.contains("apart from gaps, nothing"), "{text}");
+    assert!(!text.contains("mirror: down has everything"), "{text}");
 }

@@ -26,7 +26,7 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::statefile::markers::is_publication_gap;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
-use crate::status::advice::with_fix;
+use crate::status::fix::with_fix;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason::{self, Reason};
 

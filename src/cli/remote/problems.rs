@@ -1,0 +1,233 @@
+//! The problems that `status` and `top` show. Each cause appears once, with its remedies, however
+//! many partitions, tasks or sources it stops.
+
+use std::collections::BTreeMap;
+
+use super::model::{Condition, Outcome, Report, Source, Text};
+use super::tables::span;
+use crate::cli::report::without_default_config;
+use crate::status::Status;
+use crate::status::fix::TO_DO;
+use crate::status::reason::{self, Reason};
+
+#[cfg(test)]
+mod page;
+
+/// Further findings of a source with the same reason are only counted.
+const FINDINGS_PER_REASON: usize = 3;
+/// These concern a whole server, so every topic and task that uses it reports them.
+const OUTAGES: [Reason; 6] = [
+    reason::UPSTREAM_UNREACHABLE,
+    reason::DESTINATION_UNREACHABLE,
+    reason::CLUSTER_TLS_FAILED,
+    reason::LOGIN_REFUSED,
+    reason::UNTESTED_SERVER,
+    reason::UNKNOWN_PROTOCOL,
+];
+
+/// A condition that an operator should know of.
+#[derive(Default)]
+pub(super) struct ShownProblem {
+    pub title: String,
+    cause: String,
+    pub seen: String,
+    remedies: Vec<String>,
+    /// The server that cannot be reached, if that is the problem.
+    unreachable: Option<Text>,
+}
+
+/// The partitions or findings of one source that share a cause.
+struct Affected<'r> {
+    /// The name of the first.
+    subject: String,
+    condition: &'r Condition,
+    count: usize,
+}
+
+/// The stuck shards, whose sources show out-of-date figures.
+pub(super) fn shard_problems(report: &Report) -> impl Iterator<Item = ShownProblem> {
+    report.stuck_shards().map(|shard| ShownProblem {
+        title: format!("shard {}: Error (shard_stuck)", shard.shard),
+        seen: format!(
+            "its event loop has not run for {:.0} s, so the figures of its sources are out of date",
+            shard.seconds_since_turn
+        ),
+        remedies: vec!["restart the daemon and report the stuck shard with the log".to_owned()],
+        ..ShownProblem::default()
+    })
+}
+
+/// The problems of several sources. Those that cannot reach the same server share one.
+pub(super) fn of_all(report: &Report, sources: &[Source]) -> Vec<ShownProblem> {
+    let mut all: Vec<ShownProblem> = Vec::new();
+    for source in sources {
+        for problem in problems(report, source) {
+            let is_same = |known: &&mut ShownProblem| {
+                known.unreachable.is_some() && known.unreachable == problem.unreachable
+            };
+            let Some(known) = all.iter_mut().find(is_same) else {
+                all.push(problem);
+                continue;
+            };
+            // The title begins with the keys of its sources, and a key has no colon.
+            known.title = known.title.replacen(':', &format!(", {}:", source.key), 1);
+            for remedy in problem.remedies {
+                if !known.remedies.contains(&remedy) {
+                    known.remedies.push(remedy);
+                }
+            }
+        }
+    }
+    all
+}
+
+/// The source's own condition, its findings, and the first partition for each other reason.
+pub(super) fn problems(report: &Report, source: &Source) -> Vec<ShownProblem> {
+    let is_other = |member: &&Text| report.group.as_ref().is_some_and(|own| own.member != **member);
+    let member = source.whole.as_ref().map(|whole| &whole.member).filter(is_other);
+    let mut parts = findings(source);
+    for feeds in feeds(source) {
+        if !parts.iter().any(|known| is_same_cause(known.condition, feeds.condition)) {
+            parts.push(feeds);
+        }
+    }
+    let whole = |subject, condition| Affected { subject: on(subject, member), condition, count: 1 };
+    parts.extend(source.routed().map(|routed| whole(String::new(), &routed.condition)));
+    let own = &source.condition;
+    let is_own = |condition: &Condition| condition.reason == own.reason;
+    if !parts.iter().any(|part| is_own(part.condition) && part.condition.status == own.status) {
+        parts.push(whole(source.subject.to_string(), own));
+    }
+    let has_outage = has_outage(source);
+    parts.retain(|Affected { condition, .. }| {
+        let is_quiet = condition.is(Status::Running) || condition.status.is_empty();
+        let is_empty = is_quiet && condition.reason.is_empty() && condition.detail.is_empty();
+        let repeats_outage = has_outage && has_reason(condition, reason::OFFSETS_NOT_SYNCED);
+        !(is_standby(condition) || is_empty || repeats_outage)
+    });
+    parts.sort_by_key(|part| !is_own(part.condition));
+    let shown = parts.iter().map(|part| part.show(report, source));
+    shown.chain(outcomes(report, source)).collect()
+}
+
+fn findings(source: &Source) -> Vec<Affected<'_>> {
+    let mut all: Vec<Affected<'_>> = Vec::new();
+    for finding in &source.findings {
+        let condition = &finding.condition;
+        let same_cause = all.iter().position(|known| is_same_cause(known.condition, condition));
+        let mut same_reason =
+            (0..all.len()).filter(|at| all[*at].condition.reason == condition.reason);
+        match same_cause.or_else(|| same_reason.nth(FINDINGS_PER_REASON - 1)) {
+            Some(at) => all[at].count += 1,
+            None => {
+                let topic = finding.topic.as_ref().map(ToString::to_string).unwrap_or_default();
+                let subject = on(topic, finding.member.as_ref());
+                all.push(Affected { subject, condition, count: 1 });
+            }
+        }
+    }
+    all
+}
+
+fn feeds(source: &Source) -> Vec<Affected<'_>> {
+    let mut by_reason = BTreeMap::new();
+    for feed in &source.feeds {
+        let first = || {
+            let subject = format!("{} partition {}", feed.upstream, feed.partition);
+            let subject = on(subject, feed.member.as_ref());
+            Affected { subject, condition: &feed.condition, count: 0 }
+        };
+        by_reason.entry(&feed.condition.reason).or_insert_with(first).count += 1;
+    }
+    by_reason.into_values().collect()
+}
+
+/// The messages that did not reach their destination as configured.
+pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<ShownProblem> {
+    let problem = |outcome: &Outcome| {
+        let Outcome { name, reason, count, last_at, .. } = outcome;
+        let mut title = format!("{}: {count} {} ({reason})", source.key, name.replace('_', "-"));
+        title.extend(report.age(last_at).map(|age| format!(", the last {} ago", span(age))));
+        let remedies = remedies(&outcome.remedies, &outcome.advice);
+        let seen = outcome.last_cause.to_string();
+        ShownProblem { title, seen, remedies, ..ShownProblem::default() }
+    };
+    source.routed().into_iter().flat_map(|routed| &routed.outcomes).map(problem).collect()
+}
+
+/// An older daemon has only `advice`.
+fn remedies(list: &[Text], advice: &Text) -> Vec<String> {
+    let list = if list.is_empty() { std::slice::from_ref(advice) } else { list };
+    list.iter().filter(|text| !text.is_empty()).map(|text| without_default_config(text)).collect()
+}
+
+/// Adds the member to a subject, if it is not the one that was asked.
+fn on(subject: String, member: Option<&Text>) -> String {
+    let Some(member) = member else { return subject };
+    format!("{subject} on member {member}").trim_start().to_owned()
+}
+
+fn has_reason(condition: &Condition, reason: Reason) -> bool {
+    *condition.reason == *reason.code
+}
+
+/// Other members run the source, which is no problem.
+pub(super) fn is_standby(condition: &Condition) -> bool {
+    has_reason(condition, reason::STANDBY)
+}
+
+fn is_outage(condition: &Condition) -> bool {
+    OUTAGES.into_iter().any(|reason| has_reason(condition, reason))
+}
+
+/// Whether the source cannot use one of its servers at all.
+pub(super) fn has_outage(source: &Source) -> bool {
+    is_outage(&source.condition)
+        || source.findings.iter().any(|finding| is_outage(&finding.condition))
+        || source.feeds.iter().any(|feed| is_outage(&feed.condition))
+}
+
+/// Conditions with different remedies stay apart, because each may name its own topic.
+fn is_same_cause(one: &Condition, other: &Condition) -> bool {
+    let says_same = one.detail == other.detail && one.remedies == other.remedies;
+    one.reason == other.reason && one.status == other.status && (is_outage(one) || says_same)
+}
+
+impl Affected<'_> {
+    fn show(&self, report: &Report, source: &Source) -> ShownProblem {
+        let Affected { subject, condition, count } = self;
+        let mut title = format!("{}: {condition}", source.key);
+        title.extend(report.age(&condition.since).map(|age| format!(" for {}", span(age))));
+        // An outage stops every partition, but in a group it may concern only one member.
+        if !is_outage(condition) || report.group.is_some() {
+            title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
+            title.extend((*count > 1).then(|| format!(" and {} more", count - 1)));
+        }
+        let without_fix = condition.detail.strip_suffix(&format!("{TO_DO}{}", condition.advice));
+        let is_from = has_reason(condition, reason::UPSTREAM_UNREACHABLE);
+        let is_to = has_reason(condition, reason::DESTINATION_UNREACHABLE);
+        let server = is_from.then_some(&source.from).or(is_to.then_some(&source.to));
+        ShownProblem {
+            title,
+            cause: condition.cause.to_string(),
+            seen: without_fix.unwrap_or(&condition.detail).to_owned(),
+            remedies: remedies(&condition.remedies, &condition.advice),
+            unreachable: server.filter(|name| !name.is_empty()).cloned(),
+        }
+    }
+}
+
+impl ShownProblem {
+    /// The lines below the title.
+    pub fn details(&self) -> impl Iterator<Item = String> {
+        let labels = std::iter::once("to do:").chain(std::iter::repeat("   or:"));
+        let facts = [("cause:", &self.cause), ("seen: ", &self.seen)];
+        let lines = facts.into_iter().chain(labels.zip(&self.remedies));
+        lines.filter(|(_, text)| !text.is_empty()).map(|(label, text)| format!("  {label} {text}"))
+    }
+
+    /// The title and the lines below it.
+    pub fn text(&self) -> String {
+        Vec::from_iter(std::iter::once(self.title.clone()).chain(self.details())).join("\n")
+    }
+}
