@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use crate::shard::driver::files::keep_dir_owner;
 use crate::statefile::control::{ControlState, file_name};
 use crate::statefile::store::{MODE, SaveError};
 
@@ -36,6 +37,7 @@ pub(super) fn replace(file: &Path, image: &[u8]) -> io::Result<()> {
     temp.as_mut_os_string().push(".tmp");
     remove(&temp)?;
     let mut open = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&temp)?;
+    keep_dir_owner(&open, &temp);
     open.write_all(image)?;
     open.sync_data()?;
     fs::rename(temp, file)

@@ -22,6 +22,7 @@ use super::control_file::replace_durably;
 use crate::batch::Direction;
 use crate::config::direction;
 use crate::shard::driver::files::FileFaults;
+use crate::shard::driver::files::keep_dir_owner;
 use crate::statefile::store::MODE;
 
 /// Markers of one state directory.
@@ -127,7 +128,9 @@ impl<'a> Pauses<'a> {
 
     fn make(self, marker: &Path) -> io::Result<()> {
         self.fault("mark", marker)?;
-        OpenOptions::new().write(true).create_new(true).mode(MODE).open(marker).map(drop)
+        let file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(marker)?;
+        keep_dir_owner(&file, marker);
+        Ok(())
     }
 
     fn sync(self, path: &Path, step: &str) -> io::Result<()> {

@@ -16,6 +16,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::shard::driver::files::keep_dir_owner;
 use crate::statefile::store::MODE;
 
 /// A look at the lock holds it for a moment, so a command tries several times.
@@ -48,6 +49,7 @@ impl SourceLock {
         options.read(true).write(true).create(true).mode(MODE).custom_flags(libc::O_NOFOLLOW);
         for _ in 0..ATTEMPTS {
             let file = options.open(&path)?;
+            keep_dir_owner(&file, &path);
             let inode = file.metadata()?.ino();
             match file.try_lock() {
                 // The last holder may have removed the file after it was opened here.

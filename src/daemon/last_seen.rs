@@ -24,6 +24,7 @@ use crate::admin::member_report::group_view;
 use crate::admin::overview::{Overview, SourceOverview};
 use crate::batch::{SourceKey, TopicName};
 use crate::config::MirrorPlan;
+use crate::shard::driver::files::keep_dir_owner;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::store::MODE;
@@ -70,6 +71,7 @@ impl LastSeen {
         let temp = file.with_extension("seen.tmp");
         _ = fs::remove_file(&temp);
         let mut open = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&temp)?;
+        keep_dir_owner(&open, &temp);
         open.write_all(&serde_json::to_vec(self)?)?;
         fs::rename(temp, file)
     }

@@ -17,6 +17,7 @@ use crate::batch::TopicName;
 use crate::iggy_wire::MessageView;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::statedir;
+use crate::shard::driver::files::keep_dir_owner;
 use crate::statefile::store::MODE;
 
 const VERSION: u32 = 1;
@@ -81,7 +82,9 @@ fn path(target: &DeadLetterTopic, ending: &str) -> PathBuf {
 }
 
 fn create(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(true).mode(MODE).open(path)
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(MODE).custom_flags(libc::O_NOFOLLOW);
+    options.open(path).inspect(|file| keep_dir_owner(file, path))
 }
 
 /// Keeps other replays of the source out until the file is closed.

@@ -11,6 +11,7 @@
 
 mod faults;
 mod lock;
+mod owner;
 
 use std::fs;
 use std::io;
@@ -27,6 +28,8 @@ use rkyv::util::AlignedVec;
 use self::faults::InjectedFault;
 pub use self::faults::{FAULTS_ENV, FaultRuleError, FileFaults};
 pub use self::lock::{DirLock, LockError, holder, lock, lock_path};
+use self::owner::DirOwner;
+pub(crate) use self::owner::keep_dir_owner;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_driver_files::*;
@@ -45,12 +48,14 @@ const MAX_STATE_FILE_BYTES: u64 = 1 << 30;
 pub struct StateDir {
     path: PathBuf,
     direct: AtomicBool,
+    owner: Option<DirOwner>,
 }
 
 impl StateDir {
     /// Refers to the directory at `path`. The first save finds out whether it supports `O_DIRECT`.
     pub fn new(path: impl Into<PathBuf>) -> StateDir {
-        StateDir { path: path.into(), direct: AtomicBool::new(true) }
+        let path = path.into();
+        StateDir { owner: DirOwner::of(&path), path, direct: AtomicBool::new(true) }
     }
 
     /// The directory's path.
@@ -101,6 +106,10 @@ pub async fn save(dir: &StateDir, mut save: Save, faults: &FileFaults) -> Result
             monoio::time::sleep(pause).await;
         }
         let result = open.perform(&op, fault).await;
+        if let (Op::Open { .. }, Some(owner), Some(file)) = (&op, dir.owner, &open.file) {
+            // SAFETY: `file` owns the descriptor and outlives this borrow.
+            owner.take_over(unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) });
+        }
         faults.log(op.step(), save.file(), &result);
         save.on_result(result.map_err(|e| Errno::from(&e)));
     }
@@ -166,6 +175,14 @@ pub fn set_aside(file: &Path, stamp: u64) -> io::Result<PathBuf> {
     fs::rename(file, &aside)?;
     fs::File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()?;
     Ok(aside)
+}
+
+/// Whether `output` is a pipe, a socket or a terminal whose other end has been closed.
+pub(crate) fn has_lost_its_reader(output: BorrowedFd<'_>) -> bool {
+    let mut watched = libc::pollfd { fd: output.as_raw_fd(), events: 0, revents: 0 };
+    // SAFETY: the pointer refers to one `pollfd`, which outlives the call.
+    let ready = unsafe { libc::poll(&raw mut watched, 1, 0) };
+    ready > 0 && watched.revents & (libc::POLLERR | libc::POLLHUP) != 0
 }
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {

@@ -81,6 +81,7 @@ pub fn lock(dir: &Path) -> Result<DirLock, LockError> {
         .custom_flags(libc::O_NOFOLLOW)
         .open(lock_path(dir))
         .map_err(unusable)?;
+    super::keep_dir_owner(&file, &lock_path(dir));
     let started = Instant::now();
     loop {
         match file.try_lock() {
