@@ -99,6 +99,22 @@ impl<'a> PartitionClient<'a> {
         })
     }
 
+    /// Reads up to `count` messages from the offset `from` on, or from the first one that is stored
+    /// above it. It asks for fewer messages if the reply would be too large.
+    pub async fn read_from(&self, from: u64, count: u32) -> Result<Vec<Record>, AdminError> {
+        let fitting = POLL_LIMIT / 2 / self.message_bytes.max(1);
+        let mut count = count.min(u32::try_from(fitting).unwrap_or(u32::MAX)).max(1);
+        loop {
+            match self.poll(PollFrom::Offset(from), count).await {
+                Err(error) if error.is_too_large() && count > 1 => count = count.div_ceil(8),
+                polled => {
+                    let records = self.records(&polled?)?.into_iter();
+                    return Ok(records.filter_map(|record| record.from_offset(from)).collect());
+                }
+            }
+        }
+    }
+
     /// Returns the offset of the oldest retained message, or the end offset if the partition is
     /// empty.
     pub async fn log_start(&self) -> Result<u64, AdminError> {

@@ -4,7 +4,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
     Exit, check, config_command, cutover, dead_letters, failback, gateway, iggy_connectors, log,
-    loopback, manual, plan, plugin, remote, report, route, run, state, verify,
+    loopback, manual, plan, plugin, remote, report, route, run, state, tail, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -64,6 +64,10 @@ enum TopLevelCommand {
     /// Show or reset saved positions, or rebuild them from the destination
     #[command(subcommand)]
     State(state::StateAction),
+    /// Print the messages of a topic, on any configured cluster
+    Tail(tail::TailArgs),
+    /// List the topics of a cluster, with their sizes and retention
+    Topics(tail::TopicsArgs),
     /// Compare the topics of mirrors with their copies, message by message
     Verify(verify::VerifyArgs),
 }
@@ -110,6 +114,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         }
         TopLevelCommand::Run(args) => serve(level, &args),
         TopLevelCommand::State(action) => action.run(json),
+        TopLevelCommand::Tail(args) => args.run(),
+        TopLevelCommand::Topics(args) => args.run(),
         TopLevelCommand::Verify(args) => verify::run(&args),
     })
 }

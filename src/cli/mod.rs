@@ -29,6 +29,7 @@ pub mod report;
 pub mod route;
 pub mod run;
 pub mod state;
+mod tail;
 mod verify;
 
 use std::ffi::OsString;

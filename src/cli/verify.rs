@@ -36,7 +36,7 @@ pub(super) struct VerifyArgs {
     pub json: bool,
 }
 
-fn since(text: &str) -> Result<UnixMicros, String> {
+pub(super) fn since(text: &str) -> Result<UnixMicros, String> {
     let now = wall().0;
     let time = match (Timestamp::parse(text), value::duration(text)) {
         (Some(time), _) => u64::try_from(time.0 / 1_000).unwrap_or(0),

@@ -9,8 +9,9 @@ use std::time::Duration;
 use super::access::{self, AccessPlan, LoginPlan};
 use super::connection_string::{self, ConnectionString, TlsWishes};
 use super::describe::Used;
+use super::error::ConfigErrors;
 use super::plan::{ClusterPlan, Credentials};
-use super::reader::{Section, short, words};
+use super::reader::{Document, Section, short, words};
 use crate::secret::Secret;
 
 /// The clusters of a configuration file, valid or not.
@@ -51,6 +52,17 @@ pub(super) fn read(root: &Section<'_>) -> DeclaredClusters {
         }
     }
     DeclaredClusters { by_key, access }
+}
+
+/// Reads one cluster with its credentials, and no other part of the file.
+pub(super) fn read_one(
+    doc: &Document<'_>,
+    key: &str,
+) -> Result<Option<(ClusterPlan, AccessPlan)>, ConfigErrors> {
+    let table = super::parse_toml(doc)?;
+    let section = doc.root(&table).table("clusters").and_then(|clusters| clusters.table(key));
+    let cluster = section.and_then(|section| read_cluster(key, &section));
+    if doc.has_findings() { Err(doc.take_errors()) } else { Ok(cluster) }
 }
 
 /// Whether two spellings name one address.

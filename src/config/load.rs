@@ -36,6 +36,22 @@ impl Config {
         Config::load_with(path, false, &direction::saved)
     }
 
+    /// Completes a configuration that was loaded from `path` without credentials, for a command
+    /// that connects to this cluster alone. The operator then needs none of the other secrets.
+    pub fn load_credentials_of(&mut self, path: &Path, cluster: &str) -> Result<(), ConfigErrors> {
+        if unmarked(path).is_some() {
+            *self = Config::load(path)?;
+            return Ok(());
+        }
+        let (text, name) = (read_config(path)?, path.display().to_string());
+        let document = Document::new(text.expose(), &name, &SystemSecrets, true);
+        if let Some((plan, access)) = super::clusters::read_one(&document, cluster)? {
+            self.clusters.insert(cluster.into(), plan.into());
+            self.access.insert(cluster.into(), access);
+        }
+        Ok(())
+    }
+
     /// With other directions of the mirrors than the saved ones.
     pub fn load_with(
         path: &Path,

@@ -13,8 +13,10 @@ use crate::coordination::values::MemberInfo;
 use crate::coordination::{Header, Key, Record, Unit};
 use crate::fanout::admission::judge;
 use crate::fanout::dead_letter::DeadLetterMessage;
+use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::encode_header;
 use crate::ops::dead_letters::progress;
+use crate::ops::message_output::readable_lines;
 use crate::statefile::format;
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 use crate::status::member_report::{MemberReport, combine};
@@ -127,6 +129,9 @@ pub(super) fn letters(data: &[u8]) -> bool {
         encode_header(&mut again, "tidegate_reason", "unknown");
         assert_eq!(DeadLetterMessage::parse(payload, &again).own_headers, letter.own_headers);
     }
+    let message =
+        MessageView { offset: 0, id: 0, origin_timestamp: 0, payload, user_headers: headers };
+    assert!(!readable_lines(&message).concat().contains(char::is_control));
     let mut is_accepted = progress::fuzz(data);
     LETTER_PLANS.with(|plans| {
         for plan in plans {

@@ -95,6 +95,9 @@ pub(crate) struct UserHeader<'a> {
     pub start: usize,
     pub key: &'a [u8],
     pub value: &'a [u8],
+    /// The types of the key and of the value; see [`super::header_value`].
+    pub key_kind: u8,
+    pub value_kind: u8,
 }
 
 /// The headers that [`encode_typed`] has written, up to the first that is incomplete.
@@ -107,9 +110,10 @@ pub(crate) fn user_headers(encoded: &[u8]) -> impl Iterator<Item = UserHeader<'_
     std::iter::from_fn(move || {
         let start = encoded.len() - rest.len();
         let (key, after) = field(rest)?;
+        let (key_kind, value_kind) = (*rest.first()?, *after.first()?);
         let (value, after) = field(after)?;
         rest = after;
-        Some(UserHeader { start, key, value })
+        Some(UserHeader { start, key, value, key_kind, value_kind })
     })
 }
 

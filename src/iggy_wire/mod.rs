@@ -21,6 +21,7 @@ pub mod encode;
 pub mod error;
 pub mod frame;
 pub(crate) mod grants;
+pub(crate) mod header_value;
 mod layout;
 pub(crate) mod management;
 mod options;

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use super::blob::{BATCH_HEADER_LEN, BatchChecksum, BatchHeader, Frame, Renumber};
 use super::check::RecordChecker;
 use super::command::Polled;
+use crate::time::UnixMicros;
 
 pub use super::build::{Message, build_record, encode_header};
 
@@ -36,6 +37,7 @@ pub enum Verify {
 pub struct Record {
     blob: Bytes,
     base_offset: u64,
+    base_timestamp: u64,
     origin_timestamp: u64,
     first_delta: u32,
     count: u32,
@@ -88,6 +90,7 @@ pub fn scan(records: &Bytes, verify: Verify) -> Result<Vec<Record>, RecordError>
         found.push(Record {
             blob: records.slice(checked.frames.clone()),
             base_offset: checked.header.base_offset,
+            base_timestamp: checked.header.base_timestamp,
             origin_timestamp: checked.header.origin_timestamp,
             first_delta: checked.first_delta,
             count: checked.header.message_count,
@@ -125,6 +128,10 @@ impl Record {
     /// The offset at which the stored record begins, even if the reply lacks its first messages.
     pub(crate) fn base_offset(&self) -> u64 {
         self.base_offset
+    }
+    /// When the server appended the record, by its own clock.
+    pub(crate) fn appended_at(&self) -> UnixMicros {
+        UnixMicros(self.base_timestamp)
     }
     /// The offset after the last message.
     pub fn next_offset(&self) -> u64 {

@@ -29,6 +29,7 @@ use super::clusters::MirrorConnections;
 use super::exit::{CommandFailure, Exit};
 use super::running_source::ConnectToDaemon;
 use super::state::shared_source::EtcdSource;
+use super::tail::export::ExportCommand;
 use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{readiness, text};
 use crate::admin_client::AdminError;
@@ -86,6 +87,7 @@ pub(crate) fn cut_over(
         to: source.to.key.to_string(),
         is_dry_run: args.dry_run,
         is_forced: args.force,
+        export: ExportCommand::new(&config, &source.from.key),
         has_exclusions: args.topic.is_empty()
             && !config.mirror_options(&source.key).selection.exclude.is_empty(),
         ..CutoverSummary::default()

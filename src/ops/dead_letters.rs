@@ -11,21 +11,21 @@ mod replay;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
 use self::progress::Progress;
-use self::reader::{LetterReader, read_from};
+use self::reader::LetterReader;
 use super::clusters::with_cluster;
 use super::exit::{CommandFailure, Exit};
-use super::{route_mapping, text};
+use super::message_output::{MessageContent, header_json, readable_lines};
+use super::{catalog, route_mapping, text};
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, DeliveryPlan};
 use crate::fanout::dead_letter::DeadLetterMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::build::user_headers;
+use crate::iggy_wire::header_value::HeaderValue;
 use crate::status::outcomes::printable;
 use crate::time::UnixMicros;
 
@@ -88,8 +88,8 @@ impl DeadLetterRequest<'_> {
         is_named: bool,
     ) -> Result<DeadLetterOutput, CommandFailure> {
         let topic = &target.topic;
-        if is_named && cluster.topic(topic).await.map_err(peer)?.is_none() {
-            return Err((Exit::Usage, format!("topic {topic} does not exist; correct --topic")));
+        if is_named {
+            catalog::find_topic(cluster, &topic.to_string()).await?;
         }
         match self.action {
             DeadLetterAction::List { all, limit } => list(cluster, target, all, limit).await,
@@ -167,16 +167,50 @@ fn summary(partition: u32, message: &MessageView<'_>) -> Value {
             .map(|key| header(message, &format!("tidegate.{key}")));
         Some(format!("offset {} of {}/{} partition {}", offset?, stream?, topic?, partition?))
     };
+    let reason = letter.reason().or_else(|| header(message, "tidegate.reason"));
     json!({
         "partition": partition,
         "offset": message.offset,
         "id": format!("{:032x}", message.id),
         "time": UnixMicros(message.origin_timestamp).to_string(),
-        "reason": letter.reason().or_else(|| header(message, "tidegate.reason")),
+        "reason": reason,
+        "explanation": reason.and_then(explain_reason),
         "destination": letter.meant().map(|it| it.to_string()),
         "origin": letter.header("tidegate_row").map(str::to_owned).or_else(of_mirror),
         "bytes": message.payload.len(),
     })
+}
+
+/// Says in words what a letter's reason code means.
+fn explain_reason(code: &str) -> Option<&'static str> {
+    Some(match code {
+        "unknown" => "not on the allowlist",
+        "denylist" => "on the denylist, or a mirror's copy",
+        "cap" => "max_destinations was reached",
+        "invalid_name" => "not a valid stream or topic name",
+        "circuit_open" => "the destination kept failing",
+        "partition_id_out_of_range" => "the topic has no such partition",
+        "too_large" => "above the size limit",
+        "no_destination" => "no rule routes it",
+        "unreadable" => "a transform could not read it",
+        "corrupt" => "its stored bytes are damaged",
+        "refused" => "the destination refused it",
+        "unanswered" => "the destination never answered its send",
+        _ => return None,
+    })
+}
+
+/// A reason code with its explanation, such as `unknown (not on the allowlist)`.
+fn reason_text(code: &str) -> String {
+    explain_reason(code).map_or_else(|| printable(code), |words| format!("{code} ({words})"))
+}
+
+/// One field of a [`summary`], for people.
+fn field_text(summary: &Value, key: &str) -> String {
+    match &summary[key] {
+        Value::String(code) if key == "reason" => reason_text(code),
+        value => cell(value),
+    }
 }
 
 fn cell(value: &Value) -> String {
@@ -213,7 +247,7 @@ async fn list(
     let fields = ["partition", "offset", "time", "reason", "destination", "replayed", "origin"];
     let head = ["PARTITION", "OFFSET", "TIME", "REASON", "DESTINATION", "REPLAYED", "ORIGIN"];
     let rows: Vec<Vec<String>> =
-        letters.iter().map(|it| fields.map(|key| cell(&it[key])).into()).collect();
+        letters.iter().map(|letter| fields.map(|key| field_text(letter, key)).into()).collect();
     let mut text = if rows.is_empty() { String::new() } else { text::table(&head, &rows) };
     let (DeadLetterTopic { source, topic, .. }, shown) = (target, rows.len());
     let which = if all { "" } else { " to replay" };
@@ -237,24 +271,36 @@ async fn show(
     let info = cluster.topic(topic).await.map_err(peer)?;
     let info = info.filter(|it| partition < it.partitions_count).ok_or_else(missing)?;
     let log = cluster.partition(topic, partition, &info).await.map_err(peer)?;
-    let records = read_from(&log, offset, 1).await.map_err(peer)?;
+    let records = log.read_from(offset, 1).await.map_err(peer)?;
     let message = records.iter().flat_map(|it| it.messages()).find(|it| it.offset == offset);
     let message = message.ok_or_else(missing)?;
     let mut json = summary(partition, &message);
     let fields = ["id", "time", "reason", "destination", "origin", "bytes"];
-    let mut lines = Vec::from(fields.map(|key| format!("{key}: {}", cell(&json[key]))));
-    let mut headers = Map::new();
-    for it in user_headers(message.user_headers) {
-        let (key, value) = (String::from_utf8_lossy(it.key), String::from_utf8_lossy(it.value));
-        lines.push(format!("header {}: {}", printable(&key), printable(&value)));
-        headers.insert(key.into_owned(), value.into_owned().into());
+    let mut lines = Vec::from(fields.map(|key| format!("{key}: {}", field_text(&json, key))));
+    lines.extend(readable_lines(&message));
+    let by_key = user_headers(message.user_headers).map(|header| {
+        let key = HeaderValue::decode(header.key_kind, header.key).to_string();
+        (key, header_json(HeaderValue::decode(header.value_kind, header.value)))
+    });
+    json["headers"] = by_key.collect::<Map<_, _>>().into();
+    if let Value::Object(content) = json!(MessageContent::of(&message)) {
+        for (key, value) in content {
+            json[if key == "headers" { "typed_headers" } else { &key }] = value;
+        }
     }
-    json["headers"] = headers.into();
-    let (key, payload) = match str::from_utf8(message.payload) {
-        Ok(text) => ("payload", text.to_owned()),
-        Err(_) => ("payload_base64", STANDARD.encode(message.payload)),
-    };
-    lines.push(format!("{key}: {}", crate::status::advice::escape_unprintable(&payload)));
-    json[key] = payload.into();
     Ok(DeadLetterOutput { text: lines.join("\n"), json, exit: Exit::Ok })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fanout::admission::Reason;
+
+    #[test]
+    fn every_refusal_is_explained() {
+        for reason in Reason::ALL {
+            assert!(explain_reason(reason.as_str()).is_some(), "{reason:?}");
+        }
+        assert_eq!(reason_text("unknown"), "unknown (not on the allowlist)");
+    }
 }

@@ -27,6 +27,7 @@ use super::running_source::ConnectToDaemon;
 use super::state::local_source::LocalSource;
 use super::state::shared_source::EtcdSource;
 use super::state::store::{self, CutoverState, StateStore};
+use super::tail::export::ExportCommand;
 use super::{statedir, verify};
 use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::Direction;
@@ -83,6 +84,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     let config = &load(args, |_| Ok(wanted.clone()))?;
     let wanted = config.direction(key).expect("the source is a mirror");
     summary.direction = Some(wanted.clone());
+    summary.export = ExportCommand::new(config, &wanted.to);
 
     let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
     let all = match &store {

@@ -1,5 +1,5 @@
 //! The logic of the operator's commands: [`check`], [`plan`], [`verify`], [`cutover`],
-//! [`failback`], [`rebuild`], [`state`] and [`dead_letters`].
+//! [`failback`], [`rebuild`], [`state`], [`dead_letters`] and [`tail`].
 //!
 //! An operation takes a request, decides, acts and returns its result, which the command line
 //! prints. It asks questions through [`operator`], and reaches a running daemon through
@@ -7,6 +7,7 @@
 //!
 //! Operations run in a process of their own, without shards, so they may block.
 
+pub(crate) mod catalog;
 pub(crate) mod check;
 pub(crate) mod clusters;
 pub(crate) mod cutover;
@@ -14,6 +15,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod exit;
 pub(crate) mod failback;
 pub(crate) mod finding;
+pub(crate) mod message_output;
 pub(crate) mod operator;
 pub(crate) mod plan;
 pub(crate) mod readiness;
@@ -22,6 +24,7 @@ pub(crate) mod route_mapping;
 pub(crate) mod running_source;
 pub(crate) mod state;
 pub mod statedir;
+pub(crate) mod tail;
 pub(crate) mod text;
 pub(crate) mod topics;
 pub(crate) mod verify;

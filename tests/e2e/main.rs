@@ -40,6 +40,7 @@ mod service;
 mod sizing;
 #[path = "../support/mod.rs"]
 mod support;
+mod tail;
 mod takeover;
 mod transforms;
 mod verify;

@@ -12,6 +12,7 @@ use crate::config::TopicPlan;
 use crate::control::offsets::Report;
 use crate::daemon::left_out::LeftOut;
 use crate::ops::exit::Exit;
+use crate::ops::tail::export::ExportCommand;
 use crate::ops::verify::outcome::{Verified, topic_json};
 use crate::statefile::control::ControlState;
 use crate::status::readiness::{CutoverReadiness, kind};
@@ -88,10 +89,16 @@ impl Missing {
         format!("{} partition {}: {what}", self.topic, self.partition)
     }
 
-    fn json(&self) -> Value {
+    fn export_command(&self, export: &ExportCommand) -> String {
+        export.line(&self.topic, self.partition, self.from.unwrap_or(0), self.to)
+    }
+
+    fn json(&self, export: &ExportCommand) -> Value {
         let Missing { topic, partition, from, to } = self;
-        let topic = topic_json(topic);
-        json!({"upstream": topic, "partition": partition, "position": from, "upstream_end": to})
+        json!({
+            "upstream": topic_json(topic), "partition": partition, "position": from,
+            "upstream_end": to, "export_command": self.export_command(export),
+        })
     }
 }
 
@@ -121,6 +128,8 @@ pub(crate) struct CutoverSummary {
     pub obstacles: BTreeMap<CutoverObstacle, (Exit, String)>,
     pub(super) stops: Stops,
     pub missing: Vec<Missing>,
+    /// Saves the missing messages from the upstream cluster.
+    pub export: ExportCommand,
     /// The topics that are not copied, and that `missing` therefore lacks.
     pub left_out: Vec<LeftOut>,
     /// Whether the source has `exclude`.
@@ -227,6 +236,9 @@ impl CutoverSummary {
         };
         self.stops.lines().for_each(|it| add("stopped: ", &it));
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
+        for missing in self.missing.iter().filter(|_| self.is_forced) {
+            add("to save them: ", &missing.export_command(&self.export));
+        }
         self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
         self.total_loss().iter().for_each(|total| add("", total));
         self.upstream_seen_at.iter().for_each(|at| add("", &self.coverage(at)));
@@ -262,7 +274,7 @@ impl CutoverSummary {
             "dry_run": self.is_dry_run,
             "obstacles": obstacles.collect::<Vec<_>>(),
             "stopped": self.stops.json(),
-            "missing": self.missing.iter().map(Missing::json).collect::<Vec<_>>(),
+            "missing": Vec::from_iter(self.missing.iter().map(|range| range.json(&self.export))),
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
             "warnings": self.all_warnings(),

@@ -6,9 +6,9 @@ use std::ops::Range;
 
 use super::order::{PendingUpstreamOffsets, ReadOrder};
 use super::progress::{Progress, digest};
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::batch::TopicName;
-use crate::iggy_wire::{MessageView, PollFrom, Record};
+use crate::iggy_wire::{MessageView, Record};
 
 /// The messages of one poll.
 pub(super) const POLL_COUNT: u32 = 1000;
@@ -77,7 +77,7 @@ impl LetterReader {
             let end = log.log_end().await?;
             if let Some((offset, known)) = progress.last(partition) {
                 // A purge uses the offsets again. Retention only removes the letter.
-                let records = read_from(&log, offset, 1).await?;
+                let records = log.read_from(offset, 1).await?;
                 let found =
                     records.iter().flat_map(Record::messages).find(|it| it.offset == offset);
                 if end <= offset || found.is_some_and(|it| digest(&it) != known) {
@@ -155,7 +155,7 @@ impl LetterReader {
         }
         let log = cluster.partition_created_at(&self.topic, *partition, self.created_at).await?;
         let count = u32::try_from(unread.end - unread.start).map_or(count, |left| left.min(count));
-        let records = read_from(&log, unread.start, count).await?;
+        let records = log.read_from(unread.start, count).await?;
         unread.start = records.last().map_or(unread.end, Record::next_offset);
         let messages = records.iter().flat_map(Record::messages);
         let new = messages.filter(|message| !skipped.has(*partition, message.offset));
@@ -167,22 +167,5 @@ impl LetterReader {
 impl PartitionReader {
     fn needs_poll(&self) -> bool {
         self.polled.is_empty() && !self.unread.is_empty()
-    }
-}
-
-/// Up to `count` messages from the offset `from` on, or from the first one that is left after it.
-pub(super) async fn read_from(
-    log: &PartitionClient<'_>,
-    from: u64,
-    mut count: u32,
-) -> Result<Vec<Record>, AdminError> {
-    loop {
-        match log.poll(PollFrom::Offset(from), count).await {
-            Err(error) if error.is_too_large() && count > 1 => count /= 2,
-            polled => {
-                let records = log.records(&polled?)?;
-                return Ok(records.into_iter().filter_map(|it| it.from_offset(from)).collect());
-            }
-        }
     }
 }

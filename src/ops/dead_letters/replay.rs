@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::progress::{self, Progress, Sending, SentLetters, digest};
-use super::reader::{LetterReader, POLL_COUNT, StoredLetter, read_from};
-use super::{DeadLetterOutput, DeadLetterTopic, peer};
+use super::reader::{LetterReader, POLL_COUNT, StoredLetter};
+use super::{DeadLetterOutput, DeadLetterTopic, peer, reason_text};
 use crate::admin_client::{AdminClient, ClusterAdmin, or_refusal};
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, RequireDurable};
@@ -25,7 +25,6 @@ use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::{MessageView, Record};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::text;
-use crate::status::outcomes::printable;
 use crate::time::Millis;
 
 /// Letters are collected up to this size, or [`POLL_COUNT`] of them, before they are sent.
@@ -158,7 +157,7 @@ impl LetterReplay<'_> {
         let mut missing: BTreeSet<u64> =
             sending.letters.iter().chain(others).map(|(_, digest)| *digest).collect();
         while from < end && !missing.is_empty() {
-            let records = read_from(&log, from, POLL_COUNT).await;
+            let records = log.read_from(from, POLL_COUNT).await;
             let records = records.map_err(peer)?;
             for message in records.iter().flat_map(Record::messages) {
                 missing.remove(&digest(&message));
@@ -344,7 +343,8 @@ impl LetterReplay<'_> {
         let (DeadLetterTopic { source, topic, .. }, is_dry) = (self.target, self.is_dry);
         let (sent, kept) = (self.replayed_letters, self.kept.values().sum::<u64>());
         let (verb, stay) = if is_dry { ("would be", "would stay") } else { ("were", "stay") };
-        let row = |(name, count): (&String, &u64)| vec![count.to_string(), printable(name)];
+        // A destination's name has a slash, so it is never taken for a reason code.
+        let row = |(name, count): (&String, &u64)| vec![count.to_string(), reason_text(name)];
         let mut text = String::new();
         for (head, counts) in
             [(["REPLAYED", "DESTINATION"], &self.sent), (["KEPT", "REASON"], &self.kept)]

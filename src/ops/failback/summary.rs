@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::batch::{Direction, TopicName};
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::rebuild::outcome::{self, RebuildOutcome};
+use crate::ops::tail::export::ExportCommand;
 use crate::ops::topics::Refusal;
 use crate::ops::verify::outcome::topic_json;
 
@@ -57,6 +58,8 @@ pub(crate) struct FailbackSummary {
     table: String,
     partitions: Vec<Value>,
     pub uncopied: Vec<Uncopied>,
+    /// Saves the uncopied messages from the old primary.
+    pub export: ExportCommand,
     /// With what was seen and what to do.
     pub obstacles: Vec<(FailbackObstacle, String)>,
     pub warnings: Vec<String>,
@@ -152,6 +155,7 @@ impl FailbackSummary {
         for Uncopied { topic, partition, offsets: Range { start, end } } in &self.uncopied {
             let what = format!("{topic} partition {partition}: offsets {start} to {}", end - 1);
             add("warning: ", &format!("only {old} has {what}"));
+            add("to save them: ", &self.export.line(topic, *partition, *start, Some(*end)));
         }
         self.warnings.iter().for_each(|it| add("warning: ", it));
         let label = if self.progress == FailbackStage::Done { "forced: " } else { "refused: " };
@@ -165,8 +169,12 @@ impl FailbackSummary {
         let obstacles = self.obstacles.iter();
         let obstacles = obstacles.map(|(it, why)| json!({"kind": it.as_str(), "detail": why}));
         let uncopied = self.uncopied.iter().map(|Uncopied { topic, partition, offsets }| {
+            let command = self.export.line(topic, *partition, offsets.start, Some(offsets.end));
             let (topic, first, last) = (topic_json(topic), offsets.start, offsets.end - 1);
-            json!({"topic": topic, "partition": partition, "first": first, "last": last})
+            json!({
+                "topic": topic, "partition": partition, "first": first, "last": last,
+                "export_command": command,
+            })
         });
         json!({
             "source": self.source,

@@ -95,7 +95,7 @@ fn reference(name: &str, heading: &str) -> Page {
 fn with_mirror(test: &str) -> Option<(Reader, Page)> {
     let (mut reader, mut page) = (Reader::new(test, None)?, Page::open("guides/mirror"));
     fill_upstream(&reader);
-    reader.follow(&mut page, "Set up a mirror", 3);
+    reader.follow(&mut page, "Set up a mirror", 4);
     Some((reader, page))
 }
 
@@ -104,7 +104,7 @@ fn with_capture(test: &str) -> Option<(Reader, Page)> {
     let (mut reader, mut page) = (with_postgres(test)?, Page::open("guides/capture"));
     let explained = reader.follow(&mut page, "Set up a capture", 3);
     assert!(explained.contains("signup"), "{explained}");
-    reader.follow(&mut page, "Set up a capture", 3);
+    reader.follow(&mut page, "Set up a capture", 4);
     Some((reader, page))
 }
 
@@ -154,7 +154,7 @@ fn route_a_postgres_table() {
 fn receive_webhooks() {
     let Some(mut reader) = Reader::new("receive_webhooks", None) else { return };
     let mut page = Page::open("guides/webhooks");
-    reader.follow(&mut page, "Set up a listener", 3);
+    reader.follow(&mut page, "Set up a listener", 4);
     assert_eq!(arrived(&reader, "webhooks", "events", 1)[0].raw, br#"{"hello":1}"#);
     reader.stop();
     reader.follow(&mut page, "GitHub", 3);

@@ -53,6 +53,7 @@ fn a_replay_sends_each_admitted_letter_once_and_keeps_the_others() {
     assert_eq!(ask(&rig, "show 2", 0)["payload"], r#"{"data":2}"#);
     ask(&rig, "show 3", 1);
     ask(&rig, "list --topic hooks/mistyped", 2);
+    assert!(rig.run(&["dead-letters", "list"]).1.contains("unknown (not on the allowlist)"));
     replay(&rig, "replay", [0, 3]);
 
     rig.configure(&[("hooks", "/events", &keys("new", &["new"]))]);

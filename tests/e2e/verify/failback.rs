@@ -108,6 +108,13 @@ fn an_interrupted_failback_is_finished_and_names_what_stays_behind() {
     let only: Vec<_> =
         only.map(|it| json!([it["topic"]["topic"], it["first"], it["last"]])).collect();
     assert_eq!(only, [json!([*rig.topic.topic, 20, 22]), json!(["late", 0, 0])], "{report}");
+    let export = report["only_old_primary"][0]["export_command"].as_str().unwrap();
+    let script = format!("tidegate() {{ \"$0\" \"$@\"; }}; {export} && cat up.*.20-22.jsonl");
+    let mut shell = Command::new("bash");
+    let saved = shell.args(["-c", &script, PROGRAM]).current_dir(rig.home.path()).output().unwrap();
+    let saved =
+        serde_json::Deserializer::from_slice(&saved.stdout).into_iter::<serde_json::Value>();
+    assert_eq!(Vec::from_iter(saved.map(|line| line.unwrap()["offset"].clone())), [20, 21, 22]);
 
     // It ends after the positions are written, and before the commit.
     let mut command = Command::new(PROGRAM);

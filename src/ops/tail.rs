@@ -1,0 +1,249 @@
+//! `tidegate tail`: reads the messages of a topic without a daemon, and stores no consumer offset.
+//!
+//! Each partition has a [`PartitionCursor`]. Their messages are merged by the time at which the
+//! server appended them, and those of one partition always keep their order. Memory does not grow
+//! with the topic, because the cursors share [`BUFFER_BYTES`].
+
+mod cursor;
+pub(crate) mod export;
+mod last;
+
+use std::collections::BTreeSet;
+use std::ops::{ControlFlow, Range};
+use std::time::Duration;
+
+use self::cursor::PartitionCursor;
+use super::catalog::{find_topic, request_failure};
+use super::exit::{CommandFailure, Exit};
+use super::text::complain;
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, side_by_side_at_most};
+use crate::batch::TopicName;
+use crate::iggy_wire::{MessageView, TopicInfo};
+use crate::time::UnixMicros;
+
+/// The polled messages that all waiting partitions may hold together. The partition that is being
+/// printed may hold one reply of any size in addition.
+const BUFFER_BYTES: u64 = 16 << 20;
+/// How many partitions are searched at once. Each search may receive a message of 64 MiB.
+const CONCURRENT_SEARCHES: usize = 4;
+/// How often `--follow` looks for new messages.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Which messages to print. The fields are the arguments of `tidegate tail`.
+pub(crate) struct TailRequest<'a> {
+    /// `STREAM/TOPIC`.
+    pub topic: &'a str,
+    pub partition: Option<u32>,
+    pub start: TailStart,
+    /// The last offset to print.
+    pub to_offset: Option<u64>,
+    pub follow: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum TailStart {
+    /// This many of the newest messages, of all chosen partitions together.
+    Last(u32),
+    Offset(u64),
+    /// The first message that the server appended at or after this time.
+    Since(UnixMicros),
+}
+
+/// A message, and the place where it is stored.
+pub(crate) struct TailedMessage<'a> {
+    pub topic: &'a TopicName,
+    pub partition: u32,
+    pub appended_at: UnixMicros,
+    pub message: MessageView<'a>,
+}
+
+/// Receives the messages. Either method ends the command by returning `Break`.
+pub(crate) trait TailOutput {
+    fn print(&mut self, message: &TailedMessage<'_>) -> ControlFlow<()>;
+
+    /// Is called whenever all messages so far have been printed.
+    fn flush(&mut self) -> ControlFlow<()>;
+}
+
+impl TailRequest<'_> {
+    /// Returns [`Exit::Findings`] if a range that ends at `to_offset` could not be read completely.
+    pub async fn perform(
+        &self,
+        cluster: &AdminClient,
+        output: &mut impl TailOutput,
+    ) -> Result<Exit, CommandFailure> {
+        let (topic, info) = find_topic(cluster, self.topic).await?;
+        let count = info.partitions_count;
+        if let Some(partition) = self.partition.filter(|partition| *partition >= count) {
+            let has = format!("it has {count}, which are numbered from 0");
+            return Err((Exit::Usage, format!("{topic} has no partition {partition}; {has}")));
+        }
+        let failed = |error: AdminError| request_failure(&error, "read_topic");
+        let mut reader =
+            TopicReader { request: self, cluster, topic, info, cursors: Vec::new(), printed: 0 };
+        reader.open().await.map_err(failed)?;
+        if reader.print_unread(output).await.map_err(failed)?.is_break() {
+            return Ok(Exit::Ok);
+        }
+        if self.follow {
+            return reader.follow(output).await;
+        }
+        Ok(reader.conclude())
+    }
+}
+
+struct TopicReader<'a> {
+    request: &'a TailRequest<'a>,
+    cluster: &'a AdminClient,
+    topic: TopicName,
+    /// The latest lookup of the topic.
+    info: TopicInfo,
+    cursors: Vec<PartitionCursor<'a>>,
+    printed: u64,
+}
+
+impl<'a> TopicReader<'a> {
+    fn partitions(&self) -> Range<u32> {
+        self.request.partition.map_or(0..self.info.partitions_count, |only| only..only + 1)
+    }
+
+    /// The part of [`BUFFER_BYTES`] that each cursor has.
+    fn share(&self) -> u64 {
+        BUFFER_BYTES / self.partitions().len().max(1) as u64
+    }
+
+    async fn open_cursor(&self, partition: u32) -> Result<PartitionCursor<'a>, AdminError> {
+        PartitionCursor::open(self.cluster, &self.topic, partition, &self.info).await
+    }
+
+    /// Creates the cursors, each at the first offset to print.
+    async fn open(&mut self) -> Result<(), AdminError> {
+        let TailRequest { start, to_offset, .. } = *self.request;
+        let opened = side_by_side_at_most(CONCURRENT_SEARCHES, self.partitions(), async |id| {
+            let mut cursor = self.open_cursor(id).await?;
+            let end = to_offset.map_or(cursor.end, |last| cursor.end.min(last.saturating_add(1)));
+            let first = match start {
+                TailStart::Last(_) => end,
+                TailStart::Offset(offset) => offset,
+                TailStart::Since(time) => cursor.log.first_since(time).await?.unwrap_or(end),
+            };
+            cursor.seek(first..end);
+            Ok(cursor)
+        });
+        self.cursors = opened.await.into_iter().collect::<Result<_, AdminError>>()?;
+        if let TailStart::Last(count) = start {
+            last::seek_to_last(&mut self.cursors, count).await?;
+        }
+        Ok(())
+    }
+
+    /// Prints the messages up to the ends that the cursors know, the oldest first.
+    async fn print_unread(
+        &mut self,
+        output: &mut impl TailOutput,
+    ) -> Result<ControlFlow<()>, AdminError> {
+        let share = self.share();
+        let mut waiting = BTreeSet::new();
+        for (index, cursor) in self.cursors.iter_mut().enumerate() {
+            waiting.extend(cursor.next_time(share).await?.map(|time| (time, index)));
+            cursor.shrink_to(share);
+        }
+        while let Some((_, index)) = waiting.pop_first() {
+            let cursor = &mut self.cursors[index];
+            while let Some(time) = cursor.next_time(share).await? {
+                if waiting.first().is_some_and(|other| *other < (time, index)) {
+                    waiting.insert((time, index));
+                    break;
+                }
+                let Some(record) = cursor.take_record() else { continue };
+                let (topic, partition) = (&self.topic, cursor.partition);
+                for message in record.messages() {
+                    self.printed += 1;
+                    let tailed = TailedMessage { topic, partition, appended_at: time, message };
+                    if output.print(&tailed).is_break() {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                }
+            }
+            cursor.shrink_to(share);
+        }
+        Ok(output.flush())
+    }
+
+    /// Says why nothing was printed, or which of the requested offsets do not exist.
+    fn conclude(&self) -> Exit {
+        let (cluster, topic) = (self.cluster.key(), &self.topic);
+        if self.printed == 0 {
+            let which = match self.request.start {
+                TailStart::Last(1..) if self.request.to_offset.is_none() => "no messages",
+                _ => "no messages in this range",
+            };
+            let partition = self.request.partition.map(|id| format!(" partition {id}"));
+            complain(&format!("{topic}{} on {cluster} has {which}", partition.unwrap_or_default()));
+        }
+        let Some(last) = self.request.to_offset else { return Exit::Ok };
+        let mut is_complete = true;
+        for cursor in &self.cursors {
+            if cursor.end <= last {
+                cursor.warn(&format!("offsets {} to {last} do not exist", cursor.end));
+            }
+            is_complete &= cursor.end > last && !cursor.has_missed_messages;
+        }
+        if is_complete { Exit::Ok } else { Exit::Findings }
+    }
+
+    /// Prints new messages until the output is closed. It outlasts an outage of the cluster.
+    async fn follow(&mut self, output: &mut impl TailOutput) -> Result<Exit, CommandFailure> {
+        let mut is_in_outage = false;
+        while output.flush().is_continue() {
+            self.cluster.sleep(FOLLOW_INTERVAL).await;
+            let printed = match self.refresh().await {
+                Ok(true) => self.print_unread(output).await,
+                Ok(false) => {
+                    let (cluster, topic) = (self.cluster.key(), &self.topic);
+                    return Err((Exit::Findings, format!("{topic} was deleted on {cluster}")));
+                }
+                Err(error) => Err(error),
+            };
+            match printed {
+                Ok(ControlFlow::Break(())) => break,
+                Ok(ControlFlow::Continue(())) => is_in_outage = false,
+                Err(error) if error.is_unavailable() => {
+                    if !std::mem::replace(&mut is_in_outage, true) {
+                        complain(&format!("warning: {error}; waiting until it answers again"));
+                    }
+                }
+                Err(error) => return Err(request_failure(&error, "read_topic")),
+            }
+        }
+        Ok(Exit::Ok)
+    }
+
+    /// Learns of new messages and new partitions. One lookup of the topic shows which partitions
+    /// have changed, so idle ones are not polled. Returns false if the topic no longer exists.
+    async fn refresh(&mut self) -> Result<bool, AdminError> {
+        let info = self.cluster.topic(&self.topic).await?;
+        let Some(info) = info.filter(|info| info.created_at == self.info.created_at) else {
+            return Ok(false);
+        };
+        self.info = info;
+        self.cursors.retain(|cursor| cursor.partition < self.info.partitions_count);
+        for (index, partition) in self.partitions().enumerate() {
+            let listed_end = self.info.partition(partition).map(|row| row.end());
+            let known = self.cursors.get(index);
+            if known.is_some_and(|known| Some(known.end) == listed_end && known.is_at_end()) {
+                continue;
+            }
+            // The partition may have another leader by now, so its cursor is replaced.
+            let mut cursor = self.open_cursor(partition).await?;
+            match self.cursors.get_mut(index) {
+                Some(known) => {
+                    cursor.continue_after(known);
+                    *known = cursor;
+                }
+                None => self.cursors.push(cursor),
+            }
+        }
+        Ok(true)
+    }
+}
