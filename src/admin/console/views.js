@@ -13,6 +13,7 @@ const MAX_ROWS = 25;
 const MAX_FINDINGS = 25;
 const MAX_MEMBERS = 100;
 const MAX_RANGES = 12;
+const BRIEF_BACKLOG_SECONDS = 2;
 /** For a text that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
 const OUTCOMES = { lost: "bad", unmatched: "idle" };
@@ -97,7 +98,8 @@ export function findings(status) {
 export function summary(source) {
   const { totals, capture, bottleneck } = source;
   const routed = capture ?? source.routed;
-  const isBehind = totals.lag_messages > 0;
+  // Every busy mirror has a brief backlog now and then, for which the daemon makes no estimates.
+  const isBehind = totals.lag_messages > 0 && (totals.lag_seconds ?? Infinity) >= BRIEF_BACKLOG_SECONDS;
   const estimate = (value, show, otherwise) => isBehind && (value === null ? otherwise : show(value));
   const all = [
     ["From", source.from],
