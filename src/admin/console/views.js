@@ -81,7 +81,8 @@ export function findings(status) {
       html("strong", {}, it.source), " ", state(it), it.subject && [" ", name(it.subject)],
       it.member && [" on member ", brief(it.member)],
       it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
-    it.detail && html("p", {}, prose(it.detail.replace(`; to do: ${it.advice}`, ""))),
+    it.cause && html("p", {}, prose(it.cause)),
+    it.detail && html("p", { class: it.cause ? "muted" : "" }, prose(it.detail.replace(`; to do: ${it.advice}`, ""))),
     whatToDo(it));
   const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
     html("p", {},
