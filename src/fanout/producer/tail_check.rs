@@ -34,6 +34,8 @@ pub(super) struct LostTailCheck {
     pub offset_after_jump: Option<u64>,
     /// The time since which the partition has answered polls without the message or a later one.
     pub missing_since: Option<Millis>,
+    /// The partition's last offset according to the latest poll.
+    polled_last_offset: u64,
     step: LostTailCheckStep,
     failed_requests: u32,
 }
@@ -84,6 +86,7 @@ impl LostTailCheck {
             tail,
             offset_after_jump: None,
             missing_since: None,
+            polled_last_offset: 0,
             step: LostTailCheckStep::PollLastAcked,
             failed_requests: 0,
         }
@@ -132,6 +135,7 @@ impl LostTailCheck {
     fn handle_poll(&mut self, polled: &Polled) -> LostTailVerdict {
         use LostTailCheckStep::{CompareId, LookUpTopic, PollLastAcked, PollOldest};
         let AckedTail { first_offset, first_id, last_offset, .. } = self.tail;
+        self.polled_last_offset = polled.current_offset;
         self.step = match (&self.step, first_offset_and_id(polled)) {
             // The server replaces the id 0 by one of its own.
             (_, Some((offset, id))) if offset == first_offset && ![0, id].contains(&first_id) => {
@@ -168,11 +172,16 @@ impl LostTailCheck {
         let is_trimmed = (may_have_expired || durability_problem(info).is_none())
             && row.is_some_and(|row| row.messages_count == 0)
             && reaches_tail;
+        // In a cluster of version 0.10, a node without a replica may answer the lookup. It counts
+        // nothing, so only the poll shows how far the log reaches.
+        let has_expired = may_have_expired
+            && row.is_none_or(|row| row.messages_count == 0)
+            && self.polled_last_offset >= self.tail.last_offset;
         let removed = || LostTailVerdict::Unknown("retention may have removed them".to_owned());
         match evidence {
             PollEvidence::OnlyLaterMessages if may_have_expired => removed(),
             PollEvidence::Lost | PollEvidence::OnlyLaterMessages => LostTailVerdict::Lost,
-            PollEvidence::NothingReturned if is_trimmed => removed(),
+            PollEvidence::NothingReturned if is_trimmed || has_expired => removed(),
             PollEvidence::CannotPoll(why) if reaches_tail => LostTailVerdict::Unknown(why),
             PollEvidence::NothingReturned | PollEvidence::CannotPoll(_) => {
                 self.step = LostTailCheckStep::PollLastAcked;

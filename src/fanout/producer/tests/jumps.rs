@@ -155,6 +155,16 @@ fn what_expired_while_the_daemon_was_stopped_is_no_loss() {
 }
 
 #[test]
+fn a_partition_that_retention_has_emptied_is_no_loss_if_the_lookup_lacks_its_offsets() {
+    for (expiry, lost) in [(HOUR, 0), (24 * HOUR, 1)] {
+        let retention = (expiry.as_micros() as u64, 0);
+        let mut crashed = Crashed { offsets: Vec::new(), retention, ..Crashed::new(&[]) };
+        crashed.restart_daemon(HOUR);
+        assert_eq!(crashed.run_for(90), lost, "{expiry:?}");
+    }
+}
+
+#[test]
 fn an_offset_of_an_earlier_run_that_is_given_out_again_is_a_loss() {
     let mut crashed = Crashed::new(&[]);
     crashed.restart_daemon(HOUR);
