@@ -118,7 +118,6 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     shorten(join_notes(findings))
 }
 
-/// The positions from which a start would continue. `mirrors` has the entries of each mirror.
 /// The destinations that a source has used without naming them, such as those of a `topic_column`.
 fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> {
     let entry = routed_start(source, files).ok().and_then(|saved| saved.entry);
@@ -128,6 +127,7 @@ fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> 
     used.filter(|topic| may_use_again && !named.contains(topic)).collect()
 }
 
+/// The positions from which a start would continue. `mirrors` has the entries of each mirror.
 fn saved_positions(
     plan: &Config,
     files: &StateFiles,
