@@ -53,12 +53,9 @@ impl ObjectEdit {
         !self.assignments.is_empty() || self.nested.iter().any(|it| it.edit.assigns())
     }
 
-    /// Whether it may overwrite a field with a fixed value, at any depth.
+    /// Whether it may overwrite a field, at any depth.
     pub fn masks(&self) -> bool {
-        let masks = |assignment: &Assignment| {
-            matches!(assignment.value, FieldValue::Static(_))
-                && assignment.condition != FieldCondition::KeyNotExists
-        };
+        let masks = |assignment: &Assignment| assignment.condition != FieldCondition::KeyNotExists;
         self.assignments.iter().any(masks) || self.nested.iter().any(|nested| nested.edit.masks())
     }
 

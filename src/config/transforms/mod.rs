@@ -49,7 +49,7 @@ impl Transform {
         matches!(self.name(), "delete_fields" | "filter_fields")
     }
 
-    /// Whether it removes fields, or masks one by overwriting it with a fixed value.
+    /// Whether it removes fields, or may mask one by overwriting it.
     pub fn hides_fields(&self) -> bool {
         match self {
             Transform::Fields(FieldTransform {

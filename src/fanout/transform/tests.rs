@@ -466,6 +466,21 @@ fn a_byte_order_mark_hides_no_field_and_stays_in_an_unedited_payload() {
 }
 
 #[test]
+fn an_update_hides_a_field_with_any_value_unless_it_only_adds() {
+    let hides = |field: &str| {
+        let text = format!(
+            "[daemon]\nstate_dir = \"s\"\n[clusters.west]\naddress = \"w:1\"\ntoken = \"t\"\n\
+             [sources.x]\nkind = \"random\"\nto = \"west\"\nstream = \"s\"\ntopic = \"t\"\n\
+             transforms.update_fields.fields = [{{ key = \"mail\", {field} }}]"
+        );
+        let config = Config::parse(&text, "t.toml", &SystemSecrets);
+        config.unwrap_or_else(|errors| panic!("{errors}")).routed[0].delivery.hides_fields()
+    };
+    assert!(hides("value.static = 0") && hides("value.computed = \"uuid_v4\""));
+    assert!(!hides("value.static = 0, condition = \"key_not_exists\""));
+}
+
+#[test]
 fn unparsed_payloads_are_logged_ever_more_rarely() {
     let mut rig = Rig::new("delete_fields.fields = [\"ssn\"]");
     let mut batch = BatchWriter::new(&mut rig.producer, usize::MAX, false);
