@@ -26,7 +26,7 @@ const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w.
 /// The calls of these programs that use no address outside the configuration and the block.
 const CALL: &str =
     r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 19] = [
     "abandon-batch",
     "check",
     "config convert",
@@ -41,6 +41,7 @@ const COMMANDS: [&str; 18] = [
     "snapshot",
     "state",
     "status",
+    "tail",
     "verify",
     "dgst",
     "rand",
