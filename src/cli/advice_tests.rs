@@ -175,6 +175,9 @@ fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
             for is_running in [true, false].into_iter().filter(|_| can_report) {
                 let advice = Advisor::new(&config).running(is_running).fill(reason.advice, &names);
                 let words = words.find_iter(&advice).map(|it| it.as_str());
+                // These two tell a mirror to become a routed mirror, which has that key.
+                let is_for_routed = listed("DIVERGED OTHER_MIRROR", name);
+                let words = words.filter(|word| !(is_for_routed && *word == "exactly_once"));
                 let unknown =
                     words.filter(|it| it.starts_with('<') || is_foreign(&kinds, kind, it));
                 let failures = advice.split("; or");

@@ -358,7 +358,8 @@ reasons! {
     /// and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
         "the topic on <from> is not the one that was copied" =>
-        "if it holds the same messages, as after a failover, continue where both sides agree: \
+        "<if-mirror>if it holds the same messages, \
+         as after a failover, continue where both sides agree: \
          run `tidegate state rebuild --config <config> --source <source> --accept-tail \
          auto`<start>",
         "if the topic was recreated and all its messages are new, copy them after the old ones: \
