@@ -226,8 +226,10 @@ fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
     let seen = match (&file.state, policy) {
         (Err(error), Some(OnCorruptState::Fail)) => {
             let mut note = Finding::note(file.file.clone(), error.to_string());
-            if plan.mirrors.iter().any(|mirror| mirror.key == file.source) && !error.is_newer() {
-                note.advice = AdviceNames::of(&file.source).fill(reason::STATE_UNREADABLE.advice);
+            let mirror = plan.mirrors.iter().find(|mirror| mirror.key == file.source);
+            if let Some(mirror) = mirror.filter(|_| !error.is_newer()) {
+                let names = AdviceNames::of(&file.source).with("to", &mirror.to.key);
+                note.advice = names.fill(reason::STATE_UNREADABLE.advice);
             }
             return Some(Finding { class: Class::State, ..note });
         }
