@@ -9,7 +9,7 @@
 //! Apply a default with [`Section::or`] or a method built on it, so that `config show` can print
 //! it.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::ops::{Range, RangeInclusive};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use super::describe::{ConfigNode, RecordedKeys, Used, keys};
+use super::describe::{ConfigNode, RecordedKeys, TableMap, Used, keys};
 use super::direction::Directions;
 pub(crate) use super::error::FindingText;
 use super::error::{ConfigError, ConfigErrors, Position};
@@ -61,6 +61,8 @@ impl ExpandedText {
 #[derive(Clone)]
 pub(crate) struct Section<'t> {
     doc: &'t Document<'t>,
+    /// The top-level table.
+    file: &'t DeTable<'t>,
     table: &'t DeTable<'t>,
     /// Dotted path, empty for the root.
     path: String,
@@ -89,7 +91,7 @@ impl<'d> Document<'d> {
     }
 
     pub fn root<'t>(&'t self, table: &'t DeTable<'t>) -> Section<'t> {
-        Section { doc: self, table, path: String::new(), at: 0 }
+        Section { doc: self, file: table, table, path: String::new(), at: 0 }
     }
 
     /// Records a syntax error. The only source text that it quotes is a duplicate key.
@@ -249,32 +251,24 @@ impl<'t> Section<'t> {
     }
 
     /// Refuses every key but the `known` ones, as unknown unless it is among the `unavailable`.
+    /// The advice names the table in which the key belongs, if there is one.
     pub fn refuse_all_but(&self, known: &[&str], unavailable: &[&str]) {
+        let tables = LazyCell::new(|| TableMap::new(self.file, &self.path));
         for (key, _) in self.table {
             let name = key.get_ref().as_ref();
             if known.contains(&name) {
                 continue;
             }
-            let said = if unavailable.contains(&name) {
-                words(
-                    "not available in this version",
-                    format!("one of {}", list(known)),
-                    "remove the key",
-                )
-            } else {
-                let is_admission_key = keys::names("admission").contains(&name);
-                let advice = match nearest(name, known) {
-                    _ if is_admission_key && known.contains(&"routing") => {
-                        format!("move the key to [{}.routing.admission]", self.path)
-                    }
-                    _ if is_admission_key && known.contains(&"admission") => {
-                        format!("move the key to [{}.admission]", self.path)
-                    }
+            let is_unavailable = unavailable.contains(&name);
+            let unused = Vec::from_iter(known.iter().copied().filter(|key| !self.has(key)));
+            let advice = tables.advice(name, &unused).unwrap_or_else(|| {
+                match nearest(name, known).filter(|_| !is_unavailable) {
                     Some(near) => format!("did you mean {near:?}? Otherwise remove the key"),
                     None => "remove the key".to_owned(),
-                };
-                words("unknown key", format!("one of {}", list(known)), advice)
-            };
+                }
+            });
+            let seen = if is_unavailable { "not available in this version" } else { "unknown key" };
+            let said = words(seen, format!("one of {}", list(known)), advice);
             self.doc.fail(key.span().start, self.path_of(name), said);
         }
     }
@@ -288,9 +282,13 @@ impl<'t> Section<'t> {
         let (found, value) = self.table.get_key_value(key)?;
         let path = self.path_of(key);
         match value.get_ref() {
-            DeValue::Table(table) => {
-                Some(Section { doc: self.doc, table, path, at: found.span().start })
-            }
+            DeValue::Table(table) => Some(Section {
+                doc: self.doc,
+                file: self.file,
+                table,
+                path,
+                at: found.span().start,
+            }),
             other => {
                 let example = format!("a table, [{path}]");
                 self.wrong_type(key, other, &example, "write it as a table");
@@ -327,7 +325,7 @@ impl<'t> Section<'t> {
 
     /// An empty subtable under `key`.
     pub fn empty_table(&self, key: &str) -> Section<'t> {
-        Section { doc: self.doc, table: &NOTHING, path: self.path_of(key), at: self.at }
+        Section { table: &NOTHING, path: self.path_of(key), ..*self }
     }
 
     /// The tables of an array of tables, with their paths.
@@ -343,7 +341,7 @@ impl<'t> Section<'t> {
             let at = item.span().start;
             match item.get_ref() {
                 DeValue::Table(table) => {
-                    sections.push(Section { doc: self.doc, table, path, at });
+                    sections.push(Section { table, path, at, ..*self });
                 }
                 other => {
                     let said = words(describe(other), "a table", example);

@@ -8,6 +8,7 @@
 
 mod effective;
 pub(crate) mod keys;
+mod misplaced;
 mod node;
 mod public_digest;
 mod schema;
@@ -19,12 +20,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 pub(crate) use effective::effective;
+pub(super) use misplaced::TableMap;
 pub(crate) use node::{ConfigNode, NodeEntry, ValueOrigin};
 pub(super) use public_digest::public_digests;
 pub(crate) use schema::schema;
 pub(crate) use settings::SettingDigests;
 
 use super::sources;
+pub(crate) use super::sources::{KIND_SYNONYMS, kind_called};
 
 /// How a plan uses a key.
 #[derive(Clone, Debug)]

@@ -2,6 +2,7 @@
 //! effective configuration agrees with the plan that the daemon runs.
 
 mod manual;
+mod misplaced;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -64,6 +64,21 @@ const KINDS: &[(&str, Option<ReadRouted>, &str)] = &[
     ("plugin", Some(plugin::read), include_str!("templates/plugin.toml")),
 ];
 
+/// The words of the manual for some kinds, each with the value of `kind` that it stands for.
+pub(crate) const KIND_SYNONYMS: &[(&str, &str)] = &[
+    ("mirror", "iggy"),
+    ("capture", "postgres_cdc"),
+    ("webhook", "http"),
+    ("webhooks", "http"),
+    ("files", "file"),
+    ("plug-in", "plugin"),
+];
+
+/// The kind that one of [`KIND_SYNONYMS`] stands for.
+pub(crate) fn kind_called(word: &str) -> Option<&'static str> {
+    KIND_SYNONYMS.iter().find(|(synonym, _)| word.eq_ignore_ascii_case(synonym)).map(|pair| pair.1)
+}
+
 /// Reads one routed source; `None` if it has errors.
 type ReadRouted = fn(&SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)>;
 
@@ -137,6 +152,14 @@ pub(super) fn read(
         let named = check_name(key, &section);
         if let Some(key) = background_key(&section) {
             section.fail(key, background_refused());
+            continue;
+        }
+        let written = section.value("kind").and_then(|value| value.get_ref().as_str());
+        if let Some((word, kind)) = written.zip(written.and_then(kind_called)) {
+            let names = Vec::from_iter(KINDS.iter().map(|kind| kind.0));
+            let (seen, expected) = (format!("{word:?} is unknown here"), list(&names));
+            let advice = format!("write kind = {kind:?}");
+            section.fail("kind", words(seen, format!("one of {expected}"), advice));
             continue;
         }
         require_kind(&section, KINDS.iter().map(|kind| kind.0));
