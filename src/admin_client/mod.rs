@@ -12,6 +12,7 @@ mod authority;
 mod error;
 mod partition;
 mod poll_window;
+mod similar_topics;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -28,6 +29,7 @@ use self::authority::AuthoritySearch;
 pub(crate) use self::error::{AdminError, AdminErrorCause};
 pub(crate) use self::partition::PartitionClient;
 use self::poll_window::PollWindow;
+pub(crate) use self::similar_topics::{MAX_SUGGESTIONS, similar_topics, topic_suggestion};
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};

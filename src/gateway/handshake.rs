@@ -22,7 +22,8 @@ pub(crate) const VERSION: u16 = 1;
 /// The length of the prefix before a body: the magic bytes, the version and the body's length.
 pub(crate) const PREFIX_LEN: usize = 12;
 
-const MAGIC: &[u8; 8] = b"TIDEGATE";
+/// The first bytes of a hello and of an answer.
+pub(crate) const MAGIC: &[u8; 8] = b"TIDEGATE";
 /// The maximum length of the body of a hello or an answer.
 const MAX_BODY: usize = 1024;
 /// A hello is padded to the length of an Iggy frame header. If the operator has configured an Iggy

@@ -31,6 +31,7 @@ pub(super) mod task;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod typos;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -364,6 +365,10 @@ impl Provisioner {
         }
     }
 
+    pub(crate) fn typos(&mut self) -> &mut typos::TopicTypos {
+        &mut self.rounds.typos
+    }
+
     /// What the latest replies mean for feeds, by topic index and partition.
     pub(crate) fn take_events(&mut self) -> Vec<((usize, u32), MirrorEvent)> {
         std::mem::take(&mut self.rounds.events)
@@ -394,7 +399,12 @@ impl Provisioner {
         topics.sort_unstable_by_key(|topic| topic.index);
         let topics = topics.into_iter().map(|topic| {
             let condition = self.paused.as_ref().or(self.deleted.get(&topic.index));
-            finding(Some(topic.name.upstream.clone()), condition.unwrap_or(&topic.condition))
+            let name = &topic.name.upstream;
+            let mut found = finding(Some(name.clone()), condition.unwrap_or(&topic.condition));
+            if condition.is_none() {
+                found.condition.detail += &self.rounds.typos.suggestion(name);
+            }
+            found
         });
         let links = self.rounds.links.iter().filter(|_| self.paused.is_none());
         let links = links.filter_map(|link| Some(finding(None, link.condition.as_ref()?)));

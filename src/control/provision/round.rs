@@ -9,6 +9,7 @@ use super::link::ClusterReachability;
 use super::records::ControlRecords;
 use super::sharing::Sharing;
 use super::topic::{ProvisionStep, ProvisionedTopic};
+use super::typos::TopicTypos;
 use super::{Notice, Output, Side, options};
 use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
@@ -31,6 +32,7 @@ pub(super) struct ProvisionRounds {
     logged_options: BTreeSet<String>,
     pub outputs: Vec<Output>,
     pub records: ControlRecords,
+    pub typos: TopicTypos,
     /// `None` behind the released interface, which has no requests for them.
     pub checks: Option<Checks>,
     /// `None` unless other daemons provision the source too.
@@ -53,6 +55,7 @@ impl ProvisionRounds {
             logged_options,
             outputs,
             records,
+            typos: TopicTypos::default(),
             checks,
             sharing,
             events,
@@ -167,6 +170,7 @@ impl ProvisionRounds {
             let text = format!("upstream topic {name} was replaced before anything was copied");
             self.outputs.push(Output::Notice(Notice::Unusual(text)));
         }
+        self.typos.handle_found(&topic.name.upstream);
         topic.found_upstream(info);
         self.records.check_recovery(topic, info.created_at);
         if !self.is_skipped(&topic.name) {
@@ -231,7 +235,14 @@ impl ProvisionRounds {
             OnMissingUpstream::Create if is_new && !created => {
                 topic.go(ProvisionStep::CreateUpstreamStream, now.mono);
             }
-            OnMissingUpstream::Fail if is_new => topic.end(reason::MISSING_UPSTREAM, detail, now),
+            OnMissingUpstream::Fail if is_new => {
+                self.typos.handle_missing(&topic.name.upstream);
+                topic.end(reason::MISSING_UPSTREAM, detail, now);
+            }
+            OnMissingUpstream::Wait if is_new => {
+                self.typos.handle_missing(&topic.name.upstream);
+                self.retry(now, topic, reason::WAITING_UPSTREAM, detail);
+            }
             _ => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
         }
     }

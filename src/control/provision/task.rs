@@ -4,6 +4,7 @@
 //! source has no feeds and its old files are unchanged.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
-use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side};
+use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorOptions, MirrorPlan, TopicPlan};
@@ -483,6 +484,8 @@ pub(crate) async fn run(
 enum Completion {
     Answered(TopicPlan, Result<Answer, CallError>),
     Listed(ListingResult),
+    /// The existing topic with the nearest name, by missing topic.
+    Similar(BTreeMap<TopicName, TopicName>),
 }
 
 /// Makes the provisioner's requests side by side, until the source is ending. `clusters` is indexed
@@ -504,6 +507,12 @@ async fn provision(
             if let Some(listing) = machine.poll_listing(now) {
                 let listed = listing.refresh(&clusters[Side::Upstream as usize]);
                 in_flight.push(listed.map(Completion::Listed).boxed_local());
+            }
+            let missing = machine.typos().take_unasked();
+            if !missing.is_empty() {
+                let upstream = &clusters[Side::Upstream as usize];
+                let similar = async move { similar_topics(upstream, &missing).await };
+                in_flight.push(similar.map(Completion::Similar).boxed_local());
             }
             let mut asks_destination = false;
             let until = loop {
@@ -581,6 +590,7 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
             }
             machine.handle_answer(now, &topic, answer);
         }
+        Completion::Similar(found) => machine.typos().handle_similar(found),
         Completion::Listed(listed) => {
             let deleted =
                 machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());

@@ -27,14 +27,18 @@ impl Intake {
     /// Reads the next header.
     pub async fn header(&mut self, stream: &mut impl AsyncReadRent) -> io::Result<HeaderBytes> {
         loop {
-            let waiting = self.buffer.get(self.consumed..).unwrap_or_default();
-            if let Some(header) = waiting.first_chunk::<HEADER_LEN>() {
+            if let Some(header) = self.unconsumed().first_chunk::<HEADER_LEN>() {
                 let header = *header;
                 self.consumed += HEADER_LEN;
                 return Ok(header);
             }
             self.read_more(stream).await?;
         }
+    }
+
+    /// The bytes that have arrived and are not consumed, such as the start of a header.
+    pub(super) fn unconsumed(&self) -> &[u8] {
+        self.buffer.get(self.consumed..).unwrap_or_default()
     }
 
     /// Reads a body of `len` bytes. `progress` is called with the size of each read.

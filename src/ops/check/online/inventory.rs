@@ -16,7 +16,7 @@ use iggy_binary_protocol::WireIdentifier;
 use super::database::{self, Database};
 use crate::admin_client::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
-    try_side_by_side,
+    similar_topics, topic_suggestion, try_side_by_side,
 };
 use crate::batch::{Fingerprint, SourceKey, TopicName};
 use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
@@ -74,6 +74,9 @@ pub(super) struct ClusterAnswers {
     pub options: Option<BTreeSet<String>>,
     /// The topics a source reads or writes there.
     pub topics: BTreeMap<TopicName, TopicLookup>,
+    /// For a missing upstream topic, the existing one with the nearest name.
+    similar: BTreeMap<TopicName, TopicName>,
+    pub has_gateways: bool,
     /// The origins that those topics are marked as copies of, as far as they could be read.
     pub marks: BTreeMap<TopicName, BTreeSet<Origin>>,
     /// The logs of the partitions that have a saved position.
@@ -114,6 +117,8 @@ pub(super) struct ObservedLog {
 #[derive(Debug, Default)]
 struct ClusterQuestions {
     topics: BTreeSet<TopicName>,
+    /// Those of the topics that a source reads.
+    upstream: BTreeSet<TopicName>,
     logs: BTreeSet<LogAt>,
 }
 
@@ -153,7 +158,8 @@ impl Inventory {
         }
         let mut inventory = Inventory::default();
         for (key, answers) in asked {
-            inventory.clusters.insert(key, answers.await);
+            let has_gateways = plan.access.get(&key).is_some_and(|way| !way.gateways.is_empty());
+            inventory.clusters.insert(key, ClusterAnswers { has_gateways, ..answers.await });
         }
         for (key, database) in databases {
             let mut database = database.await;
@@ -185,6 +191,11 @@ impl ClusterAnswers {
     pub(super) fn is_reached(&self) -> bool {
         self.addresses.iter().any(|(_, error)| error.is_none())
     }
+
+    /// The text to append to a finding about this missing topic, which may be empty.
+    pub(super) fn suggestion(&self, missing: &TopicName) -> String {
+        topic_suggestion(self.similar.get(missing))
+    }
 }
 
 /// The partition and offset to query for this entry.
@@ -209,6 +220,7 @@ fn questions(
         for topic in &source.topics {
             let up = all.entry(source.from.key.clone()).or_default();
             up.topics.insert(topic.upstream.clone());
+            up.upstream.insert(topic.upstream.clone());
             let exact = source.partitions == Partitions::Preserve;
             let entries = by_topic.get(&(&topic.upstream, &topic.downstream)).filter(|_| exact);
             up.logs.extend(entries.into_iter().flatten().copied().map(log_at));
@@ -220,6 +232,7 @@ fn questions(
         if let Some(mirror) = source.mirror() {
             let up = all.entry(mirror.from.key.clone()).or_default();
             up.topics.extend(mirror.topics.iter().map(|topic| topic.upstream.clone()));
+            up.upstream.extend(mirror.topics.iter().map(|topic| topic.upstream.clone()));
         }
         let down = all.entry(source.delivery.to.key.clone()).or_default();
         down.topics.extend(source.delivery.literals());
@@ -325,6 +338,9 @@ impl ClusterAnswers {
             Ok((name, look))
         });
         self.topics.extend(topics.await?);
+        let is_missing = |name: &TopicName| matches!(self.topics[name], TopicLookup::Missing);
+        let missing = Vec::from_iter(questions.upstream.into_iter().filter(is_missing));
+        self.similar = similar_topics(client, &missing).await;
         let found = self.topics.iter().filter(|(_, look)| matches!(look, TopicLookup::Found(_)));
         let marks =
             side_by_side(found, async |(name, _)| (name.clone(), marks(client, name).await));

@@ -250,6 +250,7 @@ pub(super) fn upstream_cluster_findings(
     let destinations = delivery.literals();
     let validator = |name: &TopicName| {
         let subject = format!("sources.{}: {name}", delivery.key);
+        let suggestion = inventory.reached(from)?.suggestion(name);
         let (class, seen, expected, advice) = match look(from, name)? {
             TopicLookup::Refused(error) => {
                 return Some(refused(subject, from, name, *error, false));
@@ -257,7 +258,7 @@ pub(super) fn upstream_cluster_findings(
             TopicLookup::Missing if plan.on_missing_upstream == OnMissingUpstream::Create => {
                 let seen = format!(
                     "does not exist on cluster {from}; it will be created with one partition \
-                     (on_missing_upstream = \"create\")"
+                     (on_missing_upstream = \"create\"){suggestion}"
                 );
                 return Some(Finding::note(subject, seen));
             }
@@ -266,7 +267,7 @@ pub(super) fn upstream_cluster_findings(
                     OnMissingUpstream::Fail => Class::Other,
                     _ => Class::Warning,
                 },
-                format!("does not exist on cluster {from}"),
+                format!("does not exist on cluster {from}{suggestion}"),
                 "a topic to read",
                 "create it, or correct include",
             ),

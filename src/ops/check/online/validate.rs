@@ -36,13 +36,16 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
                 None => usable = true,
                 // Unlike an outage, this lasts, and it blocks whatever that node comes to lead.
                 Some(error) if error.is_tls() && answers.is_reached() => {
-                    findings.push(Finding { class: Class::Warning, ..unusable(&subject, error) });
+                    findings.push(Finding {
+                        class: Class::Warning,
+                        ..unusable(&subject, answers, error)
+                    });
                 }
                 Some(error) if usable || (is_passed_over(error) && answers.is_reached()) => {
                     let seen = format!("{error}; another address of the cluster answers");
                     findings.push(Finding::note(subject.clone(), seen));
                 }
-                Some(error) => findings.push(unusable(&subject, error)),
+                Some(error) => findings.push(unusable(&subject, answers, error)),
             }
         }
         if let Some(why) = &answers.broken_off {
@@ -68,7 +71,7 @@ fn is_passed_over(error: &ConnFailure) -> bool {
     )
 }
 
-fn unusable(subject: &str, error: &ConnFailure) -> Finding {
+fn unusable(subject: &str, answers: &ClusterAnswers, error: &ConnFailure) -> Finding {
     let (expected, advice) = match error {
         ConnFailure::Resolve { .. } => (
             "a name that this machine can resolve",
@@ -94,6 +97,16 @@ fn unusable(subject: &str, error: &ConnFailure) -> Finding {
         ConnFailure::Protocol(_) | ConnFailure::Evicted(_) => (
             "an Iggy server that speaks this protocol on its TCP port",
             "see whether the address is that of Iggy's TCP listener, not HTTP or QUIC",
+        ),
+        ConnFailure::Lost(_) => (
+            "an Iggy server that answers a login on its TCP port",
+            "correct the address to Iggy's TCP port, which is 8090 by default; if it is that port, \
+             see the server's log",
+        ),
+        _ if answers.has_gateways => (
+            "a `tidegate gateway` that can reach the cluster",
+            "set gateway to the address that the gateway's --listen names, and address to Iggy's \
+             TCP port; start whichever of the two is down",
         ),
         _ => (
             "a server that accepts a connection and a login within connect_timeout",
@@ -273,13 +286,14 @@ impl<'a> TopicValidator<'a> {
                  another history (on_history_changed)",
             );
         }
+        let suggestion = self.up.map(|up| up.suggestion(&self.topic.upstream)).unwrap_or_default();
         let (expected, advice) = match source.on_missing_upstream {
             OnMissingUpstream::Create => {
                 return self.note(
                     &self.topic.upstream,
                     format!(
                         "{seen}; it will be created with one partition (on_missing_upstream = \
-                         \"create\")"
+                         \"create\"){suggestion}"
                     ),
                 );
             }
@@ -294,7 +308,7 @@ impl<'a> TopicValidator<'a> {
                  missing_upstream (on_missing_upstream = \"fail\")",
             ),
         };
-        self.wrong(&self.topic.upstream, seen, expected, advice);
+        self.wrong(&self.topic.upstream, format!("{seen}{suggestion}"), expected, advice);
     }
 
     fn upstream_identity(&mut self, info: &TopicInfo) {

@@ -72,7 +72,8 @@ pub(in crate::shard::driver) async fn greet(
     exchange.await.map_err(|failure| match failure {
         Failure::Refused(_, why) | Failure::Tls(why) => why,
         Failure::Lost(why) => format!(
-            "no answer to the handshake ({why}); see whether `tidegate gateway` listens there"
+            "no answer to the handshake ({why}); see whether `tidegate gateway` listens there, \
+             because Iggy's own port belongs in `address` and not in `gateway`"
         ),
     })
 }
