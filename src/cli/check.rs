@@ -9,6 +9,7 @@ use super::Exit;
 use super::report::{self, Finding, exit_of};
 use crate::config::iggy_connectors::unmarked;
 use crate::ops::check::{CheckResult, check};
+use crate::ops::finding::Class;
 
 /// Arguments of `tidegate check`.
 #[derive(Debug, Args)]
@@ -54,15 +55,25 @@ pub fn run(args: &CheckArgs) -> Exit {
         for finding in &findings {
             report::out(&report::without_default_config(&finding.text()));
         }
-        let wrong = findings.iter().filter(|finding| finding.class.is_wrong()).count();
-        let verdict = match wrong {
-            0 => "ok".to_owned(),
-            1 => "1 finding".to_owned(),
-            count => format!("{count} findings"),
-        };
-        report::out(&format!("{}: {verdict}", file_of(args).display()));
+        report::out(&format!("{}: {}", file_of(args).display(), verdict(&findings)));
     }
     exit
+}
+
+/// The end of the last line, such as `ok`, `ok, 1 warning` or `2 findings, 3 warnings`.
+fn verdict(findings: &[Finding]) -> String {
+    let counted = |count: usize, noun: &str| match count {
+        0 => None,
+        1 => Some(format!("1 {noun}")),
+        _ => Some(format!("{count} {noun}s")),
+    };
+    let wrong = findings.iter().filter(|finding| finding.class.is_wrong()).count();
+    let warnings = findings.iter().filter(|finding| finding.class == Class::Warning).count();
+    let verdict = counted(wrong, "finding").unwrap_or_else(|| "ok".to_owned());
+    match counted(warnings, "warning") {
+        Some(warnings) => format!("{verdict}, {warnings}"),
+        None => verdict,
+    }
 }
 
 /// The file as the command line names it.

@@ -3,8 +3,9 @@
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
-    Exit, check, config_command, cutover, dead_letters, failback, gateway, iggy_connectors, log,
-    loopback, manual, plan, plugin, remote, report, route, run, state, tail, verify,
+    Exit, check, config_command, cutover, dead_letters, failback, gateway, help, iggy_connectors,
+    log, loopback, manual, plan, plugin, remote, report, route, run, source_argument, state, tail,
+    verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -32,8 +33,8 @@ enum TopLevelCommand {
     /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
     #[command(subcommand)]
     Config(config_command::ConfigCommand),
-    /// Stop a mirror for good once it has caught up, with consumer offsets synced and the tails
-    /// compared, so that its destination can take over
+    /// Fail over to a mirror's destination: wait until the mirror has caught up, sync the consumer
+    /// offsets, compare the newest messages, and stop the mirror for good
     Cutover(cutover::CutoverArgs),
     /// List, show or replay the messages in a source's dead-letter topic
     #[command(subcommand)]
@@ -73,8 +74,9 @@ enum TopLevelCommand {
 }
 
 pub(super) fn command_line() -> clap::Command {
-    // With one position for all, the help lists the subcommands by name.
-    iggy_connectors::add_flag(Program::command()).mut_subcommands(|it| it.display_order(0))
+    let program = source_argument::add_both_forms(iggy_connectors::add_flag(Program::command()));
+    // With one position for all, the manual page lists the subcommands by name.
+    help::arrange(program).mut_subcommands(|command| command.display_order(0))
 }
 
 /// The arguments of the innermost subcommand.

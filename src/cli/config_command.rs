@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Args, Subcommand};
 
 use super::Exit;
@@ -31,8 +31,9 @@ pub(super) enum ConfigCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
-    /// The kind of the source; iggy is a mirror
-    #[arg(long, value_parser = PossibleValuesParser::new(describe::kinds()), ignore_case = true)]
+    /// The kind of the source; mirror stands for iggy, capture for postgres_cdc, and webhook for
+    /// http
+    #[arg(long, value_parser = kind_parser(), ignore_case = true)]
     kind: String,
     /// The file to create, or - for standard output; an existing file is never replaced
     #[arg(long, value_name = "FILE", default_value = "tidegate.toml")]
@@ -47,6 +48,13 @@ pub(super) struct ShowConfigArgs {
     /// Print one JSON object instead of TOML
     #[arg(long)]
     json: bool,
+}
+
+fn kind_parser() -> PossibleValuesParser {
+    PossibleValuesParser::new(describe::kinds().map(|kind| {
+        let synonyms = describe::KIND_SYNONYMS.iter().filter(|pair| pair.1 == kind);
+        PossibleValue::new(kind).aliases(synonyms.map(|pair| pair.0))
+    }))
 }
 
 impl ConfigCommand {
@@ -86,6 +94,7 @@ fn with_token(starter: &str) -> Result<String, String> {
 
 /// Returns the text for standard output.
 fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
+    let kind = describe::kind_called(kind).unwrap_or(kind);
     let starter = |state_dir: &str| {
         let text = describe::starter(&kind.to_ascii_lowercase(), state_dir);
         with_token(&text.ok_or_else(|| format!("{kind:?} is not a kind of source"))?)
@@ -119,10 +128,12 @@ fn init(InitArgs { kind, output }: &InitArgs) -> Result<String, String> {
     }
     written?;
     let file = shell_word(&file.to_string());
+    let is_default = output == Path::new(iggy_connectors::DEFAULT_CONFIGS[0]);
+    let option = if is_default { String::new() } else { format!(" --config {file}") };
     Ok(format!(
         "wrote {file}, with an admin token and the state directory {state}\n\
          Edit its addresses and names, then:\n  \
-         tidegate check --config {file}\n  \
-         tidegate run --config {file}"
+         tidegate check{option}\n  \
+         tidegate run{option}"
     ))
 }

@@ -91,7 +91,7 @@ pub(super) fn convert(args: &ConvertArgs) -> Exit {
 }
 
 /// In the order of the search. The second is the file of the Debian package.
-const DEFAULT_CONFIGS: [&str; 2] = ["tidegate.toml", "/etc/tidegate/tidegate.toml"];
+pub(super) const DEFAULT_CONFIGS: [&str; 2] = ["tidegate.toml", "/etc/tidegate/tidegate.toml"];
 const DEFAULT_CONFIG_HELP: &str = "default: ./tidegate.toml, or else /etc/tidegate/tidegate.toml";
 
 /// A file that exists and cannot be read is chosen too, so that no other daemon is addressed.

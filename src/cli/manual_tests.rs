@@ -22,7 +22,19 @@ fn commands<'c>(parent: &'c Command, words: &str) -> Vec<(String, &'c Command)> 
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|it| !it.is_hide_set() && it.get_id() != "help")
+    let shown = command.get_arguments().filter(|it| !it.is_hide_set() && it.get_id() != "help");
+    let mut shown = Vec::from_iter(shown);
+    shown.sort_by_key(|arg| arg.get_index().unwrap_or(usize::MAX));
+    shown.into_iter()
+}
+
+/// clap shows an argument as optional even if either it or its flag is required.
+fn synopsis(command: &Command, arg: &Arg) -> String {
+    let mut required = command.get_groups().filter(|group| group.is_required_set());
+    if arg.is_positional() && required.any(|group| group.get_args().any(|id| id == arg.get_id())) {
+        return arg.to_string().replace('[', "<").replace(']', ">");
+    }
+    arg.to_string()
 }
 
 fn purpose(command: &Command) -> String {
@@ -56,7 +68,7 @@ fn the_manual_has_every_command_and_option() {
     for (name, command) in commands(&program, "") {
         let (cell, mut needed) = (format!("`{name}`"), Vec::new());
         for arg in arguments(command) {
-            let option = (format!("`{arg}`"), meaning(arg));
+            let option = (format!("`{}`", synopsis(command, arg)), meaning(arg));
             needed.extend((arg.is_required_set() || arg.is_positional()).then(|| option.0.clone()));
             if arg.is_global_set() {
                 options.insert(option, vec!["all".to_owned()]);

@@ -15,6 +15,7 @@ mod cutover;
 mod dead_letters;
 mod failback;
 mod gateway;
+mod help;
 mod iggy_connectors;
 pub mod log;
 pub mod loopback;
@@ -28,6 +29,7 @@ mod remote;
 pub mod report;
 pub mod route;
 pub mod run;
+mod source_argument;
 pub mod state;
 mod tail;
 mod verify;
@@ -56,10 +58,15 @@ pub fn main() -> ExitCode {
 /// Runs a command line; the first item is the program's name.
 pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    match iggy_connectors::parse(command_line(), &arguments).and_then(|it| command::run(&it)) {
+    match parse(&arguments).and_then(|matches| command::run(&matches)) {
         Ok(exit) => exit.into(),
         Err(error) => usage(&error, arguments.iter().any(|argument| argument == "--json")).into(),
     }
+}
+
+fn parse(arguments: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
+    let program = source_argument::resolve(command_line(), arguments);
+    iggy_connectors::parse(program.map_err(help::explain_synonym)?, arguments)
 }
 
 /// Prints a usage error, or the output of `--help` or `--version`.

@@ -12,7 +12,7 @@ use crate::batch::TopicName;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::cli_route::*;
-use crate::config::{Config, RoutedPlan, Sample, TableName};
+use crate::config::{Config, RoutedPlan, Sample, TableName, Tables};
 use crate::fanout::explain::{Explained, Explanation, explain_sample};
 use crate::ops::route_mapping;
 
@@ -33,7 +33,7 @@ pub struct ExplainArgs {
     /// Any source but a mirror without transforms
     #[arg(long, value_name = "SOURCE")]
     pub source: String,
-    /// Table of the row: schema.name, or a name in public
+    /// Table of the row: schema.name, or a name in public; not needed if the source lists only one
     #[arg(long, value_name = "TABLE", default_value = "", hide_default_value = true)]
     pub table: String,
     /// The row as a JSON object with one member per column; null is NULL. For a source without
@@ -100,6 +100,7 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
         ))
     })?;
     let row = Some(args.row.clone()).filter(|row| !row.is_empty() || sample.payload.is_none());
+    let table = table.or_else(|| only_table(&source).filter(|_| row.is_some()));
     let sample = Sample { table, row, key: args.key.clone(), ..sample }.fit(&source.delivery);
     let sample = sample.map_err(|error| {
         let wanted =
@@ -119,6 +120,13 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
         report["messages"] = messages.into();
     }
     Ok(report.to_string())
+}
+
+/// The table of a source that reads exactly one.
+fn only_table(source: &RoutedPlan) -> Option<TableName> {
+    let Tables::List(tables) = source.rows()?.tables else { return None };
+    let [table] = <[TableName; 1]>::try_from(tables).ok()?;
+    (!table.is_schema() && !table.is_in_any_schema()).then_some(table)
 }
 
 fn explain_for(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,7 +19,7 @@ use crate::bench::null_sink::{NullSink, NullSinkArgs};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::cli_run::*;
-use crate::config::Config;
+use crate::config::{Config, Listen};
 use crate::control::reload::{ReloadOptions, follow_commands};
 use crate::control::sizing::Sizing;
 use crate::control::{self, ControlOptions, Ended};
@@ -239,8 +240,20 @@ fn admin_of(
     let tls = plan.admin_tls.as_ref();
     let server = admin::start_with(admin, tls, cache.clone(), orders, Some(source_commands));
     let server = server.map_err(|error| error.to_string())?;
-    tracing::info!(address = %server.address(), tls = tls.is_some(), "admin interface");
+    let console = console_url(server.address(), tls.is_some()).map(tracing::field::display);
+    tracing::info!(address = %server.address(), tls = tls.is_some(), console, "admin interface");
     Ok(Some(server))
+}
+
+/// Where a browser on this machine finds the console. A browser cannot open a Unix socket.
+fn console_url(listen: &Listen, has_tls: bool) -> Option<String> {
+    let Listen::Tcp(mut address) = *listen else { return None };
+    match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    Some(format!("{}://{address}/console", if has_tls { "https" } else { "http" }))
 }
 
 fn ended(outcome: &Ended) -> Exit {
@@ -265,5 +278,18 @@ fn ended(outcome: &Ended) -> Exit {
             tracing::error!(shard, why, "stopped: a shard failed");
             Exit::Findings
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_the_console_is_one_that_a_browser_can_open() {
+        let url = |address: &str, tls| console_url(&Listen::Tcp(address.parse().unwrap()), tls);
+        assert_eq!(url("0.0.0.0:80", false).unwrap(), "http://127.0.0.1:80/console");
+        assert_eq!(url("[::]:443", true).unwrap(), "https://[::1]:443/console");
+        assert_eq!(console_url(&Listen::Unix("/run/admin".into()), false), None);
     }
 }

@@ -23,7 +23,7 @@ use crate::batch::TopicName;
 #[deprecated]
 pub use crate::compat::paths::fanout_explain::*;
 use crate::config::{
-    DeliveryPlan, Dialect, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,
+    DeliveryPlan, Expectation, OnMissingDestination, OnRowMoved, PartitionBy, RoutingPlan,
     RowFormat, Sample, TableName, Transform,
 };
 
@@ -218,23 +218,22 @@ fn parse_row(row: &str, key: &[String]) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// The payload before the transforms. That of a row is built only if a transform needs it,
-/// columns are excluded, or it is Debezium's.
+/// The payload before the transforms. Without transforms, a sample whose payload cannot be built
+/// is still routed.
 fn payload_of(
     plan: &DeliveryPlan,
     rows: Option<&RowFormat<'_>>,
     sample: &Sample,
     stripped: &[String],
 ) -> Result<Option<String>, String> {
-    let is_changed = !plan.columns.lists.is_empty() || plan.dialect == Dialect::Debezium;
-    let shows_columns = is_changed && sample.row.is_some();
-    if sample.payload.is_some() || plan.transforms.is_empty() && !shows_columns {
+    if sample.payload.is_some() {
         return Ok(sample.payload.clone());
     }
-    let (Some(rows), Some(table), Some(row)) = (rows, &sample.table, &sample.row) else {
-        return Err("the transforms of the source read the payload; give one".to_owned());
+    let payload = match (rows, &sample.table, &sample.row) {
+        (Some(rows), Some(table), Some(row)) => payload::of_row(rows, table, row, stripped),
+        _ => Err("the transforms of the source read the payload; give one".to_owned()),
     };
-    match payload::of_row(rows, table, row, stripped) {
+    match payload {
         Err(_) if plan.transforms.is_empty() => Ok(None),
         payload => payload.map(Some),
     }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use crate::support::{
-    Cluster, Config, Daemon, Home, Loopbacks, Proxy, Workload, eventually, unique_topic, when,
+    Cluster, Config, Daemon, Gateway, Home, Loopbacks, Proxy, Workload, eventually, unique_topic,
+    when,
 };
 use serde_json::Value;
 use tidegate::batch::TopicName;
@@ -141,6 +142,72 @@ fn a_cluster_that_cannot_be_used_exits_with_4_and_says_why() {
         Checked::of(&home, &config.down("allow_untested_server", false)).only(4);
     assert!(seen.contains("runs version 0.11.1"), "{seen}");
     assert_eq!(expected, "version 0.9.x or 0.10.x");
+}
+
+/// A server that answers whatever it receives with these bytes, and closes the connection.
+fn other_service(answer: &'static [u8]) -> String {
+    use std::io::{Read, Write};
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let _ = socket.read(&mut [0; 4096]);
+            let _ = socket.write_all(answer);
+            let _ = socket.shutdown(std::net::Shutdown::Write);
+            let _ = socket.read_to_end(&mut Vec::new());
+        }
+    });
+    address
+}
+
+#[test]
+fn the_port_of_another_service_is_said_not_to_be_that_of_iggy() {
+    let Some(brokers) = Loopbacks::start("the port of another service") else { return };
+    let (home, up) = (Home::new(), &*brokers.pair.up);
+    let (topic, iggy) = (topic(up, 1, 0), brokers.pair.down.address().to_string());
+    let to = |address: &str| Config::between(up.address(), address).topic(&topic);
+    let gateway = Gateway::to(std::slice::from_ref(&iggy));
+    let services = [
+        (other_service(b""), "without answering the login"),
+        (other_service(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "an HTTP server"),
+        (gateway.address(), "give it as the cluster's `gateway`"),
+    ];
+    // In a run with a gateway before every cluster, the daemon never dials `address` itself.
+    for (address, service) in services.into_iter().filter(|_| !Gateway::is_wanted()) {
+        let [_, seen, _, advice] = Checked::of(&home, &to(&address)).only(4);
+        assert!(seen.contains("is not Iggy's TCP port") && seen.contains(service), "{seen}");
+        assert!(!advice.contains("firewalls"), "{advice}");
+    }
+    let [_, seen, _, advice] = Checked::of(&home, &to(&iggy).down("gateway", &*iggy)).only(4);
+    assert!(seen.contains("Iggy's own port belongs in `address`"), "{seen}");
+    assert!(advice.contains("--listen"), "{advice}");
+}
+
+#[test]
+fn a_mistyped_topic_is_answered_with_the_nearest_name() {
+    let Some(brokers) = Loopbacks::start("a mistyped topic") else { return };
+    let (home, up) = (Home::new(), &*brokers.pair.up);
+    let stream = unique_topic("typo").stream;
+    up.create_topic(&TopicName::new(&stream, "orders"), 1);
+    let suggestion = format!("did you mean \"{stream}/orders\"?");
+    let config =
+        |stream: &str, topic| Config::new(&brokers.pair).topic(&TopicName::new(stream, topic));
+    let [_, seen, ..] = Checked::of(&home, &config(&stream, "payments")).only(1);
+    assert!(!seen.contains("did you mean"), "{seen}");
+    for mistyped in [config(&format!("{stream}x"), "orders"), config(&stream, "ordres")] {
+        let [_, seen, ..] = Checked::of(&home, &mistyped).only(1);
+        assert!(seen.ends_with(&suggestion), "{seen}");
+    }
+    let file = home.config_file().display().to_string();
+    let (_, planned, _) = home.run(&["plan", "mirror", "--config", &file]);
+    assert!(planned.contains(&suggestion), "{planned}");
+    let daemon = Daemon::start(&home, &config(&stream, "ordres"));
+    eventually(SECONDS, "the suggestion in status", || {
+        let (_, shown, _) = home.run(&["status", "--source", "mirror", "--config", &file]);
+        when(shown.contains(&suggestion))
+    });
+    daemon.says(&format!("http://{}/console", home.admin()));
+    daemon.stop();
 }
 
 #[test]

@@ -59,7 +59,22 @@ fn the_starter_file_of_every_kind_passes_check() {
             // The one warning is for the library that a plug-in's file names.
             assert_eq!(checked.starts_with("warning: sources.custom.path"), kind == "plugin");
             assert_eq!(checked == "checked.toml: ok\n", kind != "plugin", "{checked}");
+            assert_eq!(checked.ends_with(": ok, 1 warning\n"), kind == "plugin", "{checked}");
         }
+    }
+}
+
+#[test]
+fn init_takes_the_words_of_the_manual_and_a_file_is_told_their_kind() {
+    let dir = tempfile::tempdir().unwrap();
+    for (word, kind) in [("Mirror", "iggy"), ("capture", "postgres_cdc"), ("webhook", "http")] {
+        let text = output(dir.path(), &format!("config init --kind {word} --output -"));
+        let line = format!("kind = \"{kind}\"");
+        assert!(text.contains(&line), "{text}");
+        let text = text.replace(&line, &format!("kind = \"{word}\""));
+        std::fs::write(dir.path().join("tidegate.toml"), text).unwrap();
+        let said = String::from_utf8(run(dir.path(), "check --offline").stderr).unwrap();
+        assert!(said.contains(&format!("write {line}")), "{said}");
     }
 }
 

@@ -88,6 +88,9 @@ fn the_json_form_has_the_same_content() {
     assert_eq!(ran.code, 0);
     let mut report: Value = serde_json::from_str(&ran.out).unwrap();
     let why = report.as_object_mut().unwrap().remove("why").unwrap();
+    let payload = report.as_object_mut().unwrap().remove("payload").unwrap();
+    let payload: Value = serde_json::from_str(payload.as_str().unwrap()).unwrap();
+    assert_eq!((&payload["table_name"], &payload["data"]), (&json!("public.events"), &json!({})));
     let expected = json!({
         "source": "shop",
         "table": "public.events",
@@ -113,6 +116,18 @@ fn a_table_with_a_destination_of_its_own_says_so() {
     assert!(ran.out.contains("public.sold is not in tables"), "{}", ran.out);
     assert!(ran.out.contains("not_captured"), "{}", ran.out);
     assert!(ran.out.contains("destination: default/events.unknown"), "{}", ran.out);
+}
+
+#[test]
+fn the_only_table_of_a_source_need_not_be_named() {
+    let (_dir, config) = config("");
+    let words = ["route", "explain", "shop", "--config", &config, "--row", r#"{"id":7}"#];
+    assert!(tidegate(&words).err.contains("give --table and --row"));
+    let text = std::fs::read_to_string(&config).unwrap().replace(", \"public.events\"]", "]");
+    std::fs::write(&config, text).unwrap();
+    let ran = tidegate(&words);
+    assert!(ran.out.contains("destination: commerce/orders"), "{}{}", ran.out, ran.err);
+    assert!(ran.out.contains(r#""data":{"id":7}"#), "{}", ran.out);
 }
 
 #[test]

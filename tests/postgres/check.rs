@@ -143,7 +143,8 @@ fn a_good_place_is_ok_says_what_to_know_and_is_left_as_it_was() {
     let (code, out, _) = place.home.run(&["check", "--config", &file]);
     assert_eq!(code, 0, "{out}");
     assert!(out.contains("warning: sources.shop: wal_sender_timeout: "), "{out}");
-    assert!(out.ends_with(&format!("{file}: ok\n")), "{out}");
+    let last = out.lines().last().unwrap_or_default();
+    assert!(last.starts_with(&format!("{file}: ok, ")) && last.contains(" warning"), "{out}");
 }
 
 #[test]

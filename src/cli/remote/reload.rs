@@ -21,10 +21,14 @@ pub(in crate::cli) struct ReloadArgs {
 }
 
 pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
-    let client = DaemonClient::new(&args.target)?;
-    // A mistaken address gets neither the command nor the token.
-    client.status(None)?;
-    let (outcome, body) = client.reload()?;
+    let (outcome, body) = request(&args.target).map_err(|error| match error {
+        // The daemon has no admin interface or no token, or this command lacks the token.
+        Error::Other(Exit::Usage, why) => Error::usage(format!(
+            "{why}\nSIGHUP reloads without the admin interface and its token: run `systemctl \
+             reload tidegate` or `kill -HUP PID`, and read the result in the daemon's log"
+        )),
+        error => error,
+    })?;
     match &outcome.error {
         _ if args.json => {
             report::out(&report::printable_json(&serde_json::from_slice(&body).unwrap_or_default()))
@@ -33,6 +37,13 @@ pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
         None => report::out(&lines(&text(&outcome))),
     }
     Ok(exit(&outcome))
+}
+
+fn request(target: &TargetArgs) -> Result<(ReloadReport, Vec<u8>), Error> {
+    let client = DaemonClient::new(target)?;
+    // A mistaken address gets neither the command nor the token.
+    client.status(None)?;
+    client.reload()
 }
 
 /// What `tidegate status` says if the last reload was refused.
