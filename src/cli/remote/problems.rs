@@ -102,7 +102,9 @@ pub(super) fn problems(report: &Report, source: &Source) -> Vec<ShownProblem> {
     parts.retain(|Affected { condition, .. }| {
         let is_quiet = condition.is(Status::Running) || condition.status.is_empty();
         let is_empty = is_quiet && condition.reason.is_empty() && condition.detail.is_empty();
-        let repeats_outage = has_outage && has_reason(condition, reason::OFFSETS_NOT_SYNCED);
+        let repeats_outage = has_outage
+            && (has_reason(condition, reason::OFFSETS_NOT_SYNCED)
+                || has_reason(condition, reason::CONNECTING));
         !(is_standby(condition) || is_empty || repeats_outage)
     });
     parts.sort_by_key(|part| !is_own(part.condition));
