@@ -89,15 +89,11 @@ impl Missing {
         format!("{} partition {}: {what}", self.topic, self.partition)
     }
 
-    fn export_command(&self, export: &ExportCommand) -> String {
-        export.line(&self.topic, self.partition, self.from.unwrap_or(0), self.to)
-    }
-
-    fn json(&self, export: &ExportCommand) -> Value {
+    fn json(&self, export_command: &str) -> Value {
         let Missing { topic, partition, from, to } = self;
         json!({
             "upstream": topic_json(topic), "partition": partition, "position": from,
-            "upstream_end": to, "export_command": self.export_command(export),
+            "upstream_end": to, "export_command": export_command,
         })
     }
 }
@@ -206,11 +202,24 @@ impl CutoverSummary {
         named.collect::<Vec<_>>().join(" and ")
     }
 
+    /// Whether upstream may have messages beyond the ends that were seen last.
+    fn may_have_grown(&self) -> bool {
+        let obstacles = [CutoverObstacle::UpstreamUnreachable, CutoverObstacle::UpstreamGrows];
+        obstacles.iter().any(|obstacle| self.obstacles.contains_key(obstacle))
+    }
+
+    /// The command that saves the missing messages, with any that upstream has accepted since.
+    fn export_command(&self, missing: &Missing) -> String {
+        let end = missing.to.filter(|_| !self.may_have_grown());
+        self.export.line(&missing.topic, missing.partition, missing.from.unwrap_or(0), end)
+    }
+
     /// The sum of `missing`, unless it is empty.
     fn total_loss(&self) -> Option<String> {
         let counts = self.missing.iter().map(|part| Some(part.to?.saturating_sub(part.from?)));
         let known = counts.clone().flatten().fold(0, u64::saturating_add);
-        let least = if counts.clone().any(|count| count.is_none()) { "at least " } else { "" };
+        let is_exact = !self.may_have_grown() && counts.clone().all(|count| count.is_some());
+        let least = if is_exact { "" } else { "at least " };
         match known {
             _ if self.missing.is_empty() => None,
             0 => Some(format!("an unknown number of messages exist only on {}", self.from)),
@@ -237,7 +246,7 @@ impl CutoverSummary {
         self.stops.lines().for_each(|it| add("stopped: ", &it));
         self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
         for missing in self.missing.iter().filter(|_| self.is_forced) {
-            add("to save them: ", &missing.export_command(&self.export));
+            add("to save them: ", &self.export_command(missing));
         }
         self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
         self.total_loss().iter().for_each(|total| add("", total));
@@ -267,6 +276,7 @@ impl CutoverSummary {
     pub fn json(&self, source: &str) -> Value {
         let obstacles =
             self.all_obstacles().map(|(kind, _, why)| json!({"kind": kind, "detail": why}));
+        let missing = self.missing.iter().map(|range| range.json(&self.export_command(range)));
         json!({
             "source": source,
             "topics": self.topics,
@@ -274,7 +284,7 @@ impl CutoverSummary {
             "dry_run": self.is_dry_run,
             "obstacles": obstacles.collect::<Vec<_>>(),
             "stopped": self.stops.json(),
-            "missing": Vec::from_iter(self.missing.iter().map(|range| range.json(&self.export))),
+            "missing": Vec::from_iter(missing),
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
             "warnings": self.all_warnings(),
@@ -413,5 +423,20 @@ mod tests {
         assert!(text.contains("apart from gaps, west has everything else that"), "{text}");
         summary.missing.push(missing(Some(3), None));
         assert!(summary.text("dr").contains("dr: at least 7 messages exist only on east"));
+    }
+
+    #[test]
+    fn an_export_has_no_last_offset_if_upstream_may_have_grown_since_it_was_seen() {
+        let topic = TopicName::new("s", "t");
+        let mut summary = CutoverSummary {
+            is_forced: true,
+            missing: vec![Missing { topic, partition: 0, from: Some(100), to: Some(107) }],
+            ..CutoverSummary::default()
+        };
+        assert!(summary.text("dr").contains("--from-offset 100 --to-offset 106 --json"));
+        summary.obstacles.insert(CutoverObstacle::UpstreamUnreachable, (Exit::Peer, String::new()));
+        let text = summary.text("dr");
+        assert!(text.contains("--from-offset 100 --json"), "{text}");
+        assert!(text.contains("at least 7 messages exist only on"), "{text}");
     }
 }
