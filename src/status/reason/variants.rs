@@ -112,7 +112,8 @@ variants! {
     HELD_TOO_LARGE = DESTINATION_REFUSED,
         "a message is held, because it is larger than Iggy allows" =>
         "<if-polled>correct the row where it is stored, and <restart>",
-        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
+        "record such messages as dead letters, which loses their payloads: <set-dead-letter>, \
+         and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
 }

@@ -95,3 +95,11 @@ fn an_empty_name_gets_no_remedy_of_the_allowlist() {
     let [keep, lose] = &advice.remedies[..] else { panic!("{advice}") };
     assert!(keep.contains("dead letters") && lose.contains("loses them"), "{advice}");
 }
+
+#[test]
+fn the_dead_letter_of_an_oversized_message_is_not_said_to_keep_it() {
+    let topic = crate::batch::TopicName::new("app", "events");
+    let advice = advise("app", crate::status::reason::of_held_message("too_large", &topic));
+    assert_eq!(advice.remedies.len(), 2, "{advice}");
+    assert!(advice.remedies.iter().all(|remedy| remedy.contains("which loses")), "{advice}");
+}
