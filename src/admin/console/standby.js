@@ -6,6 +6,8 @@ import { conditionsOf, isElsewhere, lagOf } from "./model.js";
 import { badge, facts, muted, name, prose } from "./parts.js";
 
 const MAX_STANDBYS = 10;
+/** With these reasons, the standby may lack messages that no lag counts. */
+const UNCOUNTED_LOSSES = ["listing_failed", "destination_not_ready"];
 const GROUP_STATES = [["failed", "bad"], ["ahead", "warn"], ["behind", "warn"], ["active", "idle"], ["synced", "good"]];
 
 /** A standby is a mirror that syncs consumer offsets or permissions. */
@@ -54,7 +56,8 @@ function counted(number, noun) {
 function failoverLoss(source, now) {
   const { lag_messages, lag_seconds, lag_as_of, gap_messages } = source.totals;
   const isUnreachable = conditionsOf(source).some((condition) => condition.reason === "upstream_unreachable");
-  const isCertain = !lagOf(source).isLowerBound && !isUnreachable && lag_seconds !== null;
+  const doubt = conditionsOf(source).find((condition) => UNCOUNTED_LOSSES.includes(condition.reason));
+  const isCertain = !lagOf(source).isLowerBound && !isUnreachable && !doubt && lag_seconds !== null;
   const age = lag_seconds < 10 ? `${lag_seconds} s` : duration(lag_seconds);
   const amount = [counted(lag_messages, "message"), lag_seconds !== null && `, ${age}`];
   const gaps = gap_messages > 0 && `; gaps have already skipped ${counted(gap_messages, "message")}`;
@@ -63,7 +66,8 @@ function failoverLoss(source, now) {
     ? ["all that ", name(source.from), ` has accepted since it was last measured, ${ago(lag_as_of, now)}`]
     : ["some partitions of ", name(source.from), " have not been measured"];
   const isBehind = lag_messages > 0;
-  return figure(badge("warn", isBehind ? ["At least ", amount] : "Unknown"), [isBehind && "and ", unseen, gaps]);
+  const note = doubt ? ["the lag does not count the messages behind ", html("code", {}, doubt.reason)] : unseen;
+  return figure(badge("warn", isBehind ? ["At least ", amount] : "Unknown"), [isBehind && "and ", note, gaps]);
 }
 
 function consumerGroups(offsets, now) {

@@ -73,6 +73,25 @@ pub fn shows_what_a_failover_would_lose(browser: &Browser, brokers: &Loopbacks) 
     assert_eq!(browser.eval("$$('img').length"), 0);
 }
 
+pub fn claims_no_zero_loss_if_the_lag_may_miss_messages(browser: &Browser) {
+    let shown = browser.eval(
+        r#"(async () => {
+            const { standbys } = await import(new URL("console/standby.js", location));
+            const now = "2030-01-01T00:00:00Z";
+            return ["", "listing_failed", "destination_not_ready"].map((reason) => {
+                const source = {
+                    key: "dr", from: "a", to: "b", reason, findings: [], feeds: [],
+                    lag_unit: "messages",
+                    totals: { lag_messages: 0, lag_seconds: 0, lag_as_of: now },
+                };
+                const [[standby]] = standbys([source], now);
+                return standby.querySelector("dd strong").textContent;
+            });
+        })()"#,
+    );
+    assert_eq!(shown, json!(["0 messages, 0 s", "Unknown", "Unknown"]));
+}
+
 pub fn lists_remedies_one_by_one(browser: &Browser) {
     let shown = browser.eval(
         r#"(async () => {
