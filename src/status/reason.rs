@@ -250,7 +250,8 @@ reasons! {
     /// [Reset](../guides/recovery.md#reset-a-position) a partition that was removed.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "<from> lacks the topic or the partition, or has fewer messages in it than before" =>
-        "wait if <from> is still starting, or create the topic there; the daemon retries",
+        "wait if <from> is still starting; the daemon retries",
+        "if the topic has never existed, create it on <from>",
         "if the name is wrong, correct it in [sources.<source>] and <reload>";
     /// A multi-node upstream has lacked the partition, or shown a shorter log than before, for
     /// longer than `reset_grace`.

@@ -32,7 +32,8 @@ impl ExportCommand {
     }
 
     /// The command for the offsets from `start` up to `end`, or up to the partition's end if `end`
-    /// is unknown. It writes a file in the working directory, whose name is unique to the range.
+    /// is unknown. It writes a file in the working directory, whose name is unique to the range. It
+    /// appends, so that running it again after the messages are gone does not empty the file.
     pub fn line(&self, topic: &TopicName, partition: u32, start: u64, end: Option<u64>) -> String {
         let ExportCommand { cluster, config_option } = self;
         let last = end.map(|end| end.saturating_sub(1));
@@ -48,7 +49,7 @@ impl ExportCommand {
         };
         let last = last.map_or("end".to_owned(), |last| last.to_string());
         let file = format!("{cluster}.{}.{partition}.{start}-{last}.jsonl", file_name_part(topic));
-        format!("tidegate tail {arguments} > {}", shell_word(&file))
+        format!("tidegate tail {arguments} >> {}", shell_word(&file))
     }
 }
 
@@ -74,10 +75,10 @@ mod tests {
         assert_eq!(
             east.line(&TopicName::new("shop", "orders"), 2, 100, Some(107)),
             "tidegate tail east shop/orders --partition 2 --from-offset 100 --to-offset 106 --json \
-             > east.shop.orders.2.100-106.jsonl"
+             >> east.shop.orders.2.100-106.jsonl"
         );
         let odd = east.line(&TopicName::new("-s", "a $(b)"), 0, 5, None);
-        assert!(odd.contains("--from-offset 5 --json -- east '-s/a $(b)' > east.-s.a"), "{odd}");
+        assert!(odd.contains("--from-offset 5 --json -- east '-s/a $(b)' >> east.-s.a"), "{odd}");
         let [one, other] = [("a.b", "c"), ("a", "b.c")].map(|name| TopicName::new(name.0, name.1));
         assert_ne!(file_name_part(&one), file_name_part(&other));
     }

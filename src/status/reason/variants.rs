@@ -82,7 +82,8 @@ variants! {
         "a message on <from> cannot be copied" =>
         "if only its checksum is wrong, set `verify_checksums = false` in [sources.<source>] \
          and <reload>",
-        "remove the message on <from>, which loses it, and <restart>";
+        "delete the segments up to that message on <from>, which loses their messages, and \
+         <restart>";
     /// This and the next four are for a message that no change of the allowlist would release.
     EMPTY_NAME = DESTINATION_REFUSED,
         "a message is held, because the name of its stream or topic is empty" =>
