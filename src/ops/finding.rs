@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
+use crate::status::fix::alternatives;
 
 /// A problem or note that a command reports to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,9 +74,10 @@ impl Finding {
     /// Renders the finding as text.
     pub fn text(&self) -> String {
         let mut text = format!("{}: {}: {}", self.class.as_str(), self.subject, self.seen);
-        for (label, part) in [("expected", &self.expected), ("to do", &self.advice)] {
+        let labels = ["expected:", "to do:"].into_iter().chain(std::iter::repeat("   or:"));
+        let parts = std::iter::once(self.expected.as_str()).chain(alternatives(&self.advice));
+        for (label, part) in labels.zip(parts) {
             if !part.is_empty() {
-                let label = format!("{label}:");
                 // Writing to a String cannot fail.
                 let _ = write!(text, "\n  {label:9} {part}");
             }
@@ -91,6 +93,7 @@ impl Finding {
             "seen": self.seen,
             "expected": self.expected,
             "advice": self.advice,
+            "remedies": Vec::from_iter(alternatives(&self.advice)),
         })
     }
 }
@@ -110,6 +113,16 @@ pub fn exit_of(findings: &[Finding]) -> Exit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_remedy_has_a_line_of_its_own() {
+        let advice = "add a key; or leave the table out".to_owned();
+        let finding = Finding { advice, ..Finding::note("t", "no key") };
+        let lines = "note: t: no key\n  to do:    add a key\n     or:    leave the table out";
+        assert_eq!(finding.text(), lines);
+        assert_eq!(finding.json()["remedies"], json!(["add a key", "leave the table out"]));
+        assert_eq!(Finding::note("t", "fine").json()["remedies"], json!([]));
+    }
 
     #[test]
     fn the_gravest_class_decides_the_exit_code() {

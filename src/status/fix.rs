@@ -1,7 +1,7 @@
 //! Carries advice that depends on the case, such as SQL with the name of a table.
 //!
 //! The advice of a released [`Condition`] is a constant, so such a *fix* travels at the end of its
-//! detail. `check` prints the same fix as one sentence, in which "; or" separates the remedies, and
+//! detail. A fix is one sentence, in which "; or" separates the remedies. `check` prints it
 //! without the reload or restart that a running source needs. [`template`] supplies that step.
 
 use super::advice::{AdviceTemplate, has_step};
@@ -24,11 +24,16 @@ pub(crate) fn split_detail(condition: &Condition) -> (&str, Option<&str>) {
     parts.map_or((&condition.detail, None), |(seen, fix)| (seen, Some(fix)))
 }
 
+/// The remedies of advice that is written as one sentence.
+pub(crate) fn alternatives(sentence: &str) -> impl Iterator<Item = &str> {
+    let remedies = sentence.split("; or").map(|remedy| remedy.trim_start_matches([',', ' ']));
+    remedies.filter(|remedy| !remedy.is_empty())
+}
+
 /// The template of a condition's advice. Each remedy of a fix ends with the restart it needs.
 pub(crate) fn template(condition: &Condition) -> AdviceTemplate {
     let Some(fix) = split_detail(condition).1 else { return condition.advice.into() };
     let complete = |steps: &str| {
-        let steps = steps.trim_start_matches([',', ' ']);
         let has_sql =
             steps.split('`').skip(1).step_by(2).any(|step| step.starts_with(char::is_uppercase));
         match (steps.contains("[sources."), condition.status == Status::Error) {
@@ -40,7 +45,7 @@ pub(crate) fn template(condition: &Condition) -> AdviceTemplate {
         }
     };
     let AdviceTemplate { cause, remedies } = fix.into();
-    let remedies = remedies.iter().flat_map(|line| line.split("; or")).map(complete).collect();
+    let remedies = remedies.iter().flat_map(|line| alternatives(line)).map(complete).collect();
     AdviceTemplate { cause, remedies }
 }
 
