@@ -15,7 +15,7 @@ use crate::status::bottleneck::Bottleneck;
 pub(super) struct BottleneckReport {
     reason: &'static str,
     detail: String,
-    advice: &'static str,
+    advice: String,
     /// For a full link: the measured bytes on the wire, of all sources that use the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     link_bytes_per_second: Option<f64>,
@@ -25,18 +25,21 @@ impl BottleneckReport {
     pub fn of(source: &SourceOverview) -> Option<BottleneckReport> {
         let bottleneck = source.bottleneck?;
         let (seen, advice) = bottleneck.words();
+        let ConfiguredSource { from, to, .. } = &source.info;
+        let named = |text: &str| text.replace("<from>", from).replace("<to>", to);
+        let seen = named(seen);
         let detail = match &source.full_link {
             Some(FullLink { cluster, bytes_per_second }) => {
                 let megabits = bytes_per_second * 8e-6;
                 format!("{seen}: it carries {megabits:.1} Mbit/s for the cluster {cluster}")
             }
-            None => seen.to_owned(),
+            None => seen,
         };
         let link_bytes_per_second = source.full_link.as_ref().map(|link| link.bytes_per_second);
         Some(BottleneckReport {
             reason: bottleneck.reason(),
             detail,
-            advice,
+            advice: named(advice),
             link_bytes_per_second,
         })
     }

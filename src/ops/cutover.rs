@@ -393,8 +393,10 @@ impl Cutover<'_> {
         self.summary.warnings.push(summary::last_sync(&status));
         self.summary.warnings.extend(summary::last_readiness(&status));
         if self.args.rewind_groups {
-            let why = "no group is rewound without upstream; set their offsets at the destination";
-            self.summary.warnings.push(why.to_owned());
+            let from = &self.source.from.key;
+            let to = &self.source.to.key;
+            let why = format!("no group is rewound without {from}; set their offsets on {to}");
+            self.summary.warnings.push(why);
         }
         Ok(())
     }

@@ -477,9 +477,10 @@ pub(crate) fn check_ends(
     for (((topic, partition), seen), now) in of.iter().zip(seen).zip(ends) {
         if seen != now {
             let message = format!(
-                "the destination {topic} partition {partition} ended at offset {seen} and now ends \
+                "on {}, {topic} partition {partition} ended at offset {seen} and now ends \
                  at {now}: a producer is writing to it; nothing was changed; stop that producer, \
-                 then run the same command again"
+                 then run the same command again",
+                source.to.key
             );
             return Err(CommandError::Other(Exit::Findings, message));
         }

@@ -43,7 +43,8 @@ impl Bottleneck {
         }
     }
 
-    /// What was seen, and what to change on which host.
+    /// What was seen, and what to change on which host. `<from>` and `<to>` stand for the names of
+    /// the upstream and the destination cluster.
     pub fn words(self) -> (&'static str, &'static str) {
         match self {
             Self::Cpu => (
@@ -51,44 +52,44 @@ impl Bottleneck {
                 "raise `shards` in [daemon] if the source has several partitions, and give the \
                  daemon's host a CPU for each shard",
             ),
-            Self::LinkFromUpstream => ("the link from upstream is full", FULL_LINK_ADVICE),
-            Self::LinkToDestination => ("the link to the destination is full", FULL_LINK_ADVICE),
+            Self::LinkFromUpstream => ("the link from <from> is full", FULL_LINK_ADVICE),
+            Self::LinkToDestination => ("the link to <to> is full", FULL_LINK_ADVICE),
             Self::Memory => {
                 ("the feeds wait for buffers", "raise `max_buffered_bytes` in [daemon]")
             }
             Self::LossFromUpstream => (
-                "packets from upstream are lost",
-                "run `sysctl net.ipv4.tcp_congestion_control=bbr` on upstream's hosts and restart \
-                 the daemon, or raise `max_upstream_connections` of this source",
+                "packets from <from> are lost",
+                "run `sysctl net.ipv4.tcp_congestion_control=bbr` on the hosts of <from> and \
+                 restart the daemon, or raise `max_upstream_connections` of this source",
             ),
             Self::LossToDestination => (
-                "packets to the destination are lost",
-                "run the daemon at the destination's site; if `ss --tcp --info` on its host does \
-                 not show bbr, remove `congestion_control` from the destination's cluster, or else \
+                "packets to <to> are lost",
+                "run the daemon at the site of <to>; if `ss --tcp --info` on its host does \
+                 not show bbr, remove `congestion_control` from the cluster <to>, or else \
                  run `modprobe tcp_bbr` on that host and add bbr to the sysctl \
                  net.ipv4.tcp_allowed_congestion_control; then restart the daemon",
             ),
             Self::Connections => (
-                "every connection to upstream is busy",
+                "every connection to <from> is busy",
                 "raise `max_upstream_connections` of this source",
             ),
             Self::ReceiveWindow => (
-                "the destination's TCP receive window is full",
-                "run `sysctl net.ipv4.tcp_rmem='4096 131072 67108864'` on the destination's \
-                 hosts, or run the daemon at the destination's site",
+                "the TCP receive window of <to> is full",
+                "run `sysctl net.ipv4.tcp_rmem='4096 131072 67108864'` on the hosts of \
+                 <to>, or run the daemon at the site of <to>",
             ),
             Self::SendBuffer => (
                 "the TCP send buffer is full",
                 "run `sysctl net.ipv4.tcp_wmem='4096 16384 67108864'` on the daemon's host and \
-                 restart the daemon, or run the daemon at the destination's site",
+                 restart the daemon, or run the daemon at the site of <to>",
             ),
             Self::Destination => (
-                "the feeds wait for the destination's acks",
-                "check the disks and CPUs of the destination's hosts, and the link to them",
+                "the feeds wait for the acks of <to>",
+                "check the disks and CPUs of the hosts of <to>, and the link to them",
             ),
             Self::Upstream => (
-                "the feeds wait for upstream's replies, and more connections do not help",
-                "check the disks and CPUs of upstream's hosts, and the link to them",
+                "the feeds wait for the replies of <from>, and more connections do not help",
+                "check the disks and CPUs of the hosts of <from>, and the link to them",
             ),
         }
     }

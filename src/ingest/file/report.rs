@@ -155,7 +155,8 @@ impl Reporter {
                 self.plan.max_line_bytes
             );
             let skip = "set `on_admission_failure = \"drop\"` in \
-                        [sources.<source>.routing.admission] (\"dead_letter\" keeps its place)";
+                        [sources.<source>.routing.admission], which loses every such line \
+                        (\"dead_letter\" keeps its place)";
             let fix = match size <= MAX_LINE_BYTES {
                 true => {
                     format!("set `max_line_bytes = \"{size}B\"` in [sources.<source>]; or {skip}")

@@ -291,7 +291,7 @@ impl PublicationCatalog {
             let found = format!("publication {publication:?} no longer has {}", names(lacking));
             let fix = format!(
                 "{fix}; or, if that is intended, record it with \
-                 <restart --accept-gap>"
+                 <restart --accept-gap>, which skips the changes of those tables"
             );
             Finding::new(Level::Wait, "table_unpublished", found, "", fix)
         })

@@ -229,7 +229,7 @@ impl Schema {
     pub fn missing(&self, level: Level) -> Option<Finding> {
         let fix = format!(
             "`CREATE SCHEMA {}`; or correct its name (case counts), or leave it out of `tables` \
-             once the capture has caught up",
+             once the capture has caught up, which skips its tables from then on",
             sql_name(&self.name)
         );
         let found = format!("there is no schema {:?}", self.name);

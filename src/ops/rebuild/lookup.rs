@@ -280,7 +280,8 @@ fn examinations<'a>(
     for partition in partitions.into_iter().filter(is_there) {
         all.push(if partition >= up.partitions_count {
             let (name, has) = (&topic.upstream, up.partitions_count);
-            let why = format!("upstream {name} has {has} partitions, numbered from 0");
+            let why =
+                format!("{name} on {} has {has} partitions, numbered from 0", source.from.key);
             let answer = LookupAnswer::Missing(why, "name one of those");
             Examination::Done(PartitionLookup { topic: index, partition: Some(partition), answer })
         } else {

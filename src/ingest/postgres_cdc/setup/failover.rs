@@ -153,7 +153,7 @@ impl StandbySlots {
         );
         let fix = format!(
             "start the standby with a valid physical slot of that name; or go on without that \
-             standby: on the primary, {}",
+             standby, whose promotion can then lose changes: on the primary, {}",
             set_standby_slots(self.active())
         );
         Some(Finding::new(Level::Wait, STANDBY_AWAITED.code, found, "", fix))

@@ -7,11 +7,12 @@ use crate::pg_wire::Lsn;
 use crate::status::advice::{sql_name, toml_text};
 
 /// Continues after missing changes.
-pub const ACCEPT: &str = "continue with <restart --accept-gap>, which records what is missing";
+pub const ACCEPT: &str = "continue with <restart --accept-gap>, which records what is missing and \
+                          does not deliver it";
 
 /// Discards the saved position.
-pub const RESET: &str = "forget the position with `tidegate state reset --config <config> --source \
-                         <source>`<start>";
+pub const RESET: &str = "forget the position, which can skip changes without a record, with \
+                         `tidegate state reset --config <config> --source <source>`<start>";
 
 /// How far an operator is advised to advance the slot, to pass a transaction that cannot be read.
 #[derive(Clone, Copy, Debug)]
@@ -66,8 +67,9 @@ pub fn end_of_transaction(lsn: Lsn) -> String {
 }
 
 /// Replaces the slot.
-pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')` and \
-                            continue with <restart --accept-gap>, which records what is missing";
+pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')`, which \
+                            loses its unread changes, and continue with <restart --accept-gap>, \
+                            which records what is missing";
 
 /// Keeps the catalog rows that a standby's slot needs on the primary.
 pub const FEEDBACK: &str = "on the standby, `ALTER SYSTEM SET hot_standby_feedback = on` and \

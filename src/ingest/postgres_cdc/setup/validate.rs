@@ -17,7 +17,7 @@ use crate::config::{Decoder, Operations, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::status::advice::{is_inert, sql_name};
 
-const LEAVE_OUT: &str = "leave it out of `tables`";
+const LEAVE_OUT: &str = "leave it out of `tables`, which skips its rows";
 
 /// Checks the server and the role.
 pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
@@ -130,7 +130,8 @@ fn synchronous_standby() -> Finding {
 pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding> {
     let name = &options.slot;
     let another = "name another slot in [sources.<source>]; or, if nobody needs this one, drop it \
-                   with `SELECT pg_drop_replication_slot('<slot>')`";
+                   with `SELECT pg_drop_replication_slot('<slot>')`, which loses its unread \
+                   changes";
     let mut findings = Vec::from_iter(super::failover::slot(slot, server, options));
     let mut refuse = |code, found: String, wanted: String, fix: &str| {
         findings.push(Finding::refusal(code, format!("slot {name:?} {found}"), wanted, fix));

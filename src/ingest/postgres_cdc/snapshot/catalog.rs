@@ -250,7 +250,8 @@ fn without_key(table: &TableName) -> Finding {
          without a primary key",
         format!(
             "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
-             (<columns>);`; or give it such an identity; or name it in snapshot_exclude",
+             (<columns>);`; or give it such an identity; or name it in snapshot_exclude, which \
+             skips its existing rows",
             finding::quoted(table)
         ),
     )

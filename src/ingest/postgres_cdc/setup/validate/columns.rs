@@ -183,7 +183,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 "a replica identity with that column: a DELETE carries only the identity columns, \
                  so it is routed as if the column were missing, not to the row's destination",
                 format!(
-                    "{}; or {}",
+                    "{}; or {}, which skips every deletion",
                     catalog.widen(table, &options.routed.columns),
                     capture_only(Operations { delete: false, ..options.operations })
                 ),

@@ -136,7 +136,10 @@ impl Identities<'_> {
         if table.has_key {
             fixes.insert(0, format!("`ALTER TABLE {name} REPLICA IDENTITY DEFAULT`"));
         } else {
-            fixes.push(format!("ALTER TABLE {name} ADD PRIMARY KEY with columns of your choice"));
+            // Capturing only inserts skips changes, so it comes after the other remedies.
+            let place = if fixes[0] == fixes[1] { 2 } else { 1 };
+            let add = format!("ALTER TABLE {name} ADD PRIMARY KEY with columns of your choice");
+            fixes.insert(place, add);
         }
         fixes.dedup();
         fixes.join("; or ")
