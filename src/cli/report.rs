@@ -73,6 +73,7 @@ pub fn config_json(error: &ConfigError) -> Value {
         "seen": error.seen,
         "expected": error.expected,
         "advice": error.advice,
+        "remedies": [error.advice],
     })
 }
 

@@ -134,7 +134,7 @@ fn check_and_convert_fail_for_a_refused_source_and_create_nothing() {
     let rig = Rig::new();
     let said = rig.output("check --offline --iggy-connectors runtime.toml", 2);
     assert!(said.contains("streams[0].schema on line 10 in connectors/typed.toml"), "{said}");
-    assert!(said.ends_with("\nruntime.toml: 1 finding\n"), "{said}");
+    assert!(said.ends_with("\nruntime.toml: 1 finding, 1 warning\n"), "{said}");
     assert!(rig.output("config convert", 2).contains("# The source typed is refused"));
     fs::remove_file(rig.home.path().join("connectors/typed.toml")).expect("removed");
     rig.output("check --iggy-connectors runtime.toml", 0);
