@@ -119,12 +119,14 @@ fn table_at<'t>(file: &'t mut Table, steps: &[String]) -> Option<&'t mut Table> 
     })
 }
 
+/// The tables that have exactly one key.
+const ONE_KEY_TABLES: [&str; 3] = ["field_value", "key_pattern", "value_pattern"];
+
 /// The findings after `key` is set to `value`, or removed.
 fn findings(sample: &(Table, Place), key: &str, value: Option<Value>) -> Vec<ConfigError> {
     let (mut file, place) = (sample.0.clone(), &sample.1);
     let table = table_at(&mut file, &place.steps).unwrap();
-    // These tables have exactly one key.
-    if ["field_value", "key_pattern", "value_pattern"].contains(&place.name) {
+    if ONE_KEY_TABLES.contains(&place.name) {
         table.clear();
     }
     table.remove(key);

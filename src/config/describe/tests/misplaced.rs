@@ -67,13 +67,15 @@ fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
     let named =
         Regex::new(r"(sources|clusters|by_table|by_prefix|mapping)\.(\x22.*\x22|[^.]+)|\[\d+\]");
     let named = named.unwrap();
-    let shape = |path: &str| named.replace_all(path, "$1").into_owned();
+    // The sample has only `fields`, whose tables are also those of `paths`.
+    let shape =
+        |path: &str| named.replace_all(path, "$1").replace("_fields.paths", "_fields.fields");
     let mut homes: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for place in &places {
         homes.entry(shape(&place.path)).or_default().extend(place.keys.keys().map(String::as_str));
     }
-    for (table, (file, place)) in &samples() {
-        let mut file = file.clone();
+    for (table, sample) in &samples() {
+        let (mut file, place) = (sample.0.clone(), &sample.1);
         // These would make the source another kind, or end its reading with an error of their own.
         let is_special = |key: &str| match *table {
             "iggy" => ["routing", "transforms"].contains(&key),
@@ -87,8 +89,11 @@ fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
         let errors = Config::parse(&file.to_string(), "t.toml", &Echo).expect_err(table);
         for key in foreign {
             let path = crate::config::reader::dotted(&place.path, key);
-            let mut findings = errors.findings().iter().filter(|finding| finding.key == path);
-            let is_right = findings.any(|finding| {
+            // A table that takes exactly one key refuses several keys for that reason alone.
+            let alone =
+                ONE_KEY_TABLES.contains(table).then(|| findings(sample, key, Some(1.into())));
+            let found = alone.as_deref().unwrap_or(errors.findings());
+            let is_right = found.iter().filter(|finding| finding.key == path).any(|finding| {
                 let named = headers.captures_iter(&finding.advice);
                 let mut paths = named.map(|found| found.get(1).map_or("", |path| path.as_str()));
                 let has_key = |path| homes.get(&shape(path)).is_some_and(|keys| keys.contains(key));
