@@ -70,6 +70,11 @@ impl OutcomeCount {
         match (self.outcome, self.reason) {
             (_, "too_large") => "<raise-size-limit>",
             (MessageOutcome::DeadLettered, "unreadable") => "",
+            (MessageOutcome::DeadLettered, "invalid_name") => {
+                "no allowlist admits such a name, so map these messages to a topic in \
+                 [sources.<source>.transforms.route] and <reload>, then run `tidegate \
+                 dead-letters replay --config <config> --source <source>`"
+            }
             (MessageOutcome::DeadLettered, _) => {
                 "admit or reroute these messages and <reload>, then run `tidegate dead-letters \
                  replay --config <config> --source <source>`"

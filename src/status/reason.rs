@@ -501,11 +501,13 @@ reasons! {
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated. They are not resent.
-    /// The reason is shown for `degraded_after`, and the loss stays among the outcomes.
+    /// The reason is shown for `degraded_after`, and the loss stays among the outcomes until the
+    /// source starts again. After that only the log has it.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "<to> has lost acked messages, and the daemon does not send them again" =>
         "send the missing messages again from their origin, and give the topic durability = \
-         \"persisted\" to prevent another loss";
+         \"persisted\" to prevent another loss (on a server without that option, enforce_fsync = \
+         true and messages_required_to_save = 1)";
     /// A file waits at a line above `max_line_bytes`, and `detail` has its offset.
     LINE_TOO_LONG = Degraded "line_too_long",
         "a file waits at a line that is longer than max_line_bytes, while the other files are \

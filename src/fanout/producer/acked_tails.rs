@@ -319,7 +319,8 @@ impl AckedTails {
         if let Some(tracked) = self.partitions.get_mut(&check.place) {
             tracked.is_reported_lost |= is_explained(&tracked.tail);
         }
-        MessageLoss { topic: check.place.topic.clone(), messages: 1, text: check.describe_loss() }
+        let topic = check.place.topic.clone();
+        MessageLoss { topic, messages: check.lost_messages(), text: check.describe_loss() }
     }
 
     /// The acked messages that their partitions do not return, but that do not count as lost yet.

@@ -35,7 +35,7 @@ pub(super) struct LostTailCheck {
     /// The time since which the partition has answered polls without the message or a later one.
     pub missing_since: Option<Millis>,
     /// The partition's last offset according to the latest poll.
-    polled_last_offset: u64,
+    polled_last_offset: Option<u64>,
     step: LostTailCheckStep,
     failed_requests: u32,
 }
@@ -86,7 +86,7 @@ impl LostTailCheck {
             tail,
             offset_after_jump: None,
             missing_since: None,
-            polled_last_offset: 0,
+            polled_last_offset: None,
             step: LostTailCheckStep::PollLastAcked,
             failed_requests: 0,
         }
@@ -135,7 +135,7 @@ impl LostTailCheck {
     fn handle_poll(&mut self, polled: &Polled) -> LostTailVerdict {
         use LostTailCheckStep::{CompareId, LookUpTopic, PollLastAcked, PollOldest};
         let AckedTail { first_offset, first_id, last_offset, .. } = self.tail;
-        self.polled_last_offset = polled.current_offset;
+        self.polled_last_offset = Some(polled.current_offset);
         self.step = match (&self.step, first_offset_and_id(polled)) {
             // The server replaces the id 0 by one of its own.
             (_, Some((offset, id))) if offset == first_offset && ![0, id].contains(&first_id) => {
@@ -176,7 +176,7 @@ impl LostTailCheck {
         // nothing, so only the poll shows how far the log reaches.
         let has_expired = may_have_expired
             && row.is_none_or(|row| row.messages_count == 0)
-            && self.polled_last_offset >= self.tail.last_offset;
+            && self.polled_last_offset >= Some(self.tail.last_offset);
         let removed = || LostTailVerdict::Unknown("retention may have removed them".to_owned());
         match evidence {
             PollEvidence::OnlyLaterMessages if may_have_expired => removed(),
@@ -199,13 +199,23 @@ impl LostTailCheck {
         Some(format!("{} went from offset {last} to {next}", self.place))
     }
 
+    /// The number of acked messages that are certainly gone: those above the partition's end, or
+    /// else the one that was looked for.
+    pub fn lost_messages(&self) -> u64 {
+        self.polled_last_offset.map_or(0, |end| self.tail.last_offset.saturating_sub(end)).max(1)
+    }
+
     pub fn describe_loss(&self) -> String {
         let (place, last) = (&self.place, self.tail.last_offset);
-        match self.describe_offset_jump() {
-            Some(jump) => format!("{jump}, and the last acked message is gone: it lost its tail"),
-            None => format!(
-                "{place} does not return the message that it acked at offset {last}: it lost its \
-                 tail"
+        let seen = match self.describe_offset_jump() {
+            Some(jump) => format!("{jump}, and the last acked message is gone"),
+            None => format!("{place} does not return the message that it acked at offset {last}"),
+        };
+        match self.lost_messages() {
+            1 => format!("{seen}: it lost its tail, which may be longer than this one message"),
+            count => format!(
+                "{seen}: it lost its tail, at least the offsets {} to {last}",
+                last - (count - 1)
             ),
         }
     }

@@ -13,7 +13,7 @@ use crate::control::offsets::Report;
 use crate::daemon::left_out::LeftOut;
 use crate::ops::exit::Exit;
 use crate::ops::tail::export::ExportCommand;
-use crate::ops::verify::outcome::{Verified, topic_json};
+use crate::ops::verify::outcome::{Verified, VerifyVerdict, topic_json};
 use crate::statefile::control::ControlState;
 use crate::status::readiness::{CutoverReadiness, kind};
 
@@ -189,11 +189,15 @@ impl CutoverSummary {
         let starts_late =
             self.starts_late || self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
         let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
+        let mut compared = self.tails.iter().flat_map(|tails| &tails.outcomes);
+        let names_missing_topic =
+            compared.any(|outcome| matches!(outcome.verdict, VerifyVerdict::UpstreamDeleted));
         let all = [
             (!self.is_gapless, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, "older messages that the destination does not hold"),
             (!self.left_out.is_empty(), "the topics that are left out"),
+            (names_missing_topic, "any topic whose name is mistyped in include"),
             (self.has_exclusions, "the topics that exclude matches"),
             (!self.stops.0.is_empty(), "the effects of the stops"),
             (has(CutoverObstacle::Tails), "the findings of the tail comparison"),

@@ -62,7 +62,9 @@ impl VerifyVerdict {
                 "the destination has messages and no position is saved; run `tidegate state \
                  rebuild`"
             }
-            VerifyVerdict::UpstreamDeleted => "upstream has no such topic",
+            VerifyVerdict::UpstreamDeleted => {
+                "upstream has no such topic; if its name is mistyped, the real topic is not copied"
+            }
             VerifyVerdict::Failed(why) => why,
         };
         Some(format!("not compared: {why}"))

@@ -14,6 +14,8 @@ struct Crashed {
     offsets: Vec<u64>,
     /// `message_expiry` and `max_topic_size`.
     retention: (u64, u64),
+    /// The last offset that its polls report.
+    current_offset: u64,
     polls: usize,
 }
 
@@ -25,7 +27,8 @@ impl Crashed {
         world.now = world.now + HOUR;
         world.producer.handle_disconnect();
         world.batch(&[(4, "a")]);
-        Crashed { world, offsets: [survivors, &[NEXT]].concat(), retention: (0, 0), polls: 0 }
+        let offsets = [survivors, &[NEXT]].concat();
+        Crashed { world, offsets, retention: (0, 0), current_offset: NEXT, polls: 0 }
     }
 
     /// Answers what is due. Returns the lost tails that were counted.
@@ -53,7 +56,7 @@ impl Crashed {
         let found = self.offsets.iter().find(|offset| **offset >= from);
         let records = found.map(|at| batch.seal().unwrap().stored(0, *at, 0)).unwrap_or_default();
         let count = found.is_some().into();
-        Reply::Polled(Polled { partition: 0, current_offset: NEXT, count, records })
+        Reply::Polled(Polled { partition: 0, current_offset: self.current_offset, count, records })
     }
 }
 
@@ -185,6 +188,15 @@ fn an_ack_that_cannot_be_read_back_is_shown_at_once_and_counted_after_a_minute()
     assert!(
         crashed.world.told().contains("does not return the message that it acked at offset 65537")
     );
+}
+
+#[test]
+fn every_acked_offset_above_the_end_of_a_shortened_log_counts_as_lost() {
+    let mut crashed = Crashed { offsets: vec![0], current_offset: 0, ..Crashed::new(&[]) };
+    crashed.restart_daemon(HOUR);
+    assert_eq!(crashed.run_for(90), 1);
+    assert!(crashed.world.told().contains("at least the offsets 1 to 2"));
+    assert_eq!(crashed.world.producer.outcomes.count(MessageOutcome::Lost), 2);
 }
 
 #[test]
