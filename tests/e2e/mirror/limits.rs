@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tidegate::loopback::Message;
 use tidegate::shard::driver::files::read_all;
+use tidegate::shard::driver::limits::forgo_huge_pages;
 
 use super::{Rig, THEN, limit, loopbacks, number, ready, source};
 use crate::support::{Clock, Daemon, Pair, Switches, eventually, skipped, soak, throughout, when};
@@ -20,6 +21,9 @@ const GROWTH: u64 = 4 << 20;
 
 /// A rig whose daemon's descriptors may be counted by anybody.
 fn rig(pair: &Pair, partitions: u32) -> Rig {
+    // The daemon inherits this. With huge pages its memory grows in steps of 2 MiB, and two such
+    // steps would exceed `GROWTH` although only some kilobytes are used.
+    forgo_huge_pages();
     Rig::new(pair, partitions).with(|config| config.daemon("core_dumps", true))
 }
 
