@@ -52,12 +52,22 @@ pub fn run(args: &CheckArgs) -> Exit {
     } else {
         // Scripts compare the standard output of a check without findings.
         sizing.iter().for_each(|sizing| report::complain(&sizing.to_string()));
-        for finding in &findings {
-            report::out(&report::without_default_config(&finding.text()));
+        for same_cause in findings.chunk_by(have_one_cause) {
+            let Some((last, others)) = same_cause.split_last() else { continue };
+            for finding in others {
+                let (expected, advice) = Default::default();
+                report::out(&Finding { expected, advice, ..finding.clone() }.text());
+            }
+            report::out(&report::without_default_config(&last.text()));
         }
         report::out(&format!("{}: {}", file_of(args).display(), verdict(&findings)));
     }
     exit
+}
+
+/// Whether the remedies of two findings need to be printed only once.
+fn have_one_cause(one: &Finding, other: &Finding) -> bool {
+    (one.class, &one.expected, &one.advice) == (other.class, &other.expected, &other.advice)
 }
 
 /// The end of the last line, such as `ok`, `ok, 1 warning` or `2 findings, 3 warnings`.

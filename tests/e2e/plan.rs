@@ -153,6 +153,7 @@ fn a_check_of_a_thousand_topics_fits_a_page() {
     }
     let (code, text) = run(&Home::new(), &all_of(&pair, "s*"), "check");
     assert!(code == 1 && text.lines().count() < 50, "{text}");
+    assert!(text.matches("tidegate state rebuild").count() <= 2, "{text}");
     for words in ["select 1000 topics", "and 90 more topics", "and 899 more topics"] {
         assert!(text.contains(words), "{words}: {text}");
     }

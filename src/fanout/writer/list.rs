@@ -148,7 +148,7 @@ impl AdmittedMessageList {
     /// Refuses the list if the next message, with `bytes` more, makes it grow too much.
     fn take_room(&mut self, bytes: usize) -> Result<(), MessageListRefusal> {
         let room = self.room_for_growth.checked_sub(bytes);
-        self.room_for_growth = room.ok_or_else(|| MessageListRefusal {
+        self.room_for_growth = room.ok_or(MessageListRefusal {
             refused_message_index: self.message_placements.len(),
             reason: None,
             unreadable: Some(TOO_MUCH_OUTPUT_ERROR),
