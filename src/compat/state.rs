@@ -10,12 +10,24 @@ use crate::statefile::format::{
     Fault, FormatError, LATEST_VERSION, OPAQUE_CHECKPOINT_VERSION, VERSION, decode_up_to_version,
 };
 use crate::statefile::inspect::{FoundFile, StateError};
-use crate::statefile::{SourceState, StateFiles};
+use crate::statefile::routed::TAILS_KIND;
+use crate::statefile::{OpaqueState, SourceState, StateFiles};
 
 /// Decodes a state file. `file` names the file in errors. If its last component is a state file
 /// name, the source and shard must match that name.
 pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
-    decode_up_to_version(VERSION, bytes, file).map(|read| read.state)
+    match decode_up_to_version(LATEST_VERSION, bytes, file) {
+        Ok(read) if has_only_last_acks(&read.opaque_entries) && read.snapshots.is_empty() => {
+            Ok(read.state)
+        }
+        _ => decode_up_to_version(VERSION, bytes, file).map(|read| read.state),
+    }
+}
+
+/// The last acks of a capture need a later version of the file. They are no position, so a program
+/// that reads a [`SourceState`] misses nothing without them.
+fn has_only_last_acks(entries: &[OpaqueState]) -> bool {
+    matches!(entries, [only] if only.checkpoint.kind == TAILS_KIND)
 }
 
 /// Every state file of the directory, in order of name; an unusable one is listed with its error.
@@ -41,10 +53,7 @@ fn released(files: StateFiles) -> Vec<FoundFile> {
         let (source, shard) = (&file.source, file.shard);
         let seen = match (files.opaque(source, shard), files.snapshots(source, shard)) {
             ([], []) => continue,
-            // The last acks are no position, so a program misses nothing without them.
-            ([only], []) if only.checkpoint.kind == crate::statefile::routed::TAILS_KIND => {
-                continue;
-            }
+            (entries, []) if has_only_last_acks(entries) => continue,
             (_, []) => OPAQUE_CHECKPOINT_VERSION,
             _ => LATEST_VERSION,
         };
