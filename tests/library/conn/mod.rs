@@ -527,7 +527,8 @@ async fn connect_and_close_200_times() {
     let mut before = 0;
     for round in 0..201 {
         let mut plan = cluster(&[&address]);
-        plan.connect_timeout = Duration::from_millis(30);
+        // Only the peer that never answers is to time out.
+        plan.connect_timeout = if round % 3 == 2 { Duration::from_millis(30) } else { LONG };
         let client = Client::with(plan, events.clone(), resolver.clone());
         if round % 3 == 0 {
             client.expect_up().await;
