@@ -19,6 +19,7 @@ use super::checkpoint::MirrorCheckpoint;
 use super::compare::{MAX_COMPARED_BYTES, last_message_len};
 use super::parts::{Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail_with_cause};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, TopicInfo, Verify};
+use crate::ingest::history::end_of_empty_reply;
 use crate::shard::event::Failure;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
@@ -140,10 +141,11 @@ impl ReadBack {
 
 impl AckedSample {
     /// Whether the reply lacks the message although the log reaches that far. A shorter log has
-    /// lost its tail or was purged, which the next ack or lookup shows.
+    /// lost its tail or was purged, which the next ack or lookup shows. A reply that reports offset
+    /// 0 proves nothing, because a server that is starting answers in the same way.
     fn is_missing_from(&self, polled: &Polled) -> bool {
         let Ok(records) = polled.scan(Verify::FramingOnly) else { return false };
-        polled.current_offset >= self.offset
+        end_of_empty_reply(polled) > self.offset
             && records.first().map(Record::first_offset).is_none_or(|first| first > self.offset)
     }
 

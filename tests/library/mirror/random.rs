@@ -409,7 +409,8 @@ fn live(seed: u64, beside: Beside) -> usize {
             w.feed(partition)
         );
     }
-    for _ in 0..100 {
+    // The poll that reads a message back may have met a fault that delays its reply by 3 s.
+    for _ in 0..3100 {
         if w.reserve() == (0, 0) {
             return w.most_waiting;
         }
