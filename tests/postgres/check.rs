@@ -286,7 +286,7 @@ fn destinations_are_looked_at_for_what_their_acks_promise() {
     assert!(advice.contains("durability = \"persisted\""), "{advice}");
     place.source = format!("{by_hand}\nrequire_durable = \"refuse\"");
     let (_, advice) = place.check().only(1, ": shop/orders");
-    assert!(advice.contains("nothing is sent there"), "{advice}");
+    assert!(advice.contains("nothing is sent to this one"), "{advice}");
     place.source = format!("{by_hand}\nrequire_durable = \"off\"");
     let checked = place.check();
     checked.ok();
