@@ -110,6 +110,11 @@ impl Feed {
         &self.poller.buffer_wait
     }
 
+    /// Whether the destination has failed to return an acked message, and the verdict is open.
+    pub fn suspects_unreadable_copy(&self) -> bool {
+        self.stage == FeedStage::Copying && self.read_back.has_missed_sample()
+    }
+
     /// Returns the view of this feed that the shard needs to check its idle topic for new messages.
     pub fn as_idle_feed_view(&mut self) -> IdleFeedView<'_> {
         IdleFeedView { parts: &mut self.parts, is_copying: self.stage == FeedStage::Copying }

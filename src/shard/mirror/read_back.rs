@@ -96,6 +96,11 @@ impl ReadBack {
         }
     }
 
+    /// Whether a sample was missing, and is about to be polled again.
+    pub fn has_missed_sample(&self) -> bool {
+        self.sample.is_some_and(|sample| sample.misses > 0)
+    }
+
     /// Takes the last acked message as the sample, if it is new and fits the memory for queries.
     fn take_sample(&mut self, checkpoint: &MirrorCheckpoint, now: Millis) {
         let last = checkpoint.state_entry().last;

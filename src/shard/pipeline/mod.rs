@@ -680,10 +680,12 @@ impl Pipeline {
         if let AnyFeed::Mirror(feed) = &mut scheduled.feed
             && !feed.buffer_wait().has_no_room_to_poll()
         {
-            wake_at = self
-                .idle_topic_watches
-                .monitor_feed_if_idle(now.mono, &self.conns, feed.as_idle_feed_view())
-                .or(wake_at);
+            let view = feed.as_idle_feed_view();
+            let idle_until =
+                self.idle_topic_watches.monitor_feed_if_idle(now.mono, &self.conns, view);
+            // An idle feed sleeps until its topic has news, unless it has a suspicion to confirm.
+            let own = wake_at.filter(|_| idle_until.is_none() || feed.suspects_unreadable_copy());
+            wake_at = [idle_until, own].into_iter().flatten().min();
         }
         self.timers.set(now.mono, id, scheduled, wake_at);
     }
