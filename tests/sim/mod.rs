@@ -49,7 +49,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Seeds that once found a bug. A change in how scenarios are drawn changes what a seed does, so
 /// unit tests preserve the original cases as far as possible.
-const REGRESSIONS: [u64; 17] = [
+const REGRESSIONS: [u64; 19] = [
     37,    // a start relied on a file that a power loss took back
     504, // a probe was repeated without a pause: `a_probe_that_is_not_accepted_waits_like_any_send`
     757, // a deleted topic was not missed: `feeds_are_told_once_that_their_destination_is_gone`
@@ -57,9 +57,11 @@ const REGRESSIONS: [u64; 17] = [
     1217, // nor made again: `a_topic_that_no_feed_began_in_is_made_again`
     567, // a wrong range passed for retention: `a_restart_papers_over_no_foreign_message`
     968, // and retention for another history: the same test
+    1344, // after a restart, a lagging follower passed for a capture's lost tail
     1994, // a feed starved: `no_poll_waits_for_more_room_than_there_is`
     2322, // a position in no file: `a_kill_between_the_files_of_moved_feeds_loses_none`
     2683, // `the_copies_of_a_file_that_was_empty_come_first_even_if_it_was_renamed_later`
+    3488, // a server that was starting passed for one that cannot return its messages
     4493, // a second copy of a log that had been empty was read beside its original
     6806, // a refill began in a partition whose only message had expired
     13202, // an expiry that was set during a resume passed for a crash

@@ -270,6 +270,16 @@ impl AckedTails {
         self.running_check.as_ref().map(|check| &check.tail)
     }
 
+    /// Asks `has_followers` about the cluster if the running check has missed its message. Its
+    /// polls can reach a follower, for example after a restart, when no leader is known yet.
+    pub fn allow_for_followers(&mut self, has_followers: impl FnOnce() -> bool) {
+        if let Some(check) = &mut self.running_check
+            && check.missing_since.is_some()
+        {
+            check.may_poll_follower = has_followers();
+        }
+    }
+
     /// Handles the reply to the request with [`TAIL_CHECK_TOKEN`].
     pub fn handle_reply(
         &mut self,

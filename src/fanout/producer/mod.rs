@@ -279,6 +279,11 @@ impl Producer {
         self.acked_tails.tail_under_check()?.queue
     }
 
+    /// Keeps a check for lost messages from taking a lagging follower for a loss.
+    pub(crate) fn allow_for_followers(&mut self, has_followers: impl FnOnce() -> bool) {
+        self.acked_tails.allow_for_followers(has_followers);
+    }
+
     /// The size of the send that the outstanding check for lost messages looks for, or 0.
     pub(crate) fn bytes_under_tail_check(&self) -> u64 {
         self.acked_tails.tail_under_check().map_or(0, |tail| tail.send_bytes)

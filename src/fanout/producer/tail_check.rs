@@ -34,6 +34,8 @@ pub(super) struct LostTailCheck {
     pub offset_after_jump: Option<u64>,
     /// The time since which the partition has answered polls without the message or a later one.
     pub missing_since: Option<Millis>,
+    /// Whether the latest poll may have gone to a follower, which can lag for any length of time.
+    pub may_poll_follower: bool,
     /// The partition's last offset according to the latest poll.
     polled_last_offset: Option<u64>,
     step: LostTailCheckStep,
@@ -86,6 +88,7 @@ impl LostTailCheck {
             tail,
             offset_after_jump: None,
             missing_since: None,
+            may_poll_follower: false,
             polled_last_offset: None,
             step: LostTailCheckStep::PollLastAcked,
             failed_requests: 0,
@@ -187,6 +190,9 @@ impl LostTailCheck {
                 self.step = LostTailCheckStep::PollLastAcked;
                 match now.since(*self.missing_since.get_or_insert(now)) < LOST_IF_MISSING_FOR {
                     true => LostTailVerdict::Retry,
+                    false if self.may_poll_follower => {
+                        LostTailVerdict::Unknown("a lagging node may have answered".to_owned())
+                    }
                     false => LostTailVerdict::Lost,
                 }
             }
@@ -222,7 +228,8 @@ impl LostTailCheck {
 
     /// Describes a message that has been missing for a while, but does not count as lost yet.
     pub fn describe_missing_message(&self, now: Millis) -> Option<String> {
-        self.missing_since.filter(|since| now.since(*since) >= SHOW_MISSING_AFTER)?;
+        let since = self.missing_since.filter(|_| !self.may_poll_follower);
+        since.filter(|since| now.since(*since) >= SHOW_MISSING_AFTER)?;
         let (place, last) = (&self.place, self.tail.last_offset);
         Some(format!(
             "{place} does not return the message that it acked at offset {last}; it is lost \

@@ -146,6 +146,9 @@ impl RequestSender {
                 return;
             }
             let Some(next) = producer.next(ctx.now.mono) else { return };
+            if next.token == TAIL_CHECK_TOKEN {
+                producer.allow_for_followers(|| self.leaders.may_have_several(ctx, fallback));
+            }
             let mut transfer = None;
             if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request)
             {
