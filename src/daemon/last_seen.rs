@@ -111,8 +111,9 @@ impl LastSeen {
         }
     }
 
-    /// A source that starts, pauses or cannot reach upstream does not show all its findings. The
-    /// earlier ones therefore stay, unless it has been copying since the previous update.
+    /// Updates the list of topics that the mirror does not copy. A source that is starting, paused
+    /// or cut off from upstream reports only some of them, so earlier entries are kept unless it
+    /// has been copying since the previous update.
     fn update_left_out(&mut self, source: &SourceOverview) {
         let feeds = || source.feeds.iter().map(|feed| &feed.snapshot);
         let is_copying = source.condition.status == Status::Running

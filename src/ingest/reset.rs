@@ -137,8 +137,8 @@ impl ResetRecord {
         });
     }
 
-    /// The checkpoint at which a source opens instead of none, if the reset has kept anything in
-    /// it.
+    /// The checkpoint with which a source starts after a reset. It is `None` unless the reset has
+    /// kept part of the old state, such as the excluded columns.
     pub fn checkpoint(&self, plan: &RoutedPlan) -> Option<Checkpoint> {
         match (&plan.source, &self.position) {
             (SourcePlan::PostgresPoll(_), ForgottenPosition::PolledTables(tables)) => {
