@@ -21,5 +21,5 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: tidegate-${{ github.ref_name }}
-          path: target/debian/*.deb
+          path: target/artifacts/
           if-no-files-found: error
