@@ -1,4 +1,4 @@
-# A group of three daemons that share one mirror. docs/reference/groups.md explains the choices.
+# A group of three daemons that share one mirror. docs/reference/groups.md describes groups.
 # Build the image from packaging/container/Containerfile, adapt the addresses, and create the secret:
 #
 #   kubectl create secret generic tidegate --from-file=admin.token --from-file=east.password \
