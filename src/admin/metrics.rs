@@ -130,7 +130,7 @@ impl Exposition {
         });
         out.gauge("tidegate_feeds", "Feeds (upstream partitions) by status", feeds)?;
         let reasons: Vec<_> = sources.iter().flat_map(reasons_of).collect();
-        let help = "Feeds, captures and topics with this reason";
+        let help = "Number of feeds, captures and topics that report this reason";
         out.gauge("tidegate_conditions", help, reasons.into_iter())
     }
 
@@ -165,14 +165,24 @@ impl Exposition {
         let counters: [CounterFamily<Totals>; 8] = [
             (
                 "tidegate_mirror_messages",
-                "Acked messages; a resent tail counts once, a refill or restart counts again",
+                "Acked messages; those resent after a lost tail count once, but a partition \
+                 copied anew counts again",
                 |t| t.messages,
             ),
             ("tidegate_mirror_bytes", "Bytes of the acked messages", |t| t.bytes),
             ("tidegate_mirror_errors", "Failed operations", |t| t.errors),
-            ("tidegate_mirror_gaps", "Gap records", |t| t.gaps),
+            (
+                "tidegate_mirror_gaps",
+                "Gaps, which are ranges of upstream messages that were never copied",
+                |t| t.gaps,
+            ),
             ("tidegate_mirror_gap_messages", "Upstream offsets in gaps", |t| t.gap_messages),
-            ("tidegate_mirror_resets", "Refills, restarts, lost tails and rebuilds", |t| t.resets),
+            (
+                "tidegate_mirror_resets",
+                "Times that a partition was copied anew, lost its tail, or had its position \
+                 rebuilt",
+                |t| t.resets,
+            ),
             ("tidegate_mirror_sends", "Acked sends since the process started", |t| t.sends),
             (
                 "tidegate_mirror_sent_records",
@@ -206,7 +216,7 @@ impl Exposition {
             shards.iter().map(move |(n, it)| ([("shard", &**n)], it.latest.as_ref().map_or(0, of)))
         };
         let gauges: [CounterFamily<ShardSnapshot>; 2] = [
-            ("tidegate_buffered_bytes", "Reserved buffer bytes", |s| s.buffered),
+            ("tidegate_buffered_bytes", "Buffer memory reserved for messages", |s| s.buffered),
             (
                 "tidegate_buffer_limit_bytes",
                 "Limit on reserved bytes; one large message may add 64 MiB",
@@ -234,7 +244,11 @@ impl Exposition {
             out.encoder.encode_descriptor("tidegate_build", help, None, MetricType::Info)?;
         build.encode(metric)?;
         let started = self.view.info.started_at as f64 / 1e6;
-        out.plain_gauge("process_start_time_seconds", "Start, since the Unix epoch", started)?;
+        out.plain_gauge(
+            "process_start_time_seconds",
+            "Unix time at which the process started",
+            started,
+        )?;
         encode_usage(&self.process, out)
     }
 }

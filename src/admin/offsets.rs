@@ -66,7 +66,8 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
         ]
         .map(|(state, count)| ([("source", source), ("state", state)], count as f64))
     });
-    let help = "Consumer groups of the last offset sync: synced, behind, active, ahead or failed";
+    let help = "Consumer groups by their state in the last offset sync: synced, behind, \
+                active, ahead or failed";
     out.gauge("tidegate_mirror_consumer_groups", help, groups)?;
     out.counter(
         "tidegate_mirror_consumer_offsets_stored",
@@ -76,14 +77,14 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
     let obstacles = view.sources.iter().filter_map(|it| {
         Some(([("source", &*it.info.key)], it.readiness.as_ref()?.report.obstacles.len() as f64))
     });
-    let help = "Obstacles in the readiness report of a standby";
+    let help = "Problems that stand in the way of a cutover";
     out.gauge("tidegate_mirror_cutover_obstacles", help, obstacles)?;
     let seconds = |(source, it): (_, OffsetFigures)| {
         Some(([("source", source)], it.completed_at? as f64 / 1e6))
     };
     out.gauge(
         "tidegate_mirror_consumer_offsets_round_timestamp_seconds",
-        "End of the last complete round of the offset sync",
+        "Unix time at which the last complete sync of consumer offsets ended",
         sources().filter_map(seconds),
     )
 }

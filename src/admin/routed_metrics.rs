@@ -103,14 +103,15 @@ fn encode_progress(feeds: &[KeyedFeed<'_>], now: Now, out: &mut MetricWriter<'_>
             ([("source", *key), ("stage", stage)], latency.sum.as_secs_f64(), buckets(latency))
         })
     });
-    let help = "From the commit of a batch's last row, by the database's clock, until the batch \
-                closes (read); from then until the position passes it (send); one save (save)";
+    let help = "Time per stage. read: from the commit of a batch's last row (by the \
+                database's clock) until the batch is complete. send: from then until the \
+                position passes the batch. save: one save of the position";
     out.histogram("tidegate_capture_stage_seconds", help, stages)?;
     let waits = feeds.iter().map(|(key, feed)| {
         let since = feed.waiting_since.map(|since| now.mono.since(since.mono));
         (source(key), since.unwrap_or_default().as_secs_f64())
     });
-    let help = "How long the oldest position has waited for its acks; 0 while nothing waits";
+    let help = "How long the oldest batch has waited for its acks; 0 while nothing waits";
     out.gauge("tidegate_capture_oldest_pending_seconds", help, waits)
 }
 
@@ -134,7 +135,7 @@ fn encode_counters(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::
     }
     let gaps =
         feeds.iter().filter_map(|(key, c)| Some((source(key), c.snapshot.status.gap_count()?)));
-    let help = "Gap records, also the lost sessions of an MQTT source";
+    let help = "Gaps in the delivered messages, including lost MQTT sessions";
     out.counter("tidegate_capture_gaps", help, gaps)?;
     let outcomes = feeds.iter().flat_map(|(key, feed)| {
         let count = |outcome| feed.snapshot.outcomes.count(outcome);
@@ -163,19 +164,25 @@ fn encode_slots(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Res
     let slots = feeds.iter().filter_map(|(key, c)| Some((*key, c.snapshot.status.slot.as_ref()?)));
     super::snapshots::encode(slots.clone(), out)?;
     let lag = slots.clone().map(|(key, slot)| (source(key), slot.lag_bytes));
-    let help = "WAL between the position and the server's end";
+    let help = "WAL that the server has written after the capture's position";
     out.gauge("tidegate_capture_lag_bytes", help, lag)?;
     let counters: [CounterFamily<SlotStatus>; 7] = [
         ("tidegate_capture_transactions", "Fully acked transactions", |s| s.transactions),
-        ("tidegate_capture_repeated_transactions", "Resent and skipped as delivered", |s| {
-            s.stream.repeated_transactions
-        }),
-        ("tidegate_capture_repeated_rows", "Resent rows, skipped as delivered", |s| {
-            s.stream.repeated_rows
-        }),
-        ("tidegate_capture_filtered_rows", "Skipped rows of other tables and operations", |s| {
-            s.stream.filtered_rows
-        }),
+        (
+            "tidegate_capture_repeated_transactions",
+            "Already delivered transactions that Postgres sent again",
+            |s| s.stream.repeated_transactions,
+        ),
+        (
+            "tidegate_capture_repeated_rows",
+            "Already delivered rows that Postgres sent again",
+            |s| s.stream.repeated_rows,
+        ),
+        (
+            "tidegate_capture_filtered_rows",
+            "Rows skipped because their table or operation is not captured",
+            |s| s.stream.filtered_rows,
+        ),
         ("tidegate_capture_logical_messages", "Skipped logical messages", |s| {
             s.stream.logical_messages
         }),

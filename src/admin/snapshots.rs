@@ -166,9 +166,10 @@ pub(super) fn encode<'v>(
     let rows = |of: fn(&RowProgressReport) -> Option<f64>| {
         totals.iter().filter_map(move |(key, it)| Some(([("source", *key)], of(&it.progress)?)))
     };
-    let help = "Acked rows of the latest snapshot of each table";
+    let help = "Acked rows, summed over the latest snapshot of each table";
     out.gauge("tidegate_capture_snapshot_rows_done", help, rows(|it| Some(it.rows_done as f64)))?;
-    let help = "Estimated rows of the latest snapshots; absent while a table has no estimate";
+    let help = "Estimated rows, summed over the latest snapshot of each table; absent while \
+                any table has no estimate";
     let estimates = rows(|it| it.rows_estimate.map(|rows| rows as f64));
     out.gauge("tidegate_capture_snapshot_rows_estimate", help, estimates)?;
     let help = "Recent rate of the snapshot; absent while no table is read";

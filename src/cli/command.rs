@@ -44,7 +44,7 @@ enum TopLevelCommand {
     Demo(demo::DemoOptions),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
     Failback(failback::FailbackArgs),
-    /// Run beside a far cluster, and compress the traffic between it and the daemons
+    /// Run a gateway beside a distant cluster, to compress that cluster's traffic with the daemons
     Gateway(gateway::GatewayArgs),
     /// Run an in-memory stand-in for Iggy, and print the messages that arrive
     Loopback(loopback::BrokerArgs),

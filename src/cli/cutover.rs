@@ -22,28 +22,28 @@ pub(super) struct CutoverArgs {
     /// The mirror to stop for good
     #[arg(long, value_name = "NAME")]
     source: String,
-    /// Stop only this upstream topic, and copy the others; repeatable
+    /// Cut over only this upstream topic, and keep copying the others; repeatable
     #[arg(long, value_name = "STREAM/TOPIC")]
     topic: Vec<String>,
-    /// Copy the topics of --topic again
+    /// Undo the cutover of the topics given with --topic, so that copying resumes
     #[arg(long, requires = "topic", conflicts_with_all = ["dry_run", "force"])]
     undo: bool,
     /// Run the checks and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Go on although upstream grows or is gone, or the copy is behind or differs
+    /// Cut over even if upstream still gets messages or is gone, or the copy is behind or differs
     #[arg(long)]
     force: bool,
-    /// Set the groups that are ahead at the destination back to upstream's position
+    /// Set the consumer groups that are ahead at the destination back to upstream's position
     #[arg(long)]
     rewind_groups: bool,
-    /// Accept that this group is ahead at the destination, and leave it there; repeatable
+    /// Accept that this consumer group is ahead at the destination, and leave it there; repeatable
     #[arg(long, value_name = "NAME")]
     keep_group: Vec<String>,
     /// How long to wait for the mirror to catch up; default: 5m, and 0 with --dry-run
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     timeout: Option<Duration>,
-    /// How long upstream must not have grown
+    /// How long upstream must have had no new messages
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
     quiet_period: Duration,
     #[command(flatten)]

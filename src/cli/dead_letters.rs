@@ -15,7 +15,8 @@ pub(super) enum DeadLetterCommand {
     List(ListArgs),
     /// Print one dead letter with its headers and payload
     Show(ShowLetterArgs),
-    /// Route the dead letters by the present configuration, and send those that it admits
+    /// Route the dead letters by the current configuration, and send those that are no longer
+    /// refused
     Replay(ReplayArgs),
 }
 

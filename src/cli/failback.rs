@@ -25,7 +25,7 @@ pub(super) struct FailbackArgs {
     /// Reverse the mirror although some partitions or topics will not be copied
     #[arg(long)]
     force: bool,
-    /// How long the old primary must not have grown
+    /// How long the old primary must have had no new messages
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
     quiet_period: Duration,
     #[command(flatten)]

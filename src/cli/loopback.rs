@@ -37,7 +37,8 @@ pub(crate) struct BrokerArgs {
     /// The Iggy release whose protocol is spoken
     #[arg(long, value_name = "VERSION", value_enum, default_value_t)]
     pub server_version: ServerVersion,
-    /// Start a cluster; all nodes but the first get free ports. On 0.10 they share the primaries
+    /// Start a cluster; all nodes but the first get free ports. On 0.10 the partitions' primaries
+    /// are spread over the nodes
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
     pub nodes: Option<u8>,
     /// Serve TLS with the certificate chain in this PEM file

@@ -30,7 +30,7 @@ pub struct ExplainArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Any source but a mirror without transforms
+    /// The name of the source; a mirror must have transforms
     #[arg(long, value_name = "SOURCE")]
     pub source: String,
     /// Table of the row: schema.name, or a name in public; not needed if the source lists only one

@@ -29,7 +29,8 @@ reasons! {
     [every]
     /// Copying, or caught up.
     RUNNING = Running "";
-    /// Connections are being opened, or wait for [a turn to log in](iggy-servers.md#logins).
+    /// The source is opening its connections, or waits for [a turn to log
+    /// in](iggy-servers.md#logins).
     CONNECTING = Starting "connecting";
     /// The upstream server does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
@@ -46,8 +47,8 @@ reasons! {
         "<if-to-gateway>start the gateway at <to-gateway> if it has stopped; the daemon retries",
         "start <to>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>";
-    /// TLS is on at one end only, or a node's certificate is refused under `ca_file` or `domain` of
-    /// [the cluster's `tls` table](config.md#tls).
+    /// Only one end of the connection uses TLS, or a node's certificate does not match `ca_file` or
+    /// `domain` of [the cluster's `tls` table](config.md#tls).
     CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
         "the TLS handshake with a cluster fails" =>
         "correct the server's certificate or the CA file; the daemon retries",
@@ -57,13 +58,14 @@ reasons! {
         "a server refuses the login" =>
         "correct the credentials in the configuration, and <reload>",
         "create or correct the user on that server; the daemon retries";
-    /// The server is neither 0.9.x nor 0.10.x. Read its release notes before you allow it.
+    /// The server is neither 0.9.x nor 0.10.x. Read its release notes before you set
+    /// `allow_untested_server`.
     UNTESTED_SERVER = Degraded "untested_server",
         "Tidegate was not tested with this version of Iggy" =>
         "run a 0.9.x or 0.10.x server",
         "read the server's release notes, then set allow_untested_server = true on the cluster, \
          and <reload>";
-    /// The server accepts neither protocol 0.11.0 nor 0.12.2; `detail` names its own.
+    /// The server accepts neither protocol 0.11.0 nor 0.12.2; `detail` names the server's protocol.
     UNKNOWN_PROTOCOL = Degraded "unknown_protocol",
         "the server speaks a protocol that this release does not know" =>
         "run a 0.9.x or 0.10.x server",
@@ -72,22 +74,24 @@ reasons! {
     UNAUTHORIZED = Degraded "unauthorized",
         "the daemon's Iggy user lacks a permission" =>
         "grant the user that permission; the daemon retries";
-    /// The destination topic or partition is missing. A mirror needs upstream's partition count.
+    /// The destination topic or partition is missing. A mirror's copy needs as many partitions as
+    /// upstream has.
     WAITING_DESTINATION = Degraded "waiting_destination",
         "a topic or a partition is missing on <to>" =>
         "create the topic or its missing partitions on <to>; the daemon retries",
         "if the daemon may create them, set `auto_create = true` in [sources.<source>] and \
          <reload>";
     /// A feed has work and has not moved for `degraded_after`, or had `commit_failure_threshold`
-    /// consecutive failures. It may wait for `pending.held_by` or [memory](../../tuning.md#memory).
+    /// consecutive failures. It may be waiting for the topic that `pending.held_by` names, or
+    /// for [memory](../../tuning.md#memory).
     STALLED = Degraded "stalled",
         "the source has work to do, and makes no progress" =>
         "if it waits for <to> or for state_dir, check the load and the log of that machine; the \
          daemon retries",
         "if it waits for memory, repair the source that holds the memory, or raise \
          max_buffered_bytes and restart the daemon";
-    /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) what the
-    /// destination had, and sent it again.
+    /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) which messages
+    /// the destination had, so they were sent again.
     POSSIBLE_REPEATS = Running "possible_repeats",
         "the daemon could not tell which messages <to> already had, and sent them again" =>
         "have the consumers of that partition drop duplicates by message id";
@@ -99,8 +103,8 @@ reasons! {
         "raise message_bus.max_message_size on <to>, or the limit of its proxy",
         "set max_batch_bytes below that limit, which avoids most connection resets, and \
          <reload>";
-    /// The destination closes the connection on one message, which `detail` names. A capture can
-    /// abandon its batch.
+    /// The destination closes the connection on one message, which `detail` names. For a capture,
+    /// you can abandon the batch with that message.
     MESSAGE_TOO_LARGE = Degraded "message_too_large",
         "one message is larger than <to> accepts" =>
         "raise message_bus.max_message_size on <to>, or the limit of its proxy, to at least the \
@@ -145,8 +149,8 @@ reasons! {
     SOURCE_REFUSED = Error "source_refused",
         "the connector's file has an error, or asks for a feature that is not available" =>
         "correct the file, then <reload>";
-    /// A source [could not get](reload.md#a-source-that-cannot-start) its mapping, its listener, a
-    /// thread, the state directory, or its destination topic to itself.
+    /// A source [could not get](reload.md#a-source-that-cannot-start) something that it needs: its
+    /// mapping, its listener, a thread, the state directory, or sole use of its destination topic.
     START_FAILED = Error "start_failed",
         "the source could not start" =>
         "if its mapping_url or its listener is unavailable, make it available; the daemon \
@@ -160,8 +164,8 @@ reasons! {
     DRAINING = Stopping "draining";
     /// An orderly stop has finished.
     DRAINED = Stopped "drained";
-    /// An operator paused the source. A paused capture logs in every 10 s to query retained WAL, or
-    /// 15 minutes after a refused login.
+    /// An operator paused the source. A paused capture still logs in every 10 s to query the
+    /// retained WAL. After a refused login, it waits 15 minutes.
     PAUSED = Stopped "paused", "" =>
         "resume it with `tidegate resume --config <config> <source>`<needs-admin>";
     /// [`tidegate cutover`](cutover.md) has stopped the mirror for good, unless you
@@ -193,8 +197,8 @@ reasons! {
         "pause it with `tidegate pause --config <config> <source>`<needs-admin>";
 
     [groups]
-    /// The daemon is joining, or the source waits for an owner, for its report, or for a member
-    /// that may have its state.
+    /// The daemon is joining the group. Or the source waits for a member to own it, for the owner's
+    /// report, or for a member that may have its saved state.
     JOINING = Starting "joining";
     /// Other members own all units of the source; `detail` names them.
     STANDBY = Running "standby";
@@ -212,13 +216,14 @@ reasons! {
         "this member has lost its lease in etcd, so the members that reach etcd take over" =>
         "restore etcd, or the network to it; the daemon retries",
         "correct [coordination], and restart the daemon";
-    /// A member that has offered the source for longer has [another
+    /// Another member, which has had this source for longer, has [another
     /// configuration](../guides/coordination.md#stops-upgrades-and-changes) of it.
     CONFIG_DISAGREES = Degraded "config_disagrees",
         "another member has a different configuration of this source" =>
         "compare `tidegate config show --config <config>` on both members, give all the same \
          [sources.<source>] and cluster addresses, and reload them";
-    /// A `state` command or a failback edits the source, or its state is being adopted or exported.
+    /// A `state` command or a failback is changing the source's state, or the state is being moved
+    /// into or out of etcd.
     STATE_LOCKED = Degraded "state_locked",
         "a command is changing the source's state" =>
         "wait for the command to end",
@@ -242,9 +247,11 @@ reasons! {
     /// No partition is known yet, or a source with patterns has not listed upstream yet. If this
     /// persists, read the source's `findings`.
     DISCOVERING = Starting "discovering";
-    /// The feed waits for `settle`, because a request on a lost connection may still append.
+    /// The feed waits for the time `settle`, because the destination may still store a send from a
+    /// broken connection.
     SETTLING = Starting "settling";
-    /// The feed compares both logs, or is queued for that. If this persists, read `detail`.
+    /// The feed is comparing the upstream partition with its copy, or waits for its turn to do so.
+    /// If this persists, read `detail`.
     RESUMING = Starting "resuming";
     /// The upstream topic or partition is missing, or its log is shorter than before.
     /// [Reset](../guides/recovery.md#reset-a-position) a partition that was removed.
@@ -253,8 +260,8 @@ reasons! {
         "wait if <from> is still starting; the daemon retries",
         "if the topic has never existed, create it on <from>",
         "if the name is wrong, correct it in [sources.<source>] and <reload>";
-    /// A multi-node upstream has lacked the partition, or shown a shorter log than before, for
-    /// longer than `reset_grace`.
+    /// On an upstream with several nodes, the partition is missing or shorter than before, and this
+    /// has lasted longer than `reset_grace`.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
         "a node of <from> lacks the partition, or has fewer messages in it than before" =>
         "wait if that node lags behind its cluster; the daemon retries",
@@ -277,7 +284,8 @@ reasons! {
         "more topics match than max_topics allows, so some are not copied" =>
         "raise max_topics in [sources.<source>], and <reload>",
         "narrow include or exclude in [sources.<source>], and <reload>";
-    /// The name of a matching topic's copy is too long, or has another writer.
+    /// A topic matches `include` but is not copied, because the name of its copy would be too long,
+    /// or the copy already has another writer.
     TOPIC_REFUSED = Degraded "topic_refused",
         "<topic> is not copied, because the name of its copy is too long or has another writer" =>
         "give it another name on <to>: list it in include with a to_stream or to_topic in \
@@ -291,13 +299,13 @@ reasons! {
         "<topic> was deleted on <from>, and <to> keeps what was copied" =>
         "to forget the topic, <pause>run `tidegate state reset --config <config> --source \
          <source> --topic <topic>`<resume>";
-    /// The destination refuses to create or grow a topic.
+    /// The destination refuses to create a topic or to add partitions.
     CREATE_REFUSED = Degraded "create_refused",
         "<to> refuses to create a topic or to add partitions" =>
         "correct the error that <to> reports; the daemon retries",
         "create the topic on <to> yourself, with as many partitions as on <from>";
-    /// The destination ends below its acks, as it may while it starts, or too few nodes answer. If
-    /// `detail` says so, list every node in `addresses`.
+    /// The destination does not show all messages that it acked, as can happen while it starts, or
+    /// too few of its nodes answer. If `detail` asks for it, list every node in `addresses`.
     DESTINATION_NOT_READY = Degraded "destination_not_ready",
         "<to> does not show all messages that it acked, as happens while it starts or lacks \
          nodes" =>
@@ -313,8 +321,8 @@ reasons! {
         "<to> answers reads, but does not answer this source's writes" =>
         "check the log of <to>; the daemon retries",
         "if other clients can write, compare the waiting message with the limits of <to>";
-    /// The destination refuses sends with an error that blames no message, such as a full topic or
-    /// an unknown code.
+    /// The destination refuses sends with an error that is not about a particular message, such as
+    /// a full topic or an unknown code.
     SEND_REFUSED = Degraded "send_refused",
         "<to> refuses the messages, for example because the topic is full" =>
         "correct the error that <to> reports; the daemon retries, and skips no message";
@@ -322,7 +330,7 @@ reasons! {
     BATCH_REFUSED = Degraded "send_refused",
         "<to> refuses a batch as too large" =>
         "lower `max_batch_bytes` in [sources.<source>] and <reload>; no message is skipped";
-    /// The destination of a balanced copy shows no message, but [too few were
+    /// With `partitions = "balanced"`, the destination topic appears empty, but [too few were
     /// copied](mirrors.md#a-purged-destination) to prove a loss.
     DESTINATION_EMPTY = Running "destination_empty",
         "the copy on <to> shows no messages" =>
@@ -339,17 +347,19 @@ reasons! {
         "a partition waits, because a bad message cannot be written to the dead-letter topic" =>
         "create the dead-letter topic on <to>, or correct the error that <to> reports; the \
          daemon retries";
-    /// An advertised address belongs to another cluster.
+    /// A cluster advertises a node address that leads to a different cluster, so Tidegate ignores
+    /// that address.
     FOREIGN_NODE = Running "foreign_node", "" =>
         "correct the address that the cluster's nodes advertise, or name every node in \
          addresses; meanwhile the configured addresses are used";
-    /// The last round could not [sync a consumer group](cutover.md#problems).
+    /// The last round of `sync_consumer_offsets` could not [sync a consumer
+    /// group](cutover.md#problems).
     OFFSETS_NOT_SYNCED = Running "offsets_not_synced",
         "consumer offsets are not copied from <from> to <to>, so consumers would read more \
          messages twice after a failover" =>
         "correct the reported error; the daemon retries";
-    /// Upstream's retention deleted messages before they were copied, and the policy is `fail`. If
-    /// you restore them upstream, the copy has no gap.
+    /// Upstream's retention deleted messages before they were copied, and `on_offset_expired` is
+    /// `fail`. If you restore them upstream, the copy has no gap.
     OFFSET_EXPIRED = Error "offset_expired",
         "retention on <from> removed messages before they were copied" =>
         "continue after the gap, which loses those messages: set `on_offset_expired = \
@@ -374,11 +384,12 @@ reasons! {
          auto`<start>",
         "after a purge, copy all of its messages: set `on_history_changed = \"restart\"` in \
          [sources.<source>] and <reload>";
-    /// The destination differs from the copy, also after an append later than `settle` or by a
-    /// [frozen member](groups.md#a-process-that-is-frozen-past-its-lease). No policy overrides
-    /// this: [rebuild](../guides/recovery.md#rebuild-a-mirrors-position), if need be after
-    /// restoring the destination. A destination that [does not return what it
-    /// acked](mirrors.md#reading-back) gets other advice.
+    /// The destination partition differs from what the mirror copied. Possible causes include
+    /// another producer, a send that was stored later than `settle`, and a [frozen
+    /// member](groups.md#a-process-that-is-frozen-past-its-lease). No setting overrides this error.
+    /// Restore the destination if necessary, then [rebuild the
+    /// position](../guides/recovery.md#rebuild-a-mirrors-position). A destination that [does not
+    /// return what it acked](mirrors.md#reading-back) gets other advice.
     DIVERGED = Error "diverged",
         "the partition on <to> differs from what was copied: another client wrote to it, it \
          lost messages, or an old state file was restored" =>
@@ -394,8 +405,8 @@ reasons! {
         "an internal check withheld a batch, and no message is lost" =>
         "<restart>, after which the source reads its position from <to>; please report this \
          error with the log before it";
-    /// The destination topic was deleted, replaced or purged, and the policy is `fail`. A
-    /// [reset](../guides/recovery.md#reset-a-position) also ends the error.
+    /// The destination topic was deleted, replaced or purged, and `on_destination_lost` is `fail`.
+    /// A [reset](../guides/recovery.md#reset-a-position) also ends the error.
     DESTINATION_LOST = Error "destination_lost",
         "the copy of <topic> on <to> was deleted, replaced or purged" =>
         "copy everything that <from> still has: set `on_destination_lost = \"refill\"` in \
@@ -420,7 +431,7 @@ reasons! {
          <position+1>`<start>",
         "skip all such messages, so that <to> never gets them: set `on_bad_record = \"skip\"` \
          in [sources.<source>] and <reload>";
-    /// Under a policy that skips, more than 100 consecutive messages are bad.
+    /// The mirror is set to skip bad messages, but more than 100 in a row are bad.
     BAD_RECORDS = Error "bad_record",
         "so many consecutive messages fail that the fault is probably not in the messages" =>
         "correct the reported error, and <restart>",
@@ -433,7 +444,8 @@ reasons! {
          agree: run `tidegate state rebuild --config <config> --source <source> --topic <topic> \
          --accept-tail auto`<start>",
         "remove <topic> from [sources.<source>] and <reload>";
-    /// A pattern matches topics that are copies from the destination cluster.
+    /// Some upstream topics match `include` but are skipped, because they were themselves mirrored
+    /// from the destination cluster.
     COPY_SKIPPED = Running "copy_skipped",
         "some matching topics are left out, because they are themselves copies from <to>" =>
         "no action is needed",
@@ -454,7 +466,7 @@ reasons! {
         "<from> and <to> are the same server, so <topic> would be copied onto itself" =>
         "correct the addresses of the clusters, and <reload>",
         "give <topic> a to_stream or to_topic in [sources.<source>], and <reload>";
-    /// The upstream topic does not exist, and the policy is `fail`.
+    /// The upstream topic does not exist, and `on_missing_upstream` is `fail`.
     MISSING_UPSTREAM = Error "missing_upstream",
         "<from> has no topic <topic>" =>
         "create the topic on <from>, then <restart>",
@@ -464,17 +476,17 @@ reasons! {
 
     [routed]
     /// A message is held; `detail` has the destination and one of `cap`, `denylist`, `unknown`,
-    /// `invalid_name`, `partition_id_out_of_range`, `too_large`. It can become a [dead
-    /// letter](dead-letters.md), or its batch be
-    /// [abandoned](../guides/recover-capture.md#abandon-a-batch). A polled row can be corrected
-    /// before a restart.
+    /// `invalid_name`, `partition_id_out_of_range`, `too_large`. You can make the message a [dead
+    /// letter](dead-letters.md), or [abandon its
+    /// batch](../guides/recover-capture.md#abandon-a-batch). A polled row can be corrected before a
+    /// restart.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "a message is held, because the source may not write to its topic" =>
         "admit the topic in [sources.<source>.routing.admission], or correct the routing, and \
          <reload>",
         "<if-polled>correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>";
-    /// Messages without a destination are held.
+    /// A message is held, because routing gives it no topic.
     NO_DESTINATION = Degraded "no_destination",
         "a message is held, because the routing gives it no topic" =>
         "send such messages to a default topic: <set-default>, and <reload>",
@@ -490,7 +502,8 @@ reasons! {
          on_unreadable to \"pass\" in that transform, and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
-    /// A destination's circuit breaker is open; `/connectors/{key}/destinations` has its error.
+    /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);
+    /// `/connectors/{key}/destinations` has its error.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
         "correct the error that <to> reports; the daemon retries after cool_down";
@@ -501,26 +514,27 @@ reasons! {
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated. They are not resent.
-    /// The reason is shown for `degraded_after`, and the loss stays among the outcomes until the
-    /// source starts again. After that only the log has it.
+    /// This reason lasts for the time `degraded_after`. Status counts the loss under `outcomes`
+    /// until the source restarts; after that, only the log records it.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "<to> has lost acked messages, and the daemon does not send them again" =>
         "send the missing messages again from their origin, and give the topic durability = \
          \"persisted\" to prevent another loss (on a server without that option, enforce_fsync = \
          true and messages_required_to_save = 1)";
-    /// A file waits at a line above `max_line_bytes`, and `detail` has its offset.
+    /// Reading of a file has stopped at a line longer than `max_line_bytes`; `detail` has the
+    /// line's offset.
     LINE_TOO_LONG = Degraded "line_too_long",
         "a file waits at a line that is longer than max_line_bytes, while the other files are \
          read" =>
         "raise max_line_bytes, and <reload>",
         "skip such lines, which loses their content: set on_admission_failure to \
          \"dead_letter\" or \"drop\", and <reload>";
-    /// A matched file is not read, and each scan tries again.
+    /// One of the source's files cannot be read. Each scan for files tries it again.
     FILE_UNREADABLE = Degraded "file_unreadable",
         "a file cannot be read, while the other files are" =>
         "make the file readable for the daemon's user; the daemon retries",
         "leave the file out: narrow paths, and <reload>";
-    /// A plug-in's library does not implement the configured `abi`; `detail` has both.
+    /// A plug-in's library does not implement the configured `abi`; `detail` names both ABIs.
     INCOMPATIBLE_ABI = Error "incompatible_abi",
         "the plug-in's library does not implement the configured ABI" =>
         "install a library that is built for this ABI at path, then <restart>";
@@ -567,8 +581,8 @@ reasons! {
         "exclude the row in the query, so that it is never sent, and <reload>";
 
     [mqtt]
-    /// This connection found the session lost, or follows an interrupted login; `detail` has the
-    /// times of the gap.
+    /// The broker has lost the session, or may have lost it during an interrupted login. Messages
+    /// may be missing; `detail` has the times of the gap.
     SESSION_LOST = Running "session_lost",
         "the broker has lost the session, so messages may be missing; the gap is recorded" =>
         "to prevent another gap, turn on the broker's persistence, keep client_id, and raise \
@@ -580,7 +594,7 @@ reasons! {
          full" =>
         "look for dropped messages in the broker's log or metrics; to prevent drops, give the \
          broker's queue room for all messages of the longest outage";
-    /// An MQTT broker refuses a filter.
+    /// The broker refuses the subscription to a topic filter.
     SUBSCRIPTION_REFUSED = Degraded "subscription_refused",
         "the broker refuses a filter, while the other filters are read" =>
         "allow the filter at the broker; the daemon retries",
@@ -633,15 +647,16 @@ reasons! {
         "the TLS handshake with the database fails" =>
         "correct the server's certificate; the daemon retries",
         "correct sslmode or sslrootcert, and <reload>";
-    /// `sslmode=verify-ca` has no [root certificate](postgres-setup.md#root-certificates), and
-    /// accepts any public certificate.
+    /// The source uses `sslmode=verify-ca` without a [root
+    /// certificate](postgres-setup.md#root-certificates), so it accepts any certificate from a
+    /// public authority.
     TLS_ANY_AUTHORITY = Running "tls_any_authority",
         "without a root certificate, sslmode=verify-ca accepts any public certificate" =>
         "set sslrootcert to the file of the server's authority, and <reload>",
         "set sslmode=verify-full, and <reload>";
-    /// The server ended the replication stream. For a poller: a standby has paused its replay or
-    /// lost its primary for `degraded_after`, so resume the replay or see the standby's log. With a
-    /// `restore_command`, a lost primary shows only in `detail`.
+    /// The server ended the replication stream. For a poller, the standby that it reads has paused
+    /// its replay or lost its primary for the time `degraded_after`. Resume the replay, or see the
+    /// standby's log. With a `restore_command`, a lost primary shows only in `detail`.
     UPSTREAM_ENDED_STREAM = Degraded "upstream_ended_stream",
         "the database has stopped sending changes" =>
         "check the database's log; the daemon reconnects";
@@ -654,7 +669,8 @@ reasons! {
     UPSTREAM_PROTOCOL = Degraded "upstream_protocol",
         "<from> sent inconsistent data" =>
         "wait while the daemon retries, and please report the error if it persists";
-    /// The server sends data that this version does not support, and would send it again.
+    /// The server sends data that this version of Tidegate does not support, and would send it
+    /// again.
     UPSTREAM_UNSUITED = Error "upstream_unsuited",
         "<from> sends data that this release does not support" =>
         "correct the reported problem, then <apply>";
@@ -662,12 +678,12 @@ reasons! {
     SNAPSHOT_BLOCKED = Degraded "snapshot_blocked",
         "the existing rows of a table cannot be read, while changes are still delivered" =>
         "correct the reported problem; the daemon retries";
-    /// A spill file cannot be written or read.
+    /// The file that buffers a large transaction in `state_dir` cannot be written or read.
     SPILL_FAILED = Degraded "spill_failed",
         "a large transaction cannot be buffered in <state-dir>" =>
         "free space on that disk; the daemon retries",
         "set `streaming = \"off\"` in [sources.<source>] and <reload>";
-    /// A table lost a column that routing reads. This is remembered across restarts.
+    /// A table lost a column that routing reads. The error persists across restarts.
     ROUTING_COLUMN_MISSING = Error "routing_column_missing",
         "a table has lost a column that the routing reads; restoring it helps only later rows" =>
         "name the table in by_table, and <reload>",
@@ -703,18 +719,19 @@ reasons! {
     TABLE_UNREADABLE = Degraded "table_unreadable",
         "a table cannot be read, while the other tables are" =>
         "correct the reported problem; the daemon retries";
-    /// A table has [waited for a transaction](pollers.md#when-a-value-settles) for
-    /// `degraded_after`; `detail` has its pid.
+    /// Polling of a table has [waited for an open transaction](pollers.md#when-a-value-settles) for
+    /// the time `degraded_after`; `detail` has the transaction's pid.
     TRANSACTION_OPEN = Degraded "transaction_open",
         "polling waits for an open transaction, which may still commit earlier rows" =>
         "end that transaction; polling then continues";
-    /// A table has [too many rows that cannot settle](pollers.md#when-a-value-settles). Lower
-    /// `look_back`, track a finer column, or move the sequence past the rows.
+    /// A table has too many rows that are [so recent that earlier ones may still
+    /// appear](pollers.md#when-a-value-settles). Lower `look_back`, track a finer column, or move
+    /// the sequence past the rows.
     JOURNAL_FULL = Degraded "journal_full",
         "too many rows are so recent that earlier ones may still appear" =>
         "wait; polling continues when the oldest rows have settled",
         "if this persists, lower look_back or track a finer column, and <reload>";
-    /// Within the last hour, a count found unsent rows behind a poller's cursor.
+    /// Within the last hour, the poller found rows behind its position that it never sent.
     ROWS_MISSED = Degraded "rows_missed",
         "rows have appeared behind the poller's position, and were not sent" =>
         "raise look_back in [sources.<source>] and <reload>; to send the missed rows, reset the \

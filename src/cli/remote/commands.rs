@@ -57,7 +57,7 @@ pub(in crate::cli) struct SnapshotArgs {
     /// The name of the capture
     #[arg(long, value_name = "NAME")]
     source: String,
-    /// A table that it captures, as schema.name
+    /// One of the capture's tables, as schema.name
     #[arg(long, value_name = "TABLE", value_parser = parse_table)]
     table: TableName,
     /// Send only the rows that meet this SQL condition

@@ -23,11 +23,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 // The flags that tell how to reach the daemon. A doc comment would become help text.
 #[derive(Clone, Debug, Default, Args)]
 pub(in crate::cli) struct DaemonFlags {
-    /// The daemon's admin interface, if the configuration does not tell: HOST:PORT, a URL or
-    /// unix:/path
+    /// The daemon's admin interface, if the configuration does not give its address: HOST:PORT, a
+    /// URL or unix:/path
     #[arg(long, value_name = "ADDRESS")]
     admin: Option<String>,
-    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    /// A file with the admin token; default: the configured token, or else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
     /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS

@@ -25,7 +25,7 @@ pub(super) struct TargetArgs {
     /// The admin interface, in place of --config: HOST:PORT, a URL or unix:/path
     #[arg(long, value_name = "ADDRESS", conflicts_with = "config")]
     pub admin: Option<String>,
-    /// A file with the admin token; else the configuration's, else $TIDEGATE_ADMIN_TOKEN
+    /// A file with the admin token; default: the configured token, or else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<String>,
     /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS

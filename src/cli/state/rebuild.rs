@@ -28,9 +28,9 @@ pub struct RebuildArgs {
     /// Only this partition of the topic
     #[arg(long, value_name = "N", requires = "topic")]
     pub partition: Option<u32>,
-    /// Skip the search and resume at this upstream offset, the next one to copy. Without
-    /// --partition, prefix each offset with its partition: 0:4711,3:99. With `auto`, search and
-    /// accept the offset up to which both sides agree. Offsets need --topic
+    /// Do not search for the end of the copy, but resume at this upstream offset, the next one to
+    /// copy. Without --partition, prefix each offset with its partition: 0:4711,3:99. With `auto`,
+    /// search and accept the offset up to which both sides agree. Offsets need --topic
     #[arg(long, value_name = "[N:]OFFSET", value_delimiter = ',')]
     pub accept_tail: Vec<Tail>,
     /// Do not ask for confirmation
