@@ -365,8 +365,8 @@ reasons! {
         "continue after the gap, which loses those messages: set `on_offset_expired = \
          \"earliest_available\"` in [sources.<source>] and <reload>";
     /// The upstream topic was recreated or `from` names [another
-    /// cluster](../guides/topologies.md#follow-a-new-primary), and the policy is `fail`; or `from`
-    /// and `to` were [swapped](cutover.md#fail-back). `detail` says which.
+    /// cluster](../guides/topologies.md#follow-a-new-primary), and `on_history_changed` is `fail`;
+    /// or `from` and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
         "the topic on <from> is not the one that was copied" =>
         "<if-mirror>if it holds the same messages, \
@@ -376,7 +376,7 @@ reasons! {
         "if the topic was recreated and all its messages are new, copy them after the old ones: \
          set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
     /// The upstream topic was purged or [lost its
-    /// tail](../guides/recovery.md#after-an-upstream-crash), and the policy is `fail`.
+    /// tail](../guides/recovery.md#after-an-upstream-crash), and `on_history_changed` is `fail`.
     HISTORY_LOST = Error "history_changed",
         "<from> has lost messages of <topic> that were already copied" =>
         "after a crash, continue where both sides agree: run `tidegate state rebuild --config \
@@ -413,8 +413,8 @@ reasons! {
          [sources.<source>] and <reload>",
         "restore the copy from a backup, and run `tidegate state rebuild --config <config> \
          --source <source> --topic <topic> --yes`<start>";
-    /// The destination has messages but no position is saved, and the policy is `fail`. If another
-    /// mirror wrote them, the advice is to [merge the sites](../guides/topologies.md#fan-in).
+    /// The destination has messages but no position is saved, and `on_nonempty_destination` is
+    /// `fail`. If another mirror wrote them, [merge the sites](../guides/topologies.md#fan-in).
     NONEMPTY_DESTINATION = Error "nonempty_destination",
         "the topic on <to> already has messages, and no position is saved" =>
         "<outside-group>if this mirror wrote them, run `tidegate state rebuild --config \
@@ -423,7 +423,7 @@ reasons! {
          = \"append\"` in [sources.<source>] and <reload>",
         "purge the topic on <to>, which loses those messages, and <restart>";
     /// A [message](delivery.md#bad-records) is corrupt, too large for a frame, refused for its
-    /// content, or never acked while others are, and the policy is `fail`.
+    /// content, or never acked while others are, and `on_bad_record` is `fail`.
     BAD_RECORD = Error "bad_record",
         "the message at offset <position> on <from> cannot be copied" =>
         "skip it, so that <to> never gets it: run `tidegate state rebuild --config <config> \
