@@ -20,6 +20,9 @@ const MIN_BULK_REQUEST_BYTES: u64 = MIN_REQUEST_BYTES / 2;
 /// The feeds that made the latest this many bulk requests count as competing for the grant, even if
 /// they have no request in flight at the moment.
 const RECENT_BULK_REQUEST_COUNT: usize = 12;
+/// A ping is due each time that bulk polls have asked for this many bytes, so pings add less than
+/// 1 % of traffic.
+const POLLED_BYTES_PER_PING: u64 = 64 << 10;
 
 /// A poll or a send that counts towards the budget.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +67,8 @@ pub(crate) struct InFlightWindow {
     /// The bytes of its allowance that the previous request left unused, because requests consist
     /// of whole batches. The next request may use them, so that the mean size equals the allowance.
     unused_allowance_bytes: u64,
+    /// The bytes of bulk polls that no ping has been sent for yet.
+    polled_bytes_without_ping: u64,
     /// No request begins before this time. Requests are staggered, because otherwise they would all
     /// end together and leave the link idle.
     next_request_allowed_at: Option<Millis>,
@@ -142,6 +147,7 @@ impl InFlightWindow {
             waiting_feeds: FeedQueue::default(),
             dequeued_feed: None,
             unused_allowance_bytes: 0,
+            polled_bytes_without_ping: 0,
             next_request_allowed_at: None,
             last_used_permit: 0,
             last_finished_permit: 0,
@@ -254,6 +260,21 @@ impl InFlightWindow {
         {
             self.distinct_bulk_feed_count -= usize::from(!self.recent_bulk_feeds.contains(&oldest));
         }
+    }
+
+    /// Counts a poll of `bytes`, and returns whether a ping should precede it to measure the delay
+    /// of a long path.
+    ///
+    /// Polls of every bulk size need pings. A gateway delivers the first byte of a reply only with
+    /// its whole block, and the controller would take that time for a queue. The budget would then
+    /// stop growing, although the link is nearly idle.
+    pub fn count_poll_towards_ping(&mut self, bytes: u64) -> bool {
+        if !self.grant.has_long_round_trip || bytes < MIN_BULK_REQUEST_BYTES {
+            return false;
+        }
+        let polled = self.polled_bytes_without_ping.saturating_add(bytes);
+        self.polled_bytes_without_ping = polled % POLLED_BYTES_PER_PING;
+        polled >= POLLED_BYTES_PER_PING
     }
 
     /// Records that the first byte of a poll's reply has arrived. The time until then is the poll's
@@ -451,6 +472,20 @@ mod tests {
         assert!(!window.admit_or_enqueue(FeedId(0), 5_000_000), "others have waited longer");
         let order: Vec<_> = std::iter::from_fn(|| window.pop_admitted_feed(at(20))).collect();
         assert_eq!(order, [FeedId(2), FeedId(1), FeedId(0)]);
+    }
+
+    #[test]
+    fn bulk_polls_of_any_size_get_pings_on_a_long_path() {
+        let pings_in_64_polls = |bytes, has_long_round_trip| {
+            let grant = Grant { has_long_round_trip, ..*window_of(100_000).grant() };
+            let mut window = InFlightWindow::new(grant);
+            (0..64).filter(|_| window.count_poll_towards_ping(bytes)).count()
+        };
+        assert_eq!(pings_in_64_polls(1 << 20, true), 64);
+        assert_eq!(pings_in_64_polls(44 << 10, true), 44);
+        assert_eq!(pings_in_64_polls(MIN_REQUEST_BYTES, true), 16);
+        assert_eq!(pings_in_64_polls(2_000, true), 0, "the polls of a quiet topic");
+        assert_eq!(pings_in_64_polls(1 << 20, false), 0, "a short path");
     }
 
     #[test]

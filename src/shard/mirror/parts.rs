@@ -256,7 +256,8 @@ impl MirrorFeedComponents {
     /// Sends a ping ahead of a poll of about `bytes` on `conn`, if pacing wants to measure the
     /// delay of the path.
     pub fn ping_before_poll_if_due(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
-        if ctx.conns.paced_paths.should_ping_before_poll(ctx.conns.slot(conn).pacing_path, bytes) {
+        let path = ctx.conns.slot(conn).pacing_path;
+        if ctx.conns.paced_paths.count_poll_towards_ping(path, bytes) {
             ctx.conns.ping_before_poll(conn, ctx.outputs);
         }
     }

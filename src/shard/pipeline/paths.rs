@@ -16,10 +16,6 @@ use crate::time::{Millis, Now};
 /// How many connections a pipeline without pacing uses to read a backlog from a distant cluster.
 const UNPACED_READ_CONNECTIONS: usize = 20;
 
-/// Only polls of at least this size are preceded by a ping, which then adds less than 1 % of
-/// traffic.
-const MIN_POLL_BYTES_FOR_PING: u64 = 64 << 10;
-
 /// Identifies a path on one shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PathId(usize);
@@ -101,11 +97,9 @@ impl PacedPaths {
         self.grant(path).map_or(UNPACED_READ_CONNECTIONS, |grant| grant.max_read_connections)
     }
 
-    /// Whether to send a ping before a poll of this size. On a distant link the ping measures the
-    /// network's delay, which the reply to a large poll would overstate.
-    pub fn should_ping_before_poll(&self, path: PathId, bytes: u64) -> bool {
-        bytes >= MIN_POLL_BYTES_FOR_PING
-            && self.grant(path).is_some_and(|grant| grant.has_long_round_trip)
+    /// Counts a poll of this size, and returns whether a ping should precede it.
+    pub fn count_poll_towards_ping(&mut self, path: PathId, bytes: u64) -> bool {
+        self.window(path).is_some_and(|window| window.count_poll_towards_ping(bytes))
     }
 
     /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
