@@ -16,5 +16,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
       - run: rustup default 1.95.0
-      # The hosted runner lacks micromamba and user namespaces, so its skips must not fail the run.
-      - run: env -u CI scripts/test
+      # A skipped test fails the run, so the runner needs micromamba for Postgres 18, and user
+      # namespaces for the benchmarks' link.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/run
