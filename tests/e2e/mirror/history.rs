@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use tidegate::loopback::ServerVersion;
+
 use super::{Rig, each, limit, loopbacks, number, ready, text, write};
-use crate::support::{Daemon, Loopbacks, Pair, Workload, compare_logs, eventually, throughout};
+use crate::support::{
+    Daemon, Loopbacks, Pair, Versions, Workload, compare_logs, eventually, throughout,
+};
 
 /// How a history ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +36,14 @@ const CASES: [Case; 8] = [
     Case { end: End::Purged, while_running: false, messages: 140 },
     Case { end: End::Purged, while_running: false, messages: 30 },
 ];
+
+/// The cases that can occur at this upstream. Server 0.10 has no purge, so a partition cannot
+/// shrink there while a long poll waits for it.
+fn possible_cases() -> Vec<Case> {
+    let has_purge = Versions::chosen().up != ServerVersion::V0_10;
+    let is_possible = |case: &Case| has_purge || case.end != End::Purged || !case.while_running;
+    CASES.into_iter().filter(is_possible).collect()
+}
 
 /// A copy of a hundred messages whose upstream then starts a new history.
 fn changed(pair: &Pair, case: &Case, policy: &str) -> (Rig, Daemon) {
@@ -63,7 +75,7 @@ fn changed(pair: &Pair, case: &Case, policy: &str) -> (Rig, Daemon) {
 #[test]
 fn another_history_stops_the_copy_and_leaves_the_destination_alone() {
     let pair = Pair::start();
-    each(&CASES, |case| {
+    each(&possible_cases(), |case| {
         let (rig, mut daemon) = changed(&pair, case, "fail");
         let feed = rig.reason(&mut daemon, 0, "history_changed");
         assert_eq!(feed["status"], "Error");
@@ -81,7 +93,7 @@ fn another_history_stops_the_copy_and_leaves_the_destination_alone() {
 #[test]
 fn another_history_is_copied_behind_the_old_one_when_told_so() {
     let pair = Pair::start();
-    each(&CASES, |case| {
+    each(&possible_cases(), |case| {
         let (rig, mut daemon) = changed(&pair, case, "restart");
         rig.ends_at(&mut daemon, 0, 100 + case.messages);
         let feed = eventually(limit(), "the position", || {
