@@ -41,8 +41,9 @@ const CASES: [Case; 8] = [
 /// shrink there while a long poll waits for it.
 fn possible_cases() -> Vec<Case> {
     let has_purge = Versions::chosen().up != ServerVersion::V0_10;
-    let is_possible = |case: &Case| has_purge || case.end != End::Purged || !case.while_running;
-    CASES.into_iter().filter(is_possible).collect()
+    let shrinks_while_running =
+        |case: &Case| case.end == End::Purged && case.while_running && case.messages < 100;
+    CASES.into_iter().filter(|case| has_purge || !shrinks_while_running(case)).collect()
 }
 
 /// A copy of a hundred messages whose upstream then starts a new history.
