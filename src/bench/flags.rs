@@ -26,6 +26,20 @@ pub(super) fn millis(range: RangeInclusive<u64>) -> impl TypedValueParser<Value 
     move |text: &str| read::<u64>(text, &range, "ms", |it| count(it, Duration::from_millis(1)))
 }
 
+/// The same, with an error that offers `advice` as the alternative to a valid number.
+pub(super) fn advised_millis(
+    range: RangeInclusive<u64>,
+    advice: &'static str,
+) -> impl TypedValueParser<Value = u64> {
+    move |text: &str| {
+        let millis = read::<u64>(text, &range, "ms", |it| count(it, Duration::from_millis(1)));
+        let (least, most) = (range.start(), range.end());
+        millis.map_err(|_| {
+            format!("expected {least} to {most} ms; write a whole number, or {advice}")
+        })
+    }
+}
+
 fn count(text: &str, unit: Duration) -> Result<u64, &'static str> {
     let (nanos, unit) = (value::duration(text)?.as_nanos(), unit.as_nanos());
     let count = u64::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit));

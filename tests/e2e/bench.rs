@@ -271,7 +271,8 @@ const RELAY_SIDE: [&str; 9] = [
 /// Checks that the redundant figures of one side agree.
 fn check_relay_side(side: &Value, size: f64) {
     let mut names = keys(side);
-    names.retain(|name| !["link_bytes_per_message", "neighbour_round_trip_ms"].contains(name));
+    let of_link = ["download_share_percent", "link_bytes_per_message", "neighbour_round_trip_ms"];
+    names.retain(|name| !of_link.contains(name));
     assert_eq!(names, RELAY_SIDE);
     let of = |name: &str| number(&side[name]);
     let near = |a: f64, b: f64| (a - b).abs() <= 0.002 + b.abs() * 0.01;
@@ -417,9 +418,9 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
     let rows = report["rows"].as_array().expect("a list");
     // One CPU cannot run the row of two shards.
     let local = if report["machine"]["cpus"] == 1 { 7 } else { 8 };
-    let distant = if crate::bench_link::has_link("the matrix's rows with a link") { 15 } else { 0 };
+    let distant = if crate::bench_link::has_link("the matrix's rows with a link") { 19 } else { 0 };
     assert_eq!(rows.len(), local + distant, "{report:#}");
-    assert_eq!(report["skipped"].as_array().map(Vec::len), Some(23 - rows.len()));
+    assert_eq!(report["skipped"].as_array().map(Vec::len), Some(27 - rows.len()));
     let table = report["table"].as_str().expect("text");
     assert_eq!(
         table.lines().take_while(|line| !line.is_empty()).count(),
@@ -432,7 +433,8 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
         let measured = row["link"]["measured_round_trip_ms"].as_f64().unwrap_or(0.0);
         assert!(measured >= number(&row["round_trip_ms"]), "{row:#}");
         let small = if row["link"].is_null() { 12_000 } else { 8_000 };
-        let large = if row["link"]["bits_per_second"] == 10_000_000 { 1_000 } else { 2_000 };
+        let is_thin = row["link"]["bits_per_second"].as_u64().is_some_and(|it| it < 100_000_000);
+        let large = if is_thin { 1_000 } else { 2_000 };
         assert_eq!(row["messages"], if row["size"] == 100 { small } else { large });
         check_relay_side(&row["ours"], size);
         check_relay_side(&row["peer"], size);

@@ -68,6 +68,25 @@ fn a_limited_link_carries_the_lines_of_a_file_and_counts_its_bytes() {
 }
 
 #[test]
+fn downloads_run_beside_both_sides_and_their_bytes_do_not_count() {
+    if !has_link("downloads_run_beside_both_sides") {
+        return;
+    }
+    for far in ["up", "down"] {
+        let link = "--link-rate 20 --link-jitter 2 --link-queue 30 --link-downloads 2";
+        let report = report(&scratch(), &format!("{SMALL} --size 500 {link} --link-far {far}"));
+        let link = &report["machine"]["link"];
+        assert_eq!([&link["jitter_ms"], &link["queue_ms"], &link["downloads"]], [2, 30, 2]);
+        for side in [&report["ours"], &report["peer"]] {
+            assert!(number(&side["download_share_percent"]) > 0.0, "{side:#}");
+        }
+        // A message has 548 bytes, and the downloads would add about twice as many.
+        let bytes = number(&report["ours"]["link_bytes_per_message"]);
+        assert!((548.0..1_200.0).contains(&bytes), "{report:#}");
+    }
+}
+
+#[test]
 fn a_gateway_saves_bytes_of_events_but_not_of_random_payloads() {
     if !has_link("a_gateway_saves_bytes_of_events") {
         return;

@@ -48,6 +48,10 @@ impl RelayRun {
         self.link?.neighbour_millis
     }
 
+    fn download_percent(&self) -> Option<f64> {
+        self.link?.download_percent
+    }
+
     /// A progress line.
     pub fn line(&self, who: &str, size: u32) -> String {
         let mut line = format!(
@@ -62,6 +66,9 @@ impl RelayRun {
         }
         if let Some(millis) = self.neighbour_millis() {
             line += &format!(", neighbour's round trip {millis:.0} ms");
+        }
+        if let Some(percent) = self.download_percent() {
+            line += &format!(", downloads have {percent:.0} % of the link");
         }
         line
     }
@@ -127,6 +134,10 @@ impl RelayFigures {
         self.runs(column).of_link(RelayRun::neighbour_millis)
     }
 
+    pub(super) fn download_percent(&self, column: ReportColumn) -> Option<Spread> {
+        self.runs(column).of_link(RelayRun::download_percent)
+    }
+
     /// All figures of one side.
     pub fn side_json(&self, column: ReportColumn) -> Value {
         self.runs(column).json(self.size)
@@ -179,6 +190,7 @@ impl RelayFigures {
         ];
         lines.extend(of_link("bytes on the link per message", RelayRun::link_bytes_per_message));
         lines.extend(of_link("neighbour's round trip, ms", RelayRun::neighbour_millis));
+        lines.extend(of_link("downloads' share of the link, %", RelayRun::download_percent));
         let mut text = report::table(&heads, &lines);
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
@@ -247,6 +259,9 @@ impl SideRuns {
         }
         if let Some(millis) = self.of_link(RelayRun::neighbour_millis) {
             millis.add_to(&mut side, "neighbour_round_trip_ms");
+        }
+        if let Some(percent) = self.of_link(RelayRun::download_percent) {
+            percent.add_to(&mut side, "download_share_percent");
         }
         side
     }

@@ -79,7 +79,9 @@ How the figures are measured:
   cpu_seconds_per_gb       user and system time of the process from start to end, all threads and
                            the kernel's workers among them, per 10^9 payload bytes acked
   cpu_seconds_per_million  the same per million messages
-  link_bytes_per_message   the bytes of all IP packets on a link, in both directions, per message
+  link_bytes_per_message   the bytes of all IP packets on a link, in both directions, per message;
+                           those of --link-downloads do not count
+  download_share_percent   what those downloads received, in percent of what the link can carry
   neighbour_round_trip_ms  the median round trip of another user of a link with --link-rate
   p50_us, p99_us           from the moment a message was due at its producer until the destination
                            had acked it, at 10,000 messages a second (--latency)
@@ -175,7 +177,8 @@ pub(crate) struct RelayOptions {
           default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
-        "link_round_trip", "link_loss", "link_far", "link_rate",
+        "link_round_trip", "link_loss", "link_far", "link_rate", "link_jitter", "link_queue",
+        "link_downloads",
     ])]
     pub matrix: Option<matrix::MatrixRows>,
     /// The command line has no `--shards`.
@@ -394,10 +397,12 @@ fn wait_limit(messages: u64) -> Duration {
     Duration::from_secs(WAIT + messages / SLOWEST)
 }
 
-/// The time that a wait gets in addition, because the messages cross a link with a rate.
+/// The time that a wait gets in addition, because the messages cross a link with a rate, which
+/// they share with its downloads.
 fn link_allowance(path: Option<Path>, messages: u64, size: u32) -> Duration {
     let bytes = messages as f64 * f64::from(size + payloads::MESSAGE_HEADER);
     let seconds = path.and_then(Path::payload_rate).map_or(0.0, |rate| bytes / rate);
+    let seconds = seconds * path.map_or(1.0, |path| f64::from(1 + path.downloads));
     Duration::from_secs((seconds * LINK_PATIENCE).min(u32::MAX.into()) as u64)
 }
 
@@ -508,8 +513,8 @@ impl Bench {
             self.link.as_deref().filter(|_| self.uses_gateway).map(start_gateway).transpose()?;
         let route = gateway.as_ref().map(|gateway| gateway.route);
         let sizes = (&self.setting, Overrides { gateway: route, ..self.overrides });
-        let meter = self.link.as_deref().map(Meter::start).transpose();
-        let meter = meter.map_err(BenchError::machine("the link's neighbour"))?;
+        let meter =
+            self.link.as_deref().map(|link| Meter::start(link, &self.waiter)).transpose()?;
         let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
         let begun = Instant::now();
         let expected = upstream.messages();
@@ -652,7 +657,8 @@ mod tests {
         parse("--matrix --runs 1 --messages 10 --json --up h:1 --down h:2").unwrap();
         let flags = "size 100,record 1,partitions 2,shards 1,duration 1,verify on,round-trip 1,tls,\
             max-batch-bytes 8MiB,peer sdk,latency 1,server-version 0.10,baseline-version 0.9,\
-            link-round-trip 1,link-loss 1,link-far down,link-rate 1,events,gateway";
+            link-round-trip 1,link-loss 1,link-far down,link-rate 1,events,gateway,\
+            link-jitter 1,link-queue 1,link-downloads 1";
         for flag in flags.split(',') {
             let error = parse(&format!("--matrix --{flag}")).unwrap_err();
             assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{flag}");
@@ -663,13 +669,31 @@ mod tests {
     fn the_flags_of_a_link_need_a_link() {
         parse("--matrix distant --link-congestion bbr").unwrap();
         parse("--link-round-trip 80ms --link-loss 0.01% --link-far down --up h --down h").unwrap();
-        let alone = "gateway,link-rate 1,link-loss 1,link-far down,link-congestion bbr";
-        let beside = "round-trip 1,link-loss NaN,link-loss 11,link-loss=-1";
+        let alone = "gateway,link-rate 1,link-loss 1,link-far down,link-congestion bbr,\
+            link-jitter 1,link-queue 1,link-downloads 1";
+        let beside = "round-trip 1,link-loss NaN,link-loss 11,link-loss=-1,link-queue 1,\
+            link-downloads 1";
         for (link, flags) in
             [("", alone), ("--round-trip 1", alone), ("--link-round-trip 1", beside)]
         {
             for flag in flags.split(',') {
                 assert!(parse(&format!("{link} --{flag}")).is_err(), "{link} --{flag}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_bad_value_of_a_link_is_shown_with_its_range_and_a_remedy() {
+        for (flag, values, range, remedy) in [
+            ("jitter", ["-1", "1001", "much"], "expected 0 to 1000 ms", "omit the flag"),
+            ("queue", ["-1", "0", "2s"], "expected 1 to 1000 ms", "omit the flag"),
+            ("downloads", ["-1", "17", "1.5"], "expected 0 to 16", "write a whole number"),
+        ] {
+            for value in values {
+                let flags = format!("--link-round-trip 60 --link-rate 50 --link-{flag} {value}");
+                let error = parse(&flags).unwrap_err().to_string();
+                let parts = [&format!("'{value}'"), range, remedy];
+                assert!(parts.iter().all(|part| error.contains(part)), "{error}");
             }
         }
     }

@@ -3,6 +3,7 @@
 //!
 //! If the link has a limited rate, each direction sends one packet after the other. Like a router,
 //! it queues the packets that arrive faster than that, and drops those that find the queue full.
+//! Jitter lengthens the way after that queue, so it neither lowers the rate nor drops a packet.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -13,14 +14,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::Path;
+use super::downloads::is_download;
 use super::loss::{VNET_HEADER, surviving, wire_bytes};
 use super::netns::wait_readable;
 use crate::cli::report::complain;
 
 /// The bytes in flight in one direction beyond which packets are dropped: 3 GB/s at 160 ms.
 const CAPACITY: usize = 256 << 20;
-/// The queue holds one round trip of packets, as routers commonly do, and at least this much.
-const SHORTEST_QUEUE: Duration = Duration::from_millis(20);
+/// The time for which a direction keeps one value of its jitter.
+const JITTER_INTERVAL: Duration = Duration::from_millis(10);
 /// The packets that are read from a device before the due ones are delivered.
 const BURST: usize = 16;
 /// The longest time until the thread notices that it should end.
@@ -41,11 +43,16 @@ struct LineState {
 /// The packets on their way in one direction.
 struct PacketLane {
     path: Path,
-    /// Each with the time of its arrival, which rises.
+    /// Each with the earliest time of its arrival. Only the first can leave, so jitter does not
+    /// reorder them.
     packets: VecDeque<(Instant, Vec<u8>)>,
     held_bytes: usize,
     /// When the last packet of the queue will have been sent.
     busy_until: Instant,
+    /// The delay that is added to the packets that are sent before `jitter_until`.
+    jitter: Duration,
+    jitter_until: Instant,
+    random: fastrand::Rng,
 }
 
 impl LineThread {
@@ -60,7 +67,8 @@ impl LineThread {
         Ok(LineThread { shared, thread: Some(thread) })
     }
 
-    /// The bytes of all IP packets that were not dropped so far, in both directions.
+    /// The bytes of all IP packets that were not dropped so far, in both directions. The packets
+    /// of downloads do not count.
     pub fn carried_bytes(&self) -> u64 {
         self.shared.carried_bytes.load(Ordering::Relaxed)
     }
@@ -76,13 +84,22 @@ impl Drop for LineThread {
 
 impl PacketLane {
     fn new(path: Path, now: Instant) -> PacketLane {
-        PacketLane { path, packets: VecDeque::new(), held_bytes: 0, busy_until: now }
+        PacketLane {
+            path,
+            packets: VecDeque::new(),
+            held_bytes: 0,
+            busy_until: now,
+            jitter: Duration::ZERO,
+            jitter_until: now,
+            random: fastrand::Rng::new(),
+        }
     }
 
     /// Returns the bytes that the packet takes on the wire, or 0 if it is dropped.
     fn push(&mut self, now: Instant, packet: Vec<u8>) -> u64 {
         let round_trip = Duration::from_millis(self.path.round_trip_millis);
-        let is_queue_full = self.busy_until > now + round_trip.max(SHORTEST_QUEUE);
+        let longest_wait = Duration::from_millis(self.path.longest_wait_millis().unwrap_or(0));
+        let is_queue_full = self.busy_until > now + longest_wait;
         if is_queue_full || self.held_bytes + packet.len() > CAPACITY {
             return 0;
         }
@@ -90,7 +107,11 @@ impl PacketLane {
         let sending = self.path.bits_per_second.map_or(0, |rate| bytes * 8_000_000_000 / rate);
         self.busy_until = self.busy_until.max(now) + Duration::from_nanos(sending);
         self.held_bytes += packet.len();
-        self.packets.push_back((self.busy_until + round_trip / 2, packet));
+        if now >= self.jitter_until {
+            self.jitter = Duration::from_millis(self.path.jitter_millis).mul_f64(self.random.f64());
+            self.jitter_until = now + JITTER_INTERVAL;
+        }
+        self.packets.push_back((self.busy_until + round_trip / 2 + self.jitter, packet));
         bytes
     }
 
@@ -128,7 +149,11 @@ fn carry(devices: &[File; 2], path: Path, shared: &LineState) -> io::Result<()> 
                 let now = Instant::now();
                 let is_lost = || random.f64() * 100.0 < path.loss_percent;
                 for packet in surviving(&buffer[..length], is_lost) {
-                    shared.carried_bytes.fetch_add(lane.push(now, packet), Ordering::Relaxed);
+                    let is_counted = !is_download(&packet);
+                    let bytes = lane.push(now, packet);
+                    if is_counted {
+                        shared.carried_bytes.fetch_add(bytes, Ordering::Relaxed);
+                    }
                 }
             }
         }
@@ -143,8 +168,8 @@ mod tests {
 
     /// Offers 100 packets of 1,000 bytes at once to a line with a round trip of 80 ms. Returns the
     /// milliseconds after which each one arrives.
-    fn arrivals(bits_per_second: Option<u64>) -> Vec<u128> {
-        let path = Path { round_trip_millis: 80, loss_percent: 0.0, far: Far::Up, bits_per_second };
+    fn arrivals(bits_per_second: Option<u64>, queue_millis: Option<u64>) -> Vec<u128> {
+        let path = Path { bits_per_second, queue_millis, ..Path::new(80, Far::Up) };
         let now = Instant::now();
         let mut lane = PacketLane::new(path, now);
         let carried: u64 = (0..100).map(|_| lane.push(now, vec![0; VNET_HEADER + 1_000])).sum();
@@ -155,7 +180,36 @@ mod tests {
 
     #[test]
     fn a_rate_spaces_the_packets_and_drops_what_exceeds_a_queue_of_one_round_trip() {
-        assert_eq!(arrivals(None), [40; 100]);
-        assert_eq!(arrivals(Some(400_000)), [60, 80, 100, 120, 140]);
+        assert_eq!(arrivals(None, None), [40; 100]);
+        assert_eq!(arrivals(Some(400_000), None), [60, 80, 100, 120, 140]);
+    }
+
+    #[test]
+    fn a_stated_queue_holds_the_packets_of_its_own_length() {
+        let held = [1, 300].map(|millis| arrivals(Some(400_000), Some(millis)).len());
+        assert_eq!(held, [1, 16]);
+    }
+
+    #[test]
+    fn jitter_is_drawn_once_per_interval_and_keeps_the_order() {
+        let start = Instant::now();
+        let at = |millis: u8| start + Duration::from_millis(millis.into());
+        let mut lane = PacketLane::new(Path { jitter_millis: 20, ..Path::new(60, Far::Up) }, start);
+        lane.random.seed(1);
+        for number in 0..200 {
+            lane.push(at(number), [&[0; VNET_HEADER][..], &[number]].concat());
+        }
+        let delays: Vec<_> =
+            lane.packets.iter().map(|(due, it)| *due - at(it[VNET_HEADER])).collect();
+        assert!(delays.iter().all(|delay| (30..50).contains(&delay.as_millis())), "{delays:?}");
+        assert_eq!(delays.chunk_by(|a, b| a == b).map(<[_]>::len).collect::<Vec<_>>(), [10; 20]);
+        assert!(!lane.packets.iter().map(|(due, _)| due).is_sorted(), "no packet could overtake");
+        let mut order = Vec::new();
+        for millis in 0..=250 {
+            order.extend(
+                std::iter::from_fn(|| lane.pop_arrived(at(millis))).map(|it| it[VNET_HEADER]),
+            );
+        }
+        assert_eq!(order, Vec::from_iter(0..200));
     }
 }

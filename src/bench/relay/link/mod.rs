@@ -7,6 +7,7 @@
 //! ```
 #![allow(clippy::disallowed_methods)] // sockets, kernel settings and the clock
 
+mod downloads;
 mod forwarder;
 mod line;
 mod loss;
@@ -36,6 +37,8 @@ const NEAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 /// The share of a full packet that is not IP and TCP headers.
 const PAYLOAD_SHARE: f64 = 1_448.0 / 1_500.0;
+/// By default the queue holds one round trip of packets, as routers commonly do, and at least this.
+const SHORTEST_QUEUE_MILLIS: u64 = 20;
 const DEVICE: &str = "link0";
 /// The round trip is measured as the shortest of this many handshakes.
 const HANDSHAKES: usize = 3;
@@ -53,11 +56,29 @@ pub(crate) struct LinkOptions {
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0, requires = "link_round_trip",
           conflicts_with = "round_trip", value_parser = percent)]
     pub link_loss: f64,
-    /// Limit each direction of the link to this rate, behind a queue of one round trip: a number
-    /// of Mbit/s, or with its unit, from 64kbit to 100Gbit
+    /// Limit each direction of the link to this rate, behind a queue: a number of Mbit/s, or with
+    /// its unit, from 64kbit to 100Gbit
     #[arg(long, value_name = "RATE", requires = "link_round_trip", conflicts_with = "round_trip",
           value_parser = bit_rate)]
     pub link_rate: Option<u64>,
+    /// Add up to this much delay in each direction, drawn anew every 10 ms. Packets keep their
+    /// order
+    #[arg(long, value_name = "MS", default_value_t = 0, requires = "link_round_trip",
+          conflicts_with = "round_trip", allow_negative_numbers = true,
+          value_parser = flags::advised_millis(0..=1_000, "omit the flag for a steady delay"))]
+    pub link_jitter: u64,
+    /// The longest wait in the queue of a link with a rate; the default is one round trip, and at
+    /// least 20 ms
+    #[arg(long, value_name = "MS", requires = "link_rate", conflicts_with = "round_trip",
+          allow_negative_numbers = true,
+          value_parser = flags::advised_millis(1..=1_000, "omit the flag for one round trip"))]
+    pub link_queue: Option<u64>,
+    /// Share a link that has a rate with this many bulk downloads. Each is one TCP transfer with
+    /// CUBIC in the direction of the messages, and starts 4 s before every run of either side
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "link_rate",
+          conflicts_with = "round_trip", allow_negative_numbers = true,
+          value_parser = download_count)]
+    pub link_downloads: u32,
     /// The server behind the link
     #[arg(
         long,
@@ -108,6 +129,12 @@ pub(super) struct Path {
     pub far: Far,
     /// The limit of each direction, if it has one.
     pub bits_per_second: Option<u64>,
+    /// The most delay that each direction adds to its half of the round trip.
+    pub jitter_millis: u64,
+    /// The longest wait in the queue, if it differs from the default.
+    pub queue_millis: Option<u64>,
+    /// The number of bulk downloads beside each run.
+    pub downloads: u32,
 }
 
 /// The place of a server or of the copier.
@@ -135,11 +162,33 @@ impl LinkOptions {
             loss_percent: self.link_loss,
             far: self.link_far,
             bits_per_second: self.link_rate,
+            jitter_millis: self.link_jitter,
+            queue_millis: self.link_queue,
+            downloads: self.link_downloads,
         })
     }
 }
 
 impl Path {
+    /// A path that only delays its packets.
+    pub const fn new(round_trip_millis: u64, far: Far) -> Path {
+        Path {
+            round_trip_millis,
+            loss_percent: 0.0,
+            far,
+            bits_per_second: None,
+            jitter_millis: 0,
+            queue_millis: None,
+            downloads: 0,
+        }
+    }
+
+    /// The longest wait in the queue. Only a link with a rate has one.
+    fn longest_wait_millis(self) -> Option<u64> {
+        let usual = self.round_trip_millis.max(SHORTEST_QUEUE_MILLIS);
+        self.bits_per_second.map(|_| self.queue_millis.unwrap_or(usual))
+    }
+
     /// The most bytes of TCP payload that a link with a rate carries in a second.
     pub fn payload_rate(self) -> Option<f64> {
         self.bits_per_second.map(|bits| bits as f64 / 8.0 * PAYLOAD_SHARE)
@@ -162,6 +211,9 @@ impl EmulatedLink {
         conditions["round_trip_ms"] = path.round_trip_millis.into();
         conditions["loss_percent"] = path.loss_percent.into();
         conditions["bits_per_second"] = path.bits_per_second.into();
+        conditions["jitter_ms"] = path.jitter_millis.into();
+        conditions["queue_ms"] = path.longest_wait_millis().into();
+        conditions["downloads"] = path.downloads.into();
         conditions["far"] = name_of(path.far).into();
         let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
         Ok(EmulatedLink {
@@ -248,6 +300,11 @@ fn advised(what: &'static str, advice: &'static str) -> impl Fn(io::Error) -> io
 fn percent(text: &str) -> Result<f64, &'static str> {
     let number = text.trim_end_matches(['%', ' ']).parse().ok();
     number.filter(|it| (0.0..=10.0).contains(it)).ok_or("expected 0 to 10 percent, such as 0.01")
+}
+
+fn download_count(text: &str) -> Result<u32, &'static str> {
+    let count = text.parse().ok().filter(|count| *count <= 16);
+    count.ok_or("expected 0 to 16 downloads; write a whole number, such as 1")
 }
 
 /// Bits per second, from a text such as `100`, `2.5Mbit` or `256 kbit/s`.

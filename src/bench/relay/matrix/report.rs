@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::rows::{MatrixRow, Network, RowPeer};
 use crate::bench::figures::{Spread, or_dash, rounded};
 use crate::bench::relay::figures::{RelayFigures, ReportColumn};
+use crate::bench::relay::link::Path;
 use crate::bench::relay::payloads::MESSAGE_HEADER;
 
 /// The JSON name and the heading of each ratio.
@@ -21,9 +22,16 @@ const LINK_RATIOS: [(&str, &str); 3] = [
     ("link_bytes_over_stored", "bytes on the link ÷ stored"),
     ("neighbour_over_idle", "neighbour's round trip ÷ idle"),
 ];
-/// A mirror fills a limited link, sends little twice, and leaves half of the link's queue empty.
-const LINK_TARGETS: [RatioTarget; 3] =
-    [RatioTarget::AtLeast(0.9), RatioTarget::AtMost(1.12), RatioTarget::AtMost(1.5)];
+
+/// A mirror fills its equal share of a limited link, sends little twice, and leaves half of the
+/// link's queue empty. The last target does not apply beside a download, which fills the queue.
+fn link_targets(path: Path) -> [Option<RatioTarget>; 3] {
+    [
+        Some(RatioTarget::AtLeast(0.9 / f64::from(1 + path.downloads))),
+        Some(RatioTarget::AtMost(1.12)),
+        (path.downloads == 0).then_some(RatioTarget::AtMost(1.5)),
+    ]
+}
 
 /// A row and its runs.
 pub struct MeasuredRow {
@@ -118,15 +126,17 @@ impl MeasuredRow {
         let (size, stored) = (f64::from(self.row.size), f64::from(self.row.size + MESSAGE_HEADER));
         let messages_per_second =
             figures.megabytes_per_second(ReportColumn::Ours).median * 1e6 / size;
+        // On average, each of the two directions adds half of the jitter.
+        let idle_millis = (path.round_trip_millis + path.jitter_millis) as f64;
         let values = [
             messages_per_second * stored / path.payload_rate()?,
             figures.link_bytes_per_message(ReportColumn::Ours)?.median / stored,
-            figures.neighbour_millis(ReportColumn::Ours)?.median / path.round_trip_millis as f64,
+            figures.neighbour_millis(ReportColumn::Ours)?.median / idle_millis,
         ];
         let has_targets = matches!(self.row.peer, RowPeer::SdkOnLimitedLink);
         Some(std::array::from_fn(|at| Ratio {
             value: rounded(values[at]),
-            target: has_targets.then_some(LINK_TARGETS[at]),
+            target: link_targets(path)[at].filter(|_| has_targets),
         }))
     }
 
@@ -140,8 +150,9 @@ impl MeasuredRow {
         };
         let (bytes, neighbour) =
             (pair(RelayFigures::link_bytes_per_message)?, pair(RelayFigures::neighbour_millis)?);
+        let downloads = or_dash(pair(RelayFigures::download_percent));
         let (work, peer) = (self.row.work(), self.row.peer.name());
-        Some(format!("| {work} | {peer} | {ratios} | {bytes} | {neighbour} |"))
+        Some(format!("| {work} | {peer} | {ratios} | {bytes} | {neighbour} | {downloads} |"))
     }
 
     fn line(&self) -> String {
@@ -204,7 +215,8 @@ pub fn table(all: &[MeasuredRow]) -> String {
         let ratios = LINK_RATIOS.map(|(_, heading)| heading).join(" | ");
         lines.push(format!(
             "\n| work | peer | {ratios} | bytes on the link per message, ours and peer's | \
-             neighbour's round trip in ms, beside us and the peer |\n|---|---|---|---|---|---|---|"
+             neighbour's round trip in ms, beside us and the peer | \
+             downloads' share in %, beside us and the peer |\n|---|---|---|---|---|---|---|---|"
         ));
         lines.extend(limited);
     }
@@ -243,15 +255,19 @@ mod tests {
         MeasuredRow { row, messages, figures, link: None, payloads: None }
     }
 
-    #[test]
-    fn a_limited_link_has_targets_for_its_share_its_bytes_and_its_neighbour() {
+    /// Builds the first row that has a limited link with this many downloads.
+    fn limited(downloads: u32) -> MeasuredRow {
         let is_limited = |row: &MatrixRow| matches!(row.peer, RowPeer::SdkOnLimitedLink);
-        let row = MatrixRow { size: 91, ..ROWS.into_iter().find(is_limited).unwrap() };
+        let mut rows = ROWS.into_iter().filter(is_limited);
+        let row = rows.find(|row| row.path().unwrap().downloads == downloads).unwrap();
+        let row = MatrixRow { size: 91, ..row };
         let mut figures = RelayFigures::new(row.size, Some("sdk"));
-        for (column, bytes, millis) in
-            [(ReportColumn::Ours, 207, 100.0), (ReportColumn::Peer, 144, 149.0)]
+        for (column, bytes, millis, percent) in
+            [(ReportColumn::Ours, 207, 100.0, 40.0), (ReportColumn::Peer, 144, 149.0, 25.0)]
         {
-            let link = Some(LinkUse { bytes: bytes * 80_000, neighbour_millis: Some(millis) });
+            let (neighbour_millis, download_percent) =
+                (Some(millis), (downloads > 0).then_some(percent));
+            let link = Some(LinkUse { bytes: bytes * 80_000, neighbour_millis, download_percent });
             let (elapsed, cpu) = (Duration::from_secs(1), Duration::from_secs(1));
             let (counted, messages, sends, peak_memory) = (80_000, 80_000, 1, 0);
             figures.add(
@@ -259,9 +275,22 @@ mod tests {
                 RelayRun { counted, elapsed, messages, sends, cpu, peak_memory, link },
             );
         }
-        let all = [MeasuredRow { row, messages: 80_000, figures, link: None, payloads: None }];
-        let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 1.5) | 207 and 144 | 100 and 149 |";
+        MeasuredRow { row, messages: 80_000, figures, link: None, payloads: None }
+    }
+
+    #[test]
+    fn beside_a_download_the_target_is_half_of_the_link_and_its_share_is_shown() {
+        let all = [limited(1)];
+        let cells = "(≥ 0.45) | **1.49** (≤ 1.12) | 1.67 | 207 and 144 | 100 and 149 | 40 and 25 |";
         assert!(table(&all).ends_with(cells), "{}", table(&all));
+        assert_eq!(all[0].json()["peer"]["download_share_percent"], 25.0);
+    }
+
+    #[test]
+    fn a_limited_link_has_targets_for_its_share_its_bytes_and_its_neighbour() {
+        let all = [limited(0)];
+        let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 1.5) | 207 and 144 | 100 and 149 |";
+        assert!(table(&all).ends_with(&format!("{cells} - |")), "{}", table(&all));
         assert_eq!(missed(&all), 1);
         assert_eq!(all[0].json()["ratio"]["link_bytes_over_stored"]["met"], false);
     }

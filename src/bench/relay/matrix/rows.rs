@@ -32,9 +32,14 @@ const LINK_PERCENT: u64 = 64;
 const LIMITED_MBIT: u64 = 100;
 const THIN_MBIT: u64 = 10;
 const LIMITED_PARTITIONS: u32 = 4;
+/// The link of the rows with jitter or a download, and its three variants.
+const SHARED: Path = Path { bits_per_second: Some(50_000_000), ..Path::new(60, Far::Up) };
+const JITTERY: Path = Path { jitter_millis: 20, ..SHARED };
+const BUSY: Path = Path { downloads: 1, ..SHARED };
+const BUSY_WITH_LONG_QUEUE: Path = Path { queue_millis: Some(300), ..BUSY };
 
 /// All rows, in the order of the report.
-pub const ROWS: [MatrixRow; 23] = [
+pub const ROWS: [MatrixRow; 27] = [
     MatrixRow::sdk(LARGE, Network::Direct, 1.5, 2.0),
     MatrixRow::sdk(SMALL, Network::Direct, 3.0, 5.0),
     MatrixRow::sdk(LARGE, Network::link(1, 0.0, Far::Up), 1.2, 1.5),
@@ -59,6 +64,14 @@ pub const ROWS: [MatrixRow; 23] = [
         partitions: 1,
         network: Network::link(LONG_MILLIS, 0.0, Far::Down),
         ..MatrixRow::limited(Far::Down, LIMITED_MBIT, RowPeer::NoGateway { rate: 1.5 })
+    },
+    MatrixRow::events(JITTERY, RowPeer::SdkOnLimitedLink),
+    MatrixRow::events(BUSY, RowPeer::SdkOnLimitedLink),
+    MatrixRow::events(JITTERY, RowPeer::NoGateway { rate: 3.5 }),
+    MatrixRow {
+        size: RANDOM,
+        content: RowContent::Random,
+        ..MatrixRow::events(BUSY_WITH_LONG_QUEUE, RowPeer::NoGateway { rate: 0.95 })
     },
     MatrixRow::sdk(LARGE, Network::Real, 1.15, 1.7),
     MatrixRow::sdk(SMALL, Network::Real, 1.3, 3.5),
@@ -120,7 +133,7 @@ pub enum RowPeer {
 
 impl Network {
     pub const fn link(round_trip_millis: u64, loss_percent: f64, far: Far) -> Network {
-        Network::Link(Path { round_trip_millis, loss_percent, far, bits_per_second: None })
+        Network::Link(Path { loss_percent, ..Path::new(round_trip_millis, far) })
     }
 }
 
@@ -139,7 +152,10 @@ impl MatrixRow {
 
     const fn limited(far: Far, megabits: u64, peer: RowPeer) -> MatrixRow {
         let bits_per_second = Some(megabits * 1_000_000);
-        let path = Path { round_trip_millis: LONG_MILLIS, loss_percent: 0.0, far, bits_per_second };
+        MatrixRow::events(Path { bits_per_second, ..Path::new(LONG_MILLIS, far) }, peer)
+    }
+
+    const fn events(path: Path, peer: RowPeer) -> MatrixRow {
         let (network, content) = (Network::Link(path), RowContent::Events(""));
         MatrixRow { size: 0, content, partitions: LIMITED_PARTITIONS, network, peer }
     }
@@ -222,7 +238,8 @@ impl MatrixRow {
         let condition = match self.network {
             _ if self.is_sharded() => format!("{SHARDED_PARTITIONS} partitions on 2 shards"),
             Network::Direct => "no delay".to_owned(),
-            Network::Link(Path { round_trip_millis, loss_percent, far, bits_per_second }) => {
+            Network::Link(path) => {
+                let Path { round_trip_millis, loss_percent, far, bits_per_second, .. } = path;
                 let server = if far == Far::Up { "upstream" } else { "destination" };
                 let mut words = format!("{server} at {round_trip_millis} ms");
                 if let Some(bits) = bits_per_second {
@@ -230,6 +247,17 @@ impl MatrixRow {
                 }
                 if loss_percent > 0.0 {
                     words += &format!(", {loss_percent} % loss");
+                }
+                if path.jitter_millis > 0 {
+                    words += &format!(", {} ms jitter", path.jitter_millis);
+                }
+                match path.downloads {
+                    0 => {}
+                    1 => words += ", 1 download",
+                    count => words += &format!(", {count} downloads"),
+                }
+                if let Some(millis) = path.queue_millis {
+                    words += &format!(", {millis} ms queue");
                 }
                 if self.partitions > 1 {
                     words += &format!(", {} partitions", self.partitions);
