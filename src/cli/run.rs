@@ -103,20 +103,13 @@ fn perform(
     let sizing = Sizing::plan(plan, &found).map_err(usage)?;
     limit_memory(&sizing);
     let info = DaemonFacts { reloads, ..DaemonFacts::new(plan, sizing.shards()) };
-    let mut workers = Workers::new(info.requests.clone(), &sizing.cpus);
+    let pinned_cpus = if sizing.is_pinned { &sizing.cpus[..] } else { &[] };
+    let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
     let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
     let cache = StatusCache::of(info);
     let ((orders, commands), (requester, requested)) = (command_channel()?, command_channel()?);
     let admin = admin_of(plan, &cache, orders, requester).map_err(usage)?;
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        shards = sizing.shards(),
-        max_buffered_bytes = sizing.buffers,
-        sources = plan.sources().count(),
-        state_dir = %plan.daemon.state_dir.display(),
-        open_files,
-        "started"
-    );
+    log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
     let mut trimmer = IdleTrimmer::start();
     let draining = Rc::new(Cell::new(false));
@@ -185,6 +178,19 @@ fn prepare_memory(plan: &Config) -> std::io::Result<()> {
         limits::forgo_huge_pages();
     }
     Ok(())
+}
+
+fn log_start(plan: &Config, sizing: &Sizing, open_files: u64) {
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        shards = sizing.shards(),
+        pinned = sizing.is_pinned,
+        max_buffered_bytes = sizing.buffers,
+        sources = plan.sources().count(),
+        state_dir = %plan.daemon.state_dir.display(),
+        open_files,
+        "started"
+    );
 }
 
 fn limit_memory(sizing: &Sizing) {

@@ -103,7 +103,7 @@ pub fn run(
     let accept_gap = plan.captures.iter().filter(|_| accept_gap).map(|it| it.key.clone()).collect();
     let (commands, in_process) = (orders, inside);
     let options = ControlOptions {
-        sizing: Sizing { cpus, buffers: plan.daemon.max_buffered_bytes },
+        sizing: Sizing { cpus, is_pinned: true, buffers: plan.daemon.max_buffered_bytes },
         runtimes,
         faults,
         stop,

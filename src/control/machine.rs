@@ -29,6 +29,15 @@ impl Machine {
             memory_limit: memory_limit(read).unwrap_or(u64::MAX),
         }
     }
+
+    /// Whether the daemon and the gateway pin their shards, given the CPUs of the affinity mask.
+    ///
+    /// A CPU quota that cannot keep all of these CPUs busy means that they are shared with other
+    /// processes, as in most containers. Each process would choose the same first CPUs and leave
+    /// the others idle, so the kernel places the threads instead.
+    pub fn should_pin(self, allowed: &[u16]) -> bool {
+        allowed.len() <= usize::from(self.cpus)
+    }
 }
 
 fn ram(meminfo: &str) -> Option<u64> {
@@ -135,6 +144,13 @@ mod tests {
         assert_eq!(limit("0::/../other", V2, &[("/cg/memory.max", "1")]), None);
         assert_eq!(limit("4:memory:/else", V1, &[("/cg/memory/memory.limit_in_bytes", "1")]), None);
         assert_eq!(limit("", "", &[]), None);
+    }
+
+    #[test]
+    fn shards_are_pinned_only_if_the_quota_covers_every_allowed_cpu() {
+        let machine = Machine { cpus: 2, ram: 0, memory_limit: 0 };
+        assert!(machine.should_pin(&[6, 7]));
+        assert!(!machine.should_pin(&[5, 6, 7]));
     }
 
     #[test]

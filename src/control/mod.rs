@@ -24,7 +24,7 @@ pub(crate) mod group;
 pub(crate) mod held_topics;
 mod idle_summary;
 pub(crate) mod import;
-mod machine;
+pub(crate) mod machine;
 pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
 pub(crate) mod oversize_permit;

@@ -48,7 +48,7 @@ impl ShardSet {
             let (sender, inbox, signal) = mailbox(TO_SHARD)?;
             let start = ShardStart {
                 shard,
-                cpu: Some(*cpu),
+                cpu: options.sizing.is_pinned.then_some(*cpu),
                 runtimes: options.runtimes.clone(),
                 clusters: config.clusters.clone(),
                 state_dir: state_dir.clone(),

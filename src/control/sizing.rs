@@ -26,6 +26,8 @@ const MIN_BUFFERS: u64 = 32 * MIB;
 pub(crate) struct Sizing {
     /// One CPU per shard.
     pub cpus: Vec<u16>,
+    /// Whether the shards are pinned to `cpus`. If not, only the number of `cpus` matters.
+    pub is_pinned: bool,
     /// The effective `max_buffered_bytes`.
     pub buffers: u64,
 }
@@ -48,7 +50,8 @@ struct ResourceDemand {
 impl Sizing {
     /// The sizing on this machine, given the partitions in the state files `found`.
     pub fn plan(config: &Config, found: &[FoundFile]) -> Result<Sizing, StartError> {
-        let mut cpus = choose_cpus(config.daemon.shards, &allowed_cpus()?)?;
+        let (machine, allowed) = (Machine::read(), allowed_cpus()?);
+        let mut cpus = choose_cpus(config.daemon.shards, &allowed)?;
         let batches = config.mirrors.iter().map(|it| budget::planned_batch(it.max_batch_bytes));
         let batches = batches.chain(config.routed.iter().map(|it| it.delivery.max_batch_bytes));
         let demand = ResourceDemand {
@@ -59,9 +62,9 @@ impl Sizing {
             has_mirrors: !config.mirrors.is_empty(),
             feeds: known_feeds(config, found),
         };
-        let (shards, buffers) = decide(&demand, Machine::read());
+        let (shards, buffers) = decide(&demand, machine);
         cpus.truncate(usize::from(shards));
-        let sizing = Sizing { cpus, buffers };
+        let sizing = Sizing { cpus, is_pinned: machine.should_pin(&allowed), buffers };
         budget::check_minimum(buffers, sizing.shards())?;
         Ok(sizing)
     }

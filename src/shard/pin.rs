@@ -2,7 +2,8 @@
 //!
 //! The inherited affinity mask (numactl, taskset, cgroup cpuset) is the only source of CPUs. It is
 //! read once, before any thread is pinned, and never widened. More shards than allowed CPUs are
-//! refused, because two pinned shards on one CPU would each run at half speed.
+//! refused, because two pinned shards on one CPU would each run at half speed. Under a CPU quota
+//! the shards may not be pinned at all; `control::machine` has that rule.
 //!
 //! This file makes the two system calls. The choice of CPUs is a pure function.
 

@@ -50,7 +50,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// No thread runs yet. `cpus` are those of the shards.
+    /// No thread runs yet. `cpus` are those to which shards are pinned.
     pub fn new(requests: RequestCounts, cpus: &[u16]) -> Workers {
         Workers { requests, pinned: cpus.to_vec(), ..Workers::default() }
     }
