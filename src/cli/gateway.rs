@@ -16,6 +16,7 @@ use crate::admin::tls::ServerCertificate;
 use crate::config::access::{TlsPlan, is_domain};
 use crate::config::http::listener::TlsFiles;
 use crate::config::{address_problem, with_default_port};
+use crate::control::machine::Machine;
 use crate::daemon::notify::{Notifier, ProcessHealth};
 use crate::shard::driver::access::Tls;
 use crate::shard::driver::gateway::{Accepted, GatewayOptions, GatewayShards, MAX_STRANGERS};
@@ -55,7 +56,7 @@ pub(crate) struct GatewayArgs {
     /// The name in the nodes' certificates, in place of the host in --to
     #[arg(long, value_name = "NAME", requires = "node_tls", value_parser = domain)]
     node_domain: Option<String>,
-    /// The number of pinned threads; by default one for each CPU that the process may use
+    /// The number of threads; by default one for each CPU that the process may use
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     shards: Option<u16>,
     /// The most connections that are logged in; each needs up to 2 MiB while it is busy
@@ -101,18 +102,17 @@ impl GatewayArgs {
         let runtimes = Runtimes::from_environment().map_err(text)?;
         let stop = stop_requests().map_err(|error| format!("signals: {error}"))?;
         let listener = match bind(self.listen) {
-            // At boot the address may not be up yet. systemd tries again after this exit code.
-            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-                return Ok(report::fail(false, Exit::Findings, &cannot_listen("--listen", &error)));
-            }
-            bound => bound.map_err(|error| cannot_listen("--listen", &error))?,
+            Ok(listener) => listener,
+            Err(error) => return Ok(cannot_listen("--listen", &error)),
         };
         let address = listener.local_addr().map_err(text)?;
-        let count = options.cpus.len();
+        let (count, pinned) = (options.cpus.len(), options.is_pinned);
         let shards = GatewayShards::start(options, &runtimes).map_err(text)?;
         let view = GatewayView { counters: shards.counters(), started: shards.started() };
-        let admin = self.admin.map(|address| view.clone().serve(address)).transpose();
-        let admin = admin.map_err(|error| cannot_listen("--admin", &error))?;
+        let admin = match self.admin.map(|address| view.clone().serve(address)).transpose() {
+            Ok(admin) => admin,
+            Err(error) => return Ok(cannot_listen("--admin", &error)),
+        };
         let admin_address = admin.as_ref().map(|server| server.address().to_string());
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
@@ -120,6 +120,7 @@ impl GatewayArgs {
             admin = admin_address,
             nodes = self.to.join(" "),
             shards = count,
+            pinned,
             tls = certificate.is_some(),
             "started"
         );
@@ -149,8 +150,8 @@ impl GatewayArgs {
 
     fn options(&self) -> Result<GatewayOptions, String> {
         let mut cpus = pin::allowed_cpus().map_err(text)?;
-        // This counts a CPU quota too.
-        let usable = std::thread::available_parallelism().map_or(cpus.len(), usize::from);
+        let machine = Machine::read();
+        let is_pinned = machine.should_pin(&cpus);
         if let Some(wanted) = self.shards.filter(|wanted| usize::from(*wanted) > cpus.len()) {
             return Err(format!(
                 "--shards is {wanted}, but the affinity mask allows only {} CPUs; lower --shards, \
@@ -158,7 +159,7 @@ impl GatewayArgs {
                 cpus.len()
             ));
         }
-        cpus.truncate(self.shards.map_or(usable, usize::from));
+        cpus.truncate(usize::from(self.shards.unwrap_or(machine.cpus)));
         let (ca_file, domain) = (self.node_ca_file.clone(), self.node_domain.clone());
         let plan = TlsPlan { ca_file, domain, insecure_skip_verify: false };
         let node_tls = self.node_tls.then(|| Tls::read(&plan));
@@ -171,6 +172,7 @@ impl GatewayArgs {
             login_timeout: self.login_timeout,
             max_connections: self.max_connections,
             cpus,
+            is_pinned,
         })
     }
 
@@ -186,8 +188,16 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn cannot_listen(option: &str, error: &io::Error) -> String {
-    format!("cannot listen on the address of {option}: {error}; free it, or choose another")
+/// Reports that the address of `option` cannot be bound, and returns the exit code.
+fn cannot_listen(option: &str, error: &io::Error) -> Exit {
+    let (exit, remedy) = match error.kind() {
+        // At boot the address may not be up yet. systemd tries again after this exit code.
+        io::ErrorKind::AddrNotAvailable => (Exit::Findings, "give this host that address"),
+        _ => (Exit::Usage, "free it"),
+    };
+    let why =
+        format!("cannot listen on the address of {option}: {error}; {remedy}, or choose another");
+    report::fail(false, exit, &why)
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {

@@ -33,7 +33,7 @@ pub const BURST: u32 = 5;
 pub const INTERVAL: Duration = Duration::from_secs(60);
 /// Fields that distinguish lines with the same message.
 pub const SUBJECTS: &[&str] =
-    &["source", "cluster", "stream", "topic", "partition", "feed", "shard", "file"];
+    &["source", "cluster", "stream", "topic", "partition", "feed", "shard", "file", "cause"];
 /// The most distinct lines that are tracked. Further lines are not limited.
 const REMEMBERED: usize = 4096;
 

@@ -28,7 +28,8 @@ impl Counter {
     }
 }
 
-/// Why a gateway has reset a connection although neither the daemon nor the node had ended it.
+/// Why a gateway has reset a connection that the daemon had not ended. A daemon ends every
+/// connection with a reset of its own, which is not a fault and is not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResetCause {
     /// Iggy did not accept a login on this connection within `--login-timeout`.
@@ -41,11 +42,30 @@ pub(crate) enum ResetCause {
     /// The gateway's thread did not run for so long that the daemon may have timed out its
     /// requests, which must then not reach the node.
     Stalled,
+    /// The node has reset its connection, or has not taken a request in time.
+    NodeFailed,
+    /// The connection to the daemon has timed out, or its TLS session has failed.
+    LinkFailed,
+    /// The TLS handshake with the daemon has failed.
+    LinkTls,
+    /// The daemon has not closed its end in time, after the gateway had closed the connection.
+    CloseTimeout,
+    /// The gateway is stopping, and the connection had not logged in or has not ended in time.
+    Stopping,
 }
 
 impl ResetCause {
-    pub const ALL: [ResetCause; 4] =
-        [ResetCause::LoginTimeout, ResetCause::Crowded, ResetCause::BadInput, ResetCause::Stalled];
+    pub const ALL: [ResetCause; 9] = [
+        ResetCause::LoginTimeout,
+        ResetCause::Crowded,
+        ResetCause::BadInput,
+        ResetCause::Stalled,
+        ResetCause::NodeFailed,
+        ResetCause::LinkFailed,
+        ResetCause::LinkTls,
+        ResetCause::CloseTimeout,
+        ResetCause::Stopping,
+    ];
 
     /// The name of this cause in metric labels and log lines.
     pub fn as_str(self) -> &'static str {
@@ -54,6 +74,11 @@ impl ResetCause {
             ResetCause::Crowded => "crowded",
             ResetCause::BadInput => "bad_input",
             ResetCause::Stalled => "stalled",
+            ResetCause::NodeFailed => "node_failed",
+            ResetCause::LinkFailed => "link_failed",
+            ResetCause::LinkTls => "link_tls",
+            ResetCause::CloseTimeout => "close_timeout",
+            ResetCause::Stopping => "stopping",
         }
     }
 }

@@ -54,6 +54,11 @@ impl RequestGate {
         self.is_logged_in
     }
 
+    /// Whether a client that has not logged in yet waits for a reply.
+    pub fn is_logging_in(&self) -> bool {
+        !self.is_logged_in && self.unanswered > 0
+    }
+
     /// The maximum unpacked size of the client's next block.
     pub fn max_block_len(&self) -> usize {
         if self.is_logged_in { MAX_BLOCK_LEN } else { MAX_STRANGER_BYTES }

@@ -77,6 +77,11 @@ pub(crate) enum HandshakeFault {
     #[error("the bytes are not a handshake of `tidegate gateway`")]
     OtherProtocol,
     #[error(
+        "the peer begins a TLS handshake, but the gateway has no certificate; start it with \
+         --tls-cert and --tls-key, or remove the cluster's tls table"
+    )]
+    UnexpectedTls,
+    #[error(
         "the peer speaks version {0} of the gateway's protocol, expected {VERSION}; run the same \
          release of Tidegate on both sides"
     )]
@@ -97,7 +102,11 @@ pub(crate) struct Prefix {
 impl Prefix {
     pub fn parse(bytes: &[u8]) -> Result<Prefix, HandshakeFault> {
         let Some(&[v0, v1, l0, l1]) = bytes.strip_prefix(MAGIC) else {
-            return Err(HandshakeFault::OtherProtocol);
+            return Err(match bytes {
+                // These are the type and the major version of the first record of TLS.
+                [22, 3, ..] => HandshakeFault::UnexpectedTls,
+                _ => HandshakeFault::OtherProtocol,
+            });
         };
         match usize::from(u16::from_le_bytes([l0, l1])) {
             body_len @ ..=MAX_BODY => {

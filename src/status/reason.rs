@@ -48,9 +48,14 @@ reasons! {
         "start <to>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>";
     /// Only one end of the connection uses TLS, or a node's certificate does not match `ca_file` or
-    /// `domain` of [the cluster's `tls` table](config.md#tls).
+    /// `domain` of [the cluster's `tls` table](config.md#tls). Behind a
+    /// [gateway](gateway.md#tls), either hop may have failed.
     CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
         "the TLS handshake with a cluster fails" =>
+        "<if-from-gateway>if the error names an option of the gateway at <from-gateway>, correct \
+         it and restart that gateway",
+        "<if-to-gateway>if the error names an option of the gateway at <to-gateway>, correct it \
+         and restart that gateway",
         "correct the server's certificate or the CA file; the daemon retries",
         "correct the cluster's tls table, and <reload>";
     /// A cluster or a database (see its `pg_hba.conf`) refuses the login.

@@ -1,10 +1,12 @@
 //! The shards and buffers that a daemon chooses, and the benchmark of their placement.
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::{Config, Daemon, Home, Pair, eventually, skipped, unique_topic, when};
+use crate::support::{Config, Daemon, Home, Pair, Port, eventually, skipped, unique_topic, when};
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(120);
 
@@ -36,6 +38,60 @@ fn check_show_the_log_and_the_status_agree_on_the_effective_sizes() {
     assert!(shown.contains("max_buffered_bytes = \"auto\"  # default"), "{shown}");
     let line = checked.lines().find_map(|line| line.split_once("on this machine")).unwrap().1;
     assert!(shown.contains(&format!("# on this machine{line}\n")), "{shown}");
+}
+
+/// Starts `program` in namespaces whose files of cgroup v1 and v2 show a quota of `cpus`.
+fn under_quota(cpus: usize, program: &str) -> Command {
+    let script = format!(
+        "mount -t tmpfs none /sys/fs/cgroup && (cd /sys/fs/cgroup && mkdir cpu && \
+         echo {cpus}000 > cpu/cpu.cfs_quota_us && echo 1000 > cpu/cpu.cfs_period_us && \
+         echo cpu > cgroup.controllers && echo {cpus}000 1000 > cpu.max) && exec \"$@\""
+    );
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "--cgroup", "sh", "-c", &script, "sh", program]);
+    command
+}
+
+/// Whether a thread of the process may run on one CPU only.
+fn has_pinned_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten();
+    let all = String::from_iter(
+        threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status"))),
+    );
+    let mut masks = all.lines().filter_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    masks.any(|mask| mask.trim().parse::<u16>().is_ok())
+}
+
+#[test]
+fn a_daemon_and_a_gateway_pin_only_if_their_quota_covers_the_allowed_cpus() {
+    const PROGRAM: &str = env!("CARGO_BIN_EXE_tidegate");
+    let allowed = tidegate::shard::pin::allowed_cpus().expect("a mask").len();
+    if allowed < 2 || !under_quota(1, "true").status().is_ok_and(|status| status.success()) {
+        return skipped("a CPU quota", "it needs two CPUs, and user namespaces");
+    }
+    for (quota, is_pinned) in [(allowed - 1, false), (allowed, true)] {
+        let (pair, home, port) = (Pair::start(), Home::new(), Port::hold());
+        let config = Config::new(&pair).topic(&unique_topic("quota")).daemon("shards", 1);
+        std::fs::write(home.config_file(), config.text(&home)).expect("a file");
+        let daemon = Daemon::start_command(under_quota(quota, PROGRAM), &home, &[]);
+        let cpu = eventually(LIMIT, "a report of the shard", || {
+            let shard = daemon.status()?["shards"][0].clone();
+            (shard["buffer_limit_bytes"].as_u64()? > 0).then(|| shard["cpu"].as_u64())
+        });
+        assert_eq!(cpu.is_some(), is_pinned);
+
+        let mut command = under_quota(quota, PROGRAM);
+        command.args(["gateway", "--login-timeout=1ms", "--to", &pair.down.address()]);
+        command.arg(format!("--listen={}", port.address()));
+        let gateway = Daemon::spawn(command, &home);
+        let _idle = eventually(LIMIT, "the gateway", || TcpStream::connect(port.address()).ok());
+        // A shard that resets a connection is past the point at which it pins itself.
+        gateway.says("login_timeout");
+        for process in [daemon, gateway] {
+            process.says(&format!("\"pinned\":{is_pinned}"));
+            assert_eq!(has_pinned_thread(process.id()), is_pinned);
+        }
+    }
 }
 
 #[test]

@@ -150,6 +150,7 @@ impl Connector<'_> {
             match error {
                 error if error.is_tls() => refusal = refusal.or(Some(error)),
                 ConnFailure::Dial { why, .. } => causes.push(why),
+                // A gateway of an older release does not probe its nodes.
                 ConnFailure::Lost(why) => {
                     let why =
                         format!("{why}; if the node expects TLS, the gateway needs --node-tls");
@@ -196,9 +197,9 @@ impl Connector<'_> {
                 return Err(last);
             }
         }
-        // A gateway needs no probe, because it answers in either protocol.
+        // A gateway answers in either protocol, so only a lost login leaves a doubt behind one.
         if let Some(to) = unanswered.filter(|_| route.access.is_configured)
-            && route.gateway.is_none()
+            && (route.gateway.is_none() || matches!(last, ConnFailure::Lost(_)))
             && let Some(mismatch) = self.find_mismatch(route, to).await
         {
             keep_error(&mut last, mismatch);
@@ -299,7 +300,8 @@ impl Connector<'_> {
             }
             let login = log_in(&mut stream, &access.credentials).await.map_err(or_timeout);
             login.map(|login| (peer, login)).map_err(|error| {
-                let is_unanswered = access.tls.is_none() && matches!(error, ConnFailure::Lost(_));
+                let may_be_plain = access.tls.is_none() || route.gateway.is_some();
+                let is_unanswered = may_be_plain && matches!(error, ConnFailure::Lost(_));
                 Failed { error, is_unanswered }
             })
         };
@@ -356,7 +358,17 @@ impl Connector<'_> {
 
     /// The error for a port that answers in the protocol that the cluster is not set to.
     async fn find_mismatch(&self, route: DialRoute<'_>, to: SocketAddr) -> Option<ConnFailure> {
-        let probe = Probe { task: self.task, to, limit: self.cluster.connect_timeout / 2 };
+        let limit = self.cluster.connect_timeout / 2;
+        if route.gateway.is_some() {
+            // A gateway probes a node that has dropped a login, and answers the next hello with the
+            // result.
+            let attempt = Attempt::new(self.task);
+            let no_login =
+                async |_: &mut Stream, _: &Credentials| Err::<(), _>(ConnFailure::Closed);
+            let ask = self.try_socket(&attempt, route, to, limit, &no_login);
+            return Some(attempt.within(limit, ask).await.err()?.error).filter(ConnFailure::is_tls);
+        }
+        let probe = Probe { task: self.task, to, limit };
         if route.access.tls.is_some() {
             return probe.finds_plain().await.then(|| self.plain_port(route));
         }
@@ -386,16 +398,20 @@ impl Connector<'_> {
     /// Names the fault and the key that corrects it.
     fn refused(&self, route: DialRoute<'_>, TlsError { fault, why }: &TlsError) -> ConnFailure {
         let table = format!("[clusters.{}.tls]", self.cluster.key);
+        let peer = if route.gateway.is_some() { "gateway" } else { "node" };
         let explanation = match fault {
             TlsFault::WrongAuthority => {
                 format!("{why}; set ca_file in {table} to the certificate of its authority")
             }
             TlsFault::WrongName => format!(
-                "{why}; or set domain in {table} to a name that the certificate of every node has"
+                "{why}; or set domain in {table} to a name that the certificate of every {peer} has"
             ),
+            TlsFault::WrongTime | TlsFault::BadCertificate if route.gateway.is_some() => {
+                format!("{why}; the gateway reads its certificate from --tls-cert")
+            }
             TlsFault::WrongTime | TlsFault::BadCertificate => why.clone(),
             TlsFault::Setup => format!("{why}; correct ca_file or domain in {table}"),
-            _ => format!("the handshake failed: {why}; see the server's log"),
+            _ => format!("the handshake failed: {why}; see the {peer}'s log"),
         };
         route.tls_error(&explanation)
     }

@@ -19,16 +19,15 @@ use super::socket::{SocketOptions, Target};
 use super::transport::{ALERT, HANDSHAKE};
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, RequestHeader, ServerHeader};
-use crate::shard::event::ConnFailure;
 
 /// One question to a port. Without a clear answer within `limit`, the result is false.
-pub(super) struct Probe<'a> {
-    pub task: &'a ConnTask<ConnFailure>,
+pub(super) struct Probe<'a, E> {
+    pub task: &'a ConnTask<E>,
     pub to: SocketAddr,
     pub limit: Duration,
 }
 
-impl Probe<'_> {
+impl<E: Clone> Probe<'_, E> {
     /// Whether the server answers the first message of a TLS handshake.
     pub async fn finds_tls(&self, address: &str) -> bool {
         let unchecked = TlsPlan { insecure_skip_verify: true, ..TlsPlan::default() };

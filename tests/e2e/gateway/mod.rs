@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tidegate::iggy_wire::frame::{HEADER_LEN, OP_SEND, RequestHeader};
 use twox_hash::XxHash3_64;
 
-use crate::support::{Gateway, Home, Port};
+use crate::support::{Gateway, Home, Port, skipped};
 
 /// The longest wait for anything that should come by itself.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -257,5 +257,22 @@ fn wrong_options_of_a_gateway_are_refused_with_a_remedy() {
         let line = format!("gateway --to {taken} {options}");
         let (code, _, err) = home.run(&Vec::from_iter(line.split(' ')));
         assert!(code == 2 && err.contains(said), "{line}: {code} {err}");
+    }
+}
+
+#[test]
+fn an_address_that_the_host_lacks_ends_a_gateway_with_a_code_that_systemd_retries() {
+    const ABSENT: &str = "192.0.2.1:0";
+    if TcpListener::bind(ABSENT).is_ok() {
+        return skipped("an absent address", "this host may bind any address");
+    }
+    let unit = include_str!("../../../packaging/systemd/tidegate-gateway.service");
+    assert!(unit.contains("\nRestart=on-failure\n") && unit.contains("PreventExitStatus=2\n"));
+    for (listen, admin, option) in
+        [(ABSENT, "127.0.0.1:0", "--listen"), ("127.0.0.1:0", ABSENT, "--admin")]
+    {
+        let line = ["gateway", "--to=127.0.0.1:1", "--listen", listen, "--admin", admin];
+        let (code, _, err) = Home::new().run(&line);
+        assert!(code == 1 && err.contains(&format!("address of {option}")), "{code} {err}");
     }
 }

@@ -93,6 +93,45 @@ fn a_gateway_ends_a_connection_as_its_node_does() {
 }
 
 #[test]
+fn a_gateway_counts_every_reset_and_logs_the_first_ones_of_each_cause() {
+    let mut bench = Bench::start(&[]);
+    // A daemon ends every connection like this, so it is not the gateway's reset.
+    let Ends { daemon, mut node } = bench.logged_in();
+    drop(daemon);
+    assert_eq!(bytes_before_reset(&mut node), 0);
+    for _ in 0..12 {
+        let Ends { mut daemon, node } = bench.logged_in();
+        SockRef::from(&node).set_linger(Some(Duration::ZERO)).expect("a socket option");
+        drop(node);
+        assert_eq!(bytes_before_reset(&mut daemon), 0);
+    }
+    assert_eq!(bench.gateway.metric("resets_total{cause=\"node_failed\"}"), 12);
+    assert_eq!(bench.gateway.metric("resets_total{cause=\"link_failed\"}"), 0);
+
+    let stranger = bench.stranger();
+    bench.gateway.signal(Signal::Term);
+    bench.gateway.wait(PATIENCE).expect("an end");
+    let peer = stranger.daemon.local_addr().expect("an address");
+    let line = format!("\"peer\":\"{peer}\",\"cause\":\"stopping\"");
+    let log = eventually(PATIENCE, &line, || {
+        Some(bench.gateway.lines().concat()).filter(|log| log.contains(&line))
+    });
+    assert_eq!(log.matches("node_failed").count(), tidegate::cli::log::BURST as usize, "{log}");
+}
+
+#[test]
+fn a_gateway_names_a_node_that_takes_no_requests() {
+    let bench = Bench::start(&[]);
+    let mut ends = bench.logged_in();
+    ends.daemon.set_write_timeout(Some(PATIENCE)).expect("a socket option");
+    let block = plain_block(&send(BLOCK));
+    while ends.daemon.write_all(&block).is_ok() {}
+    assert_eq!(bench.gateway.metric("resets_total{cause=\"node_failed\"}"), 1);
+    let is_named = |line: &String| line.contains("has not taken a request within 2s");
+    eventually(PATIENCE, "the cause", || when(bench.gateway.lines().iter().any(is_named)));
+}
+
+#[test]
 fn a_killed_gateway_resets_both_sides() {
     let mut bench = Bench::start(&[]);
     let mut ends = bench.logged_in();

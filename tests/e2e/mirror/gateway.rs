@@ -27,6 +27,11 @@ fn degraded_with(daemon: &mut Daemon, words: &[&str]) {
     });
 }
 
+#[track_caller]
+fn logged(gateway: &Gateway, words: &str) {
+    eventually(limit(), words, || when(gateway.lines().concat().contains(words)));
+}
+
 #[test]
 fn both_releases_are_mirrored_through_a_gateway_in_fewer_bytes() {
     let (old, new) = (ServerVersion::V0_9, ServerVersion::V0_10);
@@ -195,10 +200,15 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
 
     rig.set(|config| config.down("gateway", good.address()));
     assert!(run(&rig, &["check"]).1.contains("the port expects TLS"));
+    logged(&good, "give the cluster a tls table");
+    rig.set(|config| config.down("tls", toml::Table::new()));
+    assert!(run(&rig, &["check"]).1.contains("ca_file"));
+    logged(&good, "link_tls");
     rig.set(|config| config.down("tls", tls).down("gateway", plain.address()));
     assert!(run(&rig, &["check"]).1.contains("start the gateway with --tls-cert"));
+    logged(&plain, "start it with --tls-cert");
     rig.set(|config| config.down("gateway", wrong_name.address()));
-    assert!(run(&rig, &["check"]).1.contains("--node-domain"));
+    assert!(run(&rig, &["check"]).1.contains("set --node-domain"));
 
     rig.set(|config| config.down("gateway", good.address()));
     let noise = Vec::from_iter(std::iter::repeat_with(|| fastrand::u8(..)).take(700_000));
@@ -209,6 +219,37 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
     rig.copied(&mut daemon);
     daemon.stop();
     rig.assert_exact();
+}
+
+#[test]
+fn a_node_that_differs_from_its_gateway_in_tls_is_not_taken_for_one_that_is_down() {
+    let Some(brokers) = loopbacks("a_node_that_differs_from_its_gateway") else { return };
+    let (mut rig, authority) = (Rig::new(&brokers.pair, 1), Authority::new("nodes"));
+    let ca_file = rig.home.path().join("ca.pem");
+    std::fs::write(&ca_file, authority.certificate_pem()).expect("a file");
+    let (nodes, ca_file) =
+        ([rig.pair.down.address()], format!("--node-ca-file={}", ca_file.display()));
+    let (with_tls, plain) = (Gateway::with(&nodes, &["--node-tls", &ca_file]), Gateway::to(&nodes));
+    let mut expect = |gateway: &Gateway, remedy: &str| {
+        rig.set(|config| config.down("gateway", gateway.address()).down("connect_timeout", "2s"));
+        let (code, said) = run(&rig, &["check"]);
+        assert!(code == 4 && said.contains(remedy) && !said.contains("is down"), "{said}");
+        let mut daemon = rig.start();
+        degraded_with(&mut daemon, &["cluster_tls_failed", remedy, "restart that gateway"]);
+        logged(gateway, remedy);
+        assert_eq!(gateway.metric("refusals_total{cause=\"node_unreachable\"}"), 0);
+    };
+    expect(&with_tls, "start the gateway without --node-tls");
+    let leaf = authority.issue(&["127.0.0.1"]);
+    brokers.down.serve_tls(&leaf.certificate_pem, &leaf.key_pem).expect("a certificate");
+    expect(&plain, "start the gateway with --node-tls");
+
+    brokers.down.stop();
+    for gateway in [with_tls, plain] {
+        rig.set(|config| config.down("gateway", gateway.address()));
+        let said = run(&rig, &["check"]).1;
+        assert!(said.contains("it cannot reach") && !said.contains("--node-tls"), "{said}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::validate::GATEWAY_TLS_ADVICE;
 use crate::config::access::AccessPlan;
 use crate::config::{ClusterPlan, Config, same_address};
 use crate::iggy_wire::{Reply, Request};
@@ -67,18 +68,22 @@ async fn test_all(cluster: &Arc<ClusterPlan>, access: &AccessPlan) -> io::Result
     for (gateway, logins) in tests {
         let mut errors = Vec::new();
         for login in logins {
-            errors.extend(login.await.err().map(|error| error.to_string()));
+            errors.extend(login.await.err());
         }
         findings.push(if errors.is_empty() {
             let seen = format!("{gateway} reaches every node: {}", nodes.join(", "));
             Finding::note(subject(cluster), seen)
         } else {
+            let advice = match errors.iter().all(ConnFailure::is_tls) {
+                true => GATEWAY_TLS_ADVICE,
+                false => "start what is down, and give the gateway a --to for each node",
+            };
             Finding {
                 class: Class::Warning,
                 subject: subject(cluster),
-                seen: errors.join("; "),
+                seen: Vec::from_iter(errors.iter().map(ConnFailure::to_string)).join("; "),
                 expected: format!("a login at every node through {gateway}"),
-                advice: "start what is down, and give the gateway a --to for each node".to_owned(),
+                advice: advice.to_owned(),
             }
         });
     }

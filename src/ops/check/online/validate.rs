@@ -24,6 +24,10 @@ use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
 use crate::time::UnixMicros;
 
+/// The advice for a failure of TLS on either hop of a gateway.
+pub(super) const GATEWAY_TLS_ADVICE: &str =
+    "change what is named here: an option of the gateway, the cluster's tls table, or the node";
+
 /// Reports which clusters are reachable and accept the login.
 pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -79,7 +83,10 @@ fn unusable(subject: &str, answers: &ClusterAnswers, error: &ConnFailure) -> Fin
         ),
         ConnFailure::Tls { .. } => (
             "the same choice of TLS on both sides, and a certificate that is trusted",
-            "change what is named here, on the server or in the cluster's tls table",
+            match answers.has_gateways {
+                true => GATEWAY_TLS_ADVICE,
+                false => "change what is named here, on the server or in the cluster's tls table",
+            },
         ),
         ConnFailure::UnknownProtocol { .. } => (
             "a server of version 0.9.x or 0.10.x",

@@ -7,11 +7,12 @@
 //! Iggy's notice that the session has ended.
 
 use std::cell::{Cell, RefCell};
+use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::Shard;
+use super::{Shard, report_reset};
 use crate::gateway::counters::ResetCause;
 use crate::gateway::gate::RequestGate;
 use crate::shard::driver::dial::ConnTask;
@@ -86,6 +87,7 @@ impl Connection {
         !self.daemon.is_ending()
     }
 
+    /// Resets the connection without a report, which is right only if the daemon has ended it.
     pub fn reset(&self) {
         self.node.fail(());
         self.daemon.fail(());
@@ -95,10 +97,17 @@ impl Connection {
     /// in the log and the metrics.
     pub fn reset_for(&self, cause: ResetCause, why: &str) {
         if !self.daemon.is_ending() {
-            self.shard.counters().resets(cause).add(1);
-            let (peer, cause) = (self.peer, cause.as_str());
-            tracing::warn!(%peer, cause, why, "a connection is reset");
+            report_reset(self.shard.counters(), self.peer, cause, why);
             self.reset();
+        }
+    }
+
+    /// Resets the connection after a read or a write on the daemon's socket has failed.
+    pub fn reset_after_link_error(&self, error: &io::Error) {
+        match error.kind() {
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => self.reset(),
+            io::ErrorKind::InvalidData => self.reset_for(ResetCause::BadInput, &error.to_string()),
+            _ => self.reset_for(ResetCause::LinkFailed, &format!("the link has failed: {error}")),
         }
     }
 
@@ -130,14 +139,16 @@ impl Connection {
             self.confirm_daemon_waits();
         }
         if self.deadline.get().is_some_and(|deadline| now >= deadline) {
-            self.reset();
+            let is_stopping = self.shard.is_stopping();
+            let cause = if is_stopping { ResetCause::Stopping } else { ResetCause::CloseTimeout };
+            self.reset_for(cause, &format!("it has not ended within {CLOSE_TIMEOUT:?}"));
         } else if self.is_stranger() && now - self.accepted_at >= login_timeout {
             let why = format!("Iggy has accepted no login within {login_timeout:?}");
             self.reset_for(ResetCause::LoginTimeout, &why);
         } else if self.shard.is_stopping() {
             self.set_deadline(now);
             if self.is_stranger() {
-                self.reset();
+                self.reset_for(ResetCause::Stopping, "it has not logged in yet");
             } else if self.gate.borrow().is_idle() && !self.is_writing_replies.get() {
                 self.close();
             }

@@ -1,6 +1,6 @@
 //! The worker threads (shards) of `tidegate gateway`, which forward connections from daemons to
-//! Iggy nodes. Each thread is pinned to a core and has its own runtime. The only data that the
-//! threads change together are counters.
+//! Iggy nodes. Each thread has its own runtime. The only data that the threads change together are
+//! counters, and a flag for each node.
 //!
 //! A thread receives accepted sockets through its mailbox, and runs one task for each. The task
 //! performs the handshake and connects to the node ([`opening`]), and then forwards data in both
@@ -62,8 +62,10 @@ pub(crate) struct GatewayOptions {
     /// The time limit from accepting a connection until Iggy has accepted its login.
     pub login_timeout: Duration,
     pub max_connections: u64,
-    /// The CPUs to which the threads are pinned. One thread is started for each entry.
+    /// One thread is started for each of these CPUs.
     pub cpus: Vec<u16>,
+    /// Whether each thread is pinned to its CPU.
+    pub is_pinned: bool,
 }
 
 /// A connection that the listener has accepted, and hands to one of the threads.
@@ -78,6 +80,9 @@ pub(crate) struct Accepted {
 struct Common {
     options: GatewayOptions,
     counters: Arc<GatewayCounters>,
+    /// For each of `options.nodes`, whether it has ended a connection instead of answering the
+    /// login. Iggy's TLS port does that to a plain connection, so the next dial probes the port.
+    has_dropped_login: Vec<AtomicBool>,
     can_enlarge_send_buffer: bool,
     started: Instant,
     is_stopping: AtomicBool,
@@ -100,6 +105,7 @@ impl GatewayShards {
         }
         let common = Arc::new(Common {
             counters: Arc::new(GatewayCounters::new(options.cpus.len(), options.max_connections)),
+            has_dropped_login: options.nodes.iter().map(|_| AtomicBool::new(false)).collect(),
             options,
             can_enlarge_send_buffer: tcp::can_enlarge_send_buffer(),
             started: Instant::now(),
@@ -111,7 +117,9 @@ impl GatewayShards {
             let (sender, inbox, bell) = mailbox(MAILBOX_CAPACITY)?;
             let (common, resolver, runtimes) = (common.clone(), resolver.clone(), runtimes.clone());
             let run = move || {
-                if let Err(error) = pin::pin(cpu) {
+                if common.options.is_pinned
+                    && let Err(error) = pin::pin(cpu)
+                {
                     tracing::warn!(shard = index, cpu, %error, "the shard could not be pinned");
                 }
                 runtimes.build()?.0.block_on(Shard::run(common, index, resolver, inbox, bell))
@@ -137,9 +145,11 @@ impl GatewayShards {
         let shards = self.common.counters.shards.iter().zip(&self.mailboxes);
         if let Some((counters, mailbox)) = shards.min_by_key(|(of, _)| of.connections.value()) {
             counters.connections.add(1);
+            let peer = accepted.peer;
             if mailbox.send(accepted).is_err() {
                 counters.connections.decrement();
-                counters.resets(ResetCause::Crowded).add(1);
+                let why = format!("{MAILBOX_CAPACITY} new connections wait for one shard");
+                report_reset(counters, peer, ResetCause::Crowded, &why);
             }
         }
     }
@@ -158,6 +168,13 @@ impl GatewayShards {
         };
         self.threads.into_iter().map(join).fold(Ok(()), Result::and)
     }
+}
+
+/// Counts and logs a reset. The log limits the rate of each cause separately, so a frequent cause
+/// cannot hide a rare one.
+fn report_reset(counters: &ShardCounters, peer: SocketAddr, cause: ResetCause, why: &str) {
+    counters.resets(cause).add(1);
+    tracing::warn!(%peer, cause = cause.as_str(), why, "a connection is reset");
 }
 
 /// The state of one thread, which all of its tasks share.

@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use monoio::io::{AsyncReadRent, AsyncReadRentExt, AsyncWriteRentExt};
@@ -17,12 +18,15 @@ use super::connection::Connection;
 use super::{Accepted, STALL};
 use crate::config::access::CongestionControl;
 use crate::config::same_address;
+use crate::gateway::counters::ResetCause;
 use crate::gateway::handshake::{Answer, HandshakeFault, Hello, PREFIX_LEN, Prefix, Refusal};
 use crate::shard::driver::dial::Attempt;
+use crate::shard::driver::probe::Probe;
 use crate::shard::driver::socket::{SocketOptions, Target, with_socket};
 use crate::shard::driver::tcp;
-use crate::shard::driver::tls::Session;
+use crate::shard::driver::tls::{Session, TlsError};
 use crate::shard::driver::transport::{HandshakeError, Transport};
+use crate::shard::event::TlsFault;
 
 /// The gateway drops a connection after this long if the daemon has vanished without a TCP reset,
 /// for example in a power failure. It needs TCP keepalive for that: the daemon's pings let only the
@@ -36,6 +40,8 @@ const READS_AFTER_REFUSAL: usize = 8;
 pub(super) struct Opened {
     pub daemon: Transport,
     pub node: Transport,
+    /// The position of the node among the `--to` addresses.
+    pub node_index: usize,
 }
 
 /// Why a handshake did not end with a connection to the node.
@@ -45,6 +51,12 @@ enum Failure {
     Lost(String),
     /// As `Lost`, because one side does not accept the other's TLS.
     Tls(String),
+}
+
+impl Failure {
+    fn is_node_tls(&self) -> bool {
+        matches!(self, Failure::Refused(Refusal::NodeTls, _))
+    }
 }
 
 impl From<HandshakeFault> for Failure {
@@ -110,10 +122,10 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
         dial(connection, &Hello::parse(prefix, &body)?).await
     };
     match connect.await {
-        Ok((node, reached)) => {
+        Ok((node, node_index, reached)) => {
             // A failed write needs no handling here, because the relay will find the socket closed.
             let _ = daemon.write_all(Answer::Connected(reached).encode()).await;
-            return Some(Opened { daemon, node });
+            return Some(Opened { daemon, node, node_index });
         }
         Err(Failure::Refused(refusal, why)) => {
             connection.shard.counters().refusals(refusal).add(1);
@@ -126,7 +138,7 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
                 }
             }
         }
-        Err(Failure::Tls(why)) => tracing::warn!(%peer, why, "a TLS handshake has failed"),
+        Err(Failure::Tls(why)) => connection.reset_for(ResetCause::LinkTls, &why),
         // This is logged only at debug level, because a health check of the port also ends here.
         Err(Failure::Lost(why)) => tracing::debug!(%peer, why, "a handshake was not completed"),
     }
@@ -137,18 +149,28 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
 fn no_tls_session(error: HandshakeError) -> Failure {
     match error {
         HandshakeError::NotTls => {
-            Failure::Refused(Refusal::NeedsTls, "the gateway expects TLS".into())
+            let why = "the gateway expects TLS; give the cluster a tls table, or start the gateway \
+                       without --tls-cert and --tls-key";
+            Failure::Refused(Refusal::NeedsTls, why.into())
         }
-        HandshakeError::Refused(error) => Failure::Tls(error.why),
+        HandshakeError::Refused(error) => Failure::Tls(format!(
+            "the TLS handshake has failed; correct --tls-cert, or ca_file or domain in the \
+             cluster's tls table: {}",
+            error.why
+        )),
         other => Failure::Lost(other.to_string()),
     }
 }
 
-/// Connects to the Iggy node that the daemon has named in its handshake. Returns the connection and
-/// the node's resolved address.
-async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, SocketAddr), Failure> {
+/// Connects to the Iggy node that the daemon has named in its handshake. Returns the connection,
+/// the node's position among the `--to` addresses, and its resolved address.
+async fn dial(
+    connection: &Connection,
+    hello: &Hello,
+) -> Result<(Transport, usize, SocketAddr), Failure> {
     let (shard, wanted) = (&connection.shard, &hello.node);
-    let Some(node) = shard.options().nodes.iter().find(|node| same_address(node, wanted)) else {
+    let nodes = &shard.options().nodes;
+    let Some(node_index) = nodes.iter().position(|node| same_address(node, wanted)) else {
         // Any client can choose the address that this message quotes, so the message must not
         // advise the operator to allow that address without checking it.
         let why = format!(
@@ -163,7 +185,8 @@ async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, Sock
         let why = format!("it has reached --max-connections {most}; raise that limit");
         return Err(Failure::Refused(Refusal::Busy, why));
     }
-    let started = Instant::now();
+    let (node, started) = (&nodes[node_index], Instant::now());
+    let has_dropped_login = &shard.common.has_dropped_login[node_index];
     let lookup = Attempt::new(&connection.node);
     let found = lookup.resolve(&shard.resolver, node, hello.dial_timeout).await;
     let found = found.map_err(|why| unreachable(node, &why))?;
@@ -171,14 +194,50 @@ async fn dial(connection: &Connection, hello: &Hello) -> Result<(Transport, Sock
     for (index, to) in found.iter().enumerate() {
         let left = u32::try_from(found.len() - index).unwrap_or(u32::MAX);
         let share = hello.dial_timeout.saturating_sub(started.elapsed()) / left;
-        let attempt = Attempt::new(&connection.node);
-        match attempt.within(share, connect(connection, &attempt, node, *to)).await {
-            Ok(transport) => return Ok((transport, *to)),
-            Err(_) if attempt.timeout().is_some() => {
-                failure = unreachable(node, &format!("no answer within {share:.1?}"));
+        let may_expect_tls = has_dropped_login.load(Ordering::Relaxed);
+        match connect_or_probe(connection, node, *to, share, may_expect_tls).await {
+            Ok(transport) => {
+                if may_expect_tls {
+                    has_dropped_login.store(false, Ordering::Relaxed);
+                }
+                return Ok((transport, node_index, *to));
             }
+            // A failure of TLS says more than another address of the same name that is down.
+            Err(_) if failure.is_node_tls() => {}
             Err(error) => failure = error,
         }
+    }
+    Err(failure)
+}
+
+/// Connects to one socket address of a node within `limit`. A node that differs from the gateway in
+/// its use of TLS looks like one that is down, so a part of the time is kept for a [`Probe`].
+async fn connect_or_probe(
+    connection: &Connection,
+    node: &str,
+    to: SocketAddr,
+    mut limit: Duration,
+    may_expect_tls: bool,
+) -> Result<Transport, Failure> {
+    let has_tls = connection.shard.options().node_tls.is_some();
+    let probe = Probe { task: &connection.node, to, limit: limit / 4 };
+    if has_tls || may_expect_tls {
+        limit -= probe.limit;
+    }
+    if !has_tls && may_expect_tls && probe.finds_tls(node).await {
+        let why = format!("{node} expects TLS; start the gateway with --node-tls");
+        return Err(Failure::Refused(Refusal::NodeTls, why));
+    }
+    let attempt = Attempt::new(&connection.node);
+    let failure = match attempt.within(limit, connect(connection, &attempt, node, to)).await {
+        Ok(transport) => return Ok(transport),
+        Err(_) if attempt.timeout().is_some() => {
+            unreachable(node, &format!("no answer within {limit:.1?}"))
+        }
+        Err(failure) => failure,
+    };
+    if has_tls && !failure.is_node_tls() && probe.finds_plain().await {
+        return Err(plain_node(node));
     }
     Err(failure)
 }
@@ -192,15 +251,8 @@ async fn connect(
     if connection.node.is_ending() {
         return Err(Failure::Lost("the connection was reset".into()));
     }
-    let tls_failure = |why: &str| {
-        let why = format!(
-            "its TLS connection to {node} failed ({why}); correct --node-tls, --node-ca-file or \
-             --node-domain"
-        );
-        Failure::Refused(Refusal::NodeTls, why)
-    };
     let session = connection.shard.options().node_tls.as_ref().map(|tls| tls.begin(node));
-    let session = session.transpose().map_err(|error| tls_failure(&error.why))?;
+    let session = session.transpose().map_err(|error| tls_failure(node, &error))?;
     // A request that the daemon has abandoned must not reach the node later. With `SO_LINGER` set
     // to 0, the kernel discards unsent requests when the socket closes, even if the gateway is
     // killed. With `TCP_USER_TIMEOUT`, it also discards them if the node has not taken them within
@@ -219,11 +271,34 @@ async fn connect(
     {
         transport.close(&connection.node);
         return Err(match error {
-            HandshakeError::Refused(_) | HandshakeError::NotTls => tls_failure(&error.to_string()),
+            HandshakeError::Refused(error) => tls_failure(node, &error),
+            HandshakeError::NotTls => plain_node(node),
             lost => unreachable(node, &format!("TLS handshake: {lost}")),
         });
     }
     Ok(transport)
+}
+
+fn plain_node(node: &str) -> Failure {
+    let why = format!(
+        "{node} does not use TLS; enable TLS on that node, or start the gateway without --node-tls"
+    );
+    Failure::Refused(Refusal::NodeTls, why)
+}
+
+/// The remedy precedes the details, because a long answer is truncated.
+fn tls_failure(node: &str, TlsError { fault, why }: &TlsError) -> Failure {
+    let remedy = match fault {
+        TlsFault::WrongAuthority => "set --node-ca-file to the certificate of the node's authority",
+        TlsFault::WrongName | TlsFault::Setup => {
+            "set --node-domain to a name that the certificate of every node has"
+        }
+        TlsFault::WrongTime => "renew the node's certificate, or correct the clock",
+        TlsFault::BadCertificate => "correct the node's certificate or --node-ca-file",
+        _ => "see the node's log, and whether --to names its TLS port",
+    };
+    let why = format!("its TLS handshake with {node} failed; {remedy}: {why}");
+    Failure::Refused(Refusal::NodeTls, why)
 }
 
 fn unreachable(node: &str, why: &str) -> Failure {

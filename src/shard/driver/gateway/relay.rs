@@ -9,6 +9,7 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use monoio::BufResult;
@@ -16,6 +17,7 @@ use monoio::buf::{IoBuf, IoVecBuf};
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
 
+use super::STALL;
 use super::connection::Connection;
 use super::opening::Opened;
 use crate::gateway::codec::{Direction, MAX_BLOCK_LEN};
@@ -32,24 +34,26 @@ const IDLE_BUFFER: usize = 8 << 10;
 const MAX_HOLD: Duration = Duration::from_millis(100);
 
 /// Forwards data in both directions until the connection ends, and then closes both sockets.
-pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Opened) {
+pub(super) async fn run(connection: &Connection, opened: Opened) {
+    let Opened { daemon, mut node, node_index } = opened;
     let to_node = node.writing_through(CheckedWriter { connection });
     let running = daemon.run(
         &connection.daemon,
         async |from_daemon| {
-            if let Err(error) = forward_requests(connection, from_daemon, to_node).await
-                && error.kind() == io::ErrorKind::InvalidData
+            if let Err(error) = forward_requests(connection, node_index, from_daemon, to_node).await
             {
-                connection.reset_for(ResetCause::BadInput, &error.to_string());
+                connection.reset_after_link_error(&error);
             }
             connection.reset();
         },
-        async |to_daemon| match forward_replies(connection, &mut node, to_daemon).await {
-            Ok(()) => connection.close(),
-            // The gateway itself has closed the node's socket. The daemon may still be reading the
-            // last replies, so its socket must not be reset.
-            Err(_) if connection.node.is_ending() => {}
-            Err(_) => connection.reset(),
+        async |to_daemon| {
+            match forward_replies(connection, node_index, &mut node, to_daemon).await {
+                Ok(()) => connection.close(),
+                // The gateway itself has closed the node's socket. The daemon may still be reading
+                // the last replies, so its socket must not be reset.
+                Err(_) if connection.node.is_ending() => {}
+                Err(error) => connection.reset_after_link_error(&error),
+            }
         },
         std::future::pending(),
     );
@@ -61,6 +65,7 @@ pub(super) async fn run(connection: &Connection, Opened { daemon, mut node }: Op
 /// error occurs.
 async fn forward_requests(
     connection: &Connection,
+    node_index: usize,
     mut daemon: impl AsyncReadRent,
     mut node: Transport<CheckedWriter<'_>>,
 ) -> io::Result<()> {
@@ -77,8 +82,10 @@ async fn forward_requests(
         if is_node_open && let Err(error) = node.write_all(bytes).await.0 {
             // If the node has closed the connection, it may have sent the reason first. That is not
             // treated as an error, so that `forward_replies` can still deliver the reason.
-            if !connection.node.fd().is_some_and(socket::has_ended) {
-                return Err(error);
+            let has_ended = connection.node.fd().is_some_and(socket::has_ended);
+            if !has_ended || error.kind() == io::ErrorKind::TimedOut {
+                reset_after_node_error(connection, node_index, &error);
+                break;
             }
             is_node_open = false;
         }
@@ -90,6 +97,7 @@ async fn forward_requests(
 /// its socket and everything that it sent has been written.
 async fn forward_replies(
     connection: &Connection,
+    node_index: usize,
     node: &mut Transport,
     mut daemon: impl AsyncWriteRent,
 ) -> io::Result<()> {
@@ -117,7 +125,7 @@ async fn forward_replies(
                 // therefore resets the connection, which makes that read fail too.
                 match blocks.write_to(&mut daemon).await {
                     Ok(len) => _ = counters.packed.add(len),
-                    Err(_) => connection.reset(),
+                    Err(error) => connection.reset_after_link_error(&error),
                 }
             }
         }
@@ -126,6 +134,15 @@ async fn forward_replies(
             None => reading.await,
         };
         buffer = filled;
+        if !matches!(read, Ok(1..)) && !connection.node.is_ending() {
+            if connection.gate.borrow().is_logging_in() {
+                connection.shard.common.has_dropped_login[node_index]
+                    .store(true, Ordering::Relaxed);
+            }
+            if let Err(error) = &read {
+                reset_after_node_error(connection, node_index, error);
+            }
+        }
         let len = read?;
         connection.observe_replies(&buffer[..len]);
         counters.original.add(blocks.pack([&buffer[..len]].into_iter()));
@@ -141,6 +158,15 @@ async fn forward_replies(
             return Ok(());
         }
     }
+}
+
+fn reset_after_node_error(connection: &Connection, node_index: usize, error: &io::Error) {
+    let node = &connection.shard.options().nodes[node_index];
+    let why = match error.kind() {
+        io::ErrorKind::TimedOut => format!("{node} has not taken a request within {STALL:?}"),
+        _ => format!("the connection to {node} has failed: {error}"),
+    };
+    connection.reset_for(ResetCause::NodeFailed, &why);
 }
 
 /// Writes to the node's socket, but only after checking that the daemon has not abandoned the
