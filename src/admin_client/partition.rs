@@ -11,6 +11,7 @@ use crate::iggy_wire::{
     PollFrom, Polled, Record, Relay, Reply, Request, SendTo, ServerError, TopicInfo, Verify,
 };
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
+use crate::pacing::Delivery;
 use crate::shard::driver::link::refusal;
 use crate::shard::event::CallError;
 use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
@@ -184,8 +185,10 @@ impl<'a> PartitionClient<'a> {
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
-        if let Some(delay) = link.latest_delay() {
-            admitted.handle_reply(delay);
+        if let Reply::Polled(polled) = &reply {
+            let tcp_round_trip = link.latest_round_trip();
+            admitted
+                .handle_reply(Delivery { reply_bytes: Some(polled.body_len()), tcp_round_trip });
         }
         Ok(reply)
     }

@@ -7,13 +7,12 @@
 //! is in flight.
 
 use std::cell::RefCell;
-use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
 use crate::batch::FeedId;
 use crate::pacing::{
-    Direction, Grant, InFlightWindow, MIN_REQUEST_BYTES, PacedTransfer, PathController,
+    Delivery, InFlightWindow, POLLS_PER_CONNECTION, PacedTransfer, PathController, is_bulk,
 };
 use crate::shard::driver::clock::Clock;
 
@@ -51,13 +50,13 @@ pub(super) struct AdmittedPoll<'a> {
     number: u64,
     lane: usize,
     bytes: u64,
-    has_succeeded: bool,
+    delivery: Option<Delivery>,
 }
 
 impl PollWindow {
     pub fn new() -> PollWindow {
         let clock = Clock::start();
-        let controller = PathController::new(Direction::Read, 1);
+        let controller = PathController::new(1);
         let window = InFlightWindow::new(controller.grant(clock.now().mono, 0));
         let paced = PacedPolls { controller, window, last_number: 0, lanes: [0; MAX_LANES] };
         PollWindow {
@@ -70,7 +69,7 @@ impl PollWindow {
 
     /// How many bytes of messages one poll should ask for under the current budget.
     pub fn poll_bytes(&self) -> u64 {
-        self.paced.borrow().allowance().min(MAX_POLL_BYTES)
+        self.paced.borrow_mut().allowance().min(MAX_POLL_BYTES)
     }
 
     /// Waits until the budget has room for a reply with this many bytes of messages.
@@ -80,7 +79,11 @@ impl PollWindow {
             if let Some(admitted) = self.try_admit(message_bytes + REPLY_OVERHEAD) {
                 return admitted;
             }
-            self.freed.notified().await;
+            let retry_at = self.paced.borrow().window.poll_timeout();
+            match retry_at.map(|at| self.clock.until(at)) {
+                Some(wait) => _ = monoio::time::timeout(wait, self.freed.notified()).await,
+                None => self.freed.notified().await,
+            }
         }
     }
 
@@ -97,7 +100,7 @@ impl PollWindow {
         let number = paced.last_number;
         let transfer = PacedTransfer { feed: ONLY_FEED, bytes, allowed_bytes: paced.allowance() };
         paced.window.begin_request(now, number, transfer);
-        Some(AdmittedPoll { polls: self, number, lane, bytes, has_succeeded: false })
+        Some(AdmittedPoll { polls: self, number, lane, bytes, delivery: None })
     }
 }
 
@@ -106,14 +109,14 @@ impl PacedPolls {
         self.window.grant().max_read_connections.min(MAX_LANES)
     }
 
-    fn allowance(&self) -> u64 {
-        self.window.max_request_bytes(self.connections())
+    fn allowance(&mut self) -> u64 {
+        self.window.max_request_bytes(self.connections() * POLLS_PER_CONNECTION)
     }
 
     /// Chooses the least loaded connection for a poll. A small poll always uses the first
     /// connection, because it is not worth the login that a further connection needs.
     fn lane_for(&self, bytes: u64) -> usize {
-        let lanes = if bytes < MIN_REQUEST_BYTES / 2 { 1 } else { self.connections() };
+        let lanes = if is_bulk(bytes) { self.connections() } else { 1 };
         (0..lanes).min_by_key(|lane| self.lanes[*lane]).unwrap_or(0)
     }
 }
@@ -124,11 +127,9 @@ impl AdmittedPoll<'_> {
         self.lane
     }
 
-    /// Records that the reply has arrived, and releases the reservation. `delay` is the time from
-    /// sending the poll until the first byte of its reply.
-    pub fn handle_reply(mut self, delay: Duration) {
-        self.polls.paced.borrow_mut().window.handle_delay(self.number, delay);
-        self.has_succeeded = true;
+    /// Records that the reply has arrived, and releases the reservation.
+    pub fn handle_reply(mut self, delivery: Delivery) {
+        self.delivery = Some(delivery);
     }
 }
 
@@ -137,16 +138,10 @@ impl Drop for AdmittedPoll<'_> {
         let now = self.polls.clock.now();
         let PacedPolls { controller, window, lanes, .. } = &mut *self.polls.paced.borrow_mut();
         lanes[self.lane] -= self.bytes;
-        window.end_request(now, self.number, self.has_succeeded);
-        if let Some(report) = window.poll_report(now.mono)
-            && controller.handle_report(now.mono, 0, report)
-        {
-            // Pacing in time is turned off. A waiting poll is woken only when another poll ends,
-            // and there is no timer that could release it later.
-            window.handle_grant(Grant {
-                stagger_period: Duration::ZERO,
-                ..controller.grant(now.mono, 0)
-            });
+        window.end_request(now, self.number, self.delivery);
+        if let Some(report) = window.poll_report(now.mono) {
+            controller.handle_report(now.mono, 0, report);
+            window.handle_grant(controller.grant(now.mono, 0));
         }
         self.polls.freed.notify_one();
     }
@@ -154,17 +149,17 @@ impl Drop for AdmittedPoll<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
     use super::*;
-    use crate::admin_client::testing::run_until_stalled;
 
     #[test]
-    fn the_first_budget_admits_four_polls_on_four_connections_and_a_large_one_alone() {
+    fn the_first_budget_admits_eight_polls_on_four_connections_and_a_large_one_alone() {
         let polls = PollWindow::new();
-        let admit = |bytes| run_until_stalled(pin!(polls.admit(bytes)));
+        let admit = |bytes| polls.try_admit(bytes);
         let admitted: Vec<_> = std::iter::from_fn(|| admit(polls.poll_bytes())).collect();
-        assert_eq!(admitted.iter().map(AdmittedPoll::lane).collect::<Vec<_>>(), [0, 1, 2, 3]);
+        assert_eq!(
+            admitted.iter().map(AdmittedPoll::lane).collect::<Vec<_>>(),
+            [0, 1, 2, 3, 0, 1, 2, 3]
+        );
         drop(admitted);
 
         let large = admit(10 << 20).expect("a poll that gave up waiting holds no place");

@@ -439,7 +439,7 @@ impl Control {
                 let (path, report) = *transfers;
                 let now = self.clock.now().mono;
                 let grants = self.paths.borrow_mut().handle_report(now, shard, &path, report);
-                (0..).zip(grants).for_each(|(shard, grant)| self.shards.send(shard, grant));
+                grants.into_iter().for_each(|(shard, grant)| self.shards.send(shard, grant));
                 return;
             }
             ShardMessage::Removed(removed) => {

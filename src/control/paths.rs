@@ -1,17 +1,18 @@
 //! Holds the pacing controllers, one for each cluster and direction. They run on the control thread
 //! because all shards share the network path to a cluster. Each report from a shard goes to its
-//! path's controller, which may answer with new grants for all shards.
+//! path's controller, which may change the grants of all shards.
 
 use std::collections::BTreeMap;
 
-use crate::pacing::{PathController, PathKey, TransferReport};
+use crate::pacing::{Grant, PathController, PathKey, TransferReport};
 use crate::shard::event::Input;
 use crate::time::Millis;
 
 #[derive(Debug)]
 pub(crate) struct PathControllers {
     shards: u16,
-    by_path: BTreeMap<PathKey, PathController>,
+    /// The controller of each path, and the grant that each shard has last been given.
+    by_path: BTreeMap<PathKey, (PathController, Vec<Option<Grant>>)>,
 }
 
 impl PathControllers {
@@ -19,20 +20,23 @@ impl PathControllers {
         PathControllers { shards, by_path: BTreeMap::new() }
     }
 
-    /// Takes the report of a shard. Returns a new grant for every shard, in their order, or none.
+    /// Takes the report of a shard. Returns a grant for that shard, and for each other shard whose
+    /// grant has changed.
     pub fn handle_report(
         &mut self,
         now: Millis,
-        shard: u16,
+        reporter: u16,
         path: &PathKey,
         report: TransferReport,
-    ) -> Vec<Input> {
-        let new = || PathController::new(path.direction, self.shards);
-        let controller = self.by_path.entry(path.clone()).or_insert_with(new);
-        if !controller.handle_report(now, shard, report) {
-            return Vec::new();
-        }
-        let grant = |shard| Input::Grant(Box::new((path.clone(), controller.grant(now, shard))));
-        (0..self.shards).map(grant).collect()
+    ) -> Vec<(u16, Input)> {
+        let new = || (PathController::new(self.shards), vec![None; self.shards.into()]);
+        let (controller, given) = self.by_path.entry(path.clone()).or_insert_with(new);
+        controller.handle_report(now, reporter, report);
+        let if_news = |(shard, given): (u16, &mut Option<Grant>)| {
+            let grant = controller.grant(now, shard);
+            let is_news = given.replace(grant) != Some(grant) || shard == reporter;
+            is_news.then(|| (shard, Input::Grant(Box::new((path.clone(), grant)))))
+        };
+        (0..).zip(given).filter_map(if_news).collect()
     }
 }

@@ -8,7 +8,8 @@
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
-//! too large is lost with its connection.
+//! too large is lost with its connection. Its header has given its size, so the next polls for
+//! those messages reserve enough.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -93,6 +94,14 @@ pub enum Outcome {
     Bad(RecordError),
 }
 
+/// A reply that was dropped because it exceeded the memory that was reserved for it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DroppedReply {
+    /// The offset after the messages that its poll asked for.
+    pub end_offset: u64,
+    pub bytes: u64,
+}
+
 /// The reader of one partition.
 #[derive(Debug)]
 pub struct Reader {
@@ -117,6 +126,7 @@ pub struct Reader {
     /// The mean bytes of a message in the latest reply that had any.
     latest_message_size: u64,
     record_size: RecordSize,
+    dropped_reply: DroppedReply,
     /// How many messages the next poll asks for, unless the partition is idle or memory is short.
     messages_per_poll: u32,
     /// Whether the latest reply had no new message.
@@ -164,6 +174,7 @@ impl Reader {
             message_size_estimate: INITIAL_MESSAGE_BYTES_GUESS,
             latest_message_size: INITIAL_MESSAGE_BYTES_GUESS,
             record_size: RecordSize::default(),
+            dropped_reply: DroppedReply::default(),
             messages_per_poll: 1,
             was_last_reply_empty: false,
             polls_without_pause: false,
@@ -188,6 +199,7 @@ impl Reader {
     pub fn seek(&mut self, cursor: u64, last: Option<Fingerprint>) {
         self.cursor = cursor;
         self.last_read_fingerprint = last;
+        self.dropped_reply = DroppedReply::default();
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
         self.must_reread_last_message = last.is_some();
@@ -366,10 +378,12 @@ impl Reader {
         }
         let prove = self.rereads_last_message(now);
         let lead = u64::from(prove);
-        let fits = (target / self.message_size_estimate.max(1)).clamp(1, u64::from(COUNT_MOST));
-        let count = self.wanted_message_count().min(fits) + lead;
+        // A dropped reply that would fill most of `target` is split by the larger estimate instead.
+        let dropped = Some(self.dropped_reply().bytes).filter(|it| *it <= target / 2).unwrap_or(0);
+        let fits = (target - dropped) / self.message_size_estimate.max(1);
+        let count = self.wanted_message_count().min(fits.clamp(1, u64::from(COUNT_MOST))) + lead;
         let (from, reserve) =
-            (PollFrom::Offset(self.cursor - lead), self.reply_bytes_to_reserve(count));
+            (PollFrom::Offset(self.cursor - lead), self.reply_bytes_to_reserve(count) + dropped);
         if self.server_caps_reply_bytes && self.reply_bytes_to_reserve(1 + lead) <= target {
             return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
         }
@@ -456,12 +470,32 @@ impl Reader {
     /// Handles a reply that exceeded its reservation: lowers the count and raises the size
     /// estimate.
     pub fn too_large(&mut self, size: u64) {
+        // If the reply had only one new message, the larger estimate below already has room for it.
+        if !self.server_caps_reply_bytes && self.poll_in_flight.is_some_and(|ask| ask.count > 2) {
+            // A poll may ask for many more messages than the log has.
+            let end_offset = self.requested_end_offset().min(self.end().max(self.cursor + 1));
+            self.expect_reply(DroppedReply { end_offset, bytes: size });
+        }
         let count = self.poll_in_flight.take().map_or(1, |ask| u64::from(ask.count));
         // A server that limits replies by bytes exceeds the limit only for a single message.
         let count = if self.server_caps_reply_bytes { 1 } else { count };
         self.message_size_estimate =
             (size / count.max(1)).max(self.message_size_estimate.saturating_mul(2));
         self.messages_per_poll = (self.messages_per_poll / 2).max(1);
+    }
+
+    /// Lets every poll reserve room for a dropped reply, until the cursor has passed its messages.
+    pub(crate) fn expect_reply(&mut self, dropped: DroppedReply) {
+        let earlier = self.dropped_reply();
+        self.dropped_reply = DroppedReply {
+            end_offset: earlier.end_offset.max(dropped.end_offset),
+            bytes: earlier.bytes.max(dropped.bytes),
+        };
+    }
+
+    /// The dropped reply whose messages have not all been read yet, or else an empty one.
+    pub(crate) fn dropped_reply(&self) -> DroppedReply {
+        Some(self.dropped_reply).filter(|it| self.cursor < it.end_offset).unwrap_or_default()
     }
 
     /// Handles a poll without a reply, which is then repeated.
@@ -846,6 +880,26 @@ mod tests {
         let fetched =
             ReadAheadReply::new(reader, Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
         reader.accept_read_ahead_reply(fetched).map(|run| run.first_offset()..run.next_offset())
+    }
+
+    #[test]
+    fn the_poll_after_a_dropped_reply_has_room_for_it_until_its_messages_are_read() {
+        let (mut reader, now, target, size) = (reader(), Millis(1002), 10 << 20, 5 << 20);
+        reader.raise_messages_per_poll(50);
+        let first = reader.ask(now, target).unwrap();
+        assert!(first.count == 50 && first.reserve < size, "{first:?}");
+        reader.poll_sent_at(now, first);
+        reader.too_large(size);
+        reader.reconnected();
+
+        // The large message may be the first one, so asking for fewer messages is not enough.
+        let second = reader.ask(now, target).unwrap();
+        assert!(second.reserve >= size, "{second:?}");
+        assert_eq!(reader.ask(now, 0).map(|poll| poll.reserve < size), Some(true), "no memory");
+        assert!(join(&mut reader, 1003, reply(9..59, 100, b"a")).is_some());
+        assert_eq!(reader.dropped_reply().bytes, size);
+        assert!(join(&mut reader, 1004, reply(58..60, 100, b"a")).is_some());
+        assert_eq!(reader.dropped_reply().bytes, 0);
     }
 
     #[test]

@@ -1,465 +1,278 @@
-//! Adjusts the budget (the limit on the bytes in flight) of one path, from the shards' reports.
+//! Computes the budget of one path from the shards' reports, by the rule in [`super`].
 //!
-//! This is delay-based congestion control, and it works in *rounds*. A round ends when enough of
-//! the requests that began in it have been answered. Their queueing delay, which is their delay
-//! beyond that of an empty path, decides the next budget:
+//! ```text
+//! shard:    InFlightWindow ──TransferReport──▶ PathController    :control thread
+//!           admits requests ◀─────Grant─────── computes the budget
+//! ```
 //!
-//! * Without queueing delay the budget grows, provided that it has limited a request. An idle topic
-//!   or a slow producer therefore neither raises nor lowers it.
-//! * With a delay above the target the budget shrinks, but normally not below what the measured
-//!   rate needs: the bandwidth-delay product plus one request.
-//!
-//! Packet loss is not used as a signal. A long link loses some packets at random, and TCP already
-//! reacts to them.
+//! A program with one thread, such as `tidegate verify`, connects the two directly. Sizes and rates
+//! are counted in Iggy's frames, so a gateway that compresses them only makes the path appear
+//! faster. Times of the type `f64` are in seconds. A constant that names no source is fixed by a
+//! test in `model`.
 
 use std::time::Duration;
 
-use super::base_delay::{BaseDelay, MAX_REQUEST_ROUND_TRIPS, POLL_QUEUE_RTT_FRACTION};
-use super::connections::{ConnectionCount, PathLoad};
-use super::sample::{TransferReport, TransferSample};
-use super::shares::{ShardShare, ShardShares};
-use super::{Direction, Grant, MIN_REQUEST_BYTES};
+use super::connections::ConnectionCount;
+use super::sample::TransferReport;
+use super::shares::ShardShares;
+use super::{Grant, MIN_RATE_PERIOD, MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, REQUESTS_PER_BUDGET};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
-/// The initial budget. It is small enough that a link of 256 kbit/s carries it in two seconds.
-const INITIAL_BUDGET_BYTES: u64 = 4 * MIN_REQUEST_BYTES;
-/// The factor by which the budget grows in each round until the first queue appears. A round takes
-/// two round trips, so the budget doubles per round trip, as in TCP's slow start.
-const STARTUP_GROWTH_FACTOR: f64 = 4.0;
-/// The factors by which the budget grows after startup, in the first, second and later consecutive
-/// rounds without a queue. The first factors are small, because the queue of a saturated link also
-/// runs empty now and then.
-const BUDGET_GROWTH_FACTORS: [f64; 5] = [1.0, 1.1, 1.25, 1.5, 2.0];
-/// A budget for polls may grow quickly up to this multiple of the bandwidth-delay product (BDP),
-/// and beyond it by at most [`SLOW_GROWTH_FACTOR`] per round. TCP's windows limit the rate at that
-/// point, and a budget far ahead of them would flood the link once they have grown.
-const POLL_BUDGET_BDP_MULTIPLE: f64 = 1.9;
-/// A budget for sends may grow quickly up to this multiple of the bandwidth-delay product. It is
-/// larger than for polls, because TCP's BBR congestion control paces the packets of each send over
-/// time.
-const SEND_BUDGET_BDP_MULTIPLE: f64 = 3.45;
-/// The growth factor per round for a budget that already exceeds what the measured rate justifies.
-const SLOW_GROWTH_FACTOR: f64 = 1.05;
-/// During startup, the budget may grow to this multiple of the bytes in flight, as long as each
-/// round raises the rate and no queue has appeared.
-const RISING_RATE_GROWTH_FACTOR: f64 = 1.6;
-/// The factor by which a budget for polls shrinks per round if more bytes are in flight than the
-/// rate justifies, and a queue was seen recently. The current round's delay is not enough to go by:
-/// a poll is sent when its connection has just run empty, so it can miss the queue that the other
-/// connections cause.
-const BUDGET_DECLINE_FACTOR: f64 = 0.93;
-/// While latency is moderate, the queueing delay cuts a budget for sends by no more than this
-/// factor per round. The delay may come from TCP's BBR congestion control, which briefly sends
-/// faster to test for more bandwidth.
-const MIN_SEND_BUDGET_FACTOR: f64 = 0.85;
-/// If the first requests pass with almost no added delay, the link is fast, and the budget jumps to
-/// this size instead of growing round by round.
-const FAST_START_BUDGET: f64 = (768 << 10) as f64;
-/// The added delay, in seconds, up to which the budget jumps to the whole `FAST_START_BUDGET`. With
-/// a longer delay, the jump shrinks with the square of that delay.
-const FAST_START_MAX_DELAY_SECS: f64 = 0.004;
-/// An upper bound that only keeps the budget finite. No daemon has this much memory for requests.
-const MAX_BUDGET_BYTES: f64 = (1_u64 << 40) as f64;
-/// The budget is divided into at most this many requests, or into one per connection if that is
-/// more. Further feeds wait for their turn, so that requests do not become inefficiently small.
-const MAX_SMALL_REQUESTS: usize = 8;
-/// A request of this size is always efficient, so a large budget may be divided into any number of
-/// such requests.
-const EFFICIENT_REQUEST_BYTES: u64 = 1 << 20;
-/// The minimum duration of a round, which bounds the work of the control thread. It does not apply
-/// while the budget is growing during startup.
-const MIN_ROUND_DURATION: Duration = Duration::from_millis(20);
-/// After a round has found the path saturated, it counts as saturated for this time or for
-/// `SATURATED_LATENCY_MULTIPLE` times the mean latency of a request, whichever is longer.
-const MIN_SATURATED_TIME: Duration = Duration::from_secs(3);
-const SATURATED_LATENCY_MULTIPLE: f64 = 6.0;
-/// After a round has measured queueing delay, the path counts as having a recent queue this long.
-const RECENT_QUEUE_PERIOD: Duration = Duration::from_secs(6);
-/// On a long path with a recent queue, a shard staggers its requests over this many round trips.
-/// Requests that began together would also end together, and leave the link idle.
-const STAGGER_ROUND_TRIPS: f64 = 1.3;
-/// A reply below this size may arrive in one burst even over a saturated link, so its timing does
-/// not tell whether the link or the server is the bottleneck.
-const MIN_STREAMED_REPLY_BYTES: f64 = (256 << 10) as f64;
+/// The gain while packets wait in a queue. BBR's is 2. Ours is a little lower, so that the queue
+/// stays shorter than one round trip although the highest rate overstates the link.
+const FULL_LINK_GAIN: f64 = 1.8;
+/// The gain while no packets wait, so that further bytes wait only in the sender's socket. A
+/// connection is idle for one round trip after each request, and TCP raises its rate only if it is
+/// busy for several.
+const FREE_LINK_GAIN: f64 = 4.0;
+/// The weight of a new sample in the moving average of the queue, as for TCP's RTTVAR (RFC 6298).
+const QUEUE_SAMPLE_WEIGHT: f64 = 0.25;
+/// The part of the time for which the link may be idle because all requests await their replies.
+const TOLERATED_IDLE_FRACTION: f64 = 0.05;
+/// The gain has fallen to [`FULL_LINK_GAIN`] when packets wait for this part of a round trip. From
+/// half of that on, the link counts as full.
+const FULL_QUEUE_ROUND_TRIPS: f64 = 0.5;
+/// The least round trip that is assumed for a path below [`LONG_PATH`]. Requests wait inside the
+/// server there, which works more efficiently with large ones.
+const SHORT_PATH_ROUND_TRIP: f64 = 0.05;
+/// The least budget of a path that is not saturated. It has room for the polls of some hundred
+/// partitions that have caught up.
+const UNSATURATED_FLOOR_BYTES: u64 = 256 << 10;
+/// The round trip is measured again after this time, as in BBR (`MinRTTFilterLen`).
+const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
+/// The longest time by which the gain may extend the latency of a request beyond two round trips.
+const MAX_EXTRA_LATENCY: f64 = 4.0;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PacingPhase {
-    /// The budget grows quickly, until a queue persists for two rounds or the path is drained.
-    Startup,
-    /// The budget is adjusted to keep the queueing delay near its target.
-    Steady,
-    /// The budget is lowered to `bytes` for one round, so that the queue empties and the base delay
-    /// (the delay of an empty path) can be measured again.
-    Drain { bytes: u64 },
+/// The highest delivery rate of the current period and the previous one.
+#[derive(Debug, Default)]
+struct HighestRate {
+    current: f64,
+    previous: f64,
+    period_began_at: Millis,
 }
 
-/// The measurements of one finished round. Sizes are in bytes, and times are in seconds.
-#[derive(Clone, Copy, Debug)]
-struct RoundOutcome {
-    begun_in_round: TransferSample,
-    ended_in_round: TransferSample,
-    /// The bytes in flight on all shards.
-    bytes_in_flight: f64,
-    /// The queueing delay of this round.
-    queue_delay_secs: f64,
-    /// The smaller of the queueing delays of this round and the previous one. A round has only a
-    /// few requests, so a single long delay may be an outlier.
-    lasting_queue_delay_secs: f64,
+impl HighestRate {
+    fn get(&self) -> f64 {
+        self.current.max(self.previous)
+    }
+
+    fn scale(&mut self, factor: f64) {
+        (self.current, self.previous) = (self.current * factor, self.previous * factor);
+    }
+
+    fn add(&mut self, now: Millis, rate: f64, period: Duration) {
+        let age = now.since(self.period_began_at);
+        if age >= period {
+            let previous = if age < 2 * period { self.current } else { 0.0 };
+            *self = HighestRate { current: 0.0, previous, period_began_at: now };
+        }
+        self.current = self.current.max(rate);
+    }
 }
 
-impl RoundOutcome {
-    /// The throughput in bytes per second. By Little's law, it equals the bytes in flight divided
-    /// by their latency.
-    fn bytes_per_second(&self) -> f64 {
-        self.bytes_in_flight
-            / self.ended_in_round.mean_latency_secs().max(self.begun_in_round.mean_latency_secs())
+/// The least latency of a request, and the drains that measure it again.
+#[derive(Debug, Default)]
+struct RoundTrip {
+    least: Option<f64>,
+    /// Whether TCP has measured a round trip below [`LONG_PATH`].
+    is_near: bool,
+    expires_at: Millis,
+    highest_rate_since_drain: f64,
+    drain_count: u32,
+    /// Set during a drain, to the time at which the path is expected to be empty.
+    drain: Option<Millis>,
+}
+
+impl RoundTrip {
+    /// The round trip, or `None` if the path is short or has not been measured. A busy server does
+    /// not make a path long, unless it is slower than what is assumed for a short one.
+    fn if_long(&self) -> Option<f64> {
+        let shortest = if self.is_near { SHORT_PATH_ROUND_TRIP } else { LONG_PATH.as_secs_f64() };
+        self.least.filter(|least| *least >= shortest)
     }
 
-    /// Whether enough bytes were in flight to say anything about the path's capacity.
-    fn has_significant_load(&self) -> bool {
-        self.begun_in_round.was_limited_by_budget
-            || self.bytes_in_flight >= INITIAL_BUDGET_BYTES as f64
+    fn drain_number(&self) -> Option<u32> {
+        self.drain.map(|_| self.drain_count)
     }
 
-    /// How many requests were in flight at once.
-    fn concurrent_requests(&self) -> f64 {
-        self.bytes_in_flight / self.begun_in_round.mean_request_bytes()
+    /// Takes the latency of a report. Only the first one and the end of a drain can raise the round
+    /// trip. Other reports count with their mean, so that jitter is part of the result.
+    fn handle_report(&mut self, now: Millis, report: &TransferReport) {
+        let began_when_empty = |latency| self.drain.is_some_and(|at| at + secs(latency) <= now);
+        let measured = match report.drained_latency {
+            Some((number, latency)) if number == self.drain_count && began_when_empty(latency) => {
+                Some(latency)
+            }
+            _ => report.min_latency.filter(|_| self.least.is_none()),
+        };
+        if measured.is_some() {
+            (self.least, self.expires_at) = (measured, now + ROUND_TRIP_LIFETIME);
+            (self.drain, self.highest_rate_since_drain) = (None, 0.0);
+        }
+        if report.tcp_min_round_trip.bytes > 0 {
+            self.is_near = secs(report.tcp_min_round_trip.get()) < LONG_PATH;
+        }
+        self.least = self.least.map(|least| least.min(report.latency.get()));
+    }
+
+    /// Begins a drain if the round trip has expired. A rate that has halved also ends its validity:
+    /// if the real round trip has grown, the old one would shrink the budget again and again.
+    fn drain_if_outdated(&mut self, now: Millis, rate: f64, empty_at: Millis) {
+        self.highest_rate_since_drain = self.highest_rate_since_drain.max(rate);
+        let is_outdated = now >= self.expires_at || rate < self.highest_rate_since_drain / 2.0;
+        if is_outdated && self.drain.is_none() {
+            self.drain = Some(empty_at);
+            self.drain_count = self.drain_count.wrapping_add(1);
+        }
     }
 }
 
 /// Computes the budget for one direction of the path to one cluster, and each shard's grant.
 #[derive(Debug)]
 pub(crate) struct PathController {
-    direction: Direction,
-    budget_bytes: f64,
-    phase: PacingPhase,
-    round_number: u32,
-    /// The round does not end before this time.
-    earliest_round_end: Millis,
-    /// The measurements of the requests that began in the current round.
-    begun_in_round: TransferSample,
-    /// The measurements of all requests that ended in the current round, whenever they began.
-    ended_in_round: TransferSample,
-    /// The throughput in the previous round, in bytes per second.
-    last_bytes_per_second: f64,
-    /// The mean latency in the previous round.
-    last_mean_latency: Duration,
-    /// The queueing delay in the previous round, in seconds.
-    last_queue_delay_secs: f64,
-    /// The number of consecutive rounds in which the budget limited requests and no queue formed.
-    rounds_without_queue: usize,
-    base_delay: BaseDelay,
-    connections: ConnectionCount,
+    rate: HighestRate,
+    round_trip: RoundTrip,
     shares: ShardShares,
-    /// Until this time, the path counts as having a recent queue, which makes the budget grow more
-    /// cautiously.
-    has_recent_queue_until: Millis,
-    /// Until this time, grants say that the path is saturated.
+    connections: ConnectionCount,
+    /// Until this time requests count as waiting for the link or for the server.
     saturated_until: Millis,
-    /// Until this time, grants say that the network link is the cause of the saturation.
+    /// Until this time TCP's packets count as queued.
     link_saturated_until: Millis,
+    /// The average queueing delay, from 0 for none to 1 for [`FULL_QUEUE_ROUND_TRIPS`] or more.
+    link_load: f64,
 }
 
 impl PathController {
-    pub fn new(direction: Direction, shards: u16) -> PathController {
+    pub fn new(shards: u16) -> PathController {
         PathController {
-            direction,
-            budget_bytes: INITIAL_BUDGET_BYTES as f64,
-            phase: PacingPhase::Startup,
-            round_number: 0,
-            earliest_round_end: Millis(0),
-            begun_in_round: TransferSample::default(),
-            ended_in_round: TransferSample::default(),
-            last_bytes_per_second: 0.0,
-            last_mean_latency: Duration::ZERO,
-            last_queue_delay_secs: 0.0,
-            rounds_without_queue: 0,
-            base_delay: BaseDelay::new(direction),
-            connections: ConnectionCount::default(),
+            rate: HighestRate::default(),
+            round_trip: RoundTrip::default(),
             shares: ShardShares::new(shards),
-            has_recent_queue_until: Millis(0),
+            connections: ConnectionCount::default(),
             saturated_until: Millis(0),
             link_saturated_until: Millis(0),
+            link_load: 0.0,
         }
     }
 
-    /// The budget that applies in the current round, which is lowered during a drain.
-    fn current_budget(&self) -> u64 {
-        match self.phase {
-            PacingPhase::Drain { bytes } => bytes,
-            PacingPhase::Startup | PacingPhase::Steady => self.budget_bytes as u64,
-        }
+    fn round_trip_secs(&self) -> f64 {
+        self.round_trip.if_long().unwrap_or(SHORT_PATH_ROUND_TRIP)
+    }
+
+    /// The gain times the round trip, which is how long a request takes if the budget is used up
+    /// and the path delivers at its highest rate.
+    fn target_latency_secs(&self, now: Millis) -> f64 {
+        let gain = FREE_LINK_GAIN - (FREE_LINK_GAIN - FULL_LINK_GAIN) * self.link_load;
+        // A request leaves the link idle for 1/gain of its lifetime, so `slots` requests all do so
+        // for (1/gain)^slots of the time. That needs a gain of 20 for one, and of 4.5 for two.
+        let gain = match self.shares.request_slots(now) {
+            0 => gain,
+            slots => gain.max(TOLERATED_IDLE_FRACTION.powf(-1.0 / slots as f64)),
+        };
+        let round_trip = self.round_trip_secs();
+        (gain * round_trip).min(2.0 * round_trip + MAX_EXTRA_LATENCY)
+    }
+
+    fn budget(&self, now: Millis) -> u64 {
+        let is_saturated = now < self.saturated_until;
+        let floor = if is_saturated { 2 * MIN_REQUEST_BYTES } else { UNSATURATED_FLOOR_BYTES };
+        floor.max((self.rate.get() * self.target_latency_secs(now)) as u64)
+    }
+
+    /// The budget, or during a drain the part of it for one request. That leaves no queue, and does
+    /// not wait for the last request, which packet loss may have delayed for seconds.
+    fn usable_budget(&self, now: Millis) -> u64 {
+        let parts = if self.round_trip.drain.is_some() { REQUESTS_PER_BUDGET } else { 1 };
+        self.budget(now) / parts as u64
+    }
+
+    fn rate_period(&self, now: Millis) -> Duration {
+        MIN_RATE_PERIOD.max(secs(2.0 * self.target_latency_secs(now)))
     }
 
     /// Returns the current share of the budget for `shard`, with the rules for using it.
     pub fn grant(&self, now: Millis, shard: u16) -> Grant {
-        let budget = self.current_budget();
-        let ShardShare { budget_divisor: parts, request_permit_number: turn } =
-            self.shares.share_of_shard(budget, shard);
+        let (budget, divisor) = (self.usable_budget(now), self.shares.budget_divisor(now, shard));
         let connections = self.connections.total();
-        let readers = match self.shares.busy_shard_count() {
-            0 => self.shares.shards(),
-            busy => busy,
-        };
-        let requests = connections.max(MAX_SMALL_REQUESTS) as u64;
-        let report_interval = match self.phase {
-            PacingPhase::Startup => Duration::ZERO,
-            PacingPhase::Steady | PacingPhase::Drain { .. } => MIN_ROUND_DURATION / 2,
-        };
-        let is_long = self.base_delay.round_trip() >= LONG_PATH;
-        let spread = match is_long && now < self.has_recent_queue_until {
-            true => self.base_delay.round_trip().mul_f64(STAGGER_ROUND_TRIPS),
-            false => Duration::ZERO,
-        };
+        // On a full link, requests begin at the rate of the link. On a free one they begin faster,
+        // so that the rate can grow.
+        let stagger_round_trips = 1.0 + (FULL_LINK_GAIN - 1.0) * self.link_load;
         Grant {
-            round_number: self.round_number,
-            max_bytes_in_flight: budget / parts as u64,
-            request_permit_number: turn,
-            efficient_request_bytes: (budget / requests)
-                .clamp(MIN_REQUEST_BYTES, EFFICIENT_REQUEST_BYTES),
-            stagger_period: spread,
-            max_read_connections: (connections / readers).max(1),
-            request_overdue_after: 2 * self.base_delay.max_allowed_latency(),
-            report_interval,
-            has_long_round_trip: is_long,
-            is_path_saturated: now < self.saturated_until,
+            max_bytes_in_flight: (budget / divisor as u64).max(MIN_REQUEST_BYTES),
+            permit: self.shares.permit(now, shard, budget),
+            efficient_request_bytes: (budget / (connections * POLLS_PER_CONNECTION) as u64)
+                .max(MIN_REQUEST_BYTES),
+            stagger_period: secs(self.round_trip.if_long().unwrap_or(0.0) * stagger_round_trips),
+            drain_number: self.round_trip.drain_number(),
+            max_read_connections: (connections / divisor).max(1),
+            request_overdue_after: 2 * self.rate_period(now),
+            is_path_saturated: self.round_trip.drain.is_some() || now < self.saturated_until,
             is_link_saturated: now < self.link_saturated_until,
         }
     }
 
-    /// Adds a shard's report to the current round, and ends the round once half of the bytes in
-    /// flight have been measured. Returns whether every shard needs a new
-    /// [`PathController::grant`].
-    pub fn handle_report(&mut self, now: Millis, shard: u16, report: TransferReport) -> bool {
-        let has_joined = self.shares.handle_report(now, shard, &report);
-        let patience = self.base_delay.max_allowed_latency() + self.last_mean_latency;
-        let has_left = self.shares.forget_silent_shards(now, patience);
-        self.ended_in_round += report.ended_since_report;
-        if report.round_number == self.round_number {
-            self.begun_in_round += report.begun_in_round;
+    /// Takes a shard's report, which may change the [`PathController::grant`] of any shard.
+    pub fn handle_report(&mut self, now: Millis, shard: u16, report: TransferReport) {
+        let patience = 2 * self.rate_period(now) + secs(report.latency.get());
+        self.shares.handle_report(now, shard, &report, patience);
+        if report.latency.bytes > 0 {
+            self.handle_measurements(now, &report, now + patience);
         }
-        let in_flight = self.shares.total_bytes_in_flight(self.current_budget()).max(1.0);
-        let ends_round =
-            self.begun_in_round.bytes >= in_flight / 2.0 && now >= self.earliest_round_end;
-        if ends_round {
-            self.end_round(now, in_flight);
-        }
-        let has_new_turns = self.shares.give_request_permits(self.current_budget());
-        has_joined || has_left || ends_round || has_new_turns
+        self.shares.give_permits(now, self.usable_budget(now));
     }
 
-    /// Computes the next budget and the number of connections from the round's measurements, and
-    /// decides whether the next round drains the path.
-    fn end_round(&mut self, now: Millis, in_flight: f64) {
-        let sample = std::mem::take(&mut self.begun_in_round);
-        let finished = std::mem::take(&mut self.ended_in_round);
-        self.round_number = self.round_number.wrapping_add(1);
-        if let PacingPhase::Drain { .. } = self.phase {
-            self.base_delay.handle_queue_drained(now, &sample);
-            self.phase = PacingPhase::Steady;
+    /// Updates the estimates. If the path is saturated, it counts as such until `valid_until`.
+    fn handle_measurements(&mut self, now: Millis, report: &TransferReport, valid_until: Millis) {
+        let (earlier_round_trip, period) = (self.round_trip_secs(), self.rate_period(now));
+        self.round_trip.handle_report(now, report);
+        let (round_trip, latency) = (self.round_trip_secs(), report.latency.get());
+        // A longer round trip may come from a link that has become slower. It must not be
+        // multiplied by the earlier rate, so the budget grows only once a new rate is measured.
+        self.rate.scale((earlier_round_trip / round_trip).min(1.0));
+
+        // A quiet topic, or a slow disk on the other side of the mirror, delivers less than the
+        // path could. Such a sample may raise the highest rate, but never lets it expire.
+        let is_slow = latency > 2.0 * round_trip;
+        let is_held_back = report.was_limited_by_budget
+            || (is_slow && report.delivered_meanwhile.get() >= UNSATURATED_FLOOR_BYTES as f64);
+        let least = if is_held_back { 0.0 } else { self.rate.get() };
+        self.rate.add(now, self.shares.bytes_per_second(now).max(least), period);
+        self.connections.handle_budget(self.budget(now));
+        if !is_held_back {
             return;
         }
-        self.last_mean_latency = Duration::from_secs_f64(sample.mean_latency_secs());
-        let queue = self.base_delay.handle_round(now, &sample).as_secs_f64();
-        let lasting_queue = std::mem::replace(&mut self.last_queue_delay_secs, queue).min(queue);
-        let outcome = RoundOutcome {
-            begun_in_round: sample,
-            ended_in_round: finished,
-            bytes_in_flight: in_flight,
-            queue_delay_secs: queue,
-            lasting_queue_delay_secs: lasting_queue,
-        };
-        let target = self.base_delay.target_queue_delay().as_secs_f64();
-        let has_queue = queue > target / 2.0;
+
+        if let Some(load) = self.link_load_of(report) {
+            self.link_load += (load - self.link_load) * QUEUE_SAMPLE_WEIGHT;
+        }
+        let has_queue = self.link_load > 0.5;
         if has_queue {
-            self.has_recent_queue_until = now + RECENT_QUEUE_PERIOD;
+            self.link_saturated_until = valid_until;
         }
-        if lasting_queue > target && outcome.has_significant_load() {
-            self.phase = PacingPhase::Steady;
+        if has_queue || is_slow {
+            self.saturated_until = valid_until;
         }
-        let is_calm = !has_queue || (self.phase == PacingPhase::Startup && queue < 2.0 * target);
-        self.rounds_without_queue =
-            if sample.was_limited_by_budget && is_calm { self.rounds_without_queue + 1 } else { 0 };
-        self.detect_saturation(now, &outcome, lasting_queue > target / 2.0);
-        let budget = self.next_budget(now, &outcome);
-        let is_cut_for_queue = lasting_queue > 2.0 * target && budget < 0.95 * self.budget_bytes;
-        self.base_delay.note_congestion(
-            is_cut_for_queue || self.last_mean_latency > self.base_delay.max_allowed_latency(),
-        );
-        self.last_bytes_per_second = outcome.bytes_per_second();
-        self.budget_bytes = budget.clamp(MIN_REQUEST_BYTES as f64, MAX_BUDGET_BYTES);
-
-        let round_trip = self.base_delay.round_trip();
-        let load = PathLoad {
-            bytes_per_second: outcome.bytes_per_second(),
-            round_trip,
-            has_queue_delay: now < self.has_recent_queue_until,
-            has_slow_requests: sample.was_limited_by_budget
-                && self.last_mean_latency > round_trip.mul_f64(1.7),
-            is_in_startup: self.phase == PacingPhase::Startup,
-            shard_count: self.shares.shards(),
-        };
-        if self.direction == Direction::Read {
-            self.connections.handle_round(now, load);
-        }
-        if outcome.has_significant_load()
-            && self.base_delay.needs_queue_drain(now, now < self.saturated_until)
-        {
-            // A drain lowers the budget to a fraction of the bandwidth-delay product. Sends need a
-            // smaller fraction, because their measured round trip includes the queue that their own
-            // bytes form.
-            let part = if self.direction == Direction::Write { 0.125 } else { 0.5 };
-            let bytes = (part * outcome.bytes_per_second() * round_trip.as_secs_f64())
-                .min(self.budget_bytes);
-            let bytes = (bytes as u64).max(MIN_REQUEST_BYTES);
-            self.phase = PacingPhase::Drain { bytes };
-            self.earliest_round_end = now + (self.last_mean_latency + round_trip);
-        } else if self.phase == PacingPhase::Steady || !sample.was_limited_by_budget {
-            self.earliest_round_end = now + MIN_ROUND_DURATION;
-        }
+        let (rate, is_tcp_slow) = (self.rate.get(), is_slow && now >= self.link_saturated_until);
+        self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
+        // A shard waits for its own requests to end. If the shards must take turns during the
+        // drain, the first to do so would still meet the bytes of the others.
+        let part = self.budget(now) / REQUESTS_PER_BUDGET as u64;
+        let wait = if self.shares.must_take_turns(now, part) { latency } else { 0.0 };
+        self.round_trip.drain_if_outdated(now, rate, now + secs(wait));
     }
 
-    /// Records whether the path is saturated, and whether the link or the server is the bottleneck.
-    fn detect_saturation(&mut self, now: Millis, outcome: &RoundOutcome, has_queue: bool) {
-        let sample = &outcome.begun_in_round;
-        let is_slow = self.last_mean_latency > self.base_delay.max_allowed_latency().mul_f64(0.75);
-        if !outcome.has_significant_load() || !(has_queue || is_slow) {
-            return;
-        }
-        self.saturated_until = now
-            + MIN_SATURATED_TIME.max(self.last_mean_latency.mul_f64(SATURATED_LATENCY_MULTIPLE));
-        // TCP measures the delay of a send, so a queue that a send meets is in the network. The
-        // delay of a poll also includes the server's time, so it needs another test: the replies of
-        // a busy server arrive in short bursts, whereas on a saturated link some reply is arriving
-        // nearly all the time.
-        let is_streaming = sample.mean_transfer_secs() * outcome.concurrent_requests()
-            >= sample.mean_latency_secs() / 2.0;
-        let is_unclear = sample.mean_request_bytes() < MIN_STREAMED_REPLY_BYTES
-            && self.base_delay.round_trip() >= LONG_PATH;
-        if has_queue && (self.direction == Direction::Write || is_streaming || is_unclear) {
-            self.link_saturated_until = self.saturated_until;
-        }
+    /// The queueing delay that TCP has measured, on the scale of [`PathController::link_load`].
+    fn link_load_of(&self, report: &TransferReport) -> Option<f64> {
+        // On a slow link, most of a small request's latency is the time for its own bytes.
+        let transfer = MIN_REQUEST_BYTES as f64 / self.rate.get();
+        let least = report.tcp_min_round_trip.get().max(LONG_PATH.as_secs_f64());
+        let queue =
+            report.tcp_round_trip.get() / least.max(self.round_trip_secs() - transfer) - 1.0;
+        (report.tcp_round_trip.bytes > 0).then(|| (queue / FULL_QUEUE_ROUND_TRIPS).clamp(0.0, 1.0))
     }
+}
 
-    /// The upper limit for the next budget. It is a multiple of the bandwidth-delay product, but a
-    /// budget that is already above that multiple changes only gradually.
-    fn max_next_budget(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
-        let round_trip = self.base_delay.fixed_latency(&outcome.begun_in_round)
-            + self.base_delay.target_queue_delay();
-        let has_met_queue = now < self.has_recent_queue_until;
-        let round_trips = match self.direction {
-            Direction::Read => POLL_BUDGET_BDP_MULTIPLE,
-            Direction::Write => SEND_BUDGET_BDP_MULTIPLE,
-        };
-        let justified = round_trips * outcome.bytes_per_second() * round_trip.as_secs_f64();
-        let is_rising = self.phase == PacingPhase::Startup
-            && outcome.bytes_per_second() > 1.1 * self.last_bytes_per_second;
-        let factor = match (self.direction, has_met_queue) {
-            (_, false) if is_rising => (RISING_RATE_GROWTH_FACTOR * outcome.bytes_in_flight
-                / self.budget_bytes)
-                .max(SLOW_GROWTH_FACTOR),
-            (Direction::Read, true) if outcome.bytes_in_flight > justified => BUDGET_DECLINE_FACTOR,
-            // The bytes in flight are within what the rate justifies, as at the end of a backlog.
-            // The budget did not cause the queue then, so it need not shrink.
-            (Direction::Read, true) => 1.0,
-            _ => SLOW_GROWTH_FACTOR,
-        };
-        justified.max(self.budget_bytes * factor)
-    }
-
-    /// Returns a budget that the link can safely carry during startup, judged by how much it has
-    /// delayed the first small burst of requests. Returns zero if they were too small to tell.
-    fn fast_start_budget(&self, outcome: &RoundOutcome) -> f64 {
-        let burst_delay = match self.direction {
-            Direction::Read => {
-                outcome.begun_in_round.mean_latency_secs()
-                    - self.base_delay.round_trip().as_secs_f64()
-            }
-            Direction::Write => outcome.queue_delay_secs,
-        };
-        let is_measured =
-            outcome.begun_in_round.mean_request_bytes() >= MIN_REQUEST_BYTES as f64 / 2.0;
-        let part = FAST_START_MAX_DELAY_SECS / burst_delay.max(FAST_START_MAX_DELAY_SECS);
-        if is_measured { FAST_START_BUDGET * part * part } else { 0.0 }
-    }
-
-    /// Computes the budget for the next round from the queueing delay and the rate of this one.
-    fn next_budget(&self, now: Millis, outcome: &RoundOutcome) -> f64 {
-        let RoundOutcome {
-            begun_in_round: sample,
-            bytes_in_flight: in_flight,
-            queue_delay_secs: queue,
-            lasting_queue_delay_secs: lasting_queue,
-            ..
-        } = *outcome;
-        let round_trip = self.base_delay.round_trip().as_secs_f64();
-        let target = self.base_delay.target_queue_delay().as_secs_f64();
-        // Changing the budget by some percentage changes the latency by the same percentage, and
-        // the difference is all queueing delay. Each round makes only half of the change that would
-        // reach the target, because the measured delay is noisy.
-        let correction = 1.0 + (target - queue) / sample.mean_latency_secs().max(target) / 2.0;
-        // The measured rate needs the bandwidth-delay product, a small queue and one more request.
-        // The size of that request is capped, because a single request gains little throughput once
-        // it lasts for many round trips.
-        let fixed_latency = self.base_delay.fixed_latency(&sample).as_secs_f64();
-        let long_enough = fixed_latency * f64::from(MAX_REQUEST_ROUND_TRIPS);
-        let request = sample.mean_request_bytes().min(outcome.bytes_per_second() * long_enough);
-        let needed =
-            outcome.bytes_per_second() * fixed_latency * (1.0 + POLL_QUEUE_RTT_FRACTION) + request;
-        let factor = match (self.phase, self.rounds_without_queue) {
-            (PacingPhase::Startup, 1..) => STARTUP_GROWTH_FACTOR,
-            (_, rounds @ 1..) => {
-                correction.max(BUDGET_GROWTH_FACTORS[rounds.min(BUDGET_GROWTH_FACTORS.len()) - 1])
-            }
-            // A queue cannot grow beyond the buffer that holds it, so a long delay understates how
-            // far the budget is too large. The ratio is squared to cut the budget faster.
-            _ if lasting_queue > 2.0 * target => {
-                let by_queue = ((round_trip + target) / (round_trip + lasting_queue)).powi(2);
-                by_queue.min((needed / in_flight).sqrt())
-            }
-            _ if lasting_queue > target => correction.min((needed / in_flight).powf(0.25)),
-            _ if queue > target => correction.max(0.95),
-            _ => correction,
-        };
-        // A single poll in flight never measures a queue, because the only queue is its own reply.
-        // Its transfer time limits the budget instead.
-        let is_lone_poll = self.direction == Direction::Read && outcome.concurrent_requests() < 1.5;
-        let factor = match is_lone_poll {
-            true => factor.min(long_enough.max(target) / sample.mean_transfer_secs().max(1e-6)),
-            false => factor,
-        };
-        let is_moderate = sample.mean_latency_secs() < 4.0 * fixed_latency;
-        let factor = match self.direction {
-            Direction::Write if is_moderate => factor.max(MIN_SEND_BUDGET_FACTOR),
-            Direction::Read | Direction::Write => factor,
-        };
-        let mut budget =
-            (self.budget_bytes * factor).min(self.max_next_budget(now, outcome)).max(needed);
-        if self.phase == PacingPhase::Startup {
-            budget = budget.max(self.fast_start_budget(outcome));
-        }
-        if !sample.was_limited_by_budget {
-            // A budget that has limited no request must not grow, since nothing shows that the path
-            // could carry more.
-            budget = if outcome.has_significant_load() {
-                budget.min(self.budget_bytes)
-            } else {
-                self.budget_bytes
-            };
-        }
-        self.limit_by_latency(budget, outcome)
-    }
-
-    /// Reduces `budget` so that the latency of requests stays below its upper limit, whatever the
-    /// queueing delay says.
-    fn limit_by_latency(&self, budget: f64, outcome: &RoundOutcome) -> f64 {
-        let latency = outcome.begun_in_round.mean_latency_secs();
-        let headroom = self.base_delay.max_allowed_latency().as_secs_f64() / latency;
-        if headroom < 1.0 && outcome.has_significant_load() {
-            budget.min(outcome.bytes_in_flight * headroom)
-        } else {
-            budget.min(self.budget_bytes * headroom.max(1.0))
-        }
-    }
+fn secs(seconds: f64) -> Duration {
+    Duration::from_secs_f64(seconds)
 }

@@ -1,21 +1,22 @@
-//! Limits the bytes in flight to keep the network link to a cluster busy without flooding it.
+//! Limits the bytes in flight to and from each cluster, so that TCP is kept busy but is not asked
+//! for far too much. Polls and sends, with or without a gateway, follow the rule of BBR:
 //!
-//! Each direction of the path to a cluster has one *budget*: the bytes of all polls, or of all
-//! sends, that may be in flight at once. It resembles TCP's congestion window, but all connections
-//! of the daemon share it. A budget that is too small leaves the link idle. One that is too large
-//! only lengthens the queue in front of the link, which delays its other users.
+//! **budget = gain × highest recent delivery rate × least recent round trip**
 //!
-//! ```text
-//! shard:    InFlightWindow ──TransferReport──▶ PathController    :control thread
-//!           admits requests ◀─────Grant─────── adjusts the budget once per round
-//! ```
+//! * The highest rate expires within seconds, but only while the path holds the requests back.
+//! * The round trip is the latency of a small request, or 50 ms on a short path. After ten seconds,
+//!   or when the rate has halved, our own bytes are *drained* from the path to measure it again.
+//!   Jitter, a slow disk and a queue that other traffic keeps filled therefore count as distance.
+//! * The gain is 4 while TCP's packets meet no queue, and falls to 1.8 as the queue grows to half a
+//!   round trip. If only a few requests can be in flight, it is raised, by at most 4 s for each.
+//! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
 //!
-//! A program with one thread, such as `tidegate verify`, connects the two directly. Sizes and rates
-//! are counted in Iggy's frames. If a gateway compresses them, the path simply appears faster.
+//! The shards that have a backlog share the budget equally, and spread the starts of their requests
+//! over one or two round trips. `connections` chooses how many connections carry a backlog.
 
-mod base_delay;
 mod connections;
 mod controller;
+mod feed_queue;
 #[cfg(test)]
 mod model;
 mod sample;
@@ -26,16 +27,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::controller::PathController;
-pub(crate) use self::sample::TransferReport;
+pub(crate) use self::sample::{Delivery, TransferReport};
 pub(crate) use self::window::{InFlightWindow, PacedTransfer};
 
 /// The budget never limits a request to fewer bytes than this. Smaller requests would waste the
 /// link, because the headers of a request and its reply take about 800 bytes, 5 % of this size.
 pub(crate) const MIN_REQUEST_BYTES: u64 = 16 << 10;
-/// The usual size of a *range*, which is a poll that reads ahead over a connection of its own.
-/// Ranges are delivered in offset order, so a lost packet in one range delays all later ranges
-/// until that range is complete (head-of-line blocking). Larger ranges lengthen this delay.
+/// The usual size of a *range*, which is a poll that reads ahead. Two of them fill the send buffer
+/// of a connection, which Linux limits to 4 MiB by default.
 pub(crate) const READ_AHEAD_POLL_BYTES: u64 = 2 << 20;
+/// The polls that a connection has in flight while it reads a backlog. With only one, TCP would be
+/// idle for a round trip after each reply, and then send the next in a burst.
+pub(crate) const POLLS_PER_CONNECTION: usize = 2;
+/// The budget is divided into this many requests, or into more if the connections can carry them.
+/// Further feeds wait for their turn, so that requests do not become inefficiently small.
+const REQUESTS_PER_BUDGET: usize = 8;
+/// The highest rate is remembered for between one and two periods of this length, or of twice the
+/// requests' target latency if that is longer. A busy shard reports at least once in this time.
+const MIN_RATE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Which way the messages travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +63,8 @@ pub(crate) struct PathKey {
     pub direction: Direction,
 }
 
-/// The round-trip time of a TCP connection, as the kernel measures it.
+/// The round-trip time of a TCP connection, as the kernel measures it. Unlike the latency of a
+/// request, it grows only if packets wait in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TcpRoundTrip {
     /// The moving average over the latest packets (TCP's SRTT).
@@ -67,40 +77,33 @@ pub(crate) struct TcpRoundTrip {
 /// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
-    /// The number of the controller's current round of measurement. The shard records it with each
-    /// request, because only the requests that begin in a round show the effect of its budget.
-    pub round_number: u32,
     /// The bytes that the shard may have in flight.
     pub max_bytes_in_flight: u64,
     /// Set while the budget is too small to divide, so that the shards must take turns. It is the
-    /// number of the shard's latest *request permit*: the shard may begin one request each time
-    /// that this number changes.
-    pub request_permit_number: Option<u32>,
+    /// number of the shard's latest *permit*: the shard may begin one request each time that this
+    /// number changes.
+    pub permit: Option<u32>,
     /// The request size below which the shard does not divide its share any further. When more
     /// feeds compete, they wait for each other instead of making smaller requests.
     pub efficient_request_bytes: u64,
-    /// The shard staggers its requests so that `bytes` are spread over this time. Requests that
-    /// begin together also end together, and would then leave the link idle for a round trip.
+    /// The shard spreads the starts of the requests that fill its share over this time.
     pub stagger_period: Duration,
+    /// Set while the path is drained. The shard then makes only requests of the smallest size, and
+    /// reports their latency with this number.
+    pub drain_number: Option<u32>,
     /// The number of connections over which the shard may read a backlog.
     pub max_read_connections: usize,
     /// After this long, a request no longer counts as in flight. Otherwise a partition whose server
     /// does not answer would hold up all the others.
     pub request_overdue_after: Duration,
-    /// The minimum time between two reports of a shard while the budget limits its requests.
-    pub report_interval: Duration,
-    /// Whether the round-trip time is at least `LONG_PATH`. The controller tolerates less queueing
-    /// delay on such a path than on a local one.
-    pub has_long_round_trip: bool,
-    /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
+    /// Whether requests wait for the link or for the server, so that a batch which exceeds its part
+    /// of the budget should be split.
     pub is_path_saturated: bool,
-    /// Whether the path is saturated because of the network link, and not because of the server.
+    /// Whether TCP's packets wait in a queue, which shows that the network link is full.
     pub is_link_saturated: bool,
 }
 
-/// Returns how many requests of `size` bytes fit into `budget`, and at least one. The last request
-/// may exceed the budget by three quarters of its size, because on a slow link one request fewer
-/// would leave the link idle.
-fn requests_fitting_budget(budget: u64, size: u64) -> u64 {
-    ((budget + size * 3 / 4) / size).max(1)
+/// Whether a request of this size is a *bulk* request, which is assumed to be copying a backlog.
+pub(crate) fn is_bulk(bytes: u64) -> bool {
+    bytes >= MIN_REQUEST_BYTES / 2
 }

@@ -68,9 +68,7 @@ pub(crate) enum ConnEvent {
     /// Why the primary of a partition cannot be reached. This arrives just before the refusal of
     /// the send or the poll with this ticket.
     NoPrimary(Ticket, ConnFailure),
-    /// The header of a large reply has arrived. Pacing measures the delay up to this moment.
-    ReplyBegun(Ticket),
-    /// The round-trip time that TCP measured while it sent a large request. This arrives just
-    /// before the next reply on that connection.
+    /// The round-trip time that TCP has measured. This arrives just before a large reply, or the
+    /// reply to a large request.
     RoundTrip(ConnId, TcpRoundTrip),
 }

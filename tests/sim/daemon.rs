@@ -203,7 +203,9 @@ impl Daemon {
                 let (path, report) = *transfers;
                 let now = world.agenda.clock().mono;
                 let grants = self.paths.handle_report(now, number, &path, report);
-                self.shards.iter().zip(grants).for_each(|(shard, grant)| shard.push(world, grant));
+                for (shard, grant) in grants {
+                    self.shards[usize::from(shard)].push(world, grant);
+                }
             }
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {

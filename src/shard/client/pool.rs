@@ -25,10 +25,6 @@ use crate::shard::event::{ConnFailure, Failure, Input, Place, Ticket};
 use crate::shard::wait::{ConnEvent, WaitId, Waited};
 use crate::time::Millis;
 
-/// A reply above this size takes several packets, so the arrival of its header is reported
-/// separately. Pacing measures the network's delay by it.
-const MULTI_PACKET_REPLY_BYTES: usize = 4096;
-
 pub(super) enum SocketEvent {
     /// A socket has logged in, or has joined the existing session.
     Bound {
@@ -289,15 +285,7 @@ impl SocketPool {
         let size = reply.size;
         let len = reply.size as usize - HEADER_LEN;
         match open.handle_header(now, reply, Mark::of(header)) {
-            IncomingReply::Reply => {
-                if let Some(ticket) = (len > MULTI_PACKET_REPLY_BYTES)
-                    .then(|| open.ticket_of_incoming_reply())
-                    .flatten()
-                {
-                    self.outputs.push_back(ClientOutput::ConnEvent(ConnEvent::ReplyBegun(ticket)));
-                }
-                return BodyAction::Read(len);
-            }
+            IncomingReply::Reply => return BodyAction::Read(len),
             IncomingReply::Start(most) => {
                 let read = len.min(most as usize);
                 return BodyAction::Start { read, discard: len - read };

@@ -255,15 +255,6 @@ impl OpenSocket {
         }
     }
 
-    /// The ticket of the call whose reply is being read.
-    pub fn ticket_of_incoming_reply(&self) -> Option<Ticket> {
-        match self.pending_requests.get(&self.incoming_reply_header.as_ref()?.0.request)?.recipient
-        {
-            ReplyRecipient::Call(ticket) => Some(ticket),
-            _ => None,
-        }
-    }
-
     /// Matches a reply's header to a request. Both the request number and the kind of operation
     /// must agree.
     pub fn handle_header(

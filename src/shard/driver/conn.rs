@@ -31,6 +31,7 @@ use crate::gateway::handshake;
 use crate::iggy_wire::Request;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::Call;
+use crate::pacing::is_bulk;
 pub use crate::shard::client::IDLE_PING;
 use crate::shard::client::{
     Client, ClientOptions, ClientOutput, SessionCache, SocketId, SocketProgress,
@@ -43,10 +44,6 @@ use crate::time::Millis;
 
 /// How long the timer sleeps when nothing is due.
 const IDLE_TIMER_SLEEP: Duration = Duration::from_secs(3600);
-
-/// While it sends a request of at least this many bytes, TCP takes enough samples for a useful
-/// round-trip time.
-const MIN_RTT_SAMPLE_BYTES: usize = 4096;
 
 /// What a connection needs from its thread.
 pub struct Dial {
@@ -96,9 +93,8 @@ pub(super) struct SocketHandle {
     /// The kernel's counters at the latest [`Conn::take_tcp_counters`].
     reported_counters: Cell<TcpCounters>,
     traffic_meter: RefCell<SocketMeter>,
-    /// A request of at least [`MIN_RTT_SAMPLE_BYTES`] bytes has been written since the latest
-    /// reply.
-    has_sent_long_request: Cell<bool>,
+    /// Whether a frame of a backlog has been written or has begun to arrive since the latest reply.
+    has_carried_bulk_frame: Cell<bool>,
 }
 
 impl Dial {
@@ -232,15 +228,16 @@ impl ConnState {
     /// counters soon.
     pub(super) fn count_frame(&self, socket: &SocketHandle, bytes: usize) {
         socket.traffic_meter.borrow_mut().count_frame(bytes as u64);
+        socket.has_carried_bulk_frame.update(|has| has || is_bulk(bytes as u64));
         if self.next_tcp_counters_read_at.get().is_none() {
             self.next_tcp_counters_read_at.set(Some(self.now() + METER_INTERVAL));
         }
     }
 
-    /// If a large request has just been sent, reports the round-trip time that TCP measured for it.
-    /// Call this before the reply is delivered.
+    /// If the reply that is arriving or its request is large, reports the round-trip time that TCP
+    /// has measured. Call this before the reply is delivered.
     pub(super) fn report_round_trip(&self, socket: &SocketHandle) {
-        let fd = socket.task.fd().filter(|_| socket.has_sent_long_request.take());
+        let fd = socket.task.fd().filter(|_| socket.has_carried_bulk_frame.take());
         if let Some(round_trip) = fd.and_then(tcp::round_trip) {
             let event = ConnEvent::RoundTrip(self.dial_options.conn, round_trip);
             self.dial_options.events.push_input(Input::Conn(event));
@@ -282,7 +279,7 @@ impl ConnState {
                     unsent_frames: RefCell::default(),
                     reported_counters: Cell::default(),
                     traffic_meter: RefCell::default(),
-                    has_sent_long_request: Cell::default(),
+                    has_carried_bulk_frame: Cell::default(),
                 });
                 self.sockets.borrow_mut().insert(id, socket.clone());
                 monoio::spawn(run_socket(self.clone(), socket, address));
@@ -290,9 +287,6 @@ impl ConnState {
             ClientOutput::Write { socket, number, frame } => {
                 if let Some(socket) = self.sockets.borrow().get(&socket) {
                     self.count_frame(socket, frame.len());
-                    socket
-                        .has_sent_long_request
-                        .update(|has| has || frame.len() >= MIN_RTT_SAMPLE_BYTES);
                     socket.unsent_frames.borrow_mut().push_back(Frame { number, bytes: frame });
                     socket.task.wake();
                 }

@@ -25,6 +25,7 @@ use crate::iggy_wire::decode::MOST_NODES;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
+use crate::pacing::TcpRoundTrip;
 use crate::shard::client::SessionCache;
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{CallError, ConnFailure, Failure, Place};
@@ -160,9 +161,9 @@ impl SharedLink {
         self.usable_session().map(|session| session.round_trip())
     }
 
-    /// How long the first byte of the latest reply took, while the link is connected.
-    pub fn latest_delay(&self) -> Option<Duration> {
-        self.usable_session().map(|session| session.latest_delay())
+    /// What TCP had measured at the latest large reply, while the link is connected.
+    pub fn latest_round_trip(&self) -> Option<TcpRoundTrip> {
+        self.usable_session()?.latest_round_trip()
     }
 
     /// The current or last peer.

@@ -63,7 +63,6 @@ async fn read_one(
     let id = socket.id;
     let header = intake.header(stream).await?;
     let progress = |_| shared.with_client(|client, now| client.handle_body_progress(now, id));
-    shared.report_round_trip(socket);
     let body = shared.with_client(|client, now| client.handle_header(now, id, &header));
     let body_len = match body {
         BodyAction::Read(len) | BodyAction::Discard(len) => len,
@@ -71,6 +70,7 @@ async fn read_one(
         BodyAction::None => 0,
     };
     shared.count_frame(socket, header.len() + body_len);
+    shared.report_round_trip(socket);
     match body {
         BodyAction::Read(len)
             if len > PIECE

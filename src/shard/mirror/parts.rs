@@ -253,15 +253,6 @@ impl MirrorFeedComponents {
         ctx.conns.paced_paths.begin_request(path, ctx.now, self.latest_request_ticket, transfer);
     }
 
-    /// Sends a ping ahead of a poll of about `bytes` on `conn`, if pacing wants to measure the
-    /// delay of the path.
-    pub fn ping_before_poll_if_due(&self, ctx: &mut Ctx<'_>, conn: ConnId, bytes: u64) {
-        let path = ctx.conns.slot(conn).pacing_path;
-        if ctx.conns.paced_paths.count_poll_towards_ping(path, bytes) {
-            ctx.conns.ping_before_poll(conn, ctx.outputs);
-        }
-    }
-
     pub fn latest_request_ticket(&self) -> Ticket {
         self.latest_request_ticket
     }

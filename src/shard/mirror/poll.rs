@@ -8,7 +8,7 @@ use super::bad_record::{self, BadRecordCause};
 use super::bottleneck::FeedWaitCause;
 use super::gap::GapDetector;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, describe_failure, fail};
-use super::read_ahead::{ReadAhead, range_bytes};
+use super::read_ahead::{ReadAhead, parallel_polls, range_bytes};
 use super::send::is_making_progress;
 use super::throttle::PollByteDemand;
 use super::upstream::Upstream;
@@ -256,7 +256,8 @@ impl FeedPoller {
         let (count, bytes) = parts.upstream.reader().size_poll_to_whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
         let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
-        let target = bytes.max(range_size.unwrap_or(USUAL_BATCH.into())).min(most);
+        let usual = bytes.max(range_size.unwrap_or(USUAL_BATCH.into()));
+        let target = usual.max(2 * parts.upstream.reader().dropped_reply().bytes).min(most);
         let Some(mut poll) = plan_poll(parts, ctx, target) else {
             return ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
         };
@@ -328,6 +329,7 @@ impl FeedPoller {
         reads_ahead: bool,
     ) -> Option<PollPacingLimits> {
         let (reader, path) = (parts.upstream.reader(), parts.path_for(ctx, RequestPurpose::Poll));
+        let side_by_side = if reads_ahead { parallel_polls(parts, ctx) } else { 1 };
         let paths = &mut ctx.conns.paced_paths;
         // A feed that waits for memory has passed this check before. It would lose its place in the
         // queue for memory if it had to wait here again.
@@ -337,10 +339,7 @@ impl FeedPoller {
         {
             return None;
         }
-        let allowance = paths.max_request_bytes(
-            path,
-            if reads_ahead { paths.max_read_connections(path) } else { 1 },
-        );
+        let allowance = paths.max_request_bytes(path, side_by_side);
         let least = match reader.rereads_last_message(ctx.now.mono) {
             true => {
                 (MIN_NEW_MESSAGES_WITH_REREAD * reader.likely_message_size()).min(send_size::LEAST)
@@ -384,7 +383,6 @@ impl FeedPoller {
             parts.upstream.throttle_mut().handle_poll();
         }
         let expected = self.expected_bytes(parts.upstream.reader(), poll);
-        parts.ping_before_poll_if_due(ctx, parts.upstream.conn(), expected);
         parts.poll_with_limit(ctx, RequestPurpose::Poll, poll.from, poll.count, poll.reserve);
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
     }

@@ -14,8 +14,8 @@ use super::parts::MirrorFeedComponents;
 use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
 use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
-use crate::ingest::iggy::ReadAheadReply;
-use crate::pacing::READ_AHEAD_POLL_BYTES;
+use crate::ingest::iggy::{DroppedReply, ReadAheadReply};
+use crate::pacing::{MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, READ_AHEAD_POLL_BYTES};
 use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
@@ -40,6 +40,7 @@ struct RequestedRange {
     /// The offsets of the new messages that the range should bring.
     offsets: std::ops::Range<u64>,
     requested_at: Millis,
+    conn: ConnId,
     /// The bytes that the shard's budget has booked for the range.
     reserved_bytes: u64,
     state: RangeState,
@@ -169,7 +170,7 @@ impl ReadAhead {
     }
 
     /// Requests the late ranges again and then the next ones, as far as the path, the connections
-    /// and the memory allow. Returns whether the feed reads over several connections.
+    /// and the memory allow. Returns whether the feed has any ranges.
     pub fn request_ranges(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
         self.lacks_memory = false;
         if !self.may_request(parts, ctx) {
@@ -177,25 +178,27 @@ impl ReadAhead {
         }
         let path = parts.path_for(ctx, RequestPurpose::Poll);
         let (now, connections) = (ctx.now.mono, ctx.conns.paced_paths.max_read_connections(path));
+        let polls = parallel_polls(parts, ctx);
+        let may_cut = ctx.conns.paced_paths.is_path_saturated(path);
+        let is_link_full = ctx.conns.paced_paths.is_link_saturated(path);
         let mut quota = None;
         loop {
-            let allowance = ctx.conns.paced_paths.max_request_bytes(path, connections);
-            let is_full = ctx.conns.paced_paths.is_path_saturated(path);
-            let Some(next) = self.next_range(parts, allowance, is_full) else { break };
+            let allowance = ctx.conns.paced_paths.max_request_bytes(path, polls);
+            let Some(next) = self.next_range(parts, allowance, may_cut, is_link_full) else {
+                break;
+            };
             let most = self.max_connections.0;
             let quota = *quota.get_or_insert_with(|| {
                 ctx.read_pool.register_and_compute_quota(now, parts.config.id, connections, most)
             });
-            if quota.max_pooled_conns == 0 || !self.request_range(parts, ctx, next, quota) {
+            if !quota.allows_ranges() || !self.request_range(parts, ctx, next, quota) {
                 break;
             }
         }
         if let Some(quota) = quota {
             ReadPool::cancel_surplus_logins(ctx.conns, &parts.config.plan.key, quota, ctx.outputs);
         }
-        let has_pool =
-            || ctx.conns.read_pool_slots(&parts.config.plan.key).any(|conn| ctx.conns.is_up(conn));
-        quota.is_none_or(|quota| quota.max_pooled_conns > 0) && has_pool()
+        !self.ranges.is_empty()
     }
 
     /// Chooses the range of offsets to request: the first one whose reply is late, or else the next
@@ -205,9 +208,10 @@ impl ReadAhead {
         &self,
         parts: &MirrorFeedComponents,
         allowance: u64,
-        is_full: bool,
+        may_cut: bool,
+        is_link_full: bool,
     ) -> Option<NextRange> {
-        let most = parts.upstream.reader().messages_fitting_bytes(allowance, is_full);
+        let most = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
         if most < TARGET_MESSAGES_PER_RANGE / 2 {
             // Each range reads one message twice. With so few messages in a range, that would waste
             // too much bandwidth.
@@ -215,10 +219,13 @@ impl ReadAhead {
         }
         let (count, bytes) = parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
-        let start = last.max(parts.upstream.reader().requested_end_offset());
+        // The messages of a dropped reply are left to the feed's own poll, which has room for them.
+        let start = last
+            .max(parts.upstream.reader().requested_end_offset())
+            .max(parts.upstream.reader().dropped_reply().end_offset);
         let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
-        if let Some(late) = first_late_range_index(arrivals).filter(|_| !is_full) {
+        if let Some(late) = first_late_range_index(arrivals).filter(|_| !is_link_full) {
             let RequestedRange { offsets, reserved_bytes: bytes, .. } = &self.ranges[late];
             let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
             return Some(NextRange {
@@ -282,6 +289,9 @@ impl ReadAhead {
             options: ConnOptions { feed, source, side: Side::Upstream, cluster, node: None },
             backoff: &parts.backoff,
             feed_conn: parts.upstream.conn(),
+            // A second request would wait behind the first one on the same connection.
+            stalled_conn: is_repeat.then(|| self.ranges[index - 1].conn),
+            can_split_polls: allowance >= 2 * MIN_REQUEST_BYTES,
             quota,
             max_conns_worth_opening: usize::try_from(backlog / BACKLOG_RANGES_PER_NEW_CONN)
                 .unwrap_or(usize::MAX),
@@ -299,13 +309,12 @@ impl ReadAhead {
             from: PollFrom::Offset(offsets.start - 1),
             count: u32::try_from(count).unwrap_or(u32::MAX),
         };
-        parts.ping_before_poll_if_due(ctx, conn, expected);
         parts.send_read_ahead_poll(ctx, conn, poll, bytes);
         parts.begin_paced_transfer(ctx, path, expected, allowance);
         let state = RangeState::InFlight(parts.latest_request_ticket());
         self.ranges.insert(
             index,
-            RequestedRange { offsets, requested_at: now, reserved_bytes: bytes, state },
+            RequestedRange { offsets, requested_at: now, conn, reserved_bytes: bytes, state },
         );
         true
     }
@@ -374,6 +383,11 @@ impl ReadAhead {
                     (range.reserved_bytes.min(bytes + fetched.memory_overhead_bytes()), fetched)
                 })
             }
+            Err(Failure::TooLarge { size }) => {
+                let dropped = DroppedReply { end_offset: range.offsets.end, bytes: size.into() };
+                parts.upstream.reader_mut().expect_reply(dropped);
+                None
+            }
             _ => None,
         };
         let Some((bytes, fetched)) = arrived else {
@@ -393,6 +407,15 @@ impl ReadAhead {
             self.drop_range(&mut parts.buffers, ctx, range);
         }
     }
+}
+
+/// The number of polls that the source's upstream connections can carry at once. A connection that
+/// cannot log in must not count, or its part of the pacing budget would stay unused.
+pub(super) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usize {
+    let path = parts.path_for(ctx, RequestPurpose::Poll);
+    let slots = ctx.conns.slots_of_source(&parts.config.plan.key, Side::Upstream);
+    let connections = slots.filter(|conn| ctx.conns.is_up(*conn)).count();
+    connections.min(ctx.conns.paced_paths.max_read_connections(path)) * POLLS_PER_CONNECTION
 }
 
 /// The bytes that one read-ahead poll asks for, before pacing limits them.

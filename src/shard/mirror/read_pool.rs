@@ -1,15 +1,16 @@
 //! The additional upstream connections of one mirror on one shard, over which its feeds read ahead.
 //!
-//! One TCP connection cannot use the bandwidth to a distant server: it is idle while a poll is on
-//! its way, and its window and packet loss limit it. [`crate::pacing`] says how many connections
-//! are needed. When a feed finds no free one, the pool opens as many as are missing beside the
-//! feeds' own. It closes a connection that has been unused for [`IDLE_CONN_LIFETIME`].
+//! One TCP connection cannot use the bandwidth to a distant server, because its window and packet
+//! loss limit it. [`crate::pacing`] says how many connections are needed. For a backlog, the pool
+//! opens as many as are missing beside the feeds' own. It closes a connection that has been unused
+//! for [`IDLE_CONN_LIFETIME`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
+use crate::pacing::POLLS_PER_CONNECTION;
 use crate::shard::event::{ConnId, Output};
 use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
@@ -31,12 +32,23 @@ pub(super) struct ConnectionQuota {
     pub is_at_connection_limit: bool,
 }
 
+impl ConnectionQuota {
+    /// Whether the connections can carry more polls than the one that each feed makes anyway.
+    pub fn allows_ranges(self) -> bool {
+        self.max_pooled_conns > 0 || self.max_ranges_per_feed > 1
+    }
+}
+
 /// A feed's request for a free connection.
 pub(super) struct ConnectionDemand<'a> {
     pub options: ConnOptions<'a>,
     pub backoff: &'a Backoff,
-    /// The feed's own upstream connection, which can also carry a read-ahead poll when it is free.
+    /// The feed's own upstream connection, which can also carry read-ahead polls.
     pub feed_conn: ConnId,
+    /// A connection that must not be chosen.
+    pub stalled_conn: Option<ConnId>,
+    /// Whether the polls are large enough to be divided among more connections.
+    pub can_split_polls: bool,
     pub quota: ConnectionQuota,
     /// The most connections that are worth opening for the feed's backlog, since each costs a
     /// login.
@@ -48,8 +60,8 @@ pub(crate) struct ReadPool {
     /// When each feed last wanted to read ahead.
     last_demand_by_feed: BTreeMap<FeedId, Millis>,
     demand_pruned_at: Millis,
-    /// For each free connection, how long its latest read-ahead poll took. A poll that was
-    /// discarded before its reply came is not measured.
+    /// For each connection with room for a poll, how long its latest read-ahead poll took. A poll
+    /// that was discarded before its reply came is not measured.
     last_poll_duration_by_conn: BTreeMap<ConnId, Duration>,
     /// Until this time, new connections are too recent for pacing to measure whether they help.
     adding_connections_until: Millis,
@@ -75,7 +87,8 @@ impl ReadPool {
         let own = self.last_demand_by_feed.len().min(UPSTREAM_CONNECTIONS);
         let wanted = needed.saturating_sub(own);
         let pooled = wanted.min(most.saturating_sub(UPSTREAM_CONNECTIONS));
-        let per_feed = pooled.div_ceil(self.last_demand_by_feed.len()) + 1;
+        let per_feed =
+            ((own + pooled) * POLLS_PER_CONNECTION).div_ceil(self.last_demand_by_feed.len());
         ConnectionQuota {
             max_pooled_conns: pooled,
             max_ranges_per_feed: per_feed,
@@ -83,8 +96,8 @@ impl ReadPool {
         }
     }
 
-    /// Returns the fastest connection that has no request in flight. If there is none, opens more
-    /// for a later call.
+    /// Returns the least busy connection that has room for a poll, and among those the fastest.
+    /// Opens the rest of the quota for later calls, if the polls could use more connections.
     pub(super) fn take_free_conn(
         &mut self,
         now: Millis,
@@ -95,33 +108,36 @@ impl ReadPool {
             options,
             backoff,
             feed_conn: own,
+            stalled_conn,
+            can_split_polls,
             quota,
             max_conns_worth_opening: worthwhile_logins,
         } = demand;
         let pooled: Vec<ConnId> =
             conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
-        let is_free =
-            |conn: &ConnId| conns.is_up(*conn) && conns.slot(*conn).requests_in_flight == 0;
-        let free = pooled.iter().copied().chain([own]).filter(is_free);
-        if let Some(conn) = free
-            .min_by_key(|conn| self.last_poll_duration_by_conn.get(conn).unwrap_or(&Duration::MAX))
-        {
-            self.last_poll_duration_by_conn.remove(&conn);
-            if conn != own {
-                conns.keep_in_read_pool(conn, now + IDLE_CONN_LIFETIME);
+        let load = |conn: &ConnId| conns.slot(*conn).requests_in_flight as usize;
+        let is_free = |conn: &ConnId| conns.is_up(*conn) && load(conn) < POLLS_PER_CONNECTION;
+        let duration = |conn: &ConnId| self.last_poll_duration_by_conn.get(conn).copied();
+        let candidates = pooled.iter().copied().chain([own]).filter(|it| Some(*it) != stalled_conn);
+        let chosen = candidates
+            .filter(is_free)
+            .min_by_key(|conn| (load(conn), duration(conn).unwrap_or(Duration::MAX)));
+        if chosen.is_none() || can_split_polls {
+            let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
+            let missing = quota.max_pooled_conns - pooled.len();
+            for _ in 0..worthwhile_logins.saturating_sub(dialling).min(missing) {
+                conns.open_read_pool_slot(options, now, backoff.clone(), now + IDLE_CONN_LIFETIME);
             }
-            return Some(conn);
+            if dialling > 0 {
+                self.adding_connections_until = now + DEMAND_EXPIRY;
+            }
         }
-        let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
-        for _ in
-            0..worthwhile_logins.saturating_sub(dialling).min(quota.max_pooled_conns - pooled.len())
-        {
-            conns.open_read_pool_slot(options, now, backoff.clone(), now + IDLE_CONN_LIFETIME);
+        let conn = chosen?;
+        self.last_poll_duration_by_conn.remove(&conn);
+        if conn != own {
+            conns.keep_in_read_pool(conn, now + IDLE_CONN_LIFETIME);
         }
-        if dialling > 0 {
-            self.adding_connections_until = now + DEMAND_EXPIRY;
-        }
-        None
+        Some(conn)
     }
 
     /// Cancels the logins of connections beyond the quota.
@@ -221,10 +237,10 @@ mod tests {
     #[test]
     fn the_pool_adds_only_what_the_feeds_own_connections_lack() {
         for (feeds, needed, expected) in [
-            (1, 4, (3, 4, false)),
-            (2, 2, (0, 1, false)),
-            (100, 12, (8, 2, false)),
-            (1, 60, (28, 29, true)),
+            (1, 4, (3, 8, false)),
+            (2, 2, (0, 2, false)),
+            (100, 12, (8, 1, false)),
+            (1, 60, (28, 58, true)),
         ] {
             let mut pool = ReadPool::default();
             let quotas = (0..feeds)

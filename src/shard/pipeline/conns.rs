@@ -21,7 +21,7 @@ use crate::commit::policy::Backoff;
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
-use crate::pacing::{Direction, PathKey, TcpRoundTrip};
+use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
@@ -41,9 +41,6 @@ pub(crate) const MAX_PARTITIONS: u64 = 4096;
 /// server 0.9, and 66 plus two for each replica on 0.10. The rest is room for the topic's name and
 /// options.
 pub(crate) const MAX_TOPIC_REPLY_BYTES: u64 = MAX_PARTITIONS * 96;
-
-/// The largest reply to accept for a ping, in bytes. It leaves room for the text of an error.
-const MAX_PING_REPLY_BYTES: u32 = 4096;
 
 /// Builds the request for a topic's creation time and partitions.
 pub(crate) fn topic_lookup_request(topic: &TopicName) -> Request {
@@ -128,7 +125,7 @@ pub struct Slot {
     pub(crate) capabilities: Capabilities,
     /// The pacing window in which this connection's polls or sends count as in flight.
     pub(crate) pacing_path: PathId,
-    /// The round-trip time that TCP measured for the request whose reply comes next.
+    /// The round-trip time that TCP had measured at the latest large request or reply.
     round_trip: Option<TcpRoundTrip>,
 }
 
@@ -153,8 +150,6 @@ pub struct Conns {
     /// The ticket of the reply that is being delivered to a feed.
     ticket_being_delivered: Option<Ticket>,
     pub(crate) paced_paths: PacedPaths,
-    /// The pings in flight that were sent just before a poll to measure the network's delay.
-    delay_pings_in_flight: BTreeSet<Ticket>,
 }
 
 impl Conns {
@@ -580,46 +575,6 @@ impl Conns {
         ticket
     }
 
-    /// Sends a ping just before a poll, so that pacing can measure the network's delay.
-    ///
-    /// The poll itself is unsuitable for that. The first byte of a large reply is late even on an
-    /// idle link, because the server reads all messages first, and a gateway sends only whole
-    /// blocks.
-    pub(crate) fn ping_before_poll(&mut self, conn: ConnId, out: &mut Vec<Output>) {
-        self.last_ticket += 1;
-        let ticket = Ticket(self.last_ticket);
-        let timeout = self.slot(conn).cluster.request_timeout;
-        self.delay_pings_in_flight.insert(ticket);
-        let request = Request::Ping;
-        let reply_limit = MAX_PING_REPLY_BYTES;
-        out.push(Output::Request { conn, ticket, request, reply_limit, timeout });
-    }
-
-    /// Handles the reply to a [`Conns::ping_before_poll`], and credits its delay to the poll, which
-    /// has the next ticket. Returns false for the reply to any other request.
-    pub(super) fn handle_ping_reply(&mut self, now: Now, ticket: Ticket, is_ok: bool) -> bool {
-        let is_ping = self.delay_pings_in_flight.remove(&ticket);
-        if is_ping && is_ok {
-            self.handle_reply_begun(now, Ticket(ticket.0 + 1));
-        }
-        is_ping
-    }
-
-    /// Tells pacing how long the first byte of a poll's reply took.
-    ///
-    /// The sample is dropped while a connection of the read pool logs in. A server answers nobody
-    /// while it checks a password, and pacing would take that pause for congestion just when it
-    /// should speed up.
-    pub(super) fn handle_reply_begun(&mut self, now: Now, ticket: Ticket) {
-        if let Some(&(conn, waiter::RequestOrigin { purpose: waiter::RequestPurpose::Poll, .. })) =
-            self.pending_requests.get(&ticket)
-            && !self.slots.iter().any(Slot::is_dialling_for_read_pool)
-            && let Some(window) = self.paced_paths.window(self.slots[conn.0 as usize].pacing_path)
-        {
-            window.handle_first_byte(now, ticket.0);
-        }
-    }
-
     pub(super) fn set_round_trip(&mut self, conn: ConnId, round_trip: TcpRoundTrip) {
         self.slots[conn.0 as usize].round_trip = Some(round_trip);
     }
@@ -630,16 +585,16 @@ impl Conns {
         now: Now,
         conn: ConnId,
         ticket: Ticket,
-        is_ok: bool,
+        result: &Result<Reply, Failure>,
     ) {
-        let slot = &mut self.slots[conn.0 as usize];
-        let Some(window) = self.paced_paths.window(slot.pacing_path) else { return };
-        match (slot.side, slot.round_trip.take()) {
-            (Side::Upstream, _) => window.handle_last_byte(now, ticket.0),
-            (Side::Downstream, Some(round_trip)) => window.handle_round_trip(ticket.0, round_trip),
-            (Side::Downstream, None) => {}
-        }
-        window.end_request(now, ticket.0, is_ok);
+        let Slot { pacing_path, round_trip: tcp_round_trip, .. } = *self.slot(conn);
+        let Some(window) = self.paced_paths.window(pacing_path) else { return };
+        let delivery = result.as_ref().ok().map(|reply| {
+            let reply_bytes =
+                if let Reply::Polled(it) = reply { Some(it.body_len()) } else { None };
+            Delivery { reply_bytes, tcp_round_trip }
+        });
+        window.end_request(now, ticket.0, delivery);
     }
 
     /// The ticket of the reply that is being delivered.

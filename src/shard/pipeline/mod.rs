@@ -346,7 +346,6 @@ impl Pipeline {
             ConnEvent::NoPrimary(ticket, cause) => {
                 self.conns.handle_unreachable_primary(ticket, cause)
             }
-            ConnEvent::ReplyBegun(ticket) => self.conns.handle_reply_begun(now, ticket),
             ConnEvent::RoundTrip(conn, time) => self.conns.set_round_trip(conn, time),
             ConnEvent::Waited(id, waited) => {
                 self.with_idle_topic_watches(now, out, |watches, cx| {
@@ -467,11 +466,8 @@ impl Pipeline {
         scan: Option<Box<Scanned>>,
         out: &mut Vec<Output>,
     ) {
-        if self.conns.handle_ping_reply(now, ticket, result.is_ok()) {
-            return;
-        }
         let Some((conn, waiter)) = self.conns.take_pending_request(ticket) else { return };
-        self.conns.end_paced_transfer(now, conn, ticket, result.is_ok());
+        self.conns.end_paced_transfer(now, conn, ticket, &result);
         let mut deliver_to_producer = |token, result: Result<Reply, Failure>| {
             if result.is_ok() {
                 self.conns.proven(conn);

@@ -41,7 +41,7 @@ impl PacedPaths {
         if let Some(index) = self.keys.iter().position(|known| known == key) {
             return PathId(index);
         }
-        let first_grant = |shards| PathController::new(key.direction, shards).grant(Millis(0), 0);
+        let first_grant = |shards| PathController::new(shards).grant(Millis(0), 0);
         self.windows.extend(self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new));
         self.keys.push(key.clone());
         PathId(self.keys.len() - 1)
@@ -66,8 +66,8 @@ impl PacedPaths {
 
     /// The most bytes that one request may carry. `side_by_side` is the number of requests that the
     /// feed could make concurrently.
-    pub fn max_request_bytes(&self, path: PathId, side_by_side: usize) -> u64 {
-        self.windows.get(path.0).map_or(u64::MAX, |window| window.max_request_bytes(side_by_side))
+    pub fn max_request_bytes(&mut self, path: PathId, side_by_side: usize) -> u64 {
+        self.window(path).map_or(u64::MAX, |window| window.max_request_bytes(side_by_side))
     }
 
     /// Counts the request with this ticket as in flight until its reply.
@@ -97,17 +97,12 @@ impl PacedPaths {
         self.grant(path).map_or(UNPACED_READ_CONNECTIONS, |grant| grant.max_read_connections)
     }
 
-    /// Counts a poll of this size, and returns whether a ping should precede it.
-    pub fn count_poll_towards_ping(&mut self, path: PathId, bytes: u64) -> bool {
-        self.window(path).is_some_and(|window| window.count_poll_towards_ping(bytes))
-    }
-
-    /// Whether the path is saturated, so that more bytes in flight would only wait in a queue.
+    /// Whether requests wait for the link or for the server; see [`Grant::is_path_saturated`].
     pub fn is_path_saturated(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_path_saturated)
     }
 
-    /// Whether the path is saturated because of the network link, and not because of the server.
+    /// Whether TCP's packets wait in a queue, which shows that the network link is full.
     pub fn is_link_saturated(&self, path: PathId) -> bool {
         self.grant(path).is_some_and(|grant| grant.is_link_saturated)
     }

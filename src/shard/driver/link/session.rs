@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -14,6 +14,7 @@ use crate::config::ClusterPlan;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
+use crate::pacing::TcpRoundTrip;
 use crate::shard::client::SessionCache;
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
@@ -31,8 +32,8 @@ pub(super) struct Session {
     is_usable: Cell<bool>,
     had_oversize_reply: Cell<bool>,
     last_ticket: Cell<u64>,
-    /// The time from a request to the first byte of its reply, for the latest reply.
-    latest_delay: Cell<Duration>,
+    /// What TCP had measured at the latest large reply.
+    latest_round_trip: Cell<Option<TcpRoundTrip>>,
     in_flight: RefCell<BTreeMap<Ticket, InFlight>>,
 }
 
@@ -45,9 +46,6 @@ enum SessionPhase {
 
 struct InFlight {
     caller: oneshot::Sender<Result<Answer, Failure>>,
-    sent_at: Instant,
-    /// The time until the header of a long reply arrived.
-    delay: Option<Duration>,
     /// The request keeps its place in the link's window even if its caller has given up.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -70,7 +68,7 @@ impl Session {
             is_usable: Cell::new(false),
             had_oversize_reply: Cell::new(false),
             last_ticket: Cell::new(0),
-            latest_delay: Cell::default(),
+            latest_round_trip: Cell::default(),
             in_flight: RefCell::default(),
         });
         monoio::spawn(session.clone().deliver(events));
@@ -109,8 +107,8 @@ impl Session {
         self.conn.take_tcp_counters().round_trip
     }
 
-    pub fn latest_delay(&self) -> Duration {
-        self.latest_delay.get()
+    pub fn latest_round_trip(&self) -> Option<TcpRoundTrip> {
+        self.latest_round_trip.get()
     }
 
     pub async fn call(
@@ -176,7 +174,7 @@ impl Session {
         self.last_ticket.set(self.last_ticket.get() + 1);
         let ticket = Ticket(self.last_ticket.get());
         let (caller, reply) = oneshot::channel();
-        let request = InFlight { caller, sent_at: Instant::now(), delay: None, _permit: permit };
+        let request = InFlight { caller, _permit: permit };
         self.in_flight.borrow_mut().insert(ticket, request);
         send(ticket);
         reply.await.map_err(|_| LOST)?.map_err(CallError::Failed)
@@ -186,10 +184,8 @@ impl Session {
     async fn deliver(self: Rc<Session>, events: Rc<EventQueue>) {
         loop {
             match events.next_input().await {
-                Input::Conn(ConnEvent::ReplyBegun(ticket)) => {
-                    if let Some(request) = self.in_flight.borrow_mut().get_mut(&ticket) {
-                        request.delay = Some(request.sent_at.elapsed());
-                    }
+                Input::Conn(ConnEvent::RoundTrip(_, time)) => {
+                    self.latest_round_trip.set(Some(time))
                 }
                 Input::ConnUp { place, .. } => {
                     drop(self.phase.send_replace(SessionPhase::Up(place)))
@@ -219,7 +215,6 @@ impl Session {
             _ => {}
         }
         if let Some(request) = self.in_flight.borrow_mut().remove(&ticket) {
-            self.latest_delay.set(request.delay.unwrap_or_else(|| request.sent_at.elapsed()));
             // The caller may have given up.
             let _ = request.caller.send(result);
         }
