@@ -3,13 +3,13 @@
 //!
 //! A partition has one request outstanding, whose reply takes `delay + bytes / bandwidth`. The
 //! delay is the time that even a small request needs, for the network round trip and the
-//! destination's disk and replicas. The size is [`GAIN`] times the bandwidth-delay product at the
-//! measured rate. Larger requests would add little throughput and cost CPU time, because their
-//! bytes leave the CPU caches before they are sent. Below [`CORE_RATE`] the core has time to spare,
-//! so a lower rate does not reduce the size any further.
+//! destination's disk and replicas. The size is what a core moves in [`GAIN`] such delays. Larger
+//! requests would add little throughput and cost CPU time, because their bytes leave the CPU caches
+//! before they are sent.
 //!
-//! The size is only an upper limit: a request carries what is waiting, and never waits for more. On
-//! a slow link, the budget of [`crate::pacing`] imposes a smaller limit.
+//! The size is only an upper limit: a request carries what is waiting, and never waits for more.
+//! The link's bandwidth is not estimated here. On a slow link, [`crate::pacing`] derives a smaller
+//! limit from the bandwidth-delay product.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 pub(crate) const LEAST: u64 = 1 << 20;
 /// A request of up to this many bytes measures the delay.
 pub(crate) const SMALL: u64 = 64 << 10;
-/// The size of a request, as a multiple of the bandwidth-delay product.
+/// The size of a request, as a multiple of the bytes that a core moves during the delay.
 const GAIN: u32 = 4;
 /// The bytes per microsecond that keep a core busy, roughly.
 const CORE_RATE: u64 = 1_000;
@@ -88,17 +88,9 @@ impl SendSize {
         } else {
             self.unsampled += took.max(Duration::from_micros(1));
         }
-        if bytes <= SMALL {
-            return;
+        if bytes > SMALL {
+            self.bytes = size_for(self.delay().map_or(took, |delay| delay.min(took)));
         }
-        let delay = self.delay().map_or(took, |delay| delay.min(took));
-        let moved_in = |time: Duration| {
-            let bytes = u128::from(bytes) * time.as_micros() / took.as_micros().max(1);
-            u64::try_from(bytes).unwrap_or(u64::MAX)
-        };
-        let wanted = moved_in(delay * GAIN).max(size_for(delay));
-        // A decrease is applied by half, because one slow or short request may be an outlier.
-        self.bytes = wanted.max(self.bytes.midpoint(wanted));
     }
 
     /// The time that even a small request takes.
@@ -137,10 +129,10 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_a_multiple_of_the_bandwidth_delay_product() {
-        let (size, rate) = settled(Path(500, 5_000));
-        assert!(size.bytes().abs_diff(3 * 500 * 5_000) < 10_000, "{size:?}");
-        assert!(rate > 0.7 * 5_000.0, "{rate}");
+    fn the_size_is_what_a_core_moves_in_four_delays() {
+        let (size, rate) = settled(Path(500, 1_000));
+        assert_eq!(size.bytes(), 4 * 500 * 1_000);
+        assert!(rate > 0.75 * 1_000.0, "{rate}");
         assert_eq!(settled(Path(30, 1_000)).0.bytes(), LEAST, "a short path stays in the caches");
     }
 
