@@ -1,4 +1,4 @@
-//! Tidegate moves messages into Apache Iggy, one pinned thread ("shard") per core.
+//! Tidegate moves messages into Apache Iggy, one thread ("shard") per core.
 //!
 //! ```text
 //!             one OS thread per core: nothing below is shared with another core

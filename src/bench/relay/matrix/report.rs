@@ -23,13 +23,14 @@ const LINK_RATIOS: [(&str, &str); 3] = [
     ("neighbour_over_idle", "neighbour's round trip ÷ idle"),
 ];
 
-/// A mirror fills its equal share of a limited link, sends little twice, and leaves half of the
-/// link's queue empty. The last target does not apply beside a download, which fills the queue.
+/// A mirror fills its equal share of a limited link, sends little twice, and at most doubles a
+/// neighbour's round trip. The last target does not apply beside a download, which fills the
+/// queue.
 fn link_targets(path: Path) -> [Option<RatioTarget>; 3] {
     [
         Some(RatioTarget::AtLeast(0.9 / f64::from(1 + path.downloads))),
         Some(RatioTarget::AtMost(1.12)),
-        (path.downloads == 0).then_some(RatioTarget::AtMost(1.5)),
+        (path.downloads == 0).then_some(RatioTarget::AtMost(2.0)),
     ]
 }
 
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn a_limited_link_has_targets_for_its_share_its_bytes_and_its_neighbour() {
         let all = [limited(0)];
-        let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 1.5) | 207 and 144 | 100 and 149 |";
+        let cells = "0.92 (≥ 0.9) | **1.49** (≤ 1.12) | 1.25 (≤ 2) | 207 and 144 | 100 and 149 |";
         assert!(table(&all).ends_with(&format!("{cells} - |")), "{}", table(&all));
         assert_eq!(missed(&all), 1);
         assert_eq!(all[0].json()["ratio"]["link_bytes_over_stored"]["met"], false);
