@@ -21,6 +21,9 @@ use crate::shard::driver::clock::Clock;
 const REPLY_OVERHEAD: u64 = 528;
 /// The upper limit on the recommended size of a poll, however large the budget is.
 const MAX_POLL_BYTES: u64 = 4 << 20;
+/// Replaces [`MAX_POLL_BYTES`] on a short path, where larger replies would only leave the CPU
+/// caches before they are used.
+const MAX_NEARBY_POLL_BYTES: u64 = 1 << 20;
 /// The maximum number of connections (lanes) to one node. It is small because each needs a login.
 const MAX_LANES: usize = 8;
 /// `InFlightWindow` shares its budget among feeds. The polls here wait in their own queue, so they
@@ -69,7 +72,9 @@ impl PollWindow {
 
     /// How many bytes of messages one poll should ask for under the current budget.
     pub fn poll_bytes(&self) -> u64 {
-        self.paced.borrow_mut().allowance().min(MAX_POLL_BYTES)
+        let mut paced = self.paced.borrow_mut();
+        let is_long = paced.window.grant().is_path_long();
+        paced.allowance().min(if is_long { MAX_POLL_BYTES } else { MAX_NEARBY_POLL_BYTES })
     }
 
     /// Waits until the budget has room for a reply with this many bytes of messages.
@@ -105,8 +110,10 @@ impl PollWindow {
 }
 
 impl PacedPolls {
+    /// One connection fills a short path, so further ones would only cost their logins.
     fn connections(&self) -> usize {
-        self.window.grant().max_read_connections.min(MAX_LANES)
+        let grant = self.window.grant();
+        if grant.is_path_long() { grant.max_read_connections.min(MAX_LANES) } else { 1 }
     }
 
     fn allowance(&mut self) -> u64 {
@@ -149,23 +156,44 @@ impl Drop for AdmittedPoll<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::pacing::Grant;
+
+    /// A window with the first budget. The stagger period is too short to delay a poll.
+    fn window(is_long: bool) -> PollWindow {
+        let polls = PollWindow::new();
+        let mut paced = polls.paced.borrow_mut();
+        let grant = Grant {
+            stagger_period: Duration::from_micros(is_long.into()),
+            ..*paced.window.grant()
+        };
+        paced.window.handle_grant(grant);
+        drop(paced);
+        polls
+    }
 
     #[test]
-    fn the_first_budget_admits_eight_polls_on_four_connections_and_a_large_one_alone() {
-        let polls = PollWindow::new();
-        let admit = |bytes| polls.try_admit(bytes);
-        let admitted: Vec<_> = std::iter::from_fn(|| admit(polls.poll_bytes())).collect();
-        assert_eq!(
-            admitted.iter().map(AdmittedPoll::lane).collect::<Vec<_>>(),
-            [0, 1, 2, 3, 0, 1, 2, 3]
-        );
-        drop(admitted);
+    fn only_a_long_path_spreads_the_polls_over_four_connections() {
+        for (is_long, expected) in [(true, &[0, 1, 2, 3, 0, 1, 2, 3][..]), (false, &[0, 0])] {
+            let polls = window(is_long);
+            let admitted =
+                Vec::from_iter(std::iter::from_fn(|| polls.try_admit(polls.poll_bytes())));
+            assert_eq!(Vec::from_iter(admitted.iter().map(AdmittedPoll::lane)), expected);
+        }
+    }
 
-        let large = admit(10 << 20).expect("a poll that gave up waiting holds no place");
-        assert!(admit(100).is_none());
+    #[test]
+    fn a_large_poll_goes_alone_and_small_ones_use_the_first_connection() {
+        let polls = window(true);
+        let large = polls.try_admit(10 << 20).expect("an empty window has room");
+        assert!(polls.try_admit(100).is_none());
         drop(large);
-        let small = [admit(100), admit(100)].map(|poll| poll.map(|poll| poll.lane()));
-        assert_eq!(small, [Some(0), Some(0)]);
+        let small = [polls.try_admit(100), polls.try_admit(100)];
+        assert_eq!(small.map(|poll| poll.map(|poll| poll.lane())), [Some(0), Some(0)]);
+
+        let large = polls.try_admit(10 << 20);
+        assert!(large.is_some(), "a poll that gave up waiting holds no place");
     }
 }

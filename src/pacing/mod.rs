@@ -86,7 +86,8 @@ pub(crate) struct Grant {
     /// The request size below which the shard does not divide its share any further. When more
     /// feeds compete, they wait for each other instead of making smaller requests.
     pub efficient_request_bytes: u64,
-    /// The shard spreads the starts of the requests that fill its share over this time.
+    /// The shard spreads the starts of the requests that fill its share over this time. It is zero
+    /// on a short path.
     pub stagger_period: Duration,
     /// Set while the path is drained. The shard then makes only requests of the smallest size, and
     /// reports their latency with this number.
@@ -101,6 +102,13 @@ pub(crate) struct Grant {
     pub is_path_saturated: bool,
     /// Whether TCP's packets wait in a queue, which shows that the network link is full.
     pub is_link_saturated: bool,
+}
+
+impl Grant {
+    /// Whether the path has been measured, and is not a short one.
+    pub fn is_path_long(&self) -> bool {
+        !self.stagger_period.is_zero()
+    }
 }
 
 /// Whether a request of this size is a *bulk* request, which is assumed to be copying a backlog.

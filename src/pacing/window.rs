@@ -287,8 +287,8 @@ impl InFlightWindow {
     /// short path with room to spare they are rare, and an idle shard sends none.
     fn are_measurements_due(&self, since_report: Duration) -> bool {
         let TransferReport { latency, drained_latency, was_limited_by_budget, .. } = self.report;
-        let is_urgent = was_limited_by_budget
-            || (self.bulk_request_count > 0 && !self.grant.stagger_period.is_zero());
+        let is_urgent =
+            was_limited_by_budget || (self.bulk_request_count > 0 && self.grant.is_path_long());
         let interval = match is_urgent {
             true => Duration::from_secs_f64(latency.get() / 2.0),
             false => MIN_RATE_PERIOD,
