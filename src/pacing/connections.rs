@@ -38,9 +38,18 @@ impl ConnectionCount {
 
     /// Adds the connections that `budget` needs. The number does not fall with the budget, because
     /// packet loss lowers the budget just when more connections are needed.
-    pub fn handle_budget(&mut self, budget: u64) {
-        let ranges = (budget / READ_AHEAD_POLL_BYTES) as usize;
-        self.count = self.total().max(ranges / POLLS_PER_CONNECTION);
+    ///
+    /// While the rate is rising on a link where it `may_grow`, twice as many are opened, because a
+    /// new connection needs about ten round trips to log in and to grow its window.
+    pub fn handle_budget(&mut self, budget: u64, rate: f64, may_grow: bool) {
+        let needed = (budget / READ_AHEAD_POLL_BYTES) as usize / POLLS_PER_CONNECTION;
+        let in_advance = if may_grow && self.is_rising(rate) { needed } else { 0 };
+        self.count = self.total().max(needed + in_advance);
+    }
+
+    /// Whether the rate has more than doubled in the current period, as in TCP's slow start.
+    fn is_rising(&self, rate: f64) -> bool {
+        rate > 2.0 * self.rate_before_period
     }
 
     /// Once per `period`, judges a trial, starts one, or gives up some connections. `is_tcp_slow`
@@ -50,11 +59,11 @@ impl ConnectionCount {
             return;
         }
         self.period_ends_at = now + period;
-        let speedup = rate / std::mem::replace(&mut self.rate_before_period, rate);
         let was_on_trial = std::mem::take(&mut self.is_on_trial);
         // While TCP's windows still double the rate, a trial would appear to succeed even if the
         // new connections were useless.
-        let is_starting = !was_on_trial && speedup > 2.0;
+        let is_starting = !was_on_trial && self.is_rising(rate);
+        let speedup = rate / std::mem::replace(&mut self.rate_before_period, rate);
         if was_on_trial && speedup < MIN_TRIAL_SPEEDUP {
             self.count /= 2;
             self.no_trial_until = now + PAUSE_AFTER_FAILED_TRIAL;

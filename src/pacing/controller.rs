@@ -238,7 +238,8 @@ impl PathController {
             || (is_slow && report.delivered_meanwhile.get() >= UNSATURATED_FLOOR_BYTES as f64);
         let least = if is_held_back { 0.0 } else { self.rate.get() };
         self.rate.add(now, self.shares.bytes_per_second(now).max(least), period);
-        self.connections.handle_budget(self.budget(now));
+        let may_grow = self.round_trip.if_long().is_some() && now >= self.link_saturated_until;
+        self.connections.handle_budget(self.budget(now), self.rate.get(), may_grow);
         if !is_held_back {
             return;
         }

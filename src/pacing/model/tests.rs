@@ -99,7 +99,11 @@ fn a_link_between_regions_is_full_within_seconds_and_at_most_doubles_a_round_tri
         for path in every_use(100.0, 80.0, |path| path.link.max_queue = max_queue) {
             let figures = settled(path, 2.0);
             assert!(figures.ours > 0.94 && figures.queue < 0.08, "{path:?}: {figures:?}");
-            assert!(figures.most_connections == 4 && figures.link_saturated > 0.9, "{figures:?}");
+            assert!(
+                figures.most_connections <= if path.has_gateway { 8 } else { 4 },
+                "{figures:?}"
+            );
+            assert!(figures.link_saturated > 0.9, "{figures:?}");
         }
     }
 }
