@@ -75,3 +75,19 @@ impl ConnectionCount {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trial_that_does_not_help_is_undone_and_repeated_after_half_a_minute() {
+        let mut connections = ConnectionCount::default();
+        let period = Duration::from_secs(2);
+        let trial_seconds = (0..80).filter(|second| {
+            connections.handle_rate(Millis(second * 1000), 1e6, true, period);
+            connections.total() != MIN_CONNECTIONS
+        });
+        assert_eq!(Vec::from_iter(trial_seconds), [2, 3, 34, 35, 66, 67]);
+    }
+}

@@ -44,12 +44,14 @@ const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
 /// The longest time by which the gain may extend the latency of a request beyond two round trips.
 const MAX_EXTRA_LATENCY: f64 = 4.0;
 
-/// The highest delivery rate of the current period and the previous one.
+/// The highest delivery rate of the current period and the previous one. Only the time in which the
+/// path holds requests back counts towards a period, so a quiet topic does not make it expire.
 #[derive(Debug, Default)]
 struct HighestRate {
     current: f64,
     previous: f64,
-    period_began_at: Millis,
+    period_age: Duration,
+    aged_at: Millis,
 }
 
 impl HighestRate {
@@ -61,13 +63,17 @@ impl HighestRate {
         (self.current, self.previous) = (self.current * factor, self.previous * factor);
     }
 
-    fn add(&mut self, now: Millis, rate: f64, period: Duration) {
-        let age = now.since(self.period_began_at);
-        if age >= period {
-            let previous = if age < 2 * period { self.current } else { 0.0 };
-            *self = HighestRate { current: 0.0, previous, period_began_at: now };
-        }
+    fn add(&mut self, rate: f64) {
         self.current = self.current.max(rate);
+    }
+
+    /// Records that the path has held requests back for the `duration` until now.
+    fn age(&mut self, now: Millis, duration: Duration, period: Duration) {
+        self.period_age += duration.min(now.since(std::mem::replace(&mut self.aged_at, now)));
+        if self.period_age >= period {
+            self.previous = if self.period_age < 2 * period { self.current } else { 0.0 };
+            (self.current, self.period_age) = (0.0, Duration::ZERO);
+        }
     }
 }
 
@@ -236,8 +242,10 @@ impl PathController {
         let is_slow = latency > 2.0 * round_trip;
         let is_held_back = report.was_limited_by_budget
             || (is_slow && report.delivered_meanwhile.get() >= UNSATURATED_FLOOR_BYTES as f64);
-        let least = if is_held_back { 0.0 } else { self.rate.get() };
-        self.rate.add(now, self.shares.bytes_per_second(now).max(least), period);
+        if is_held_back {
+            self.rate.age(now, secs(latency), period);
+        }
+        self.rate.add(self.shares.bytes_per_second(now));
         let may_grow = self.round_trip.if_long().is_some() && now >= self.link_saturated_until;
         self.connections.handle_budget(self.budget(now), self.rate.get(), may_grow);
         if !is_held_back {
@@ -276,4 +284,33 @@ impl PathController {
 
 fn secs(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A report of requests that took 100 ms each.
+    fn report(bytes_per_second: f64, was_limited_by_budget: bool) -> TransferReport {
+        let mut report = TransferReport { was_limited_by_budget, ..TransferReport::default() };
+        report.latency.add(0.1, MIN_REQUEST_BYTES);
+        report.min_latency = Some(0.1);
+        report.delivered_meanwhile.add(bytes_per_second * 0.1, MIN_REQUEST_BYTES);
+        report
+    }
+
+    #[test]
+    fn the_highest_rate_outlasts_an_idle_hour_but_not_a_slower_link() {
+        let mut controller = PathController::new(2);
+        controller.handle_report(Millis(0), 0, report(10e6, true));
+        controller.handle_report(Millis(3_600_000), 0, report(1e6, true));
+        assert!(controller.rate.get() > 9.9e6, "{controller:?}");
+
+        // The live traffic of another shard must not keep the old rate alive.
+        for now in (3_600_100..3_603_000).step_by(100).map(Millis) {
+            controller.handle_report(now, 0, report(1e6, true));
+            controller.handle_report(now, 1, report(0.2e6, false));
+        }
+        assert!(controller.rate.get() < 1.3e6, "{controller:?}");
+    }
 }

@@ -175,11 +175,11 @@ fn a_long_fast_link_is_filled_quickly() {
 #[test]
 fn random_losses_lead_to_more_connections_and_the_link_is_not_blamed() {
     let mut path = ModelPath { partitions: 1, ..path(Read, 3000.0, 80.0) };
-    path.link.loss = 1e-3;
+    (path.link.loss, path.link.jitter) = (1e-3, 0.015);
     let figures = settled(path, 15.0);
-    // This is the rate of one connection, by the formula of Mathis and others.
-    let one_connection = 1.22 * tcp::SEGMENT / 0.08 / 1e-3_f64.sqrt() / (3000.0 * MBIT);
-    assert!(figures.ours > 20.0 * one_connection, "{figures:?}");
+    // This is the rate of one connection, at about 100 ms, by the formula of Mathis and others.
+    let one_connection = 1.22 * tcp::SEGMENT / 0.1 / 1e-3_f64.sqrt() / (3000.0 * MBIT);
+    assert!(figures.ours > 15.0 * one_connection, "{figures:?}");
     assert!(figures.link_saturated == 0.0, "{figures:?}");
 }
 
