@@ -211,7 +211,7 @@ impl PathController {
                 .max(MIN_REQUEST_BYTES),
             stagger_period: secs(self.round_trip.if_long().unwrap_or(0.0) * stagger_round_trips),
             drain_number: self.round_trip.drain_number(),
-            max_read_connections: (connections / divisor).max(1),
+            max_read_connections: (connections / self.shares.connection_divisor(now, shard)).max(1),
             request_overdue_after: 2 * self.rate_period(now),
             is_path_saturated: self.round_trip.drain.is_some() || now < self.saturated_until,
             is_link_saturated: now < self.link_saturated_until,
@@ -297,6 +297,14 @@ mod tests {
         report.min_latency = Some(0.1);
         report.delivered_meanwhile.add(bytes_per_second * 0.1, MIN_REQUEST_BYTES);
         report
+    }
+
+    #[test]
+    fn the_only_busy_shard_gets_all_connections_although_the_budget_does_not_limit_it() {
+        let mut controller = PathController::new(32);
+        assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 1);
+        controller.handle_report(Millis(0), 7, report(0.2e6, false));
+        assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 4);
     }
 
     #[test]

@@ -17,6 +17,8 @@ struct ShardDemand {
     /// The rate counts until the successors of the reported requests should have ended.
     rate_valid_until: Millis,
     request_slots: u64,
+    /// Until this time the shard counts as using the path, whether or not the budget limits it.
+    busy_until: Millis,
     active_until: Millis,
     /// The number of the latest permit that the shard was given.
     permit: u32,
@@ -50,6 +52,7 @@ impl ShardShares {
             demand.bytes_per_second = report.bytes_per_second();
             demand.rate_valid_until = now + Duration::from_secs_f64(report.latency.get());
             demand.request_slots = report.request_slots;
+            demand.busy_until = now + patience;
         }
         if report.was_limited_by_budget || report.wants_permit {
             demand.active_until = now + patience;
@@ -80,6 +83,17 @@ impl ShardShares {
         match self.shards[usize::from(shard)].active_until > now {
             true => self.active(now).count(),
             false => self.shards.len(),
+        }
+    }
+
+    /// Returns the number of equal parts of the connections, of which `shard` gets one. Idle shards
+    /// get no part, because a backlog of small requests needs connections even if it is not limited
+    /// by the budget.
+    pub fn connection_divisor(&self, now: Millis, shard: u16) -> usize {
+        let parts = self.budget_divisor(now, shard);
+        match self.shards.iter().filter(|shard| shard.busy_until > now).count() {
+            0 => parts,
+            busy => parts.min(busy),
         }
     }
 

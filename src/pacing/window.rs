@@ -70,7 +70,7 @@ pub(crate) struct InFlightWindow {
     has_asked_for_permit: bool,
     /// The measurements that have not been reported yet.
     report: TransferReport,
-    reported_at: Millis,
+    reported_at: Option<Millis>,
 }
 
 impl InFlightWindow {
@@ -92,7 +92,7 @@ impl InFlightWindow {
             finished_permit: 0,
             has_asked_for_permit: false,
             report: TransferReport::default(),
-            reported_at: Millis(0),
+            reported_at: None,
         }
     }
 
@@ -258,7 +258,7 @@ impl InFlightWindow {
     /// Returns the report for the controller, if one is due. Call it after
     /// [`InFlightWindow::pop_admitted_feed`] has returned `None`.
     pub fn poll_report(&mut self, now: Millis) -> Option<TransferReport> {
-        let age = now.since(self.reported_at);
+        let age = self.reported_at.map_or(Duration::MAX, |at| now.since(at));
         // The controller sends grants only in response to reports, and those stop when a backlog
         // has been copied. The window must therefore clear the outdated saturation flags itself.
         if age > self.grant.request_overdue_after && self.waiting_feeds.is_empty() {
@@ -278,7 +278,7 @@ impl InFlightWindow {
         if !(ends_turn || wants_permit || self.are_measurements_due(age)) {
             return None;
         }
-        self.reported_at = now;
+        self.reported_at = Some(now);
         let (finished_permit, measured) = (self.finished_permit, std::mem::take(&mut self.report));
         Some(TransferReport { finished_permit, wants_permit, ..measured })
     }

@@ -66,7 +66,8 @@ pub fn judge(world: &mut World, source: &str, topic: (&str, &str), partitions: u
 fn offsets_that_hide_uncovered_messages_are_caught() {
     IN_UNIT_TEST.set(Some(UnitSabotage::LatestEndSaved));
     let is_caught = |it| matches!(it, Outcome::Failed(why) if why.contains("did not say so"));
-    assert!((0..2000).filter(|seed| is_on(*seed)).map(seeds::attempt).any(is_caught));
+    // Only about one in fifty of these seeds meets the bug, and any change of timing picks others.
+    assert!((2500..12_000).filter(|seed| is_on(*seed)).map(seeds::attempt).any(is_caught));
 }
 
 #[test]
