@@ -319,8 +319,12 @@ impl Daemon {
         ended
     }
 
-    /// SIGTERM; how it ends.
+    /// Sends SIGTERM, and returns how the daemon ends. The signal waits for the daemon's handler,
+    /// because it would kill a daemon that has only begun to start.
     pub fn terminate(&mut self) -> Ended {
+        let id = self.process.id();
+        let is_ready = || (self.process.try_wait().is_some() || handles_sigterm(id)).then_some(());
+        eventually(STOP_LIMIT, "a handler for SIGTERM", is_ready);
         self.process.signal(Signal::Term);
         match self.process.wait(STOP_LIMIT) {
             Some(ended) => ended,
@@ -479,4 +483,11 @@ impl Drop for Daemon {
             eprintln!("last lines of the daemon:\n{}", self.process.last_lines(LINES_SHOWN));
         }
     }
+}
+
+fn handles_sigterm(process: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+    let mask = mask.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (libc::SIGTERM - 1)) != 0)
 }
