@@ -236,12 +236,13 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
         let mut depth = 1;
         loop {
             while polls.len() < depth && requested < self.block_end {
-                let fitting = logs.poll_bytes().checked_div(self.message_bytes).unwrap_or(1);
+                let (poll_bytes, message_bytes) = (logs.poll_bytes(), self.message_bytes);
+                let fitting = poll_bytes.checked_div(message_bytes).unwrap_or(1);
                 let count = fitting.clamp(1, COUNT_MOST.into()).min(self.block_end - requested);
                 let from = [requested, self.span.downstream(requested)].map(PollFrom::Offset);
-                let message_bytes = self.message_bytes;
                 polls.push_back(async move {
-                    let memory = logs.memory.reserve(count.saturating_mul(message_bytes)).await;
+                    let bytes = count.saturating_mul(message_bytes);
+                    let memory = logs.memory.reserve(bytes, poll_bytes).await;
                     (count, logs.read(from, count as u32, message_bytes).await, memory)
                 });
                 requested += count;

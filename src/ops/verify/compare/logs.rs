@@ -13,6 +13,9 @@ const TRIES: u32 = 3;
 /// The bytes of messages that all comparisons together request from one side before they compare
 /// them. Without this limit, the replies of a near cluster would pile up behind a distant one.
 const REPLY_MEMORY: u32 = 64 << 20;
+/// The most polls of the recommended size that share [`REPLY_MEMORY`]. Polls are small on a short
+/// path, so their replies are compared while they are still in the CPU's cache.
+const MAX_FULL_POLLS: u64 = 16;
 
 /// One partition at one cluster.
 pub(crate) trait LogReader {
@@ -48,8 +51,15 @@ impl ReplyMemory {
         ReplyMemory(Semaphore::new(REPLY_MEMORY as usize))
     }
 
-    pub(super) async fn reserve(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
-        self.0.acquire_many(bytes.min(REPLY_MEMORY.into()) as u32).await.ok()
+    /// Waits for room for a reply of `bytes`, on a path where a full poll has `full_poll_bytes`.
+    pub(super) async fn reserve(
+        &self,
+        bytes: u64,
+        full_poll_bytes: u64,
+    ) -> Option<SemaphorePermit<'_>> {
+        let full_share = u64::from(REPLY_MEMORY) / MAX_FULL_POLLS;
+        let share = full_share * bytes.min(full_poll_bytes) / full_poll_bytes.max(1);
+        self.0.acquire_many(share.max(bytes).min(REPLY_MEMORY.into()) as u32).await.ok()
     }
 }
 
