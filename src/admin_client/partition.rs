@@ -185,11 +185,7 @@ impl<'a> PartitionClient<'a> {
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
-        if let Reply::Polled(polled) = &reply {
-            let tcp_round_trip = link.latest_round_trip();
-            admitted
-                .handle_reply(Delivery { reply_bytes: Some(polled.body_len()), tcp_round_trip });
-        }
+        admitted.handle_reply(Delivery::of(&reply, link.latest_round_trip()));
         Ok(reply)
     }
 

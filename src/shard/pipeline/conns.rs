@@ -589,11 +589,7 @@ impl Conns {
     ) {
         let Slot { pacing_path, round_trip: tcp_round_trip, .. } = *self.slot(conn);
         let Some(window) = self.paced_paths.window(pacing_path) else { return };
-        let delivery = result.as_ref().ok().map(|reply| {
-            let reply_bytes =
-                if let Reply::Polled(it) = reply { Some(it.body_len()) } else { None };
-            Delivery { reply_bytes, tcp_round_trip }
-        });
+        let delivery = result.as_ref().ok().map(|reply| Delivery::of(reply, tcp_round_trip));
         window.end_request(now, ticket.0, delivery);
     }
 
