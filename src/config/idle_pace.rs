@@ -40,9 +40,19 @@ impl IdlePace {
         self.interval
     }
 
-    /// The time between two lookups of a topic whose messages arrive every few seconds.
-    pub fn active_lookup(self) -> Duration {
-        self.interval / 4
+    /// The usual time from the reply to one check of a busy stream or topic until the next check.
+    pub fn watch_pause(self) -> Duration {
+        self.interval * 3 / 10
+    }
+
+    /// The limit up to which [`IdlePace::watch_pause`] grows for many topics or a slow link.
+    pub fn longest_watch_pause(self) -> Duration {
+        self.interval * 3
+    }
+
+    /// A shard checks its own topics if the control thread has not seen upstream for this long.
+    pub fn watch_timeout(self) -> Duration {
+        self.interval * 5 + Duration::from_secs(2)
     }
 
     /// The time between two lookups that measure the lag of a paused or stopped topic.

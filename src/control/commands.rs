@@ -84,7 +84,7 @@ impl AdminCommands {
             SourceCommand::Snapshot(command) => self.handle_snapshot(control, command),
             SourceCommand::Reopen(command) => control.requests.handle_reopen(control, command),
             SourceCommand::RenewLags(max_age) => {
-                super::idle_summary::renew_lags(control, max_age);
+                super::topic_watch::renew_lags(control, max_age);
                 control.group.iter().for_each(|group| group.request_lags(max_age));
             }
         }

@@ -13,6 +13,8 @@ pub(crate) struct MirrorFeeds {
     places: BTreeMap<FeedId, (usize, u32)>,
     /// The feeds that no report of a shard has shown yet.
     unreported: BTreeSet<FeedId>,
+    /// How often a feed has been added or removed.
+    version: u64,
 }
 
 impl MirrorFeeds {
@@ -20,6 +22,7 @@ impl MirrorFeeds {
         self.homes.insert((topic, partition), (shard, id));
         self.places.insert(id, (topic, partition));
         self.unreported.insert(id);
+        self.version += 1;
     }
 
     /// Returns the topic and partition of the feed.
@@ -27,6 +30,7 @@ impl MirrorFeeds {
         let place = self.places.remove(&feed)?;
         self.homes.remove(&place);
         self.unreported.remove(&feed);
+        self.version += 1;
         Some(place)
     }
 
@@ -43,6 +47,10 @@ impl MirrorFeeds {
     /// The topic, shard and id of every feed.
     pub fn all(&self) -> impl Iterator<Item = (usize, (u16, FeedId))> {
         self.homes.iter().map(|((topic, _), home)| (*topic, *home))
+    }
+
+    pub fn version(&self) -> u64 {
+        self.version
     }
 
     pub fn count(&self) -> usize {

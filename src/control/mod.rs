@@ -22,7 +22,6 @@ pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod group;
 pub(crate) mod held_topics;
-mod idle_summary;
 pub(crate) mod import;
 pub(crate) mod machine;
 pub(crate) mod mirror_feeds;
@@ -44,6 +43,7 @@ pub(crate) mod sizing;
 pub(crate) mod source_lock;
 mod sources;
 mod stopping;
+mod topic_watch;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -121,6 +121,9 @@ pub(crate) enum Call {
     UpdateTopic { stream: Arc<str>, topic: Arc<str>, options: Vec<TopicOption> },
     /// → [`Answer::Offset`]: the first message that was appended at or after `time`.
     FirstSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros },
+    /// → [`Reply::Polled`]: up to `count` messages, from the first that was appended at or after
+    /// `time`.
+    PollSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros, count: u32 },
     /// → [`Answer::Ids`].
     StreamIds,
     /// → [`Answer::Ids`].
@@ -182,6 +185,12 @@ pub(crate) enum Expected {
     Grants,
 }
 
+impl From<Request> for Call {
+    fn from(request: Request) -> Call {
+        Call::Plain(request)
+    }
+}
+
 impl Call {
     /// Whether the server answers without replicating anything.
     pub fn is_read(&self) -> bool {
@@ -204,6 +213,7 @@ impl Call {
             Call::StoreOffset { .. } => Expected::Done(OP_STORE_OFFSET),
             Call::UpdateTopic { .. } => Expected::Done(OP_UPDATE_TOPIC),
             Call::FirstSince { .. } => Expected::FirstOffset,
+            Call::PollSince { .. } => Expected::Plain(Expect::Polled),
             Call::StreamIds => Expected::StreamIds,
             Call::TopicIds { .. } => Expected::TopicIds,
             Call::Users => Expected::Users,
@@ -232,6 +242,7 @@ impl Call {
     pub fn encode_0_10(&self, stamps: Stamps, limits: PollLimits) -> Result<Outgoing, WireError> {
         match self {
             Call::Plain(request) => v010::encode(request, stamps, limits),
+            Call::PollSince { .. } => v010::seal_poll(self.draft(Dialect::V010)?, stamps, limits),
             _ => v010::seal(self.draft(Dialect::V010)?, stamps),
         }
     }
@@ -269,10 +280,12 @@ impl Call {
             Call::UpdateTopic { stream, topic, options } => {
                 return update(dialect, (stream, topic), options);
             }
-            Call::FirstSince { stream, topic, partition, time } => {
+            Call::FirstSince { stream, topic, partition, time }
+            | Call::PollSince { stream, topic, partition, time, .. } => {
+                let count = if let Call::PollSince { count, .. } = self { *count } else { 1 };
                 let from = (WirePollingStrategy::timestamp(0).kind, time.0);
-                body =
-                    encode::encode_poll_with_strategy(stream, topic, *partition, from, 1, false)?;
+                let encode = encode::encode_poll_with_strategy;
+                body = encode(stream, topic, *partition, from, count, false)?;
                 codes::POLL_MESSAGES_CODE
             }
             Call::StreamIds => codes::GET_STREAMS_CODE,

@@ -93,6 +93,8 @@ struct TrailingRecord {
     /// return.
     message_count: u32,
     origin_timestamp: u64,
+    /// When the server appended the record, by its own clock.
+    appended_at: u64,
     /// The length of the record's batch header and message frames, in bytes.
     len_with_header: usize,
     /// The length of the record's last message frame, in bytes.
@@ -236,6 +238,11 @@ impl Run {
             self.second_last_record.map(|second_last| second_last.message_count),
             self.last_record.message_count,
         )
+    }
+
+    /// Returns when the server appended the last record, and the bytes of its last message.
+    pub(crate) fn last_append_time_and_message_len(&self) -> (u64, usize) {
+        (self.last_record.appended_at, self.last_record.last_frame_len)
     }
 
     /// Drops the last record. Returns `None` if it is the only one, or if this was called before.

@@ -1,10 +1,12 @@
 //! The reader of one Iggy partition: it chooses the next poll and interprets the reply.
 //!
-//! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position.
-//! After a reconnect, an empty reply or a long pause, it polls from one message earlier. This
-//! *overlap* message must equal the last one read, which shows that the log has not been replaced.
-//! The reader never accepts a jump in the offsets by itself, because only further polls can explain
-//! it.
+//! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position. It
+//! never accepts a jump in the offsets by itself, because only further polls can explain it.
+//!
+//! After a reconnect, an empty reply or a long pause, a poll must prove that the log has not been
+//! replaced. It starts one message early, and that *overlap* must equal the last message read. If
+//! that message is large, the poll asks instead for everything that was appended after it. Every
+//! message of a replaced log is newer, so the reply would then begin before the cursor.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
@@ -15,6 +17,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::history::{end_of_log_read, fingerprint};
+use super::poll_timer::PollTimer;
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 #[doc(hidden, no_inline)]
@@ -23,26 +26,12 @@ pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
 use crate::sabotage::{self, Sabotage, UnitSabotage};
-use crate::status::bottleneck::LONG_PATH;
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 /// Longest pause between two polls of an idle partition.
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// When two messages arrive within this time, the partition counts as active for the same time
-/// after the second one, which means that further messages are expected.
-pub(crate) const ACTIVE_PARTITION_PERIOD: Duration = Duration::from_secs(5);
-/// A reply with messages counts as *sparse* if the previous reply with messages came at least this
-/// much earlier.
-const SPARSE_REPLY_MIN_SILENCE: Duration = Duration::from_secs(1);
-/// After this many sparse replies in a row (each after a second or more without messages), the
-/// reader no longer expects one message to be followed soon by another.
-const SPARSE_REPLY_STREAK: u8 = 2;
-/// How many polls are made between two messages that arrive at a steady pace.
-const POLLS_BETWEEN_ARRIVALS: u32 = 3;
-/// A reply with this many messages is followed by the next poll at once.
-const MIN_MESSAGES_TO_POLL_AT_ONCE: u32 = 8;
 /// If the latest reply is older than this, the next poll reads the last message again, to check
 /// that the log has not been replaced meanwhile.
 pub const STALL: Duration = Duration::from_secs(1);
@@ -58,6 +47,11 @@ const INITIAL_MESSAGE_BYTES_GUESS: u64 = 4096;
 pub const RESERVE_LEAST: u64 = 64 * 1024;
 /// The bytes reserved for the headers of a reply and of its records, in addition to the messages.
 const REPLY_HEADER_MARGIN_BYTES: u64 = 4096;
+
+/// A last message of up to this size is read again as the overlap, because it is no larger than the
+/// headers of a poll. Polling by time instead costs a 0.9 server a read from its disk, and about
+/// five times the CPU time.
+const MAX_OVERLAP_BYTES: usize = 600;
 
 /// A poll to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +96,30 @@ pub(crate) struct DroppedReply {
     pub bytes: u64,
 }
 
+/// A watcher's report that the partition may have changed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChangeHint {
+    /// The partition's end offset, if the watcher has seen it.
+    pub end: Option<u64>,
+    /// How many messages and bytes the partition may have gained.
+    pub messages: u64,
+    pub bytes: u64,
+    /// The change has happened after this time, if it is known.
+    pub unseen_since: Option<Millis>,
+}
+
+/// The hints that no reply has answered yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingHint {
+    /// The hints are answered once the cursor has reached this offset.
+    end: u64,
+    messages: u64,
+    bytes: u64,
+    unseen_since: Option<Millis>,
+    /// Whether a poll has been sent since the latest hint, so that its reply answers them all.
+    is_polled: bool,
+}
+
 /// The reader of one partition.
 #[derive(Debug)]
 pub struct Reader {
@@ -114,8 +132,15 @@ pub struct Reader {
     /// Whether the next poll must read the last message again, to check that the log has not been
     /// replaced.
     must_reread_last_message: bool,
+    /// If the last message read is large and was the last of the log, the time just after its
+    /// append. A poll from this time on replaces the overlap. The time is only used on the
+    /// connection that has shown it, because the clock of a restarted server may have gone back.
+    time_after_last_message: Option<UnixMicros>,
+    can_poll_by_time: bool,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
+    is_polling_by_time: bool,
+    pending_hint: Option<PendingHint>,
     /// Whether the server truncates a reply to the reserved bytes.
     server_caps_reply_bytes: bool,
     /// Whether a poll of an idle partition accepts the first part of a record, instead of reading
@@ -129,22 +154,7 @@ pub struct Reader {
     dropped_reply: DroppedReply,
     /// How many messages the next poll asks for, unless the partition is idle or memory is short.
     messages_per_poll: u32,
-    /// Whether the latest reply had no new message.
-    was_last_reply_empty: bool,
-    /// Whether messages arrive so fast that each poll follows the previous reply at once.
-    polls_without_pause: bool,
-    /// The pause before the next poll.
-    pause_between_polls: Duration,
-    /// When messages last arrived.
-    messages_arrived_at: Millis,
-    /// A moving average of the time between replies that have messages.
-    arrival_interval: Duration,
-    /// How many consecutive replies with messages each came after a long silence
-    /// ([`SPARSE_REPLY_MIN_SILENCE`]).
-    sparse_reply_streak: u8,
-    expects_messages_until: Millis,
-    next_poll_at: Millis,
-    back_off_until: Millis,
+    timer: PollTimer,
     replied_at: Millis,
     /// The end offset that upstream last reported.
     reported_end_offset: u64,
@@ -168,7 +178,11 @@ impl Reader {
             last_read_fingerprint: None,
             awaits_initial_offset: false,
             must_reread_last_message: false,
+            time_after_last_message: None,
+            can_poll_by_time: false,
             poll_in_flight: None,
+            is_polling_by_time: false,
+            pending_hint: None,
             server_caps_reply_bytes: false,
             keeps_partial_records: false,
             message_size_estimate: INITIAL_MESSAGE_BYTES_GUESS,
@@ -176,15 +190,7 @@ impl Reader {
             record_size: RecordSize::default(),
             dropped_reply: DroppedReply::default(),
             messages_per_poll: 1,
-            was_last_reply_empty: false,
-            polls_without_pause: false,
-            pause_between_polls: Duration::ZERO,
-            messages_arrived_at: Millis(0),
-            arrival_interval: Duration::ZERO,
-            sparse_reply_streak: 0,
-            expects_messages_until: Millis(0),
-            next_poll_at: Millis(0),
-            back_off_until: Millis(0),
+            timer: PollTimer::default(),
             replied_at: Millis(0),
             reported_end_offset: 0,
             has_reported_end: false,
@@ -203,8 +209,9 @@ impl Reader {
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
         self.must_reread_last_message = last.is_some();
+        self.time_after_last_message = None;
         self.poll_in_flight = None;
-        self.make_poll_due();
+        self.timer.make_due();
         self.not_ready_since = None;
     }
 
@@ -218,13 +225,24 @@ impl Reader {
     pub fn reconnected(&mut self) {
         self.poll_in_flight = None;
         self.must_reread_last_message = self.last_read_fingerprint.is_some();
-        self.make_poll_due();
-        self.next_poll_at = self.back_off_until;
+        self.time_after_last_message = None;
+        self.timer.make_due();
+        self.timer.wake_after_back_off();
     }
 
     /// Sets whether the server that gets the next poll can limit its reply by bytes.
     pub(crate) fn set_server_caps_reply_bytes(&mut self, limits_bytes: bool) {
         self.server_caps_reply_bytes = limits_bytes;
+    }
+
+    /// Sets whether the caller can send a poll that starts at a time instead of an offset.
+    pub(crate) fn set_can_poll_by_time(&mut self, can_poll: bool) {
+        self.can_poll_by_time = can_poll;
+    }
+
+    /// Sets the round-trip time to upstream, or `None` if it is short.
+    pub(crate) fn set_long_round_trip(&mut self, round_trip: Option<Duration>) {
+        self.timer.long_round_trip = round_trip;
     }
 
     /// An idle reader polls for one message, and normally reads a record again if that message is
@@ -298,6 +316,39 @@ impl Reader {
         self.end_confirmed_at = self.end_confirmed_at.max(Some(asked_at));
     }
 
+    /// The time up to which the reported end includes every message that upstream had. `watched_at`
+    /// is the time up to which a watcher has passed on every change as a hint.
+    pub(crate) fn end_seen_at(&self, watched_at: Option<Millis>) -> Option<Millis> {
+        let watched_at = self.pending_hint.map_or(watched_at, |hint| hint.unseen_since);
+        self.end_confirmed_at.map(|confirmed_at| confirmed_at.max(watched_at.unwrap_or_default()))
+    }
+
+    /// Makes a poll due that is large enough for the messages of `hint`. The partition does not
+    /// count as idle until a reply has answered the hint.
+    pub(crate) fn handle_hint(&mut self, hint: ChangeHint) {
+        let ChangeHint { end, messages, bytes, unseen_since } = hint;
+        let end = end.filter(|end| *end > self.cursor).unwrap_or(u64::MAX);
+        let new = PendingHint { end, messages: 0, bytes: 0, unseen_since, is_polled: false };
+        let pending = self.pending_hint.get_or_insert(new);
+        pending.end = pending.end.max(end);
+        pending.messages = pending.messages.saturating_add(messages);
+        pending.bytes = pending.bytes.saturating_add(bytes);
+        pending.is_polled = false;
+        if self.not_ready_since.is_none() {
+            self.timer.wake_after_back_off();
+        }
+    }
+
+    /// Records that a reply has shown the end of the log. If its poll was sent too early to answer
+    /// the hints, another one is due.
+    fn handle_confirming_reply(&mut self) {
+        self.confirm_end(self.poll_sent_at);
+        self.pending_hint.take_if(|hint| hint.is_polled || hint.end <= self.cursor);
+        if self.pending_hint.is_some() {
+            self.nudge();
+        }
+    }
+
     /// Takes the end offset from a topic lookup, which keeps the lag current while this reader does
     /// not poll.
     pub fn saw_end(&mut self, end: u64) {
@@ -307,7 +358,7 @@ impl Reader {
 
     /// When the next poll may go out.
     pub fn next_at(&self) -> Millis {
-        self.next_poll_at
+        self.timer.next_poll_at
     }
 
     /// When the last reply came.
@@ -315,22 +366,19 @@ impl Reader {
         self.replied_at
     }
 
-    /// Whether the partition is idle, that is, whether the pause between polls has grown to its
-    /// maximum.
+    /// Whether the partition is idle: the pause between polls has grown to its maximum, and nothing
+    /// suggests that it has changed since.
     pub fn is_idle(&self) -> bool {
-        self.pause_between_polls >= IDLE_LONGEST
+        self.has_paused_longest() && self.pending_hint.is_none()
     }
 
-    /// Until when another message is expected, because the latest two came close together.
-    pub(crate) fn expects_messages_until(&self) -> Millis {
-        self.expects_messages_until
+    pub(crate) fn has_paused_longest(&self) -> bool {
+        self.timer.is_idle()
     }
 
-    /// Whether the last reply came within a few seconds after messages had arrived, in a partition
-    /// whose messages do not usually come one by one with long pauses.
-    pub(crate) fn was_busy_lately(&self) -> bool {
-        self.replied_at.since(self.messages_arrived_at) < ACTIVE_PARTITION_PERIOD
-            && self.sparse_reply_streak < SPARSE_REPLY_STREAK
+    /// Puts off the next poll of an idle partition by at most `longest`, and returns its time.
+    pub(crate) fn sleep_while_idle(&mut self, longest: Duration) -> Millis {
+        self.timer.sleep_while_idle(self.replied_at, longest)
     }
 
     /// Since when the log has been shorter than before.
@@ -346,34 +394,33 @@ impl Reader {
 
     /// Makes the next poll due at once.
     pub fn nudge(&mut self) {
-        self.next_poll_at = Millis(0);
+        self.timer.next_poll_at = Millis(0);
     }
 
     /// Sends no poll before `at`, even on a new connection. This is the back-off after a reply that
     /// contradicted its request.
     pub fn punish_until(&mut self, at: Millis) {
-        self.back_off_until = at;
-        self.next_poll_at = at;
+        self.timer.back_off_until(at);
     }
 
     /// Sends no poll before `at`, unless the connection is replaced.
     pub fn sleep_until(&mut self, at: Millis) {
-        self.next_poll_at = at;
+        self.timer.next_poll_at = at;
     }
 
     /// Suspends polling until [`Reader::nudge`] makes a poll due, the cursor is moved, or the
     /// connection is replaced.
     pub(crate) fn suspend_polling(&mut self) {
-        self.next_poll_at = Millis::NEVER;
+        self.timer.next_poll_at = Millis::NEVER;
     }
 
     pub(crate) fn is_polling_suspended(&self) -> bool {
-        self.next_poll_at == Millis::NEVER
+        self.timer.next_poll_at == Millis::NEVER
     }
 
     /// The next poll, for a reply of about `target` bytes, if one is due and none is in flight.
     pub fn ask(&self, now: Millis, target: u64) -> Option<PollRequest> {
-        if self.poll_in_flight.is_some() || now < self.next_poll_at {
+        if self.poll_in_flight.is_some() || now < self.timer.next_poll_at {
             return None;
         }
         let prove = self.rereads_last_message(now);
@@ -381,13 +428,22 @@ impl Reader {
         // A dropped reply that would fill most of `target` is split by the larger estimate instead.
         let dropped = Some(self.dropped_reply().bytes).filter(|it| *it <= target / 2).unwrap_or(0);
         let fits = (target - dropped) / self.message_size_estimate.max(1);
-        let count = self.wanted_message_count().min(fits.clamp(1, u64::from(COUNT_MOST))) + lead;
-        let (from, reserve) =
-            (PollFrom::Offset(self.cursor - lead), self.reply_bytes_to_reserve(count) + dropped);
+        let (hinted_count, hinted_bytes) = self.hinted_poll_size(target);
+        let wanted = self.wanted_message_count().max(hinted_count);
+        let count = wanted.min(fits.clamp(1, u64::from(COUNT_MOST))) + lead;
+        let from = PollFrom::Offset(self.cursor - lead);
+        let reserve = (self.reply_bytes_to_reserve(count) + dropped).max(hinted_bytes);
         if self.server_caps_reply_bytes && self.reply_bytes_to_reserve(1 + lead) <= target {
             return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
         }
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
+    }
+
+    /// The messages and bytes that the hints let a poll expect, or zeros if they exceed `target`.
+    /// Both are doubled, because more messages may have arrived since the watcher has seen them.
+    fn hinted_poll_size(&self, target: u64) -> (u64, u64) {
+        let hint = self.pending_hint.filter(|hint| hint.bytes <= target / 2);
+        hint.map_or((0, 0), |hint| (hint.messages.saturating_mul(2), 2 * hint.bytes))
     }
 
     /// For a poll of about `size` bytes, returns a message count that is likely to end with a whole
@@ -457,14 +513,19 @@ impl Reader {
 
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
-        self.poll_in_flight = Some(ask);
+        (self.poll_in_flight, self.is_polling_by_time) = (Some(ask), false);
+        self.pending_hint.iter_mut().for_each(|hint| hint.is_polled = true);
     }
 
-    /// Like [`Reader::poll_in_flight`], but also records when the poll was sent. The reply will
-    /// show that the log had no later message at that time.
-    pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) {
+    /// Like [`Reader::asked`], but also records when the poll was sent. The reply will show that
+    /// the log had no later message at that time. If this returns a time, the poll must start at
+    /// that time instead of its offset.
+    pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) -> Option<UnixMicros> {
         self.poll_sent_at = now;
         self.asked(ask);
+        let since = self.usable_time_after_last_message().filter(|_| self.needs_proof(now));
+        self.is_polling_by_time = since.is_some();
+        since
     }
 
     /// Handles a reply that exceeded its reservation: lowers the count and raises the size
@@ -528,6 +589,12 @@ impl Reader {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
+        if self.is_polling_by_time && !self.continues_at_cursor(&polled, run.as_ref()) {
+            // The log may have been replaced. A poll with an overlap will show what has happened.
+            (self.time_after_last_message, self.must_reread_last_message) = (None, true);
+            self.timer.make_due();
+            return Outcome::Idle;
+        }
         self.has_reported_end = true;
         let Some(run) = run else {
             return self.handle_empty_reply(now, asked, &polled);
@@ -535,16 +602,26 @@ impl Reader {
         self.reported_end_offset = self
             .corrected_end_offset(polled.current_offset.saturating_add(1))
             .max(run.next_offset());
-        match self.check_reply_continuity(asked, run) {
-            Ok(run) => {
-                // A poll that began below the cursor has read the last message again and found it
-                // unchanged, so the next poll need not repeat that check.
-                self.must_reread_last_message &= asked == self.cursor;
-                self.confirm_end(self.poll_sent_at);
-                self.advance_cursor(now, ask, polled.count, run, size)
-            }
-            Err(outcome) => outcome,
-        }
+        let (appended_at, last_message_len) = run.last_append_time_and_message_len();
+        let run = match self.check_reply_continuity(asked, run) {
+            Ok(run) => run,
+            Err(outcome) => return outcome,
+        };
+        // A poll that has proven the log to be unchanged need not be followed by another such.
+        self.must_reread_last_message &= asked == self.cursor && !self.is_polling_by_time;
+        let outcome = self.advance_cursor(now, ask, polled.count, run, size);
+        // A poll by time would skip the rest of a record, so the whole log must have been read.
+        let is_whole = self.reported_end_offset == self.cursor;
+        self.time_after_last_message = (is_whole && last_message_len > MAX_OVERLAP_BYTES)
+            .then_some(UnixMicros(appended_at.saturating_add(1)));
+        self.handle_confirming_reply();
+        outcome
+    }
+
+    /// Whether a reply begins at the cursor, or is empty because the log ends there.
+    fn continues_at_cursor(&self, polled: &Polled, run: Option<&Run>) -> bool {
+        let end = || self.corrected_end_offset(end_of_log_read(polled, self.cursor));
+        run.map_or_else(end, Run::first_offset) == self.cursor
     }
 
     /// The offset after those that the outstanding poll asks for, or the cursor.
@@ -586,32 +663,35 @@ impl Reader {
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
-        self.must_reread_last_message = true;
+        (self.time_after_last_message, self.must_reread_last_message) = (None, true);
         Some(run)
     }
 
     /// The number of new messages to request, which is 1 while no messages are expected.
     fn wanted_message_count(&self) -> u64 {
-        if self.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
+        if self.timer.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
     }
 
-    /// Whether no messages are expected, so that the next poll only checks for any.
-    fn expects_no_messages(&self) -> bool {
-        self.was_last_reply_empty || self.is_idle()
-    }
-
-    /// Whether the next poll reads the last message again, to check that the log has not been
-    /// replaced.
-    pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
+    /// Whether the next poll must prove that the log has not been replaced.
+    fn needs_proof(&self, now: Millis) -> bool {
         let stalled = now.since(self.replied_at) > STALL;
         (self.must_reread_last_message || stalled)
             && self.last_read_fingerprint.is_some()
             && self.cursor > 0
     }
 
+    fn usable_time_after_last_message(&self) -> Option<UnixMicros> {
+        self.time_after_last_message.filter(|_| self.can_poll_by_time)
+    }
+
+    /// Whether the next poll has an overlap, that is, reads the last message again.
+    pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
+        self.needs_proof(now) && self.usable_time_after_last_message().is_none()
+    }
+
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
         self.must_reread_last_message = true;
-        self.schedule_after_empty(now);
+        self.timer.handle_empty_reply(now);
         // A poll that reads the last message again must return at least that message. Only a poll
         // that starts at the cursor may come back empty.
         self.reported_end_offset = self.corrected_end_offset(end_of_log_read(polled, self.cursor));
@@ -625,7 +705,7 @@ impl Reader {
             && self.reported_end_offset > 0;
         if caught_up || emptied {
             self.not_ready_since = None;
-            self.confirm_end(self.poll_sent_at);
+            self.handle_confirming_reply();
             return Outcome::Idle;
         }
         self.not_ready_since.get_or_insert(now);
@@ -686,7 +766,10 @@ impl Reader {
             && self.reported_end_offset > until;
         // An idle poll asks for one message, which may be only the start of a record. Read that
         // record again whole, so that it can be sent on unchanged.
-        let rereads = cut && self.expects_no_messages() && !self.keeps_partial_records;
+        let rereads = cut
+            && self.timer.expects_no_messages()
+            && self.pending_hint.is_none()
+            && !self.keeps_partial_records;
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
             if self.reported_end_offset > self.cursor {
@@ -699,18 +782,22 @@ impl Reader {
                 };
                 self.messages_per_poll =
                     self.messages_per_poll.max(2).saturating_mul(growth).min(COUNT_MOST);
-                self.make_poll_due();
+                self.timer.make_due();
                 return Outcome::Idle;
             }
             self.must_reread_last_message = true;
-            self.schedule_after_empty(now);
+            self.timer.handle_empty_reply(now);
             return Outcome::Idle;
         };
         self.cursor = run.next_offset();
         self.record_size.handle_reply(&run);
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         self.awaits_initial_offset = false;
-        self.schedule_after_messages(now, count);
+        let has_several_records = run.last_and_rest().1 > 0;
+        self.timer.handle_messages(now, count, has_several_records);
+        if self.reported_end_offset > self.cursor {
+            self.timer.make_due();
+        }
         if count >= ask.count || cut {
             let base = if self.server_caps_reply_bytes {
                 self.messages_per_poll.max(count)
@@ -733,73 +820,6 @@ impl Reader {
             (self.message_size_estimate * 3 + seen) / 4
         }
         .max(64);
-    }
-
-    /// Schedules the next poll after a reply with messages.
-    fn schedule_after_messages(&mut self, now: Millis, count: u32) {
-        self.polls_without_pause |= count >= MIN_MESSAGES_TO_POLL_AT_ONCE;
-        let silence = if self.messages_arrived_at == Millis(0) {
-            ACTIVE_PARTITION_PERIOD
-        } else {
-            now.since(self.messages_arrived_at)
-        };
-        self.sparse_reply_streak = if silence < SPARSE_REPLY_MIN_SILENCE {
-            0
-        } else {
-            self.sparse_reply_streak.saturating_add(1)
-        };
-        if silence < ACTIVE_PARTITION_PERIOD {
-            self.expects_messages_until = now + ACTIVE_PARTITION_PERIOD;
-        }
-        // Update the average time between arrivals. The new value is capped, because a long silence
-        // does not predict the rate that follows. If the first poll after a pause already found
-        // messages, the pause was too long, so the new value is zero.
-        let most = if self.was_last_reply_empty {
-            (self.arrival_interval + IDLE_FIRST) * 2
-        } else {
-            Duration::ZERO
-        };
-        let since = now.since(self.messages_arrived_at).min(most);
-        self.arrival_interval = (self.arrival_interval + since) / 2;
-        self.messages_arrived_at = now;
-        self.make_poll_due();
-        if self.reported_end_offset <= self.cursor && !self.polls_without_pause {
-            self.delay_poll(now, self.arrival_interval / POLLS_BETWEEN_ARRIVALS);
-        }
-    }
-
-    /// Schedules the next poll after an empty reply. The pause doubles if messages have been absent
-    /// for more than twice their usual interval.
-    fn schedule_after_empty(&mut self, now: Millis) {
-        let is_late = now.since(self.messages_arrived_at) > self.arrival_interval * 2;
-        self.delay_poll(
-            now,
-            if is_late {
-                self.pause_between_polls * 2
-            } else {
-                self.arrival_interval / POLLS_BETWEEN_ARRIVALS
-            },
-        );
-        self.was_last_reply_empty = true;
-        self.polls_without_pause = false;
-    }
-
-    /// Delays the next poll by `pause`, rounded up to whole milliseconds. If upstream is far away
-    /// and its messages come seconds apart, the longest pause applies at once, because shorter
-    /// pauses would only cause traffic.
-    fn delay_poll(&mut self, now: Millis, pause: Duration) {
-        let is_distant = now.since(self.poll_sent_at) >= LONG_PATH;
-        let is_sparse =
-            self.sparse_reply_streak >= SPARSE_REPLY_STREAK && now < self.expects_messages_until;
-        let shortest = if is_distant && is_sparse { IDLE_LONGEST } else { IDLE_FIRST };
-        self.pause_between_polls = pause.clamp(shortest, IDLE_LONGEST);
-        self.next_poll_at = now + (self.pause_between_polls + Duration::from_micros(999));
-    }
-
-    fn make_poll_due(&mut self) {
-        self.was_last_reply_empty = false;
-        self.pause_between_polls = Duration::ZERO;
-        self.next_poll_at = Millis(0);
     }
 }
 
@@ -880,6 +900,75 @@ mod tests {
         let fetched =
             ReadAheadReply::new(reader, Millis(asked_at)..Millis(asked_at + 1), polled, None)?;
         reader.accept_read_ahead_reply(fetched).map(|run| run.first_offset()..run.next_offset())
+    }
+
+    /// A reader that has read all of a log with ten large messages, and has had no reply since for
+    /// so long that its next poll needs a proof.
+    fn caught_up_reader() -> Reader {
+        let mut reader = Reader::new(Verify::Full);
+        reader.set_can_poll_by_time(true);
+        let poll = PollRequest { from: PollFrom::Offset(0), count: 16, reserve: RESERVE_LEAST };
+        reader.poll_sent_at(Millis(0), poll);
+        reader.replied(Millis(1), reply(0..10, 10, &[b'a'; 1000]));
+        reader
+    }
+
+    /// Sends the next poll. Returns its offset, and whether it starts at a time instead.
+    fn poll(reader: &mut Reader, now: u64) -> (PollFrom, bool) {
+        let poll = reader.ask(Millis(now), 1 << 20).expect("a poll is due");
+        (poll.from, reader.poll_sent_at(Millis(now), poll).is_some())
+    }
+
+    fn empty_reply(end: u64) -> Polled {
+        Polled { partition: 0, current_offset: end - 1, count: 0, records: Default::default() }
+    }
+
+    #[test]
+    fn a_large_last_message_is_not_read_again_while_the_log_continues() {
+        let mut reader = caught_up_reader();
+        assert_eq!(poll(&mut reader, 5_000), (PollFrom::Offset(10), true));
+        assert!(matches!(reader.replied(Millis(5_001), empty_reply(10)), Outcome::Idle));
+        assert_eq!(poll(&mut reader, 9_000), (PollFrom::Offset(10), true));
+        let outcome = reader.replied(Millis(9_001), reply(10..11, 11, &[b'a'; 1000]));
+        assert!(matches!(outcome, Outcome::Records(_)) && reader.cursor() == 11);
+
+        reader.reconnected();
+        assert_eq!(poll(&mut reader, 9_002), (PollFrom::Offset(10), false));
+    }
+
+    #[test]
+    fn any_other_reply_to_a_poll_by_time_is_dropped_and_the_overlap_decides() {
+        let other = [b'b'; 1000];
+        let replies =
+            [reply(0..1, 10, &other), reply(11..12, 12, &other), empty_reply(3), empty_reply(12)];
+        for unexpected in replies {
+            let mut reader = caught_up_reader();
+            poll(&mut reader, 5_000);
+            assert!(matches!(reader.replied(Millis(5_001), unexpected), Outcome::Idle));
+            assert_eq!((reader.cursor(), reader.end_confirmed_at()), (10, Some(Millis(0))));
+            assert_eq!(poll(&mut reader, 5_001), (PollFrom::Offset(9), false));
+            let outcome = reader.replied(Millis(5_002), reply(9..11, 11, &other));
+            assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn a_hint_is_answered_only_by_a_poll_that_was_sent_after_it() {
+        let mut reader = caught_up_reader();
+        reader.set_long_round_trip(Some(Duration::from_millis(80)));
+        poll(&mut reader, 5_000);
+        let unseen_since = Some(Millis(5_010));
+        reader.handle_hint(ChangeHint { end: None, messages: 3, bytes: 600_000, unseen_since });
+        reader.replied(Millis(5_080), empty_reply(10));
+        assert!(!reader.is_idle());
+        assert_eq!(reader.end_seen_at(Some(Millis(5_070))), unseen_since);
+
+        let second = reader.ask(Millis(5_080), 8 << 20).unwrap();
+        assert!(second.count >= 3 && second.reserve >= 600_000, "{second:?}");
+        reader.poll_sent_at(Millis(5_080), second);
+        reader.replied(Millis(5_160), empty_reply(10));
+        assert!(reader.is_idle());
+        assert_eq!(reader.end_seen_at(Some(Millis(5_150))), Some(Millis(5_150)));
     }
 
     #[test]

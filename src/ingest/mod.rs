@@ -16,6 +16,7 @@ pub(crate) mod mqtt;
 pub(crate) mod pg_io;
 mod pg_session;
 pub(crate) mod plugin;
+mod poll_timer;
 pub(crate) mod poller;
 pub(crate) mod postgres;
 pub mod postgres_cdc;
@@ -24,6 +25,7 @@ pub(crate) mod random;
 mod record_size;
 pub(crate) mod reset;
 pub(crate) mod source;
+pub(crate) mod watcher;
 pub(crate) mod worker_io;
 
 use self::postgres_cdc::setup::RowMoves;

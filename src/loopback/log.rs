@@ -244,8 +244,8 @@ impl Log {
         let mut header = batch.header;
         header.partition_id = u64::from(partition);
         header.base_offset = self.next;
-        // Append times never go back: timestamp polls search them.
-        header.base_timestamp = self.records.back().map_or(now, |last| last.timestamp.max(now));
+        // Append times only rise, as on the real server, because timestamp polls search them.
+        header.base_timestamp = self.records.back().map_or(now, |it| now.max(it.timestamp + 1));
         header.batch_checksum = batch_checksum(&header, batch.producer, &batch.checksums);
         header
     }

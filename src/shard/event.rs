@@ -18,7 +18,7 @@ pub use crate::compat::paths::shard_event::*;
 use crate::config::{CapturePlan, MirrorPlan};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
-use crate::iggy_wire::management::Answer;
+use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::run::Scanned;
 pub use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent, TlsFault};
 use crate::ingest::postgres::row::Spill;
@@ -136,6 +136,8 @@ pub(crate) enum Output {
         /// Without a reply for this long, the request fails with [`Failure::TimedOut`].
         timeout: Duration,
     },
+    /// Like [`Output::Request`], for a call that [`Request`] cannot express.
+    Call { conn: ConnId, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration },
     /// Start or cancel a long poll, which the server answers when new messages arrive.
     Wait(ConnId, WaitCommand),
     /// From now on, verify the large poll replies of this connection while they arrive, when their

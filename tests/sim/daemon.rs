@@ -254,6 +254,9 @@ impl Daemon {
                 let (to, what) = ((owner, conn), (ticket, &request));
                 self.wires.request(world, to, what, reply_limit, timeout);
             }
+            Output::Call { conn, ticket, call, reply_limit, timeout } => {
+                self.wires.ask(world, (owner, conn), (ticket, call), reply_limit, timeout);
+            }
             Output::Persist { source, generation, image } => {
                 let file = (source, shard, generation);
                 world.disk.save(&mut world.agenda, owner, file, image);

@@ -34,6 +34,9 @@ impl Memory {
                     self.asked.push((*conn, *ticket, bytes));
                 }
             }
+            Output::Call { conn, ticket, reply_limit, .. } => {
+                self.asked.push((*conn, *ticket, u64::from(*reply_limit)));
+            }
             Output::ToControl(ShardMessage::OversizePermitReleased { feed }) => {
                 self.slot.take_if(|holder| holder == feed);
             }

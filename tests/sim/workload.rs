@@ -51,7 +51,9 @@ pub fn write_foreign(world: &mut World, name: &TopicName, partition: u32) {
 }
 
 fn payload(number: u64, is_large: bool) -> Vec<u8> {
-    let filler = usize::try_from(number * 31 % 97).expect("a small number");
+    // Every fourth message is so long that a reader proves its log by time after it.
+    let filler = number * 31 % 97 + if number % 4 == 3 { 600 } else { 0 };
+    let filler = usize::try_from(filler).expect("a small number");
     let filler = if is_large { (filler + 1) * LARGE } else { filler };
     [format!("{number} ").into_bytes(), vec![b'.'; filler]].concat()
 }

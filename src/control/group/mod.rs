@@ -355,7 +355,7 @@ impl GroupTask {
         let requested =
             self.reports.borrow_mut().handle_update(&view, control.clock.now().wall, age);
         if let Some(max_age) = requested {
-            super::idle_summary::renew_lags(control, max_age);
+            super::topic_watch::renew_lags(control, max_age);
         }
         self.update(|member| member.handle_update(now, &view, &units));
     }

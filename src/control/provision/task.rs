@@ -4,7 +4,7 @@
 //! source has no feeds and its old files are unchanged.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::control::offsets::{self, task::OffsetSync};
 use crate::control::policies::Policies;
 use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
-use crate::control::{Control, FeedHome, control_file, held_topics, idle_summary};
+use crate::control::{Control, FeedHome, control_file, held_topics, topic_watch};
 use crate::coordination::{Record, Unit};
 use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
@@ -189,11 +189,16 @@ impl MirrorTask {
         self.feeds.borrow().count()
     }
 
-    /// Whether a listed topic is in this upstream stream, or a pattern can match one there.
-    pub(in crate::control) fn reads(&self, stream: &str) -> bool {
-        let mut patterns = self.options.selection.patterns.iter();
-        self.plan.topics.iter().any(|topic| *topic.upstream.stream == *stream)
-            || patterns.any(|entry| entry.pattern.stream.matches(stream))
+    /// A number that changes whenever a feed is added or removed.
+    pub(in crate::control) fn feeds_version(&self) -> u64 {
+        self.feeds.borrow().version()
+    }
+
+    /// The upstream topics that have a feed on this daemon.
+    pub(in crate::control) fn upstream_topics(&self) -> BTreeSet<TopicName> {
+        let (machine, feeds) = (self.machine.borrow(), self.feeds.borrow());
+        let name = |(topic, _)| Some(machine.as_ref()?.name(topic).upstream.clone());
+        feeds.all().filter_map(name).collect()
     }
 
     /// Looks for new topics and partitions now, unless this call has done so within `max_age`.
@@ -460,7 +465,7 @@ pub(crate) async fn run(
     machine.hold(now, &source.held.borrow().0);
     *machine.sharing() = source.shared.is_some().then(Sharing::default);
     source.machine.replace(Some(machine));
-    idle_summary::announce_pace(&control, &source);
+    topic_watch::announce_pace(&control, &source);
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
     monoio::spawn(readiness::task::run(control.clone(), source.clone()));
     let clusters = [&source.plan.from, &source.plan.to]
@@ -471,8 +476,8 @@ pub(crate) async fn run(
     let has_stepped = Notify::default();
     let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
     let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
-    let summarize = idle_summary::run(&control, &source, clusters[0].link());
-    source.ending.within(REPLY_GRACE, future::join3(provision, measure, summarize)).await;
+    let watch = topic_watch::run(&control, &source, clusters[0].link());
+    source.ending.within(REPLY_GRACE, future::join3(provision, measure, watch)).await;
     source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
     for cluster in &clusters {
         cluster.close().await;

@@ -148,6 +148,7 @@ impl Scan {
             first_offset,
             message_count: count,
             origin_timestamp,
+            appended_at: record.header.base_timestamp,
             len_with_header: len,
             last_frame_len: frame,
         });

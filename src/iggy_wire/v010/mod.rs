@@ -69,11 +69,21 @@ pub(crate) fn encode(
     stamps: Stamps,
     limits: PollLimits,
 ) -> Result<Outgoing, WireError> {
-    let mut draft = encode::encode_request_body(request)?;
-    if matches!(request, Request::Poll { .. }) {
-        draft.command_code = request::POLL_CODE;
-        request::put_poll_limits(&mut draft.header_and_body, &limits);
+    let draft = encode::encode_request_body(request)?;
+    match request {
+        Request::Poll { .. } => seal_poll(draft, stamps, limits),
+        _ => seal(draft, stamps),
     }
+}
+
+/// Finishes a poll of server 0.9 as one of server 0.10, which has `limits`.
+pub(super) fn seal_poll(
+    mut draft: UnfinishedRequest,
+    stamps: Stamps,
+    limits: PollLimits,
+) -> Result<Outgoing, WireError> {
+    draft.command_code = request::POLL_CODE;
+    request::put_poll_limits(&mut draft.header_and_body, &limits);
     seal(draft, stamps)
 }
 

@@ -80,7 +80,8 @@ impl RoutedCall {
             )
             | CallRequest::Offset { stream, topic, partition: id, .. }
             | CallRequest::StoreOffset { stream, topic, partition: id, .. }
-            | CallRequest::FirstSince { stream, topic, partition: id, .. } => {
+            | CallRequest::FirstSince { stream, topic, partition: id, .. }
+            | CallRequest::PollSince { stream, topic, partition: id, .. } => {
                 Some((stream, topic, *id))
             }
             CallRequest::Plain(Request::Send { stream, topic, to: SendTo::Balanced, .. }) => {
@@ -117,7 +118,9 @@ impl RoutedCall {
     pub fn socket_of_last_poll(&self) -> Option<SocketId> {
         let is_poll = matches!(
             self.request,
-            CallRequest::Plain(Request::Poll { .. }) | CallRequest::FirstSince { .. }
+            CallRequest::Plain(Request::Poll { .. })
+                | CallRequest::FirstSince { .. }
+                | CallRequest::PollSince { .. }
         );
         self.primary.as_ref().filter(|_| is_poll).map(|primary| primary.socket)
     }

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use super::conn::{Conn, Dial};
 use super::queue::EventQueue;
 use crate::config::ClusterPlan;
-use crate::iggy_wire::Request;
 use crate::iggy_wire::frame::HeaderBytes;
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::session::Outgoing;
 use crate::shard::client::{
     BodyAction, Client, ClientOutput, SessionCache, SocketId, parse_handshake_header,
@@ -63,11 +63,11 @@ pub(super) struct InProcessConn {
 const NOW: Millis = Millis(0);
 
 impl IggyConn {
-    /// See [`Conn::request`].
-    pub fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32, timeout: Duration) {
+    /// See [`Conn::call`].
+    pub fn call(&self, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration) {
         match self {
-            IggyConn::Socket(conn) => conn.request(ticket, request, reply_limit, timeout),
-            IggyConn::InProcess(conn) => conn.request(ticket, request, reply_limit),
+            IggyConn::Socket(conn) => conn.call(ticket, call, reply_limit, timeout),
+            IggyConn::InProcess(conn) => conn.call(ticket, call, reply_limit),
         }
     }
 
@@ -93,9 +93,9 @@ impl InProcessConn {
         opened
     }
 
-    fn request(&self, ticket: Ticket, request: &Request, reply_limit: u32) {
+    fn call(&self, ticket: Ticket, call: Call, reply_limit: u32) {
         let timeout = self.cluster.request_timeout;
-        self.drive(|client, now| client.send_request(now, ticket, request, reply_limit, timeout));
+        self.drive(|client, now| client.send_call(now, ticket, call, reply_limit, timeout));
     }
 
     /// Calls the client, and performs outputs until it has none.
@@ -182,6 +182,7 @@ mod tests {
     use super::*;
     use crate::config::Credentials;
     use crate::iggy_wire::Reply;
+    use crate::iggy_wire::Request;
     use crate::iggy_wire::frame::OP_REGISTER;
     use crate::loopback::{Inside, Tally};
     use crate::shard::event::{ConnError, ConnId, Event, Failure};
@@ -252,8 +253,8 @@ mod tests {
             let up = seen();
             assert!(matches!(&up[..], [Event::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
             let create = Request::CreateStream { stream: "s".into() };
-            conn.request(Ticket(1), &create, 4096);
-            conn.request(Ticket(2), &create, 4096);
+            conn.call(Ticket(1), create.clone().into(), 4096);
+            conn.call(Ticket(2), create.into(), 4096);
             let replies = seen();
             let [Event::Replied { ticket: Ticket(1), result: Ok(Reply::Done) }, again] =
                 &replies[..]
@@ -264,7 +265,7 @@ mod tests {
             assert_eq!(format!("{again:?}"), format!("{refused:?}"));
             conn.drive(Client::close);
             conn.drive(Client::close);
-            conn.request(Ticket(3), &create, 4096);
+            conn.call(Ticket(3), create.into(), 4096);
             let end = seen();
             let [
                 Event::ConnDown { cause: ConnError::Closed, .. },
@@ -292,7 +293,7 @@ mod tests {
     fn silence_and_replies_beyond_their_limit_end_the_connection() {
         opened(Mute(broker()), "iggy", |conn, seen| {
             assert!(matches!(&seen()[..], [Event::ConnUp { .. }]));
-            conn.request(Ticket(1), &Request::Ping, 4096);
+            conn.call(Ticket(1), Request::Ping.into(), 4096);
             let end = seen();
             let [
                 Event::Replied { ticket: Ticket(1), result: Err(_) },
@@ -304,7 +305,7 @@ mod tests {
         });
         opened(broker(), "iggy", |conn, seen| {
             assert!(matches!(&seen()[..], [Event::ConnUp { .. }]));
-            conn.request(Ticket(1), &Request::Ping, 255);
+            conn.call(Ticket(1), Request::Ping.into(), 255);
             let end = seen();
             let [
                 Event::Replied { result: Err(Failure::TooLarge { size: 256 }), .. },

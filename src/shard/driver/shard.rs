@@ -39,9 +39,10 @@ use crate::batch::{FeedId, SourceKey};
 #[deprecated]
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
+use crate::iggy_wire::management::Call;
 use crate::shard::client::SessionCache;
 use crate::shard::event::{
-    ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Wake,
+    ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Ticket, Wake,
 };
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
@@ -397,11 +398,10 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 }
             }
             Output::Request { conn, ticket, request, reply_limit, timeout } => {
-                match self.conns.get(&conn) {
-                    Some(conn) => conn.request(ticket, &request, reply_limit, timeout),
-                    // The connection has ended, and the pipeline has not seen that event yet.
-                    None => self.events.push_input(Input::replied(ticket, Err(Failure::Lost))),
-                }
+                self.send_call(conn, ticket, Call::Plain(request), reply_limit, timeout);
+            }
+            Output::Call { conn, ticket, call, reply_limit, timeout } => {
+                self.send_call(conn, ticket, call, reply_limit, timeout);
             }
             Output::Persist { source, generation, image } => {
                 if self.lease_fence.is_shared(&source) {
@@ -430,6 +430,14 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Calls `act` if the connection still exists and leads to a real server. The in-process broker
     /// has no long polls, pings or partial reads.
+    fn send_call(&self, conn: ConnId, ticket: Ticket, call: Call, limit: u32, timeout: Duration) {
+        match self.conns.get(&conn) {
+            Some(conn) => conn.call(ticket, call, limit, timeout),
+            // The connection has ended, and the pipeline has not seen that event yet.
+            None => self.events.push_input(Input::replied(ticket, Err(Failure::Lost))),
+        }
+    }
+
     fn with_network_conn(&self, conn: ConnId, act: impl FnOnce(&Conn)) {
         if let Some(IggyConn::Socket(conn)) = self.conns.get(&conn) {
             act(conn);

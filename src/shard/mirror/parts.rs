@@ -17,6 +17,7 @@ use crate::batch::{FeedId, Fingerprint, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::run::PIECE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
 use crate::pacing::PacedTransfer;
@@ -29,7 +30,7 @@ use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 /// How long a feed waits after [`FeedTransition::Recheck`] before it resumes.
 pub(super) const RESUME_RECHECK_DELAY: Duration = Duration::from_millis(250);
@@ -271,7 +272,7 @@ impl MirrorFeedComponents {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        request: Request,
+        request: impl Into<Call>,
         purpose: RequestPurpose,
         limit: u64,
     ) {
@@ -297,7 +298,7 @@ impl MirrorFeedComponents {
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
-        request: Request,
+        request: impl Into<Call>,
         purpose: RequestPurpose,
         limit: u64,
     ) {
@@ -390,6 +391,13 @@ impl MirrorFeedComponents {
         let (stream, topic, partition) =
             (name.stream.clone(), name.topic.clone(), self.config.partition);
         self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
+    }
+
+    /// Polls upstream for the messages that were appended at or after `time`.
+    pub fn poll_since(&mut self, ctx: &mut Ctx<'_>, time: UnixMicros, count: u32, limit: u64) {
+        let TopicName { stream, topic } = self.config.topic.upstream.clone();
+        let poll = Call::PollSince { stream, topic, partition: self.config.partition, time, count };
+        self.request_on_conn(ctx, self.upstream.conn(), poll, RequestPurpose::Poll, limit);
     }
 
     /// Requests the *roster*, the list of a cluster's nodes. It is needed once per connection, so

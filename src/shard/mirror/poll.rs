@@ -378,12 +378,16 @@ impl FeedPoller {
             poll,
             if is_probe { 1 } else { paced.max_new_messages },
         );
-        parts.upstream.reader_mut().poll_sent_at(now, poll);
+        let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
         if parts.upstream.is_throttled() {
             parts.upstream.throttle_mut().handle_poll();
         }
         let expected = self.expected_bytes(parts.upstream.reader(), poll);
-        parts.poll_with_limit(ctx, RequestPurpose::Poll, poll.from, poll.count, poll.reserve);
+        let PollRequest { from, count, reserve } = poll;
+        match since {
+            Some(time) => parts.poll_since(ctx, time, count, reserve),
+            None => parts.poll_with_limit(ctx, RequestPurpose::Poll, from, count, reserve),
+        }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
     }
 
@@ -706,9 +710,12 @@ impl FeedPoller {
 fn plan_poll(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, target: u64) -> Option<PollRequest> {
     let now = ctx.now.mono;
     let limits_bytes = ctx.conns.slot(parts.upstream.conn()).capabilities.limits_bytes;
+    let distance = parts.rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
     let reader = parts.upstream.reader_mut();
     reader.set_server_caps_reply_bytes(limits_bytes);
-    if parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH) {
+    reader.set_can_poll_by_time(ctx.conns.can_send_calls);
+    reader.set_long_round_trip(distance);
+    if distance.is_some() {
         let count = DISTANT_POLL_START_BYTES / reader.likely_message_size();
         reader.raise_messages_per_poll(count);
     }

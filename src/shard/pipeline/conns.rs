@@ -20,6 +20,7 @@ use crate::commit::policy::Backoff;
 #[deprecated]
 pub use crate::compat::paths::shard_pipeline_conns::*;
 use crate::config::{ClusterPlan, same_address};
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
@@ -150,6 +151,8 @@ pub struct Conns {
     /// The ticket of the reply that is being delivered to a feed.
     ticket_being_delivered: Option<Ticket>,
     pub(crate) paced_paths: PacedPaths,
+    /// Whether the driver performs [`Output::Call`], which has no form in the released interface.
+    pub(crate) can_send_calls: bool,
 }
 
 impl Conns {
@@ -556,7 +559,7 @@ impl Conns {
     pub(crate) fn send_request(
         &mut self,
         conn: ConnId,
-        request: Request,
+        request: impl Into<Call>,
         reply_limit: u64,
         waiter: waiter::RequestOrigin,
         out: &mut Vec<Output>,
@@ -565,12 +568,11 @@ impl Conns {
         let ticket = Ticket(self.last_ticket);
         self.pending_requests.insert(ticket, (conn, waiter));
         self.slots[conn.0 as usize].requests_in_flight += 1;
-        out.push(Output::Request {
-            conn,
-            ticket,
-            request,
-            reply_limit: u32::try_from(reply_limit).unwrap_or(u32::MAX),
-            timeout: self.slot(conn).cluster.request_timeout,
+        let reply_limit = u32::try_from(reply_limit).unwrap_or(u32::MAX);
+        let timeout = self.slot(conn).cluster.request_timeout;
+        out.push(match request.into() {
+            Call::Plain(request) => Output::Request { conn, ticket, request, reply_limit, timeout },
+            call => Output::Call { conn, ticket, call, reply_limit, timeout },
         });
         ticket
     }

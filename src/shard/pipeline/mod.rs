@@ -112,11 +112,12 @@ impl Pipeline {
         }
     }
 
-    /// Creates a pipeline whose bytes in flight the control thread limits. `shards` is the number
-    /// of shards that share each limit.
+    /// Creates a pipeline of the daemon, whose bytes in flight the control thread limits. `shards`
+    /// is the number of shards that share each limit.
     pub(crate) fn with_pacing(config: PipelineConfig, shards: u16) -> Pipeline {
         let mut pipeline = Pipeline::new(config);
         pipeline.conns.paced_paths = PacedPaths::with_pacing(shards);
+        pipeline.conns.can_send_calls = true;
         pipeline
     }
 
@@ -394,6 +395,9 @@ impl Pipeline {
         self.find_or_add_mirror_source(&spec.plan, spec.generation)
             .move_kept_entry_to_spec(&mut spec);
         self.insert_feed(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
+        if let Some(feed) = self.feeds.mirror_mut(id) {
+            self.idle_topic_watches.add_feed(&feed.as_idle_feed_view());
+        }
     }
 
     fn add_routed(&mut self, now: Now, mut spec: RoutedFeedSpec, out: &mut Vec<Output>) {

@@ -1,0 +1,201 @@
+//! Runs the watcher ([`crate::ingest::watcher`]) of one mirror, and tells all shards what it finds.
+//!
+//! A topic's partitions are spread over the shards, so a watcher on each shard would repeat every
+//! listing. The shards are also told regularly up to which time upstream has been seen. If those
+//! reports stop, each shard begins to watch its own topics.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{self, Either};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+use super::Control;
+use super::provision::task::MirrorTask;
+use crate::commit::policy::Backoff;
+use crate::iggy_wire::decode::stream_totals;
+use crate::iggy_wire::grants::Query;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Request, ServerError};
+use crate::ingest::watcher::{StreamSummary, TopicWatcher};
+use crate::shard::driver::link::SharedLink;
+use crate::shard::driver::notify::Notify;
+use crate::shard::event::{CallError, Failure, Input};
+use crate::shard::mirror::watch::IdleEvent;
+use crate::time::Millis;
+
+/// The time before the watch begins, in which the source finds its topics and starts their feeds.
+const START_DELAY: Duration = Duration::from_secs(3);
+/// How long the task waits before it looks again at a server that it cannot watch or summarize.
+const RETRY_UNSUITABLE: Duration = Duration::from_secs(600);
+/// A summary has every stream of the server. It saves traffic only while it is smaller than the
+/// lookups that it replaces, which take about this much for a topic and for each partition.
+const LOOKUP_BYTES: usize = 1024;
+const LOOKUP_BYTES_PER_PARTITION: usize = 128;
+
+/// Tells the shards the source's pace, which must precede its feeds.
+pub(super) fn announce_pace(control: &Control, source: &MirrorTask) {
+    tell_shards(control, source, &IdleEvent::Pace(source.options.idle_pace));
+}
+
+/// Makes every mirror ask upstream again for the ends, topics and partitions that it last saw
+/// longer ago than `max_age`.
+pub(super) fn renew_lags(control: &Control, max_age: Duration) {
+    for source in control.mirrors.borrow().iter().filter(|source| !source.ending.is_set()) {
+        tell_shards(control, source, &IdleEvent::RenewEnds(max_age));
+        source.renew_topics(control.clock.now(), max_age);
+    }
+}
+
+fn tell_shards(control: &Control, source: &MirrorTask, event: &IdleEvent) {
+    // The shards may have removed an ending source already.
+    if !source.ending.is_set() {
+        control.shards.broadcast(|| Input::Idle(source.plan.key.clone(), event.clone()));
+        control.wake.notify();
+    }
+}
+
+/// Watches the source's topics over `upstream` until the source is ending.
+pub(super) async fn run(control: &Control, source: &MirrorTask, upstream: &SharedLink) {
+    let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
+    let mut pause = START_DELAY;
+    loop {
+        source.ending.wait(pause).await;
+        pause = source.options.idle_pace.interval();
+        if source.ending.is_set() {
+            return;
+        } else if source.is_paused() || source.feed_count() == 0 {
+            continue;
+        }
+        pause = match upstream.call(&Call::Plain(Request::Ping)).await {
+            // Only Iggy 0.10 has sessions that need a logout. Its feeds use long polls instead.
+            Ok(_) if upstream.needs_logout() => RETRY_UNSUITABLE,
+            Ok(_) => {
+                let session = WatchSession::new(control, source, upstream);
+                future::select(pin!(session.send_requests()), pin!(session.summarize())).await;
+                if session.reported.get().is_some() {
+                    backoff.reset();
+                }
+                backoff.failed(&mut fastrand::Rng::new())
+            }
+            Err(_) => backoff.failed(&mut fastrand::Rng::new()),
+        };
+    }
+}
+
+/// One watcher, which lasts until its connection fails, or the source is paused or ends.
+struct WatchSession<'a> {
+    control: &'a Control,
+    source: &'a MirrorTask,
+    link: &'a SharedLink,
+    watcher: RefCell<TopicWatcher>,
+    has_new_summary: Notify,
+    /// When the shards were last told up to which time upstream has been seen.
+    reported: Cell<Option<Millis>>,
+}
+
+impl<'a> WatchSession<'a> {
+    fn new(control: &'a Control, source: &'a MirrorTask, link: &'a SharedLink) -> Self {
+        let watcher = RefCell::new(TopicWatcher::new(source.options.idle_pace));
+        let (has_new_summary, reported) = Default::default();
+        WatchSession { control, source, link, watcher, has_new_summary, reported }
+    }
+
+    fn now(&self) -> Millis {
+        self.control.clock.now().mono
+    }
+
+    /// Sends the watcher's listings and lookups side by side, and reports the results.
+    async fn send_requests(&self) {
+        let (mut topics, mut feeds_version) = (BTreeSet::new(), None);
+        let mut in_flight = FuturesUnordered::new();
+        while !(self.source.ending.is_set() || self.source.is_paused() || self.link.needs_logout())
+        {
+            let due_at = {
+                let watcher = &mut *self.watcher.borrow_mut();
+                let version = self.source.feeds_version();
+                if feeds_version.replace(version) != Some(version) {
+                    topics = self.source.upstream_topics();
+                    topics.iter().for_each(|topic| watcher.watch(topic));
+                }
+                watcher.handle_timeout(self.now(), |topic| topics.contains(topic));
+                while let Some(request) = watcher.pop_request() {
+                    let call = Call::Plain(request.to_request());
+                    in_flight.push(async move { (request, self.link.call(&call).await) });
+                }
+                self.report(watcher);
+                watcher.poll_timeout().unwrap_or(Millis::NEVER)
+            };
+            // New feeds and the end of the source are noticed at the latest after this wait.
+            let due_at = due_at.min(self.now() + Duration::from_millis(250));
+            let timer = pin!(self.has_new_summary.wait(self.control.clock.until(due_at)));
+            let mut ended = None;
+            if in_flight.is_empty() {
+                timer.await;
+            } else if let Either::Left((first, _)) = future::select(in_flight.next(), timer).await {
+                ended = first;
+            }
+            while let Some((request, answer)) = ended {
+                let reply = match answer.map(Answer::into_reply) {
+                    Ok(reply) => Ok(reply),
+                    Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure),
+                    Err(_) => return,
+                };
+                self.watcher.borrow_mut().handle_reply(self.now(), &request, reply);
+                ended = in_flight.next().now_or_never().flatten();
+            }
+        }
+    }
+
+    /// Sends the changes to the shards, and now and then the time up to which they are complete.
+    fn report(&self, watcher: &mut TopicWatcher) {
+        let (now, changes) = (self.now(), watcher.take_changes());
+        if !changes.is_empty() {
+            tell_shards(self.control, self.source, &IdleEvent::Changed(changes.into()));
+        }
+        let pause = self.source.options.idle_pace.watch_pause();
+        if self.reported.get().is_none_or(|at| now.since(at) >= pause)
+            && let Some(seen_at) = watcher.seen_at()
+        {
+            self.reported.set(Some(now));
+            tell_shards(self.control, self.source, &IdleEvent::Seen(now.since(seen_at)));
+        }
+    }
+
+    /// Requests a summary every `idle_interval` while the watcher wants one. Returns if the
+    /// connection fails.
+    async fn summarize(&self) {
+        let mut due_at = self.now();
+        loop {
+            self.source.ending.wait(self.control.clock.until(due_at)).await;
+            if self.source.ending.is_set() {
+                return;
+            }
+            let asked_at = self.now();
+            due_at = asked_at + self.source.options.idle_pace.interval();
+            if !self.watcher.borrow().wants_summary() {
+                continue;
+            }
+            let Ok(summary) = self.request_summary().await else { return };
+            if summary.is_none() {
+                due_at = asked_at + RETRY_UNSUITABLE;
+            }
+            self.watcher.borrow_mut().handle_summary(asked_at, summary);
+            self.has_new_summary.notify();
+        }
+    }
+
+    /// Returns `None` if the user may not list streams, or if the list is too long.
+    async fn request_summary(&self) -> Result<Option<StreamSummary>, CallError> {
+        let max_bytes = LOOKUP_BYTES + self.source.feed_count() * LOOKUP_BYTES_PER_PARTITION;
+        match self.link.query(&Query::Streams).await {
+            Ok(body) => Ok(stream_totals(&body).ok().filter(|_| body.len() <= max_bytes)),
+            Err(CallError::Failed(Failure::Refused(ServerError::UNAUTHORIZED))) => Ok(None),
+            Err(CallError::Failed(Failure::TooLarge { .. })) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Decides when the watched topics of one stream are checked, and with which requests.
+//!
+//! The checks are made in *rounds*. A round sends its requests together, and the next one begins a
+//! pause after the last reply, so a slow link or server gets fewer requests. A *full* round covers
+//! every watched topic. The others cover only the topics that are active.
+//!
+//! | the stream | has a full round |
+//! |---|---|
+//! | is busy: recent full rounds have found changes | after each pause |
+//! | is quiet, and a summary covers it | when the summary shows a change |
+//! | is quiet, and no summary covers it | every `idle_interval` |
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::topic::{TopicChange, WatchedTopic};
+use super::{UNSUITABLE_RETRY_DELAY, WatchRequest, WatcherOutputs};
+use crate::batch::TopicName;
+use crate::config::IdlePace;
+use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::shard::event::Failure;
+use crate::time::Millis;
+
+/// The bytes that one topic takes in a listing, as measured on a server of version 0.9.
+const LISTED_TOPIC_BYTES: u64 = 335;
+/// The bytes of a lookup and its reply, for a topic with few partitions.
+const LOOKUP_BYTES: u64 = 1_100;
+/// A listing must replace more than this many lookups, because the stream may turn out to have far
+/// more topics than are watched.
+const MAX_LOOKUPS_BEFORE_LISTING: u64 = 4;
+/// The smallest reply limit of a listing, which is enough for about 3,000 topics.
+const MIN_LISTING_REPLY_BYTES: u64 = 1 << 20;
+/// The topics of a stream with a longer listing are looked up one by one.
+const MAX_LISTING_REPLY_BYTES: u64 = 4 << 20;
+/// After a listing has failed, the topics are looked up one by one for this long.
+const FAILED_LISTING_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The pause is repeated for every this many topics of a round, which cost the server as much more.
+const TOPICS_PER_PAUSE: usize = 256;
+/// A round that finds a change keeps the stream busy for this many further rounds.
+const BUSY_ROUNDS_PER_CHANGE: u8 = 2;
+/// A stream counts as quiet after at most this many rounds without a change.
+const MAX_BUSY_ROUNDS: u8 = 8;
+
+/// A round whose replies have not all arrived.
+#[derive(Debug)]
+struct Round {
+    began_at: Millis,
+    topic_count: usize,
+    awaited_replies: usize,
+    is_full: bool,
+    /// Whether the round was requested because of a change that it may be too early to find.
+    was_requested: bool,
+    has_found_change: bool,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct WatchedStream {
+    name: Arc<str>,
+    pace: IdlePace,
+    topics: BTreeMap<Arc<str>, WatchedTopic>,
+    round: Option<Round>,
+    /// The end of the pause after the latest round.
+    paused_until: Millis,
+    full_round_at: Millis,
+    is_full_round_requested: bool,
+    has_active_topics: bool,
+    /// The number of further full rounds that follow each other without waiting for a summary.
+    busy_rounds: u8,
+    /// The size of the longest listing so far, which includes the topics that are not watched.
+    listing_bytes: u64,
+    no_listing_until: Millis,
+    /// The shortest time that a recent request has taken.
+    round_trip: Duration,
+    /// The latest time at which a summary has shown that the stream is unchanged.
+    unchanged_at: Option<Millis>,
+}
+
+impl WatchedStream {
+    pub fn new(name: Arc<str>, pace: IdlePace) -> WatchedStream {
+        WatchedStream {
+            name,
+            pace,
+            topics: BTreeMap::new(),
+            round: None,
+            paused_until: Millis(0),
+            full_round_at: Millis(0),
+            is_full_round_requested: false,
+            has_active_topics: false,
+            busy_rounds: 0,
+            listing_bytes: 0,
+            no_listing_until: Millis(0),
+            round_trip: Duration::MAX,
+            unchanged_at: None,
+        }
+    }
+
+    pub fn watch(&mut self, name: &TopicName) {
+        if !self.topics.contains_key(&name.topic) {
+            self.topics.insert(name.topic.clone(), WatchedTopic::new(name.clone()));
+            self.unchanged_at = None;
+            self.has_active_topics = true;
+        }
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.busy_rounds > 0
+    }
+
+    pub fn request_full_round(&mut self) {
+        self.is_full_round_requested = true;
+    }
+
+    /// Records that a summary which was requested at `asked_at` equals the one before it.
+    pub fn handle_unchanged(&mut self, asked_at: Millis) {
+        let is_checked = self.full_round_at == Millis::NEVER
+            && !self.is_full_round_requested
+            && !self.round.as_ref().is_some_and(|round| round.is_full);
+        if is_checked && self.topics.values().all(WatchedTopic::is_reported) {
+            self.unchanged_at = Some(asked_at);
+        }
+    }
+
+    pub fn seen_at(&self) -> Option<Millis> {
+        self.topics.values().map(WatchedTopic::seen_at).min().flatten().max(self.unchanged_at)
+    }
+
+    /// When the next round is due, which is never while one is in progress.
+    pub fn next_round_at(&self) -> Millis {
+        match self.round {
+            Some(_) => Millis::NEVER,
+            None if self.is_full_round_requested || self.has_active_topics => self.paused_until,
+            None => self.full_round_at.max(self.paused_until),
+        }
+    }
+
+    /// Queues the requests of a round. Returns false if no topic is wanted any more.
+    pub fn begin_round(
+        &mut self,
+        now: Millis,
+        mut is_wanted: impl FnMut(&TopicName) -> bool,
+        outputs: &mut WatcherOutputs,
+    ) -> bool {
+        self.topics.retain(|_, topic| topic.awaits_first_lookup() || is_wanted(topic.name()));
+        let is_full = self.is_full_round_requested || now >= self.full_round_at;
+        let is_due = |topic: &WatchedTopic| is_full || topic.is_active(now);
+        let due = || self.topics.values().filter(|topic| is_due(topic));
+        let (topic_count, listable) = (due().count(), due().filter(|it| !it.is_hot()).count());
+        let lists = now >= self.no_listing_until && self.is_listing_cheaper(listable as u64);
+        let mut awaited_replies = usize::from(lists);
+        if lists {
+            let max_reply_bytes =
+                (2 * self.listing_bytes).clamp(MIN_LISTING_REPLY_BYTES, MAX_LISTING_REPLY_BYTES);
+            let stream = self.name.clone();
+            outputs.requests.push_back(WatchRequest::Listing { stream, max_reply_bytes });
+        }
+        for topic in self.topics.values_mut().filter(|it| is_due(it) && (!lists || it.is_hot())) {
+            topic.look_up_in_round(now, outputs);
+            awaited_replies += 1;
+        }
+        self.has_active_topics = false;
+        self.round = (awaited_replies > 0).then(|| Round {
+            began_at: now,
+            topic_count: if lists { self.topics.len() } else { topic_count },
+            awaited_replies,
+            is_full: is_full || lists,
+            was_requested: std::mem::take(&mut self.is_full_round_requested),
+            has_found_change: false,
+            has_failed: false,
+        });
+        !self.topics.is_empty()
+    }
+
+    fn is_listing_cheaper(&self, lookups: u64) -> bool {
+        let listing = self.listing_bytes.max(self.topics.len() as u64 * LISTED_TOPIC_BYTES);
+        lookups > MAX_LOOKUPS_BEFORE_LISTING && listing < lookups * LOOKUP_BYTES
+    }
+
+    pub fn handle_listing(
+        &mut self,
+        now: Millis,
+        listed: Result<Vec<TopicInfo>, Failure>,
+        outputs: &mut WatcherOutputs,
+    ) {
+        let Some(round) = &mut self.round else { return };
+        round.awaited_replies -= 1;
+        let retry_delay = match listed {
+            Ok(listed) => {
+                let bytes = listed.len() as u64 * LISTED_TOPIC_BYTES;
+                self.listing_bytes = self.listing_bytes.max(bytes);
+                let by_name: HashMap<&str, &TopicInfo> =
+                    listed.iter().map(|info| (info.name.as_str(), info)).collect();
+                for (name, topic) in &mut self.topics {
+                    let entry = by_name.get(&**name).copied();
+                    round.has_found_change |=
+                        topic.handle_listed(round.began_at..now, entry, outputs);
+                }
+                return;
+            }
+            Err(Failure::Lost) => return round.has_failed = true,
+            Err(Failure::TooLarge { size }) if u64::from(size) <= MAX_LISTING_REPLY_BYTES => {
+                self.listing_bytes = size.into();
+                Duration::ZERO
+            }
+            // A user who may read a topic may not be allowed to list its stream.
+            Err(Failure::TooLarge { .. } | Failure::Refused(ServerError::UNAUTHORIZED)) => {
+                UNSUITABLE_RETRY_DELAY
+            }
+            Err(_) => FAILED_LISTING_RETRY_DELAY,
+        };
+        self.no_listing_until = now + retry_delay;
+        for topic in self.topics.values_mut() {
+            round.awaited_replies += usize::from(topic.look_up_in_round(now, outputs));
+        }
+    }
+
+    pub fn handle_lookup(
+        &mut self,
+        now: Millis,
+        name: &TopicName,
+        found: Result<Option<TopicInfo>, Failure>,
+        outputs: &mut WatcherOutputs,
+    ) {
+        let Some(topic) = self.topics.get_mut(&name.topic) else { return };
+        let Some(lookup) = topic.end_lookup() else { return };
+        let (has_failed, mut has_changed) = (found.is_err(), false);
+        match found {
+            Ok(info) => {
+                // The estimate creeps upwards, so that it follows a route that has become longer.
+                let crept = self.round_trip.saturating_add(Duration::from_millis(1));
+                self.round_trip = crept.min(now.since(lookup.asked_at));
+                has_changed = topic.handle_found(now, lookup, info, outputs);
+            }
+            Err(Failure::Lost) => {}
+            // The feeds poll instead, and report the failure if it concerns them too.
+            Err(_) => outputs.changes.push(TopicChange::unknown(name.clone())),
+        }
+        self.has_active_topics |= !has_failed && topic.is_active(now);
+        match self.round.as_mut().filter(|_| lookup.is_in_round) {
+            Some(round) => {
+                round.awaited_replies -= 1;
+                round.has_found_change |= has_changed;
+                round.has_failed |= has_failed;
+            }
+            None => self.is_full_round_requested |= has_failed,
+        }
+    }
+
+    /// Schedules the next round if the current one has all its replies.
+    pub fn end_round_if_answered(&mut self, now: Millis, has_summary: bool) {
+        let Some(round) = self.round.take_if(|round| round.awaited_replies == 0) else { return };
+        self.paused_until = now + self.pause_after(now, &round);
+        self.has_active_topics = self.topics.values().any(|topic| topic.is_active(now));
+        if round.is_full {
+            self.busy_rounds = match round.has_found_change {
+                true => MAX_BUSY_ROUNDS.min(self.busy_rounds + BUSY_ROUNDS_PER_CHANGE),
+                false => self.busy_rounds.saturating_sub(1).max(round.was_requested.into()),
+            };
+            self.full_round_at = match (self.is_busy() || round.has_failed, has_summary) {
+                (true, _) => now,
+                (false, true) => Millis::NEVER,
+                (false, false) => round.began_at + self.pace.interval(),
+            };
+        }
+    }
+
+    /// The pause after a round. It is at least twice the time that the replies have occupied the
+    /// link and the server, so that the rounds take no more than a third of either.
+    fn pause_after(&self, now: Millis, round: &Round) -> Duration {
+        if round.has_failed {
+            return self.pace.interval();
+        }
+        let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
+        let occupied = now.since(round.began_at).saturating_sub(self.round_trip);
+        (self.pace.watch_pause() * pauses).max(2 * occupied).min(self.pace.longest_watch_pause())
+    }
+}

@@ -1,0 +1,139 @@
+//! Keeps the lag current for feeds that do not poll, because they have stopped or wait for the
+//! destination or the disk. Their topics are looked up every [`IdlePace::lag_lookup`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::parts::{FeedConfig, MirrorFeedComponents};
+use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
+use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::config::IdlePace;
+use crate::config::budget::SHARD_RESERVE;
+use crate::iggy_wire::Reply;
+use crate::shard::event::{Failure, Wake};
+use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::time::Millis;
+
+/// A feed's reported lag counts as stale if the feed is not idle and yet has had no reply to a poll
+/// for this long.
+const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
+/// At most this many lookups are sent per [`IDLE_REQUEST_RETRY_DELAY`]. The other topics stay
+/// queued.
+const LOOKUPS_AT_ONCE: usize = 12;
+
+#[derive(Debug, Default)]
+pub(super) struct StaleLagLookups {
+    next_turn_at: Millis,
+    /// When each source's stale lags are looked up next.
+    next_lookup_by_source: BTreeMap<SourceKey, Millis>,
+    /// One feed of each topic that is yet to be looked up.
+    queued_feeds: VecDeque<FeedId>,
+}
+
+impl StaleLagLookups {
+    pub fn remove_source(&mut self, source: &SourceKey) {
+        self.next_lookup_by_source.remove(source);
+    }
+
+    /// Looks up the next topics that have a feed with a stale lag. Returns when to call it again.
+    pub fn turn(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        pace_of: impl Fn(&SourceKey) -> IdlePace,
+    ) -> Wake {
+        if !cx.feeds.has_mirrors() || cx.draining {
+            return None;
+        }
+        if cx.now >= self.next_turn_at {
+            if self.queued_feeds.is_empty() {
+                self.queue_stale_feeds(cx, pace_of);
+            }
+            self.send_lookups(cx);
+            let is_done = self.queued_feeds.is_empty();
+            self.next_turn_at =
+                cx.now + if is_done { LAG_STALE_AFTER } else { IDLE_REQUEST_RETRY_DELAY };
+        }
+        Some(self.next_turn_at)
+    }
+
+    /// Queues one feed of each topic whose reported lag is out of date, if it is time to refresh
+    /// the lags of its source.
+    fn queue_stale_feeds(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        pace_of: impl Fn(&SourceKey) -> IdlePace,
+    ) {
+        let mut seen = BTreeSet::new();
+        for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
+            let due_at = self.next_lookup_by_source.get(&feed.parts.config.plan.key);
+            if cx.conns.is_up(feed.parts.upstream.conn())
+                && has_stale_lag(&feed, cx.now)
+                && due_at.is_none_or(|at| *at <= cx.now)
+                && seen.insert(source_and_topic(&feed))
+            {
+                self.queued_feeds.push_back(feed.parts.config.id);
+            }
+        }
+        for (source, _) in seen {
+            let next_lookup_at = cx.now + pace_of(&source).lag_lookup();
+            self.next_lookup_by_source.insert(source, next_lookup_at);
+        }
+    }
+
+    fn send_lookups(&mut self, cx: &mut IdleMonitorCtx<'_>) {
+        for _ in 0..LOOKUPS_AT_ONCE {
+            // While the reserve has no memory for the reply, the topic stays at the front of the
+            // queue.
+            if cx.reserve.waiting() > 0 || cx.reserve.lent() + MAX_TOPIC_REPLY_BYTES > SHARD_RESERVE
+            {
+                break;
+            }
+            let Some(id) = self.queued_feeds.pop_front() else { break };
+            let lookup =
+                cx.feed(id).map(|it| topic_lookup_request(&it.parts.config.topic.upstream));
+            if let Some(lookup) = lookup.filter(|_| cx.is_connected(id)) {
+                cx.request(id, lookup, RequestPurpose::InactiveLookup, MAX_TOPIC_REPLY_BYTES);
+            }
+        }
+    }
+
+    /// Updates the stale lags of a topic from the reply to the lookup that `asker` has carried.
+    pub fn handle_reply(cx: &mut IdleMonitorCtx<'_>, asker: FeedId, reply: Result<Reply, Failure>) {
+        let Some((source, name)) = cx.feed(asker).map(|feed| source_and_topic(&feed)) else {
+            return;
+        };
+        let (Ok(Reply::Topic(Some(info))), false) = (reply, cx.draining) else { return };
+        for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
+            let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
+            let FeedConfig { plan, topic, partition, .. } = config;
+            let known = checkpoint
+                .entry_with_position()
+                .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
+            if (known, &plan.key, &topic.upstream) == (info.created_at, &source, &name)
+                && has_stale_lag(&feed, cx.now)
+                && let Some(row) = info.partition(*partition)
+            {
+                let counters_lag = cx.conns.may_topic_counts_lag(feed.parts.upstream.conn());
+                let reader = feed.parts.upstream.reader_mut();
+                let least = if counters_lag { reader.reported_end() } else { 0 };
+                reader.saw_end(row.end().max(least));
+                feed.parts.track_progress(cx.now, false);
+            }
+        }
+    }
+}
+
+fn source_and_topic(feed: &IdleFeedView<'_>) -> (SourceKey, TopicName) {
+    (feed.parts.config.plan.key.clone(), feed.parts.config.topic.upstream.clone())
+}
+
+/// Whether the feed's reported lag is out of date, because the feed has not polled lately although
+/// it is not caught up and idle.
+fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
+    let reader = feed.parts.upstream.reader();
+    let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
+    !feed.is_caught_up_and_idle()
+        && !is_renewing
+        && now.since(reader.replied_at()) >= LAG_STALE_AFTER
+}
