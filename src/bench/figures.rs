@@ -160,7 +160,7 @@ impl CaptureFigures {
 }
 
 /// The nearest-rank percentile.
-fn percentile(values: &[u64], percent: u32) -> Option<u64> {
+pub fn percentile(values: &[u64], percent: u32) -> Option<u64> {
     let mut sorted = values.to_vec();
     sorted.sort_unstable();
     let rank = (sorted.len() * percent as usize).div_ceil(100).max(1);

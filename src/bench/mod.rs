@@ -70,6 +70,8 @@ pub(crate) enum Benchmark {
         #[command(flatten, next_display_order = 0)]
         brokers: Brokers,
     },
+    /// Measure the lag and the traffic of a mirror that has caught up, across a link
+    Live(relay::live::LiveArgs),
     /// Measure state file saves, alone and beside a running mirror
     Commit(saves::CommitArgs),
     /// Measure the CPU time and memory of an idle mirror
@@ -114,6 +116,7 @@ impl Benchmark {
                 relay::run_with(args, &options.clone().with_omissions(matches))
             }
             Self::Latency { args, brokers } => hop::run_with(args, *brokers),
+            Self::Live(args) => relay::live::run(args),
             Self::Commit(args) => saves::run(args),
             Self::Idle { args, brokers } => relay::idle::run_with(args, *brokers),
             Self::Strain(args) => relay::strain::run(args),

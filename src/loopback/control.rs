@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use iggy_binary_protocol::{EvictionReason, WireName, WireOptions, encode_user_headers};
 
 use super::arrivals::{Acked, Arrival};
@@ -445,8 +445,20 @@ impl Control {
         from: u64,
         limit: u32,
     ) -> Result<Vec<StoredMessage>, ControlError> {
+        Ok(messages_of(&self.records(stream, topic, partition, from, limit)?))
+    }
+
+    /// The same messages as the records of a poll's reply, which also have the times of append.
+    pub(crate) fn records(
+        &self,
+        stream: &str,
+        topic: &str,
+        partition: u32,
+        from: u64,
+        limit: u32,
+    ) -> Result<Bytes, ControlError> {
         let found = self.inspect(stream, topic, partition, |found| found.log.read(from, limit))?;
-        Ok(messages_of(&found.pieces.concat().into()))
+        Ok(found.pieces.concat().into())
     }
 
     /// Offset of the next append.

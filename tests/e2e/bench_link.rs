@@ -1,4 +1,4 @@
-//! `tidegate bench relay` across a link in network namespaces of its own.
+//! `tidegate bench relay` and `tidegate bench live` across a link in network namespaces of its own.
 
 use std::process::{Command, Output};
 
@@ -112,6 +112,50 @@ fn named_servers_are_reached_across_a_link() {
     let line = format!("{SMALL} --events --link-congestion reno --up {up} --down {down}");
     let machine = &report(&scratch(), &line)["machine"];
     assert_eq!([&machine["servers"], &machine["link"]["congestion_control"]], ["real", "reno"]);
+}
+
+#[test]
+fn live_traffic_lags_by_at_least_half_the_round_trip() {
+    if !has_link("live_traffic_lags_by_at_least_half_the_round_trip") {
+        return;
+    }
+    let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a port"));
+    let [up, down] = servers.each_ref().map(Server::address);
+    let check = |flags: &str| {
+        let small = "live --topics 3 --sends 50 --seconds 1 --runs 1 --link-round-trip 10";
+        let report = report(&scratch(), &format!("{small} {flags}"));
+        let times = ["half_round_trip", "p50", "p90", "p99", "max"];
+        let times = times.map(|name| number(&report[format!("{name}_ms")]));
+        assert!(times[0] == 5.0 && times.is_sorted(), "{report:#}");
+        assert!(number(&report["messages_per_second"]) <= 200.0, "{report:#}");
+        assert_eq!(report["machine"]["link"]["bits_per_second"], 100_000_000);
+        let stored = number(&report["stored_bytes_per_message"]);
+        assert!((180.0..300.0).contains(&stored), "{report:#}");
+        // Only a gateway can carry a message in fewer bytes than its payload has.
+        let least = if report["machine"]["gateway"] == true { 16.0 } else { 150.0 };
+        assert!(number(&report["link_bytes_per_message"]) > least, "{report:#}");
+    };
+    let named = format!("--up {up} --down {down}");
+    std::thread::scope(|scope| {
+        for flags in ["--server-version 0.10 --busy 500", "--gateway --link-far down", &named] {
+            scope.spawn(move || check(flags));
+        }
+    });
+}
+
+#[test]
+fn live_traffic_beyond_a_limit_is_refused_with_a_remedy() {
+    for (flags, remedy) in [
+        ("--topics 4000 --partitions 5", "lower --topics or --partitions"),
+        ("--sends 100000 --record 1000", "lower --seconds"),
+        ("--up 127.0.0.1:1 --down 127.0.0.1:2 --server-version 0.10", "cannot be used with"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+        let output = command.args(["bench", "live"]).args(flags.split(' ')).output();
+        let Output { status, stderr, .. } = output.expect("the binary");
+        let words = String::from_utf8_lossy(&stderr);
+        assert!(status.code() == Some(2) && words.contains(remedy), "{flags}: {status}, {words}");
+    }
 }
 
 #[test]

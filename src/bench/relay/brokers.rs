@@ -10,19 +10,20 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::certificate::BenchCertificate;
+use super::direct_access::{DirectAccess, server};
 use super::link::{EmulatedLink, Far, Forwarder, Site};
-use super::payloads::Payloads;
+use super::payloads::{MESSAGE_HEADER, Payloads, RECORD_HEADER};
 use crate::bench::client::{BenchClient, ServerLogin, send_request};
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::config::access::TlsPlan;
-use crate::iggy_wire::{Reply, Request, SendTo, build};
+use crate::iggy_wire::{Reply, Request};
 use crate::loopback::{
     Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, ServerVersion, Times,
 };
 
 /// The memory limit for a topic in this process whose records are small or all different.
-const MOST_BYTES: u64 = 6 << 30;
+pub(super) const MOST_BYTES: u64 = 6 << 30;
 
 /// The layout of the upstream topic.
 #[derive(Clone, Debug)]
@@ -48,7 +49,7 @@ pub struct Upstream {
     pub(crate) brokers: Brokers,
     stream: String,
     shape: Shape,
-    /// The number of topics of that shape. Only an in-process broker can have several.
+    /// The number of topics of that shape.
     topics: u32,
     /// `None` if every record is the same.
     payloads: Option<Payloads>,
@@ -97,7 +98,7 @@ enum DestinationEnd {
 impl Shape {
     /// Bytes of one record as a server stores it.
     pub fn record_bytes(&self) -> u64 {
-        256 + u64::from(self.record) * (48 + u64::from(self.size))
+        RECORD_HEADER + u64::from(self.record) * (u64::from(MESSAGE_HEADER) + u64::from(self.size))
     }
 }
 
@@ -140,7 +141,7 @@ impl Upstream {
                 };
                 let forwarders = link.as_deref().map(forward).transpose();
                 let forwarders = forwarders.map_err(BenchError::machine("a forwarder"))?;
-                create(&up, &stream, Upstream::TOPIC, shape.partitions).map_err(server(&up))?;
+                create(&up, &stream, [Upstream::TOPIC.to_owned()], shape.partitions)?;
                 BrokerPair::Real { up, down, forwarders }
             }
             None => {
@@ -167,19 +168,24 @@ impl Upstream {
 
     /// A broker in this process with several topics.
     pub fn open_topics(shape: Shape, topics: u32) -> Result<Upstream, BenchError> {
-        Ok(Upstream::open(shape, None, Duration::ZERO)?.with_topics(topics))
+        Upstream::open(shape, None, Duration::ZERO)?.with_topics(topics)
     }
 
-    /// Adds topics of the same shape to a broker in this process, until it has this many.
-    pub(super) fn with_topics(mut self, topics: u32) -> Upstream {
+    /// Adds topics of the same shape, until there are this many.
+    pub(super) fn with_topics(mut self, topics: u32) -> Result<Upstream, BenchError> {
         self.topics = topics;
-        if let BrokerPair::Loopback(broker) = &self.end {
-            for number in 1..topics {
-                let topic = numbered(Upstream::TOPIC, number);
-                broker.control().create_topic(&self.stream, &topic, self.shape.partitions);
+        let names = (1..topics).map(|number| numbered(Upstream::TOPIC, number));
+        match &self.end {
+            BrokerPair::Loopback(broker) => {
+                for topic in names {
+                    broker.control().create_topic(&self.stream, &topic, self.shape.partitions);
+                }
+            }
+            BrokerPair::Real { up, .. } => {
+                create(up, &self.stream, names, self.shape.partitions)?;
             }
         }
-        self
+        Ok(self)
     }
 
     /// Fills the topic with these messages instead of copies of one record.
@@ -222,39 +228,23 @@ impl Upstream {
             return Err(BenchError::Refused(why));
         }
         let width = u64::from(self.shape.partitions);
-        let (payload, mut client) = (payload(self.shape.size), None);
+        let (payload, mut access) = (payload(self.shape.size), self.access()?);
         for partition in 0..self.shape.partitions {
             let at = partition as usize;
             let total = wanted / width + u64::from(u64::from(partition) < wanted % width);
             let missing = total.saturating_sub(self.records[at]);
-            match (&self.end, &mut self.payloads) {
-                (BrokerPair::Loopback(broker), None) => {
-                    self.append(&broker.control(), partition, &payload, missing)?
-                }
-                (BrokerPair::Loopback(broker), Some(payloads)) => {
+            match (&mut access, &mut self.payloads) {
+                (access, Some(payloads)) => {
                     for _ in 0..missing {
                         let messages = payloads.next_record(self.shape.record, now());
-                        broker.control().append(
-                            &self.stream,
-                            Upstream::TOPIC,
-                            partition,
-                            &messages,
-                        )?;
+                        access.append((&self.stream, Upstream::TOPIC, partition), &messages)?;
                     }
                 }
-                (BrokerPair::Real { up, .. }, payloads) => {
-                    let client = match &mut client {
-                        Some(client) => client,
-                        None => client.insert(BenchClient::connect(up).map_err(server(up))?),
-                    };
-                    let sent = match payloads {
-                        Some(payloads) => (0..missing).try_for_each(|_| {
-                            let messages = payloads.next_record(self.shape.record, now());
-                            send_record(client, &self.stream, partition, &messages)
-                        }),
-                        None => self.send(client, partition, &payload, missing),
-                    };
-                    sent.map_err(server(up))?;
+                (DirectAccess::BuiltIn(control), None) => {
+                    self.append(control, partition, &payload, missing)?
+                }
+                (DirectAccess::Real(up, client), None) => {
+                    self.send(client, partition, &payload, missing).map_err(server(up))?
                 }
             }
             self.records[at] += missing;
@@ -283,6 +273,13 @@ impl Upstream {
         }
     }
 
+    pub(super) fn access(&self) -> Result<DirectAccess, BenchError> {
+        match &self.end {
+            BrokerPair::Loopback(broker) => Ok(DirectAccess::BuiltIn(broker.control())),
+            BrokerPair::Real { up, .. } => DirectAccess::connect(up),
+        }
+    }
+
     /// The round trip of the link, or the delay of the built-in brokers' replies.
     pub(super) fn round_trip(&self) -> Duration {
         let of_link = |link: &EmulatedLink| Duration::from_millis(link.path.round_trip_millis);
@@ -308,25 +305,33 @@ impl Upstream {
         &self.stream
     }
 
-    /// An empty topic.
+    /// An empty topic. A built-in broker checks the messages that it receives, and discards them.
     pub fn destination(&self) -> Result<Destination, BenchError> {
+        self.open_destination(true)
+    }
+
+    /// An empty topic whose messages can be read again.
+    pub(super) fn storing_destination(&self) -> Result<Destination, BenchError> {
+        self.open_destination(false)
+    }
+
+    fn open_destination(&self, discard: bool) -> Result<Destination, BenchError> {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
+        let names = (0..self.topics).map(|number| numbered(&topic, number));
         let partitions = self.shape.partitions;
         let end = match &self.end {
             BrokerPair::Real { down, forwarders, .. } => {
-                let client =
-                    create(down, &self.stream, &topic, partitions).map_err(server(down))?;
+                let client = create(down, &self.stream, names, partitions)?;
                 let (endpoint, stream) = (down.clone(), self.stream.clone());
                 let dialled = forwarders.as_ref().map_or(down, |[_, it]| &it.endpoint).clone();
                 DestinationEnd::Real { endpoint, dialled, client: Box::new(client), stream }
             }
             BrokerPair::Loopback(_) => {
                 let site = self.link().map(|link| link.site(Far::Down));
-                let broker = start(self.brokers, self.round_trip, site, true)?;
+                let broker = start(self.brokers, self.round_trip, site, discard)?;
                 let installed = self.certificate.iter().try_for_each(|it| it.install(&broker));
                 installed.map_err(BenchError::machine("a certificate"))?;
-                for number in 0..self.topics {
-                    let topic = numbered(&topic, number);
+                for topic in names {
                     broker.control().create_topic(&self.stream, &topic, partitions);
                 }
                 DestinationEnd::Loopback(broker)
@@ -405,6 +410,13 @@ impl Destination {
         }
     }
 
+    pub(super) fn access(&self) -> Result<DirectAccess, BenchError> {
+        match &self.end {
+            DestinationEnd::Loopback(broker) => Ok(DirectAccess::BuiltIn(broker.control())),
+            DestinationEnd::Real { endpoint, .. } => DirectAccess::connect(endpoint),
+        }
+    }
+
     /// The acks so far. A real server reports only the message count, with a slight lag.
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match &mut self.end {
@@ -473,32 +485,22 @@ fn start(
     Ok(broker)
 }
 
-/// Connects to a server and creates the topic there.
-fn create(at: &ServerLogin, stream: &str, topic: &str, partitions: u32) -> io::Result<BenchClient> {
-    let mut client = BenchClient::connect(at)?;
-    // The stream may exist from an earlier run.
-    let _ = client.ask(&Request::CreateStream { stream: stream.into() })?;
-    let (stream, topic) = (stream.into(), topic.into());
-    client.expect(&Request::CreateTopic { stream, topic, partitions, options: Vec::new() })?;
-    Ok(client)
-}
-
-/// Sends messages as one record to the upstream topic of a real server.
-fn send_record(
-    client: &mut BenchClient,
+/// Connects to a server and creates the topics there.
+fn create(
+    at: &ServerLogin,
     stream: &str,
-    partition: u32,
-    messages: &[Message],
-) -> io::Result<()> {
-    let views = messages.iter().map(|message| build::Message {
-        id: message.id,
-        origin_timestamp: message.origin_timestamp,
-        payload: &message.payload,
-        user_headers: &[],
-    });
-    let record = build::build_record(&views.collect::<Vec<_>>()).map_err(io::Error::other)?;
-    let (stream, topic, to) = (stream.into(), Upstream::TOPIC.into(), SendTo::Partition(partition));
-    client.expect(&Request::Send { stream, topic, to, record }).map(drop)
+    topics: impl IntoIterator<Item = String>,
+    partitions: u32,
+) -> Result<BenchClient, BenchError> {
+    let mut client = BenchClient::connect(at).map_err(server(at))?;
+    // The stream may exist from an earlier run.
+    let _ = client.ask(&Request::CreateStream { stream: stream.into() }).map_err(server(at))?;
+    for topic in topics {
+        let (stream, topic) = (stream.into(), topic.into());
+        let request = Request::CreateTopic { stream, topic, partitions, options: Vec::new() };
+        client.expect(&request).map_err(server(at))?;
+    }
+    Ok(client)
 }
 
 /// The name of topic `number`. The first topic has no suffix.
@@ -511,11 +513,6 @@ fn payload(size: u32) -> Bytes {
     let mut bytes = vec![0; size as usize];
     fastrand::Rng::with_seed(4).fill(&mut bytes);
     bytes.into()
-}
-
-fn server(endpoint: &ServerLogin) -> impl Fn(io::Error) -> BenchError {
-    let address = endpoint.address.clone();
-    move |why| BenchError::Server { address: address.clone(), why }
 }
 
 #[cfg(test)]

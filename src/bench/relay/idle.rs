@@ -96,7 +96,7 @@ fn measure(
     let setting = Setting { shape: shape.clone(), shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
     let mut upstream =
-        Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics);
+        Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics)?;
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     let mut destination = upstream.destination()?;
     let mut side =

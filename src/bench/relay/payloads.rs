@@ -24,6 +24,8 @@ const MAX_LINE_BYTES: usize = 1_000_000;
 const MAX_RECORD_BYTES: u64 = 60 << 20;
 /// The bytes that a server stores with each payload.
 pub(super) const MESSAGE_HEADER: u32 = 48;
+/// The bytes that a server stores with each record.
+pub(super) const RECORD_HEADER: u64 = 256;
 /// Every benchmark has the same events and ids.
 const SEED: u64 = 1;
 /// The mean size of the events is that of the first so many.

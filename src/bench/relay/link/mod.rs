@@ -20,7 +20,8 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::builder::Resettable;
+use clap::{Arg, Args, ValueEnum};
 use serde_json::{Value, json};
 use socket2::SockRef;
 
@@ -74,7 +75,7 @@ pub(crate) struct LinkOptions {
           value_parser = flags::advised_millis(1..=1_000, "omit the flag for one round trip"))]
     pub link_queue: Option<u64>,
     /// Share a link that has a rate with this many bulk downloads. Each is one TCP transfer with
-    /// CUBIC in the direction of the messages, and starts 4 s before every run of either side
+    /// CUBIC in the direction of the messages, and starts 4 s before every run
     #[arg(long, value_name = "N", default_value_t = 0, requires = "link_rate",
           conflicts_with = "round_trip", allow_negative_numbers = true,
           value_parser = download_count)]
@@ -156,6 +157,18 @@ pub(super) struct EmulatedLink {
 }
 
 impl LinkOptions {
+    /// Adapts an argument to a benchmark that always has a link, by default of 80 ms and
+    /// 100 Mbit/s. No flag of the link then depends on another. Other arguments stay as they are.
+    pub(super) fn with_usual_link(arg: Arg) -> Arg {
+        let arg = match arg.get_id().as_str() {
+            "link_round_trip" => arg.default_value("80"),
+            "link_rate" => arg.default_value("100"),
+            id if id.starts_with("link_") => arg,
+            _ => return arg,
+        };
+        arg.requires(Resettable::Reset).conflicts_with(Resettable::Reset)
+    }
+
     pub(super) fn path(self) -> Option<Path> {
         Some(Path {
             round_trip_millis: self.link_round_trip?,

@@ -1,0 +1,123 @@
+//! Compares one partition of `bench live` with its copy, and reads the lag of each message from the
+//! times at which the two servers appended it.
+
+use crate::bench::error::BenchError;
+use crate::bench::relay::direct_access::{DirectAccess, PartitionName};
+use crate::iggy_wire::{MessageView, Record};
+use crate::loopback::Message;
+
+/// One poll reads at most this many messages. A payload has at most 1 MB, so the reply stays below
+/// the 64 MiB of a frame.
+const POLL_MESSAGES: u32 = 60;
+
+/// An upstream partition, and the partition with the same id that it is copied to.
+pub(super) struct MirroredPartition {
+    stream: String,
+    upstream_topic: String,
+    destination_topic: String,
+    id: u32,
+    /// The number of messages that were appended upstream.
+    messages: u64,
+}
+
+impl MirroredPartition {
+    pub fn new(stream: &str, topics: &(String, String), id: u32) -> MirroredPartition {
+        let (stream, (upstream_topic, destination_topic)) = (stream.to_owned(), topics.clone());
+        MirroredPartition { stream, upstream_topic, destination_topic, id, messages: 0 }
+    }
+
+    pub fn append(
+        &mut self,
+        upstream: &mut DirectAccess,
+        messages: &[Message],
+    ) -> Result<(), BenchError> {
+        self.messages += messages.len() as u64;
+        upstream.append(self.original(), messages)
+    }
+
+    /// Whether the destination has a message at the offset of upstream's last one.
+    pub fn is_copied(&self, destination: &mut DirectAccess) -> Result<bool, BenchError> {
+        let Some(last) = self.messages.checked_sub(1) else { return Ok(true) };
+        Ok(!destination.read(self.copy(), last, 1)?.is_empty())
+    }
+
+    /// Returns the lag of each message in microseconds, and fails unless the copy is exact.
+    pub fn lags(
+        &self,
+        upstream: &mut DirectAccess,
+        destination: &mut DirectAccess,
+    ) -> Result<Vec<u64>, BenchError> {
+        let original = read_all(upstream, self.original())?;
+        let copy = read_all(destination, self.copy())?;
+        let lags: Vec<u64> = appended(&original)
+            .zip(appended(&copy))
+            .filter(|((sent, _), (copied, _))| sent == copied)
+            .map(|((_, sent_at), (_, copied_at))| copied_at.saturating_sub(sent_at))
+            .collect();
+        let what = format!("messages in partition {} of {}", self.id, self.destination_topic);
+        BenchError::check_count(&what, appended(&copy).count() as u64, self.messages)?;
+        BenchError::check_count(&format!("unchanged {what}"), lags.len() as u64, self.messages)?;
+        Ok(lags)
+    }
+
+    fn original(&self) -> PartitionName<'_> {
+        (&self.stream, &self.upstream_topic, self.id)
+    }
+
+    fn copy(&self) -> PartitionName<'_> {
+        (&self.stream, &self.destination_topic, self.id)
+    }
+}
+
+fn read_all(server: &mut DirectAccess, name: PartitionName<'_>) -> Result<Vec<Record>, BenchError> {
+    let mut records = Vec::new();
+    loop {
+        let offset = records.last().map_or(0, Record::next_offset);
+        let polled = server.read(name, offset, POLL_MESSAGES)?;
+        if polled.last().is_none_or(|last| last.next_offset() <= offset) {
+            return Ok(records);
+        }
+        records.extend(polled);
+    }
+}
+
+/// Each message with the time of its append, in microseconds.
+fn appended(records: &[Record]) -> impl Iterator<Item = (MessageView<'_>, u64)> {
+    records.iter().flat_map(|record| record.messages().map(|it| (it, record.appended_at().0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::relay::payloads::Payloads;
+    use crate::loopback::{Server, ServerOptions};
+
+    #[test]
+    fn only_an_exact_copy_has_lags() {
+        let sent = Payloads::events().next_record(2 * POLL_MESSAGES + 1, 7);
+        let mut changed = sent.clone();
+        changed[70].payload = "another".into();
+        let longer = [&sent[..], &sent[..1]].concat();
+        for (copy, is_copied, error) in [
+            (&sent[..], true, None),
+            (&sent[..120], false, Some("messages in partition 0 of b: saw 120, expected 121")),
+            (&longer[..], true, Some("messages in partition 0 of b: saw 122, expected 121")),
+            (&changed[..], true, Some("unchanged messages in partition 0 of b: saw 120")),
+        ] {
+            let broker = Server::start(ServerOptions::default()).unwrap();
+            let [mut upstream, mut destination] = ["a", "b"].map(|topic| {
+                broker.control().create_topic("s", topic, 1);
+                DirectAccess::BuiltIn(broker.control())
+            });
+            let mut partition = MirroredPartition::new("s", &("a".to_owned(), "b".to_owned()), 0);
+            partition.append(&mut upstream, &sent).unwrap();
+            destination.append(partition.copy(), copy).unwrap();
+            assert_eq!(partition.is_copied(&mut destination).unwrap(), is_copied);
+            match (partition.lags(&mut upstream, &mut destination), error) {
+                (Ok(lags), None) => assert_eq!(lags.len(), sent.len()),
+                (Err(seen), Some(words)) => assert!(seen.to_string().starts_with(words), "{seen}"),
+                (outcome, _) => panic!("{outcome:?}, expected {error:?}"),
+            }
+        }
+    }
+}
