@@ -16,7 +16,7 @@ use super::figures::{Spread, json_report, rounded, text_report};
 use super::relay::RUNS_WORTH;
 use super::{finish, machine};
 use crate::cli::{Exit, report};
-use crate::gateway::codec::{Direction, Effort, MAX_BLOCK_LEN, Packer, Unpacker};
+use crate::gateway::codec::{Direction, Effort, Format, MAX_BLOCK_LEN, Packer, Unpacker};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, ReplyHeader};
 use crate::shard::driver::clock::thread_cpu_time;
@@ -163,7 +163,8 @@ impl PackSeries {
 
     /// Packs and unpacks `stream` in pieces, as a gateway does, and compares the result with it.
     fn run_codec(&mut self, stream: &[u8], effort: Effort) -> Result<(), BenchError> {
-        let (mut packer, mut unpacker) = (Packer::new(Direction::Replies), Unpacker::new());
+        let mut packer = Packer::new(Direction::Replies, Format::V2);
+        let mut unpacker = Unpacker::new();
         let (mut blocks, mut original) = (Vec::new(), Vec::new());
         let (mut packing, mut unpacking) = (Duration::ZERO, Duration::ZERO);
         let mut equal_len = 0;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::gateway::codec::samples::{pack_all, unpack_all, varied_stream};
-use crate::gateway::codec::{BlockHeader, Direction, Effort, MAX_BLOCK_LEN, Unpacker};
+use crate::gateway::codec::samples::{pack_all, pack_live, unpack_all, varied_stream};
+use crate::gateway::codec::{BlockHeader, Direction, Effort, Format, MAX_BLOCK_LEN, Unpacker};
 use crate::gateway::handshake::{Answer, Hello, PREFIX_LEN, Prefix, Refusal};
 
 /// Unpacks `data` as blocks. It also packs `data` as a stream, and expects every byte back.
@@ -15,11 +15,14 @@ pub(super) fn blocks(data: &[u8]) -> bool {
     let effort = if data.len().is_multiple_of(4) { Effort::Fast } else { Effort::Columns };
     let packed = pack_all(direction, effort, data);
     assert!(unpack_all(&packed).is_ok_and(|unpacked| unpacked == data));
+    // The second copy is packed against the history that the first has left.
+    let twice = data.repeat(2);
+    assert!(unpack_all(&pack_live(direction, effort, &twice)).is_ok_and(|bytes| bytes == twice));
 
-    let mut rest = data;
+    let (mut unpacker, mut rest) = (Unpacker::new(), data);
     loop {
         let mut out = Vec::new();
-        let Ok(Some(len)) = Unpacker::new().unpack_next(rest, &mut out) else {
+        let Ok(Some(len)) = unpacker.unpack_next(rest, &mut out) else {
             assert!(out.is_empty(), "a refused block has given bytes");
             return rest.is_empty() || packed.len() < data.len();
         };
@@ -35,6 +38,7 @@ pub(super) fn blocks_seeds() -> Vec<Vec<u8>> {
     for direction in [Direction::Requests, Direction::Replies].repeat(4) {
         let stream = varied_stream(&mut rng, direction, 500);
         seeds.push(pack_all(direction, Effort::Fast, &stream));
+        seeds.push(pack_live(direction, Effort::Fast, &stream.repeat(2)));
         let columns = pack_all(direction, Effort::Columns, &stream);
         seeds.extend((columns.len() < stream.len()).then_some(stream));
         seeds.push(columns);
@@ -65,9 +69,14 @@ pub(super) fn handshake(data: &[u8]) -> bool {
 }
 
 pub(super) fn handshake_seeds() -> Vec<Vec<u8>> {
+    let dial_timeout = Duration::from_secs(3);
+    let hello = |format| Hello { node: "east.example:8090".into(), dial_timeout, format }.encode();
+    let connected = |format| Answer::Connected(([10, 0, 0, 1], 8090).into(), format).encode();
     vec![
-        Hello { node: "east.example:8090".into(), dial_timeout: Duration::from_secs(3) }.encode(),
-        Answer::Connected(([10, 0, 0, 1], 8090).into()).encode(),
+        hello(Format::V1),
+        hello(Format::V2),
+        connected(Format::V1),
+        connected(Format::V2),
         Answer::Refused(Refusal::Busy, "raise --max-connections".into()).encode(),
     ]
 }

@@ -3,22 +3,25 @@
 //!
 //! ```text
 //! both     "TIDEGATE" | version:2 | length of the body:2 | body
-//! hello    dial timeout in ms:4 | length of the node's address:2 | address | zeros
+//! hello    dial timeout in ms:4 | length of the address:2 | node's address | format:1 | zeros
 //! answer   code:1 | text: the node's socket address for code 0, else the cause of the refusal
 //! ```
 //!
-//! The number after a colon is the size of a field in bytes, and integers are little-endian. The
-//! version also applies to the blocks that follow the handshake. The 12 bytes before the body, and
-//! the body of a refusal, keep their layout in every version. Any two releases can therefore tell
-//! the operator that their versions do not match.
+//! The number after a colon is the size of a field in bytes, and integers are little-endian. The 12
+//! bytes before the body, and the body of a refusal, keep their layout in every version.
+//!
+//! A hello always has version 1, because 0.4.0 refuses any other. It offers a newer [`Format`] of
+//! the blocks in a byte that 0.4.0 writes as zero and does not read. The version of an answer with
+//! code 0 is the format that the gateway has chosen, which is the newest that both ends know.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::codec::Format;
 use crate::iggy_wire::frame::HEADER_LEN;
 
-/// The version of the protocol, which covers both the handshake and the format of the blocks.
-pub(crate) const VERSION: u16 = 1;
+/// The version of a hello and of a refusal.
+const VERSION: u16 = 1;
 /// The length of the prefix before a body: the magic bytes, the version and the body's length.
 pub(crate) const PREFIX_LEN: usize = 12;
 
@@ -39,14 +42,16 @@ pub(crate) struct Hello {
     pub node: String,
     /// How long the gateway may try to connect to the node before it must answer.
     pub dial_timeout: Duration,
+    /// The newest format that the daemon offers and this release knows.
+    pub format: Format,
 }
 
 /// The gateway's reply to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// The gateway has connected to the node at this socket address. From here on, both sides send
-    /// blocks.
-    Connected(SocketAddr),
+    /// blocks in this format.
+    Connected(SocketAddr, Format),
     /// The gateway refuses, and then closes the connection. The text tells the operator the cause
     /// and the remedy.
     Refused(Refusal, String),
@@ -82,8 +87,8 @@ pub(crate) enum HandshakeFault {
     )]
     UnexpectedTls,
     #[error(
-        "the peer speaks version {0} of the gateway's protocol, expected {VERSION}; run the same \
-         release of Tidegate on both sides"
+        "the peer's handshake has the unknown version {0}; run the same release of Tidegate on \
+         both sides"
     )]
     OtherVersion(u16),
     #[error("the handshake announces {0} bytes, expected at most {MAX_BODY}")]
@@ -115,14 +120,6 @@ impl Prefix {
             body_len => Err(HandshakeFault::TooLong(body_len)),
         }
     }
-
-    fn require_our_version(self) -> Result<(), HandshakeFault> {
-        if self.version == VERSION {
-            Ok(())
-        } else {
-            Err(HandshakeFault::OtherVersion(self.version))
-        }
-    }
 }
 
 impl Hello {
@@ -131,20 +128,25 @@ impl Hello {
         let mut body = millis.to_le_bytes().to_vec();
         body.extend(length_of(self.node.as_bytes()));
         body.extend(self.node.as_bytes());
+        body.extend((self.format != Format::V1).then_some(self.format as u8));
         body.resize(body.len().max(MIN_HELLO_BODY), 0);
-        with_prefix(&body)
+        with_prefix(VERSION, &body)
     }
 
     pub fn parse(prefix: Prefix, body: &[u8]) -> Result<Hello, HandshakeFault> {
-        prefix.require_our_version()?;
+        if prefix.version != VERSION {
+            return Err(HandshakeFault::OtherVersion(prefix.version));
+        }
         let read = || {
             let (millis, rest) = body.split_first_chunk()?;
             let (len, rest) = rest.split_first_chunk()?;
-            let node = str::from_utf8(rest.get(..usize::from(u16::from_le_bytes(*len)))?).ok()?;
+            let (node, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+            let node = str::from_utf8(node).ok()?;
+            let format = if matches!(rest, [2..=u8::MAX, ..]) { Format::V2 } else { Format::V1 };
             let dial_timeout = Duration::from_millis(u32::from_le_bytes(*millis).into());
             // The address is quoted in logs, so it must not contain control characters.
             let is_printable = !node.contains(char::is_control);
-            is_printable.then(|| Hello { node: node.to_owned(), dial_timeout })
+            is_printable.then(|| Hello { node: node.to_owned(), dial_timeout, format })
         };
         read().ok_or(HandshakeFault::Malformed)
     }
@@ -153,12 +155,12 @@ impl Hello {
 impl Answer {
     /// Encodes the answer. The text of a refusal is truncated if it does not fit into the body.
     pub fn encode(&self) -> Vec<u8> {
-        let (code, text) = match self {
-            Answer::Connected(peer) => (0, peer.to_string()),
-            Answer::Refused(refusal, why) => (*refusal as u8, why.clone()),
+        let (version, code, text) = match self {
+            Answer::Connected(peer, format) => (*format as u16, 0, peer.to_string()),
+            Answer::Refused(refusal, why) => (VERSION, *refusal as u8, why.clone()),
         };
         let text = &text[..text.floor_char_boundary(MAX_BODY - 1)];
-        with_prefix(&[&[code], text.as_bytes()].concat())
+        with_prefix(version, &[&[code], text.as_bytes()].concat())
     }
 
     pub fn parse(prefix: Prefix, body: &[u8]) -> Result<Answer, HandshakeFault> {
@@ -166,8 +168,13 @@ impl Answer {
         // The daemon's status shows this text on terminals, so control characters become spaces.
         let text = String::from_utf8_lossy(text).replace(char::is_control, " ");
         if code == 0 {
-            prefix.require_our_version()?;
-            return text.parse().map(Answer::Connected).map_err(|_| HandshakeFault::Malformed);
+            let format = match prefix.version {
+                1 => Format::V1,
+                2 => Format::V2,
+                other => return Err(HandshakeFault::OtherVersion(other)),
+            };
+            let peer = text.parse().map_err(|_| HandshakeFault::Malformed)?;
+            return Ok(Answer::Connected(peer, format));
         }
         let known = Refusal::ALL.into_iter().find(|refusal| *refusal as u8 == code);
         Ok(Answer::Refused(known.unwrap_or(Refusal::Protocol), text))
@@ -198,8 +205,8 @@ impl Refusal {
     }
 }
 
-fn with_prefix(body: &[u8]) -> Vec<u8> {
-    [&MAGIC[..], &VERSION.to_le_bytes(), &length_of(body), body].concat()
+fn with_prefix(version: u16, body: &[u8]) -> Vec<u8> {
+    [&MAGIC[..], &version.to_le_bytes(), &length_of(body), body].concat()
 }
 
 fn length_of(bytes: &[u8]) -> [u8; 2] {
@@ -212,6 +219,8 @@ mod tests {
 
     const HELLO: &[u8] = include_bytes!("../../tests/golden/gateway/hello_v1.bin");
     const CONNECTED: &[u8] = include_bytes!("../../tests/golden/gateway/connected_v1.bin");
+    const HELLO_V2: &[u8] = include_bytes!("../../tests/golden/gateway/hello_v2.bin");
+    const CONNECTED_V2: &[u8] = include_bytes!("../../tests/golden/gateway/connected_v2.bin");
     const REFUSED: &[u8] = include_bytes!("../../tests/golden/gateway/refused_v1.bin");
 
     fn split(message: &[u8]) -> (Prefix, &[u8]) {
@@ -223,12 +232,17 @@ mod tests {
 
     #[test]
     fn the_messages_match_their_golden_files() {
-        let hello = Hello { node: "10.0.0.1:8090".into(), dial_timeout: Duration::from_secs(3) };
-        assert_eq!(hello.encode(), HELLO);
-        let (prefix, body) = split(HELLO);
-        assert_eq!(Hello::parse(prefix, body), Ok(hello));
+        for (format, golden) in [(Format::V1, HELLO), (Format::V2, HELLO_V2)] {
+            let dial_timeout = Duration::from_secs(3);
+            let hello = Hello { node: "10.0.0.1:8090".into(), dial_timeout, format };
+            assert_eq!(hello.encode(), golden);
+            let (prefix, body) = split(golden);
+            assert_eq!(Hello::parse(prefix, body), Ok(hello));
+        }
+        let peer = "10.0.0.1:8090".parse().unwrap();
         for (answer, golden) in [
-            (Answer::Connected("10.0.0.1:8090".parse().unwrap()), CONNECTED),
+            (Answer::Connected(peer, Format::V1), CONNECTED),
+            (Answer::Connected(peer, Format::V2), CONNECTED_V2),
             (Answer::Refused(Refusal::NotListed, "add --to 10.0.0.2:8090".into()), REFUSED),
         ] {
             assert_eq!(answer.encode(), golden);
@@ -238,15 +252,23 @@ mod tests {
     }
 
     #[test]
+    fn an_offer_of_an_unknown_format_gets_the_newest_known_one() {
+        let mut hello = HELLO.to_vec();
+        hello[PREFIX_LEN + 6 + "10.0.0.1:8090".len()] = 9;
+        let (prefix, body) = split(&hello);
+        assert_eq!(Hello::parse(prefix, body).unwrap().format, Format::V2);
+    }
+
+    #[test]
     fn only_a_refusal_is_understood_across_versions() {
-        let of_version_2 = |message| {
+        let of_version_3 = |message| {
             let (prefix, body) = split(message);
-            (Prefix { version: 2, ..prefix }, body)
+            (Prefix { version: 3, ..prefix }, body)
         };
-        let (prefix, body) = of_version_2(HELLO);
-        assert_eq!(Hello::parse(prefix, body), Err(HandshakeFault::OtherVersion(2)));
-        let (prefix, body) = of_version_2(CONNECTED);
-        assert_eq!(Answer::parse(prefix, body), Err(HandshakeFault::OtherVersion(2)));
+        let (prefix, body) = of_version_3(HELLO);
+        assert_eq!(Hello::parse(prefix, body), Err(HandshakeFault::OtherVersion(3)));
+        let (prefix, body) = of_version_3(CONNECTED);
+        assert_eq!(Answer::parse(prefix, body), Err(HandshakeFault::OtherVersion(3)));
         let newer = Answer::parse(prefix, b"\xffa new \x1b[31mcause");
         assert_eq!(newer, Ok(Answer::Refused(Refusal::Protocol, "a new  [31mcause".into())));
     }

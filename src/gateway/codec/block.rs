@@ -7,7 +7,8 @@
 //! Each field is shown with its offset and its size in bytes, and integers are little-endian. The
 //! hash is the XXH3-64 of the original bytes, so the receiver can verify what it has unpacked. With
 //! encoding 0, the body is the original bytes. With encoding 1, it consists of
-//! [columns](super::columns), and must be shorter than the original bytes.
+//! [columns](super::columns), and must be shorter than the original bytes. Encoding 2 is like 1,
+//! but its columns refer to the connection's [history](super::history).
 
 use twox_hash::XxHash3_64;
 
@@ -19,10 +20,20 @@ pub(crate) const BLOCK_HEADER_LEN: usize = 16;
 /// longer than the original bytes.
 pub(crate) const MAX_BLOCK_LEN: usize = 256 << 10;
 
+/// The encodings that the receiver of a stream understands. Both ends agree on the format in their
+/// handshake, and each value is the number that the handshake carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// Encodings 0 and 1, so that every block stands alone. Tidegate 0.4.0 knows only this format.
+    V1 = 1,
+    /// Encodings 0, 1 and 2.
+    V2 = 2,
+}
+
 /// Why a block cannot be unpacked. The stream cannot continue after any of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UnpackError {
-    #[error("a block has the encoding {0}, expected 0 or 1")]
+    #[error("a block has the encoding {0}, expected 0, 1 or 2")]
     UnknownEncoding(u8),
     #[error("a block announces {0} original bytes, expected 1 to {MAX_BLOCK_LEN}")]
     OriginalLength(usize),
@@ -41,6 +52,7 @@ pub(crate) enum UnpackError {
 pub(super) enum Encoding {
     Plain = 0,
     Columns = 1,
+    History = 2,
 }
 
 /// A parsed block header, whose lengths have been checked against the limits.
@@ -61,6 +73,7 @@ impl BlockHeader {
         let (encoding, is_consistent) = match header[0] {
             0 => (Encoding::Plain, packed == original),
             1 => (Encoding::Columns, packed < original),
+            2 => (Encoding::History, packed < original),
             other => return Err(UnpackError::UnknownEncoding(other)),
         };
         if !(1..=MAX_BLOCK_LEN).contains(&original) {
@@ -92,22 +105,26 @@ pub(super) fn write_plain(original: &[u8], out: &mut Vec<u8>) {
 
 /// Appends a block for `original`, whose body `write_body` writes. If that body turns out to be no
 /// shorter than `original`, it is discarded and an uncompressed block is appended instead.
+/// Returns whether the body was kept.
 pub(super) fn write_columns(
+    encoding: Encoding,
     original: &[u8],
     out: &mut Vec<u8>,
     write_body: impl FnOnce(&mut Vec<u8>),
-) {
+) -> bool {
     let start = out.len();
     let body_start = start + BLOCK_HEADER_LEN;
     out.resize(body_start, 0);
     write_body(out);
     let packed_len = out.len() - body_start;
-    if packed_len < original.len() {
-        out[start..body_start].copy_from_slice(&header(Encoding::Columns, packed_len, original));
+    let is_shorter = packed_len < original.len();
+    if is_shorter {
+        out[start..body_start].copy_from_slice(&header(encoding, packed_len, original));
     } else {
         out.truncate(start);
         write_plain(original, out);
     }
+    is_shorter
 }
 
 fn header(encoding: Encoding, packed_len: usize, original: &[u8]) -> [u8; BLOCK_HEADER_LEN] {

@@ -11,10 +11,16 @@ use zstd::zstd_safe::{self, CCtx, CParameter, DCtx};
 
 use super::block::UnpackError;
 use super::effort::Effort;
+use super::history::Dictionary;
 
 /// A column that is shorter than this is not compressed. The saving would not pay for the header of
 /// a zstd frame, or for the time that zstd takes to set up its tables.
 const MIN_COMPRESSED_LEN: usize = 128;
+/// With a dictionary, even one short message shrinks by more than the header of a zstd frame.
+const MIN_LEN_WITH_DICTIONARY: usize = 24;
+/// The lowest zstd level for a column with a dictionary. The table of level 1 is too small to find
+/// the previous copy of a long listing, which then takes almost twice the bytes.
+const DICTIONARY_LEVEL: i32 = 3;
 /// The zstd level for all columns except the payloads and the user headers. These columns gain
 /// little from a higher level.
 const FIELD_LEVEL: i32 = 1;
@@ -44,7 +50,8 @@ pub(super) enum Column {
     Layout,
     /// The protocol's headers, which are mostly zeros. Each group of eight bytes is stored as a bit
     /// mask of its nonzero bytes, followed by those bytes. A mask of 0 is followed by the number of
-    /// further groups that are all zero.
+    /// further groups that are all zero. In a block that uses the history, the bytes are
+    /// differences from the previous framing.
     Framing,
     /// The payloads of the messages, and any bytes whose structure is not known.
     Payloads,
@@ -71,7 +78,8 @@ const COLUMN_COUNT: usize = Column::UserHeaders as usize + 1;
 enum Form {
     /// The bytes of the column, unchanged.
     Raw = 0,
-    /// The length of a zstd frame, followed by that frame.
+    /// The length of a zstd frame, followed by that frame. It may refer to the column's
+    /// [`Dictionary`].
     Zstd = 1,
     /// A single byte, which the whole column repeats.
     Constant = 2,
@@ -155,12 +163,19 @@ pub(super) struct Compressor {
 
 impl Compressor {
     /// Appends the columns to `out`, each in the form that suits its content and `effort`.
-    pub(super) fn write(&mut self, columns: &Columns<Vec<u8>>, effort: Effort, out: &mut Vec<u8>) {
+    pub(super) fn write(
+        &mut self,
+        columns: &Columns<Vec<u8>>,
+        dictionaries: &Columns<Dictionary>,
+        effort: Effort,
+        out: &mut Vec<u8>,
+    ) {
         let used = columns.0.iter().rposition(|column| !column.is_empty());
         for (nth, column) in columns.0.iter().enumerate().take(used.map_or(0, |last| last + 1)) {
             if nth == Column::Payloads as usize || nth == Column::UserHeaders as usize {
                 let level = |level| if looks_random(column) { REPEATS_ONLY_LEVEL } else { level };
-                self.write_compressed(column, effort.zstd_level().map(level), out);
+                let dictionary = dictionaries.0[nth].for_column(column.len());
+                self.write_compressed(column, dictionary, effort.zstd_level().map(level), out);
             } else if column.len() > 1 && column[1..] == column[..column.len() - 1] {
                 Form::Constant.write(column, out);
                 out.push(column[0]);
@@ -176,15 +191,21 @@ impl Compressor {
                 out.extend(column.chunks(2).map(pack));
             } else {
                 let level = effort.zstd_level().filter(|_| !looks_random(column));
-                self.write_compressed(column, level.map(|_| FIELD_LEVEL), out);
+                self.write_compressed(column, &[], level.map(|_| FIELD_LEVEL), out);
             }
         }
     }
 
     /// Appends the column as a zstd frame if a `level` is given and compression makes it shorter.
     /// Otherwise appends it uncompressed.
-    fn write_compressed(&mut self, column: &[u8], level: Option<i32>, out: &mut Vec<u8>) {
-        if let Some(frame) = level.and_then(|level| self.compress(column, level)) {
+    fn write_compressed(
+        &mut self,
+        column: &[u8],
+        dictionary: &[u8],
+        level: Option<i32>,
+        out: &mut Vec<u8>,
+    ) {
+        if let Some(frame) = level.and_then(|level| self.compress(column, dictionary, level)) {
             Form::Zstd.write(column, out);
             write_number(out, frame.len() as u64);
             out.extend_from_slice(frame);
@@ -194,18 +215,26 @@ impl Compressor {
         }
     }
 
-    fn compress(&mut self, column: &[u8], level: i32) -> Option<&[u8]> {
-        if column.len() < MIN_COMPRESSED_LEN {
+    fn compress(&mut self, column: &[u8], dictionary: &[u8], level: i32) -> Option<&[u8]> {
+        let min_len =
+            if dictionary.is_empty() { MIN_COMPRESSED_LEN } else { MIN_LEN_WITH_DICTIONARY };
+        if column.len() < min_len {
             return None;
         }
         self.frame.clear();
         self.frame.reserve(zstd_safe::compress_bound(column.len()));
         // zstd fails only if it runs out of memory, and the column is then sent uncompressed.
-        self.context.set_parameter(CParameter::CompressionLevel(level)).ok()?;
-        for parameter in if level == 1 { FAST_SEARCH } else { USUAL_SEARCH } {
-            self.context.set_parameter(parameter).ok()?;
-        }
-        let len = self.context.compress2(&mut self.frame, column).ok()?;
+        let len = if dictionary.is_empty() {
+            self.context.set_parameter(CParameter::CompressionLevel(level)).ok()?;
+            for parameter in if level == 1 { FAST_SEARCH } else { USUAL_SEARCH } {
+                self.context.set_parameter(parameter).ok()?;
+            }
+            self.context.compress2(&mut self.frame, column).ok()?
+        } else {
+            let level =
+                if level == REPEATS_ONLY_LEVEL { level } else { level.max(DICTIONARY_LEVEL) };
+            self.context.compress_using_dict(&mut self.frame, column, dictionary, level).ok()?
+        };
         (len + 3 < column.len()).then_some(&self.frame)
     }
 }
@@ -256,6 +285,7 @@ impl Decompressor {
         &'a mut self,
         body: &'a [u8],
         original_len: usize,
+        dictionaries: &Columns<Dictionary>,
     ) -> Result<Columns<ColumnReader<'a>>, UnpackError> {
         // Valid columns always fit within this limit. Only the framing can take more space in its
         // column than in the original data, and it grows by one byte in eight.
@@ -266,7 +296,7 @@ impl Decompressor {
         let mut free = &mut self.buffer[..limit];
         let mut body = ColumnReader(body);
         let mut columns = Columns::<ColumnReader>::default();
-        for column in &mut columns.0 {
+        for (column, dictionary) in columns.0.iter_mut().zip(&dictionaries.0) {
             if body.is_empty() {
                 break;
             }
@@ -280,7 +310,8 @@ impl Decompressor {
             let room = free.split_off_mut(..len).ok_or(UnpackError::Columns)?;
             if form == Form::Zstd {
                 let frame_len = body.length()?;
-                let filled = self.context.decompress(room, body.bytes(frame_len)?);
+                let (frame, dictionary) = (body.bytes(frame_len)?, dictionary.for_column(len));
+                let filled = self.context.decompress_using_dict(room, frame, dictionary);
                 let failure = |code| UnpackError::Compression(zstd_safe::get_error_name(code));
                 if filled.map_err(failure)? != len {
                     return Err(UnpackError::Columns);
@@ -342,6 +373,10 @@ pub(super) struct ColumnReader<'a>(&'a [u8]);
 impl<'a> ColumnReader<'a> {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    pub(super) fn unread(&self) -> &'a [u8] {
+        self.0
     }
 
     #[inline(always)]

@@ -3,21 +3,23 @@
 
 use super::block::UnpackError;
 use super::columns::{Column, ColumnReader, Columns, Instruction};
+use super::history::Baseline;
 use super::record::{
     ID_AT, MESSAGE_HEADER_LEN, OFFSET_DELTA_AT, PAYLOAD_LEN_AT, RECORD_CHECKSUM_AT,
     RECORD_COUNT_AT, RECORD_COUNTERS_AT, RECORD_HEADER_LEN, RECORD_LENGTH_AT, RECORD_TIMES_AT,
-    RecordHeader, TIME_DELTA_AT, USER_HEADERS_LEN_AT, message_checksum, message_len,
-    record_checksum, set_field, u64_at,
+    TIME_DELTA_AT, USER_HEADERS_LEN_AT, message_checksum, message_len, record_checksum, set_field,
+    u64_at,
 };
 
 /// Writes the block's original bytes into `zeroed`, which must be filled with zeros and have
 /// exactly their length. `hashed` is a scratch buffer for computing checksums.
 pub(super) fn join(
     columns: Columns<ColumnReader>,
+    baseline: &mut Baseline,
     zeroed: &mut [u8],
     hashed: &mut Vec<u8>,
 ) -> Result<(), UnpackError> {
-    let mut joiner = Joiner { columns, previous_id: 0, previous_record: [0; _], hashed };
+    let mut joiner = Joiner { columns, baseline, hashed };
     let mut filled = 0;
     while !joiner.columns[Column::Layout].is_empty() {
         filled += joiner.follow_instruction(&mut zeroed[filled..])?;
@@ -30,8 +32,7 @@ pub(super) fn join(
 /// the start of that zero-filled buffer, and returns the number of bytes that it wrote.
 struct Joiner<'a, 'b> {
     columns: Columns<ColumnReader<'a>>,
-    previous_id: u128,
-    previous_record: RecordHeader,
+    baseline: &'b mut Baseline,
     hashed: &'b mut Vec<u8>,
 }
 
@@ -42,6 +43,7 @@ impl Joiner<'_, '_> {
             Instruction::Framing => {
                 let room = room.get_mut(..count).ok_or(UnpackError::Columns)?;
                 self.columns[Column::Framing].sparse(room)?;
+                self.baseline.add_framing(room);
                 Ok(count)
             }
             Instruction::Content => {
@@ -58,7 +60,7 @@ impl Joiner<'_, '_> {
         let (header, room) = room.split_first_chunk_mut().ok_or(UnpackError::Columns)?;
         let messages_len = self.messages(count, room)?;
         let mut read_field = |column, at| {
-            let value = self.columns[column].difference(u64_at(&self.previous_record, at))?;
+            let value = self.columns[column].difference(u64_at(&self.baseline.record, at))?;
             set_field(header, at, value.to_le_bytes());
             Ok(())
         };
@@ -69,7 +71,7 @@ impl Joiner<'_, '_> {
         set_field(header, RECORD_COUNT_AT, (count as u32).to_le_bytes());
         let checksum = record_checksum(header, &room[..messages_len], self.hashed);
         set_field(header, RECORD_CHECKSUM_AT, checksum.to_le_bytes());
-        self.previous_record = *header;
+        self.baseline.record = *header;
         Ok(len)
     }
 
@@ -115,7 +117,7 @@ impl Joiner<'_, '_> {
             Ok(all) => u128::from_le_bytes(all),
             Err(_) => bytes.iter().rev().fold(0, |high, byte| high << 8 | u128::from(*byte)),
         };
-        self.previous_id = self.previous_id.wrapping_add(zigzag >> 1 ^ (zigzag & 1).wrapping_neg());
-        Ok(self.previous_id)
+        self.baseline.id = self.baseline.id.wrapping_add(zigzag >> 1 ^ (zigzag & 1).wrapping_neg());
+        Ok(self.baseline.id)
     }
 }

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use twox_hash::XxHash3_64;
 
-use super::{Direction, Effort, Packer, UnpackError, Unpacker};
+use super::{Direction, Effort, Format, FrameTracker, Packer, UnpackError, Unpacker};
 
 /// A message as its producer gives it.
 #[derive(Clone, Debug, Default)]
@@ -114,18 +114,33 @@ pub(crate) fn events(rng: &mut Rng, count: usize) -> Vec<SampleMessage> {
     (0..count as u32).map(event).collect()
 }
 
+/// Packs a stream in one piece and in format 1, so that every block stands alone.
 pub(crate) fn pack_all(direction: Direction, effort: Effort, stream: &[u8]) -> Vec<u8> {
-    let mut packer = Packer::new(direction);
+    let mut packer = Packer::new(direction, Format::V1);
     let mut blocks = Vec::new();
     packer.pack(stream, effort, &mut blocks);
     packer.flush(effort, &mut blocks);
     blocks
 }
 
+/// Packs a stream in format 2, one frame at a time, as on a connection with little traffic.
+pub(crate) fn pack_live(direction: Direction, effort: Effort, mut stream: &[u8]) -> Vec<u8> {
+    let (mut packer, mut frames) =
+        (Packer::new(direction, Format::V2), FrameTracker::new(direction));
+    let mut blocks = Vec::new();
+    while !stream.is_empty() {
+        let piece;
+        (piece, stream) = stream.split_at(frames.advance(stream));
+        packer.pack(piece, effort, &mut blocks);
+    }
+    packer.flush(effort, &mut blocks);
+    blocks
+}
+
 /// The original bytes of all whole blocks.
 pub(crate) fn unpack_all(mut blocks: &[u8]) -> Result<Vec<u8>, UnpackError> {
-    let mut stream = Vec::new();
-    while let Some(len) = Unpacker::new().unpack_next(blocks, &mut stream)? {
+    let (mut unpacker, mut stream) = (Unpacker::new(), Vec::new());
+    while let Some(len) = unpacker.unpack_next(blocks, &mut stream)? {
         blocks = &blocks[len..];
     }
     Ok(stream)

@@ -26,6 +26,9 @@ const FETCH_ENTRY_LEN: usize = 56;
 /// A body without records is treated as framing up to this length. A longer one is treated as
 /// content, because removing its zero bytes would only make zstd less effective.
 const MAX_FRAMING_BODY: usize = 1024;
+/// More than this many bytes of records compress well enough by themselves, so that using the
+/// history would only slow a backlog down.
+const MAX_SMALL_BLOCK_LEN: usize = 8 << 10;
 
 /// A stretch of the stream within one block, classified by how it is best encoded.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +66,8 @@ pub(super) struct Scanner {
     frames: FrameTracker,
     /// Whether the current frame may be compressed.
     is_packable: bool,
+    /// Whether the body of the current frame contains records.
+    has_records: bool,
     /// The bytes of the current record that are still to come.
     record_left: usize,
     /// The number of upcoming bytes that have no known structure, and are passed on as content.
@@ -72,7 +77,14 @@ pub(super) struct Scanner {
 impl Scanner {
     pub(super) fn new(direction: Direction) -> Scanner {
         let frames = FrameTracker::new(direction);
-        Scanner { direction, frames, is_packable: false, record_left: 0, content_left: 0 }
+        Scanner {
+            direction,
+            frames,
+            is_packable: false,
+            has_records: false,
+            record_left: 0,
+            content_left: 0,
+        }
     }
 
     /// Decides what to do with `window`, which holds the next bytes of the stream and is at most
@@ -90,6 +102,23 @@ impl Scanner {
             Some(left) if is_flush || window.len() >= left.min(MAX_BLOCK_LEN) => NextBlock::Pieces,
             Some(_) => NextBlock::Incomplete,
         }
+    }
+
+    /// Returns how many bytes at the start of `window` gain from the history, or `None` if the next
+    /// block should stand alone. A small block gains from it, and so does a frame of any size that
+    /// has no records, such as a listing of topics.
+    pub(super) fn len_for_history(&self, window: &[u8]) -> Option<usize> {
+        if window.len() <= MAX_SMALL_BLOCK_LEN {
+            return Some(window.len());
+        }
+        let (has_records, frame_left) = if self.frames.is_between_frames() {
+            let size = self.packable_frame(window)?.size;
+            let body = &window[HEADER_LEN..size.min(window.len())];
+            (self.first_record(body, size - HEADER_LEN).is_some(), size)
+        } else {
+            (self.has_records, self.frames.remaining())
+        };
+        (!has_records).then(|| frame_left.clamp(MAX_SMALL_BLOCK_LEN, window.len()))
     }
 
     /// Consumes the bytes of `window` that belong to the current frame, for an uncompressed block.
@@ -176,6 +205,7 @@ impl Scanner {
         let is_small = body_len <= MAX_FRAMING_BODY;
         let prefix_len = records_at.unwrap_or(if is_small { body.len() } else { 0 });
         self.is_packable = true;
+        self.has_records = records_at.is_some();
         self.record_left = 0;
         self.content_left = if records_at.is_some() { 0 } else { body_len - prefix_len };
         Piece::Framing(&rest[..HEADER_LEN + prefix_len])

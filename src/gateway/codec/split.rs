@@ -2,6 +2,7 @@
 //! after checking that [`join`](super::join) will compute the same value at the receiver.
 
 use super::columns::{Column, Columns, Instruction, write_difference, write_number, write_sparse};
+use super::history::Baseline;
 use super::record::{
     ID_AT, MESSAGE_HEADER_LEN, MESSAGE_RESERVED_AT, OFFSET_DELTA_AT, PAYLOAD_LEN_AT,
     RECORD_CHECKSUM_AT, RECORD_COUNT_AT, RECORD_COUNTERS_AT, RECORD_HEADER_LEN, RECORD_LENGTH_AT,
@@ -26,26 +27,25 @@ struct MessageRun {
 }
 
 /// Builds the columns of the block that is being packed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Splitter {
     columns: Columns<Vec<u8>>,
-    previous_id: u128,
-    previous_record: RecordHeader,
-    /// A scratch buffer for the bytes from which a record's checksum is computed.
-    hashed: Vec<u8>,
+    baseline: Baseline,
+    /// A buffer for the differences of a piece of framing, and for the bytes from which a record's
+    /// checksum is computed.
+    scratch: Vec<u8>,
 }
 
 impl Splitter {
-    pub(super) fn new() -> Splitter {
-        let columns = Columns::default();
-        Splitter { columns, previous_id: 0, previous_record: [0; _], hashed: Vec::new() }
+    /// Resets the splitter for the next block, whose first differences refer to `baseline`.
+    pub(super) fn begin(&mut self, baseline: &Baseline) {
+        self.columns.clear();
+        self.baseline.clone_from(baseline);
     }
 
-    /// Resets the splitter for the next block, which must not depend on this one.
-    pub(super) fn clear(&mut self) {
-        self.columns.clear();
-        self.previous_id = 0;
-        self.previous_record = [0; _];
+    /// The values that the block has ended with.
+    pub(super) fn baseline(&self) -> &Baseline {
+        &self.baseline
     }
 
     pub(super) fn columns(&self) -> &Columns<Vec<u8>> {
@@ -68,7 +68,9 @@ impl Splitter {
 
     fn add_framing(&mut self, bytes: &[u8]) {
         Instruction::Framing.write(bytes.len(), &mut self.columns[Column::Layout]);
-        write_sparse(&mut self.columns[Column::Framing], bytes);
+        bytes.clone_into(&mut self.scratch);
+        self.baseline.subtract_framing(&mut self.scratch);
+        write_sparse(&mut self.columns[Column::Framing], &self.scratch);
     }
 
     fn add_content(&mut self, bytes: &[u8]) {
@@ -111,18 +113,18 @@ impl Splitter {
             && u64_at(header, RECORD_LENGTH_AT) == (RECORD_HEADER_LEN + run.len) as u64
             && u32_at(header, RECORD_COUNT_AT) as usize == run.count
             && u64_at(header, RECORD_CHECKSUM_AT)
-                == record_checksum(header, messages, &mut self.hashed)
+                == record_checksum(header, messages, &mut self.scratch)
     }
 
     fn add_record(&mut self, header: &RecordHeader, run: MessageRun) {
         self.add_instruction(Instruction::Record, run);
         let mut write_field = |column, at| {
-            let previous = u64_at(&self.previous_record, at);
+            let previous = u64_at(&self.baseline.record, at);
             write_difference(&mut self.columns[column], previous, u64_at(header, at));
         };
         RECORD_COUNTERS_AT.into_iter().for_each(|at| write_field(Column::Layout, at));
         RECORD_TIMES_AT.into_iter().for_each(|at| write_field(Column::RecordTimes, at));
-        self.previous_record = *header;
+        self.baseline.record = *header;
     }
 
     fn add_instruction(&mut self, instruction: Instruction, run: MessageRun) {
@@ -167,7 +169,7 @@ impl Splitter {
 
     #[inline(always)]
     fn add_id(&mut self, id: u128) {
-        let difference = id.wrapping_sub(self.previous_id).cast_signed();
+        let difference = id.wrapping_sub(self.baseline.id).cast_signed();
         let zigzag = (difference << 1 ^ difference >> 127).cast_unsigned();
         // A large difference, as between random ids, keeps all 16 bytes even if the highest are
         // zero. The column of lengths then repeats one value, and takes almost no space.
@@ -177,6 +179,6 @@ impl Splitter {
         ids.extend_from_slice(&zigzag.to_le_bytes());
         ids.truncate(ids.len() - unused);
         self.columns[Column::IdLengths].push((size_of::<u128>() - unused) as u8);
-        self.previous_id = id;
+        self.baseline.id = id;
     }
 }

@@ -6,7 +6,8 @@ use std::cell::RefCell;
 use twox_hash::XxHash3_64;
 
 use super::block::{BLOCK_HEADER_LEN, BlockHeader, Encoding, UnpackError};
-use super::columns::Decompressor;
+use super::columns::{Column, Decompressor};
+use super::history::History;
 use super::join::join;
 
 thread_local! {
@@ -15,14 +16,16 @@ thread_local! {
     static WORKSPACE: RefCell<(Decompressor, Vec<u8>)> = RefCell::default();
 }
 
-/// The receiving end of one direction of a connection. It needs no state, because no block refers
-/// to another.
+/// The receiving end of one direction of a connection. It reads every format, because each block
+/// names its encoding. It must get the blocks in order, and cannot continue after an error.
 #[derive(Debug)]
-pub(crate) struct Unpacker;
+pub(crate) struct Unpacker {
+    history: History,
+}
 
 impl Unpacker {
     pub(crate) fn new() -> Unpacker {
-        Unpacker
+        Unpacker { history: History::new() }
     }
 
     /// Unpacks the block with this header and body, and appends its original bytes to `out`. After
@@ -34,7 +37,7 @@ impl Unpacker {
         out: &mut Vec<u8>,
     ) -> Result<(), UnpackError> {
         let start = out.len();
-        let result = decode(header, body, out).and_then(|()| {
+        let result = decode(header, body, &mut self.history, out).and_then(|()| {
             let is_intact = XxHash3_64::oneshot(&out[start..]) == header.hash;
             if is_intact { Ok(()) } else { Err(UnpackError::Hash) }
         });
@@ -58,19 +61,29 @@ impl Unpacker {
     }
 }
 
-fn decode(header: &BlockHeader, body: &[u8], out: &mut Vec<u8>) -> Result<(), UnpackError> {
+fn decode(
+    header: &BlockHeader,
+    body: &[u8],
+    history: &mut History,
+    out: &mut Vec<u8>,
+) -> Result<(), UnpackError> {
     let original = header.original_len();
     if body.len() != header.packed_len() {
         return Err(UnpackError::PackedLength { packed: body.len(), original });
     }
-    if header.encoding == Encoding::Plain {
-        out.extend_from_slice(body);
-        return Ok(());
-    }
+    let history = match header.encoding {
+        Encoding::Plain => {
+            out.extend_from_slice(body);
+            return Ok(());
+        }
+        Encoding::Columns => &mut History::default(),
+        Encoding::History => history,
+    };
     WORKSPACE.with_borrow_mut(|(decompressor, hashed)| {
-        let columns = decompressor.read(body, original)?;
+        let columns = decompressor.read(body, original, &history.dictionaries)?;
+        history.remember(columns[Column::Payloads].unread(), columns[Column::UserHeaders].unread());
         let start = out.len();
         out.resize(start + original, 0);
-        join(columns, &mut out[start..], hashed)
+        join(columns, &mut history.baseline, &mut out[start..], hashed)
     })
 }

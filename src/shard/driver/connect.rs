@@ -26,6 +26,7 @@ use super::tcp;
 use super::tls::TlsError;
 use super::transport::{HandshakeError, Transport};
 use crate::config::{ClusterPlan, Credentials};
+use crate::gateway::codec::Format;
 use crate::gateway::handshake::{Answer, Hello, Refusal};
 use crate::shard::client::pacer::PacedLoginOutcome;
 use crate::shard::event::{ConnFailure, Place, TlsFault};
@@ -294,9 +295,10 @@ impl Connector<'_> {
             let mut peer = to;
             if route.gateway.is_some() {
                 let left = limit.saturating_sub(attempt.elapsed());
-                peer =
+                let format;
+                (peer, format) =
                     self.ask_gateway(route, stream.transport(), left).await.map_err(or_timeout)?;
-                stream.begin_packing(fd);
+                stream.begin_packing(format, fd);
             }
             let login = log_in(&mut stream, &access.credentials).await.map_err(or_timeout);
             login.map(|login| (peer, login)).map_err(|error| {
@@ -317,18 +319,20 @@ impl Connector<'_> {
         }
     }
 
-    /// Has the gateway dial the node, and returns the socket address that it has reached. A quorum
-    /// tells nodes apart by that address, so it must never be the gateway's.
+    /// Has the gateway dial the node, and returns the socket address that it has reached, and the
+    /// format that it has chosen. A quorum tells nodes apart by that address, so it must never be
+    /// the gateway's.
     async fn ask_gateway(
         &self,
         route: DialRoute<'_>,
         transport: &mut Transport,
         time_left: Duration,
-    ) -> Result<SocketAddr, ConnFailure> {
+    ) -> Result<(SocketAddr, Format), ConnFailure> {
         // The rest of the time lets the report of a silent node arrive.
-        let hello = Hello { node: route.address.to_owned(), dial_timeout: time_left * 3 / 4 };
+        let dial_timeout = time_left * 3 / 4;
+        let hello = Hello { node: route.address.to_owned(), dial_timeout, format: Format::V2 };
         match greet(transport, &hello).await.map_err(|why| route.unreachable(&why))? {
-            Answer::Connected(peer) => Ok(peer),
+            Answer::Connected(peer, format) => Ok((peer, format)),
             Answer::Refused(Refusal::NeedsTls, _) => Err(self.tls_port(route)),
             Answer::Refused(Refusal::NodeTls, why) => Err(route.tls_error(&why)),
             Answer::Refused(_, why) => Err(route.unreachable(&why)),

@@ -4,7 +4,7 @@
 //! Each call packs or unpacks about one block, so a large request cannot stall the thread. The link
 //! stays busy meanwhile, because the socket's buffers carry one block while the next is processed.
 //! A connection buffers at most one packed block in each direction, and an idle connection only
-//! [`AHEAD`] bytes.
+//! [`AHEAD`] bytes. The codec's history comes on top of that.
 
 use std::cell::Cell;
 use std::io;
@@ -17,7 +17,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::socket;
 use crate::gateway::codec::{
-    BLOCK_HEADER_LEN, BlockHeader, Direction, MAX_BLOCK_LEN, Packer, UnpackError, Unpacker,
+    BLOCK_HEADER_LEN, BlockHeader, Direction, Format, MAX_BLOCK_LEN, Packer, UnpackError, Unpacker,
 };
 use crate::gateway::governor::{EffortGovernor, PackingSample};
 
@@ -27,6 +27,9 @@ const AHEAD: usize = 4096;
 /// Asking the kernel whether the socket has unsent bytes costs a system call, so a writer asks only
 /// when it writes at least this much uncompressed data.
 const WORTH_A_SYSTEM_CALL: usize = 16 << 10;
+/// The parts of a write of at most this size are joined before they are packed, so that a burst of
+/// small requests shares one block. A larger write is not worth the copy.
+const MAX_JOINED_LEN: usize = 64 << 10;
 /// Under epoll, a write to a socket that has room completes without yielding, so a busy writer
 /// could starve the thread's other tasks. A writer therefore sleeps for a millisecond each time it
 /// has spent this long packing.
@@ -133,8 +136,8 @@ pub(super) struct BlockWriter {
 }
 
 impl BlockWriter {
-    pub fn new(direction: Direction, fd: RawFd) -> BlockWriter {
-        let (packer, governor) = (Packer::new(direction), EffortGovernor::default());
+    pub fn new(direction: Direction, format: Format, fd: RawFd) -> BlockWriter {
+        let (packer, governor) = (Packer::new(direction, format), EffortGovernor::default());
         BlockWriter {
             packer,
             governor,
@@ -149,18 +152,22 @@ impl BlockWriter {
 
     /// Packs up to [`MAX_BLOCK_LEN`] bytes from the start of `parts`, and returns how many it took.
     pub fn pack<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>) -> usize {
+        let parts = Vec::from_iter(parts);
         if self.is_login {
             // The credentials must leave no copy in freed memory. The packer buffers nothing if it
             // gets the frame in one piece, and reserving space keeps `blocks` from being
             // reallocated.
-            let login = Zeroizing::new(Vec::from_iter(parts).concat());
+            let login = Zeroizing::new(parts.concat());
             self.blocks.reserve(BLOCK_HEADER_LEN + login.len());
-            return self.pack_parts([&login[..]].into_iter());
+            return self.pack_parts(&[&login[..]]);
         }
-        self.pack_parts(parts)
+        if parts.len() > 1 && parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_JOINED_LEN {
+            return self.pack_parts(&[&parts.concat()[..]]);
+        }
+        self.pack_parts(&parts)
     }
 
-    fn pack_parts<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>) -> usize {
+    fn pack_parts(&mut self, parts: &[&[u8]]) -> usize {
         let (began, mut room) = (Instant::now(), MAX_BLOCK_LEN);
         for part in parts {
             let len = part.len().min(room);

@@ -17,7 +17,7 @@ use super::dial::ConnTask;
 use super::packing::{BlockReader, BlockWriter};
 use super::tls::Session;
 use super::transport::{Transport, bytes_of, copy_into, parts_of};
-use crate::gateway::codec::Direction;
+use crate::gateway::codec::{Direction, Format};
 
 /// A stream to an Iggy node. With half of a socket as `S`, it is one direction of that stream.
 pub(crate) struct Stream<S = TcpStream> {
@@ -58,10 +58,10 @@ impl Stream {
 
     /// Packs everything from now on, because a gateway has accepted the connection. `fd` is the
     /// stream's socket.
-    pub(super) fn begin_packing(&mut self, fd: RawFd) {
+    pub(super) fn begin_packing(&mut self, format: Format, fd: RawFd) {
         let replies = Unpacked { blocks: BlockReader::new(), bytes: Vec::new(), taken: 0 };
         self.replies = Some(Box::new(replies));
-        self.requests = Some(Box::new(BlockWriter::new(Direction::Requests, fd)));
+        self.requests = Some(Box::new(BlockWriter::new(Direction::Requests, format, fd)));
     }
 
     /// Calls `listener` whenever bytes arrive from a gateway. A read returns nothing until a whole

@@ -188,6 +188,28 @@ fn the_handshake_reports_a_node_that_is_down_and_a_version_that_differs() {
 }
 
 #[test]
+fn a_gateway_uses_its_history_only_if_the_daemon_offers_format_2() {
+    const PING: &[u8] = include_bytes!("../../golden/iggy/raw_001_c1_req_nr1.bin");
+    const PONG: &[u8] = include_bytes!("../../golden/iggy/raw_002_c1_rep_op2_status0.bin");
+    let bench = Bench::start(&[]);
+    let address = address_of(&bench.node);
+    for (offer, format) in [(0, 1), (2, 2), (3, 2)] {
+        let mut daemon = connect(&bench.gateway);
+        let length = (address.len() as u16).to_le_bytes();
+        let hello = [&30_000_u32.to_le_bytes()[..], &length, address.as_bytes(), &[offer]].concat();
+        daemon.write_all(&handshake_message(1, &hello)).expect("a write");
+        let connected = handshake_message(format, &[b"\0", address.as_bytes()].concat());
+        assert_eq!(read(&mut daemon, connected.len()), connected);
+        let (node, _) = bench.node.accept().expect("the gateway's connection");
+        let mut ends = Ends { daemon, node };
+        ends.pass_request(PING);
+        ends.node.write_all(PONG).expect("a write");
+        let encoding = read(&mut ends.daemon, 1)[0];
+        assert_eq!(u16::from(encoding), format, "after the offer {offer}");
+    }
+}
+
+#[test]
 fn frames_that_a_gateway_does_not_know_pass_unchanged() {
     let bench = Bench::start(&[]);
     let mut ends = bench.logged_in();

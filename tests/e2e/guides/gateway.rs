@@ -12,7 +12,7 @@ fn compress_a_link_with_a_gateway() {
     let port = Port::hold();
     reader.replace_address("10.1.0.9:8091", port.address());
     fill_upstream(&reader);
-    reader.follow(&mut page, "Start the gateway", 1);
+    reader.follow(&mut page, "Start the gateway", 2);
     reader.follow(&mut page, "Use it", 3);
     assert_copied(&reader, "events", "events", PARTITIONS);
     reader.stop();

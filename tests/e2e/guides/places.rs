@@ -26,7 +26,7 @@ const SYSTEM_PATH: &str = r#"(?m)(?<lead>^|[\s"'=>(]|file:|unix:)(?<path>/\w[\w.
 /// The calls of these programs that use no address outside the configuration and the block.
 const CALL: &str =
     r"(?m)(?:^|[|;&(])\s*(?:tidegate|openssl|mosquitto_pub) +(?<command>(?:config )?\S+)";
-const COMMANDS: [&str; 19] = [
+const COMMANDS: [&str; 20] = [
     "abandon-batch",
     "check",
     "config convert",
@@ -45,6 +45,7 @@ const COMMANDS: [&str; 19] = [
     "verify",
     "dgst",
     "rand",
+    "req",
     "-L",
 ];
 

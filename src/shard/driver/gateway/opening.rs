@@ -18,6 +18,7 @@ use super::connection::Connection;
 use super::{Accepted, STALL};
 use crate::config::access::CongestionControl;
 use crate::config::same_address;
+use crate::gateway::codec::Format;
 use crate::gateway::counters::ResetCause;
 use crate::gateway::handshake::{Answer, HandshakeFault, Hello, PREFIX_LEN, Prefix, Refusal};
 use crate::shard::driver::dial::Attempt;
@@ -42,6 +43,7 @@ pub(super) struct Opened {
     pub node: Transport,
     /// The position of the node among the `--to` addresses.
     pub node_index: usize,
+    pub format: Format,
 }
 
 /// Why a handshake did not end with a connection to the node.
@@ -119,13 +121,14 @@ pub(super) async fn open(connection: &Connection, accepted: Accepted) -> Option<
             daemon.shake_hands(session).await.map_err(no_tls_session)?;
         }
         let (prefix, body) = read_message(&mut daemon).await?;
-        dial(connection, &Hello::parse(prefix, &body)?).await
+        let hello = Hello::parse(prefix, &body)?;
+        dial(connection, &hello).await.map(|dialed| (dialed, hello.format))
     };
     match connect.await {
-        Ok((node, node_index, reached)) => {
+        Ok(((node, node_index, reached), format)) => {
             // A failed write needs no handling here, because the relay will find the socket closed.
-            let _ = daemon.write_all(Answer::Connected(reached).encode()).await;
-            return Some(Opened { daemon, node, node_index });
+            let _ = daemon.write_all(Answer::Connected(reached, format).encode()).await;
+            return Some(Opened { daemon, node, node_index, format });
         }
         Err(Failure::Refused(refusal, why)) => {
             connection.shard.counters().refusals(refusal).add(1);

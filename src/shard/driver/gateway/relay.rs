@@ -20,7 +20,7 @@ use monoio::net::TcpStream;
 use super::STALL;
 use super::connection::Connection;
 use super::opening::Opened;
-use crate::gateway::codec::{Direction, MAX_BLOCK_LEN};
+use crate::gateway::codec::{Direction, Format, MAX_BLOCK_LEN};
 use crate::gateway::counters::ResetCause;
 use crate::shard::driver::packing::{BlockReader, BlockWriter};
 use crate::shard::driver::socket::{self, with_socket};
@@ -35,7 +35,7 @@ const MAX_HOLD: Duration = Duration::from_millis(100);
 
 /// Forwards data in both directions until the connection ends, and then closes both sockets.
 pub(super) async fn run(connection: &Connection, opened: Opened) {
-    let Opened { daemon, mut node, node_index } = opened;
+    let Opened { daemon, mut node, node_index, format } = opened;
     let to_node = node.writing_through(CheckedWriter { connection });
     let running = daemon.run(
         &connection.daemon,
@@ -47,7 +47,7 @@ pub(super) async fn run(connection: &Connection, opened: Opened) {
             connection.reset();
         },
         async |to_daemon| {
-            match forward_replies(connection, node_index, &mut node, to_daemon).await {
+            match forward_replies(connection, node_index, format, &mut node, to_daemon).await {
                 Ok(()) => connection.close(),
                 // The gateway itself has closed the node's socket. The daemon may still be reading
                 // the last replies, so its socket must not be reset.
@@ -98,12 +98,13 @@ async fn forward_requests(
 async fn forward_replies(
     connection: &Connection,
     node_index: usize,
+    format: Format,
     node: &mut Transport,
     mut daemon: impl AsyncWriteRent,
 ) -> io::Result<()> {
     let counters = &connection.shard.counters().replies;
     let fd = connection.daemon.fd().ok_or(io::ErrorKind::NotConnected)?;
-    let mut blocks = BlockWriter::new(Direction::Replies, fd);
+    let mut blocks = BlockWriter::new(Direction::Replies, format, fd);
     let mut buffer = Vec::new();
     let mut release_at = None;
     loop {

@@ -1,6 +1,8 @@
 //! Round trips of whole, damaged and cut streams, the sizes of the blocks, and the golden files.
 #![allow(clippy::disallowed_methods, reason = "the golden files are read")]
 
+mod history;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -61,10 +63,10 @@ fn damage(rng: &mut Rng, stream: &mut Vec<u8>) {
 }
 
 /// Packs `stream` in random pieces, at changing efforts and with occasional flushes.
-fn check_round_trip(rng: &mut Rng, direction: Direction, stream: &[u8]) {
+fn check_round_trip(rng: &mut Rng, direction: Direction, format: Format, stream: &[u8]) {
     let longest = [stream.len() / 300 + 2, stream.len() / 10 + 2, stream.len() + 2][rng.usize(..3)];
     let flushes = rng.bool();
-    let mut packer = Packer::new(direction);
+    let (mut packer, mut unpacker) = (Packer::new(direction, format), Unpacker::new());
     let mut tracker = FrameTracker::new(direction);
     let mut unpacked = Vec::new();
     let (mut given, mut complete) = (0, 0);
@@ -83,7 +85,11 @@ fn check_round_trip(rng: &mut Rng, direction: Direction, stream: &[u8]) {
             packer.flush(effort, &mut blocks);
             complete = given;
         }
-        unpacked.append(&mut unpack_all(&blocks).unwrap());
+        let mut rest = &blocks[..];
+        while let Some(len) = unpacker.unpack_next(rest, &mut unpacked).unwrap() {
+            assert!(format == Format::V2 || rest[0] < 2, "format 1 has no history");
+            rest = &rest[len..];
+        }
         assert!(unpacked.len() >= complete, "a complete frame is held back");
         assert!(given - unpacked.len() < MAX_BLOCK_LEN, "more than a block is held back");
     }
@@ -101,7 +107,8 @@ fn unpacking_gives_back_every_byte_of_any_stream_in_any_pieces() {
         for _ in 0..[0, 1, 10][rng.usize(..3)] {
             damage(&mut rng, &mut stream);
         }
-        check_round_trip(&mut rng, direction, &stream);
+        let format = if rng.bool() { Format::V1 } else { Format::V2 };
+        check_round_trip(&mut rng, direction, format, &stream);
     }
 }
 
@@ -246,7 +253,7 @@ fn frames_with_credentials_and_unknown_frames_are_never_compressed() {
         assert!(contains(&blocks, &secret), "operation {operation}, code {code}");
         assert!(blocks.len() < secret.len() + other.len(), "its neighbours are packed");
         for cut in [100, 256, 256 + 100, 512] {
-            let (mut packer, mut blocks) = (Packer::new(direction), Vec::new());
+            let (mut packer, mut blocks) = (Packer::new(direction, Format::V2), Vec::new());
             packer.pack(&stream[..cut], Effort::Fast, &mut blocks);
             packer.flush(Effort::Fast, &mut blocks);
             packer.pack(&stream[cut..], Effort::Fast, &mut blocks);
@@ -279,7 +286,7 @@ fn blocks_beyond_the_limits_are_refused() {
         unpack_all(&[&lengths.map(u32::to_le_bytes).concat(), body].concat()).unwrap_err()
     };
     let too_long = MAX_BLOCK_LEN + 1;
-    assert_eq!(block(2, 1, 1, b""), UnpackError::UnknownEncoding(2));
+    assert_eq!(block(3, 1, 1, b""), UnpackError::UnknownEncoding(3));
     assert_eq!(block(0, 0, 0, b""), UnpackError::OriginalLength(0));
     assert_eq!(block(1, 9, too_long, b""), UnpackError::OriginalLength(too_long));
     assert_eq!(block(1, 9, 8, b""), UnpackError::PackedLength { packed: 9, original: 8 });
