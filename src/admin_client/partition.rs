@@ -22,6 +22,8 @@ use crate::time::UnixMicros;
 const POLL_LIMIT: u64 = 16 << 20;
 /// The message size that is assumed for a topic whose mean message size is not known.
 const USUAL_MESSAGE_BYTES: u64 = 1 << 10;
+/// An offset that no log reaches, and to which a server can still add a count.
+const BEYOND_EVERY_END: u64 = 1 << 62;
 
 pub(crate) struct PartitionClient<'a> {
     client: &'a AdminClient,
@@ -130,6 +132,17 @@ impl<'a> PartitionClient<'a> {
         Ok(end_of_last_poll(&last, &self.records(&last)?))
     }
 
+    /// Like [`PartitionClient::log_end`], but from an empty reply, so that a caller that asks often
+    /// does not receive the last message each time.
+    pub async fn reported_end(&self) -> Result<u64, AdminError> {
+        let empty = self.poll_expecting(PollFrom::Offset(BEYOND_EVERY_END), 1, 0).await?;
+        match end_of_empty_reply(&empty) {
+            // An empty log and one with a single message give the same reply.
+            0 => self.log_end().await,
+            end => Ok(end),
+        }
+    }
+
     /// Returns the record that contains the first message at or after `from`, if there is one.
     pub async fn message_at(&self, from: PollFrom) -> Result<Option<Record>, AdminError> {
         Ok(self.records(&self.poll(from, 1).await?)?.into_iter().next())
@@ -185,7 +198,8 @@ impl<'a> PartitionClient<'a> {
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
-        admitted.handle_reply(Delivery::of(&reply, link.latest_round_trip()));
+        let (reply_bytes, tcp_round_trip) = (reply.polled_bytes(), link.latest_round_trip());
+        admitted.handle_reply(Delivery { reply_bytes, tcp_round_trip });
         Ok(reply)
     }
 

@@ -107,9 +107,10 @@ impl<'a> TopicReader<'a> {
         self.request.partition.map_or(0..self.info.partitions_count, |only| only..only + 1)
     }
 
-    /// The part of [`BUFFER_BYTES`] that each cursor has.
+    /// The part of [`BUFFER_BYTES`] that each cursor with unread messages has.
     fn share(&self) -> u64 {
-        BUFFER_BYTES / self.partitions().len().max(1) as u64
+        let readers = self.cursors.iter().filter(|cursor| !cursor.is_at_end());
+        BUFFER_BYTES / readers.count().max(1) as u64
     }
 
     async fn open_cursor(&self, partition: u32) -> Result<PartitionCursor<'a>, AdminError> {

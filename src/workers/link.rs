@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::Port;
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
-use crate::iggy_wire::ServerError;
 use crate::iggy_wire::management::{Answer, Call};
+use crate::iggy_wire::{Reply, ServerError};
 use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::driver::link::Link;
@@ -84,6 +84,14 @@ async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<LinkJob>, po
             Some(Some(LinkRequest::Ask(request, limit))) => {
                 unsent =
                     Some(event(link.request_within(&request, limit).await.map(LinkAnswer::Reply)));
+            }
+            Some(Some(LinkRequest::Poll(call, limit))) => {
+                let answer = link.call_within(&call, limit).await;
+                unsent =
+                    Some(event(answer.map(|(answer, connection)| match answer.into_reply() {
+                        Reply::Polled(polled) => LinkAnswer::Polled(polled, connection),
+                        other => LinkAnswer::Reply(other),
+                    })));
             }
             Some(Some(LinkRequest::FirstSince(TopicName { stream, topic }, partition, time))) => {
                 let answer = link.call(&Call::FirstSince { stream, topic, partition, time }).await;

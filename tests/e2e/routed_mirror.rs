@@ -10,9 +10,11 @@ use tidegate::iggy_wire::record::encode_header;
 use tidegate::loopback::{Crash, Message};
 
 use crate::support::stage::limit;
-use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Loopbacks, Pair};
+use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Loopbacks, Pair, Versions};
 use crate::support::{eventually, throughout, unique_topic, when};
 
+const POLL: u32 = 100;
+const TOPIC_LOOKUP: u32 = 300;
 const ROUTE: &str = "transforms.route = { topic_field = 'type', default_stream = '$stream', \
                      mapping = { 0 = 'even', 1 = 'odd' } }";
 
@@ -119,6 +121,37 @@ fn source_with(daemon: &Daemon, reason: &str) -> Value {
     eventually(limit(), &format!("reason {reason:?}"), || {
         Some(daemon.status()?["sources"][0].clone()).filter(|source| source["reason"] == reason)
     })
+}
+
+#[test]
+fn large_messages_are_received_less_than_twice_and_a_refilled_log_is_noticed() {
+    for size in [20_000, 1_200_000] {
+        let Some(brokers) = Loopbacks::of("routed_large_messages", Versions::chosen(), 1) else {
+            return;
+        };
+        let rig = Rig::new(&brokers.pair);
+        let daemon = rig.start(ROUTE);
+        source_with(&daemon, "");
+        for number in 0..8 {
+            rig.pair.up.append(&rig.topic, 0, &[message(number, size)]);
+            rig.wait_for(number as usize + 1);
+            std::thread::sleep(Duration::from_millis(300));
+        }
+        let received = eventually(limit(), "the traffic", || {
+            let status = daemon.status()?;
+            let up = status["clusters"].as_array()?.iter().find(|it| it["key"] == "up")?;
+            up["received_bytes"].as_u64().filter(|bytes| *bytes >= 8 * size as u64)
+        });
+        // Each empty reply has a header, and their number depends on how long the test has taken.
+        let headers = 512 * (brokers.up.requests(POLL) + brokers.up.requests(TOPIC_LOOKUP));
+        assert!(received < 14 * size as u64 + headers, "{received} bytes, each of {size}");
+
+        brokers.up.pause();
+        brokers.up.purge(&rig.topic.stream, &rig.topic.topic).expect("a topic");
+        (10..18).for_each(|number| _ = rig.pair.up.append(&rig.topic, 0, &[message(number, size)]));
+        brokers.up.resume();
+        source_with(&daemon, "history_changed");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tidegate::batch::TopicName;
 use tidegate::loopback::{Crash, Message, ServerVersion};
 
-use crate::support::{Config, Home, Loopbacks, Versions, eventually};
+use crate::support::{Config, Home, Loopbacks, Proxy, Versions, eventually};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -155,6 +155,40 @@ fn following_outlasts_an_outage_finds_new_partitions_and_ends_with_its_reader() 
     let status = eventually(Duration::from_secs(60), "the end", || child.try_wait().unwrap());
     assert!(status.success() && child.wait().is_ok());
     assert!(!warnings.any(|line| line.contains("error")));
+}
+
+#[test]
+fn following_receives_a_large_message_once_and_notices_a_purge() {
+    for (version, size) in [(ServerVersion::V0_9, 1_200_000), (ServerVersion::V0_10, 20_000)] {
+        let Some(rig) = Rig::new("following_receives", version, 1) else { return };
+        rig.brokers.down.add_partitions("shop", "orders", 17).unwrap();
+        let proxy = Proxy::start(&rig.brokers.down.address().to_string());
+        let config = Config::new(&rig.brokers.pair).topic(&TopicName::new("shop", "orders"));
+        let config = config.down_addresses(&[proxy.address().to_string()]);
+        std::fs::write(rig.home.config_file(), config.text(&rig.home)).unwrap();
+        rig.append(0, 0..2);
+        let mut command = rig.command("tail shop/orders --raw --follow -n 1");
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let mut warnings = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+        assert_eq!(lines.next().unwrap(), "1");
+
+        let before = proxy.reply_bytes();
+        for _ in 0..8 {
+            rig.append_payloads(0, [vec![b'x'; size]]);
+            assert_eq!(lines.next().unwrap().len(), size);
+        }
+        let received = proxy.reply_bytes() - before;
+        assert!((8 * size..14 * size).contains(&received), "{received} bytes, each of {size}");
+
+        rig.brokers.down.pause();
+        rig.brokers.down.purge("shop", "orders").unwrap();
+        rig.append_payloads(0, vec![vec![b'y'; size]; 2]);
+        rig.brokers.down.resume();
+        assert!(warnings.any(|line| line.contains("gone back from offset 10 to 2")));
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
 }
 
 #[test]

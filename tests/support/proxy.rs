@@ -37,6 +37,7 @@ struct Switches {
     sockets: Mutex<Vec<TcpStream>>,
     accepted: AtomicU64,
     pieces_sent: AtomicU64,
+    reply_bytes: AtomicUsize,
     /// The connections with a lower number have their requests held.
     held_below: AtomicU64,
     held_bytes: AtomicUsize,
@@ -127,6 +128,11 @@ impl Proxy {
         self.switches.pieces_sent.load(Ordering::Relaxed)
     }
 
+    /// The bytes that the server has sent.
+    pub fn reply_bytes(&self) -> usize {
+        self.switches.reply_bytes.load(Ordering::Relaxed)
+    }
+
     /// Connections taken since the start.
     pub fn accepted(&self) -> u64 {
         self.switches.accepted.load(Ordering::Relaxed)
@@ -196,6 +202,9 @@ fn forward(
                 Err(_) => break,
             };
             switches.pieces_sent.fetch_add((toward == Toward::Server).into(), Ordering::Relaxed);
+            if toward == Toward::Client {
+                switches.reply_bytes.fetch_add(length, Ordering::Relaxed);
+            }
             if is_held() || !held.is_empty() {
                 held.extend_from_slice(&buffer[..length]);
                 switches.held_bytes.fetch_add(length, Ordering::Relaxed);

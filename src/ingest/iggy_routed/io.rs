@@ -1,7 +1,8 @@
 //! What a routed mirror and its worker send to each other: one request at a time, and its answer.
 
 use crate::batch::TopicName;
-use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::iggy_wire::management::Call;
+use crate::iggy_wire::{Polled, Reply, Request, ServerError};
 use crate::status::reason::Reason;
 use crate::time::UnixMicros;
 
@@ -9,6 +10,8 @@ use crate::time::UnixMicros;
 pub(crate) enum LinkRequest {
     /// A request for the upstream cluster, with the limit on its reply in bytes.
     Ask(Request, u32),
+    /// A poll by offset or by time, with the same limit.
+    Poll(Call, u32),
     /// Finds the first message of a partition that was appended at or after this time.
     FirstSince(TopicName, u32, UnixMicros),
     /// Ends the session, without an answer. The next request opens a new one.
@@ -19,6 +22,8 @@ pub(crate) enum LinkRequest {
 #[derive(Debug)]
 pub(crate) enum LinkAnswer {
     Reply(Reply),
+    /// The answer to [`LinkRequest::Poll`], with the number of the connection that it came over.
+    Polled(Polled, u64),
     /// The answer to [`LinkRequest::FirstSince`], if there is such a message yet.
     Offset(Option<u64>),
     /// The reply has this many bytes, which exceeds the limit.

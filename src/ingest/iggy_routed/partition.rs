@@ -1,25 +1,29 @@
 //! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
 //!
 //! A poll begins one message early. That message must equal the last one read, which shows that the
-//! log has not been replaced. A large message is compared in a separate poll, and only when there
-//! is a reason to doubt it. If the cursor was placed without reading a message, the one before it
-//! is read first, for later comparisons.
+//! log has not been replaced. After a large message at the end of the log, a poll by time shows the
+//! same without reading it again. Within a backlog, a very large message is compared in a separate
+//! poll, and only when there is a reason to doubt it. If the cursor was placed without reading a
+//! message, the one before it is read first, for later comparisons.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
 //! retention from a hole, and both from the loss of messages that were read.
 
 use super::position::{Basis, PartitionCursor};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::{end_of_log_read, end_of_reply};
+use crate::ingest::history::{end_of_log_read, end_of_reply, time_after_large_message};
 use crate::ingest::holes::is_first_after_crash;
 use crate::ingest::source::MAX_INPUT;
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 /// The messages of the first poll, and the most of any.
 const FIRST_COUNT: u32 = 16;
 const MAX_COUNT: u32 = 8192;
 /// The factor by which the count grows after a reply.
 const GROWTH: u32 = 8;
+/// An idle partition keeps room for a message as large as its last one, up to this size, because a
+/// reply that exceeds its limit is lost and must be read again.
+const MAX_IDLE_LIMIT: u64 = 4 << 20;
 
 /// Whether the message before the cursor is still the one that was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +43,21 @@ struct OffsetJump {
     found: Option<u64>,
     /// It lacked the last message that was read.
     lacks_last: bool,
+}
+
+/// The end of a log whose last message is large. See [`time_after_large_message`].
+#[derive(Clone, Copy, Debug)]
+struct DatedEnd {
+    offset: u64,
+    time: UnixMicros,
+    connection: u64,
+}
+
+/// The reply to a poll, its checked records, and the number of the connection that it came over.
+pub(super) struct PollReply<'a> {
+    pub polled: &'a Polled,
+    pub records: Vec<Record>,
+    pub connection: u64,
 }
 
 /// What a reply means.
@@ -76,6 +95,7 @@ pub(super) struct PartitionReader {
     /// Since when the log has been too short.
     pub short_since: Option<Millis>,
     proof: HistoryProof,
+    dated_end: Option<DatedEnd>,
     /// The message before a cursor that has none was polled.
     has_tried_anchor: bool,
     jump: Option<OffsetJump>,
@@ -85,6 +105,17 @@ pub(super) struct PartitionReader {
     count: Option<u32>,
     /// The reply size to allow for, after a large message.
     large: u64,
+}
+
+impl DatedEnd {
+    /// A poll by time would skip the rest of a record, so `records` must reach the log's `end`.
+    fn of(records: &[Record], end: u64, connection: u64) -> Option<DatedEnd> {
+        let record = records.last().filter(|record| record.next_offset() == end)?;
+        let last = record.messages().last()?;
+        let len = last.payload.len() + last.user_headers.len();
+        let time = time_after_large_message(record.appended_at(), len)?;
+        Some(DatedEnd { offset: end, time, connection })
+    }
 }
 
 impl PartitionReader {
@@ -102,6 +133,12 @@ impl PartitionReader {
             true if cursor.has_large_message() => (PollFrom::Offset(cursor.next - 1), 1),
             true => (PollFrom::Offset(cursor.next - 1), count + 1),
         }
+    }
+
+    /// The time at which the next poll must start instead of its offset, if any.
+    pub fn poll_start_time(&self, cursor: PartitionCursor) -> Option<UnixMicros> {
+        let is_at_end = |end: &DatedEnd| cursor.has_message() && end.offset == cursor.next;
+        self.dated_end.filter(is_at_end).map(|end| end.time)
     }
 
     /// The limit on the next reply, given the `usual` one.
@@ -128,6 +165,8 @@ impl PartitionReader {
 
     /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
     pub fn handle_too_large(&mut self, cursor: PartitionCursor, size: u64) -> bool {
+        // The connection has ended with that reply.
+        self.dated_end = None;
         if self.narrow(cursor) {
             return true;
         }
@@ -139,13 +178,22 @@ impl PartitionReader {
     pub fn handle_reply(
         &mut self,
         cursor: PartitionCursor,
-        (polled, records): (&Polled, Vec<Record>),
+        PollReply { polled, records, connection }: PollReply<'_>,
         asked_at: Millis,
         has_retention: bool,
     ) -> PollOutcome {
         let first = records.first().map(Record::first_offset);
         let end = records.last().map(|last| end_of_reply(polled, last));
         let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
+        if self.poll_start_time(cursor).is_none() {
+            self.dated_end = None;
+        } else if first.unwrap_or(end) != cursor.next
+            || self.dated_end.is_some_and(|end| end.connection != connection)
+        {
+            // The log may have been replaced. A poll with an overlap will show what has happened.
+            (self.dated_end, self.proof) = (None, HistoryProof::Due);
+            return PollOutcome::Again;
+        }
         if let Some(jump) = self.jump.take() {
             return self.explain(cursor, jump, (first, end), has_retention);
         }
@@ -166,7 +214,13 @@ impl PartitionReader {
             Some(first) if first < asked => {
                 PollOutcome::Wrong(format!("asked for offset {asked}, got {first}"))
             }
-            Some(first) if first <= cursor.next => self.accept(cursor, records, end),
+            Some(first) if first <= cursor.next => {
+                let dated_end = DatedEnd::of(&records, end, connection);
+                let outcome = self.accept(cursor, records, end);
+                let is_valid = matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp);
+                self.dated_end = dated_end.filter(|_| is_valid && self.vanished_end.is_none());
+                outcome
+            }
             None if end < cursor.next && cursor.basis != Basis::Configured => {
                 self.proof = HistoryProof::Due;
                 PollOutcome::Short
@@ -190,7 +244,9 @@ impl PartitionReader {
     pub fn measure(&mut self, polled: &Polled, usual: u64) {
         let bytes = polled.body_len();
         let each = bytes.div_ceil(u64::from(polled.count.max(1)));
-        self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+        if polled.count > 0 || self.large > MAX_IDLE_LIMIT {
+            self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+        }
         if polled.count > 0 {
             let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
             let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
@@ -205,7 +261,8 @@ impl PartitionReader {
 
     fn overlaps(&self, cursor: PartitionCursor) -> bool {
         let is_assumed = self.proof == HistoryProof::Assumed && cursor.has_large_message();
-        cursor.has_message() && cursor.next > 0 && self.proof != HistoryProof::Fresh && !is_assumed
+        let is_proven = self.proof == HistoryProof::Fresh || self.poll_start_time(cursor).is_some();
+        cursor.has_message() && cursor.next > 0 && !is_proven && !is_assumed
     }
 
     /// Takes records that begin at the cursor, or with the message before it.

@@ -6,12 +6,14 @@ use super::*;
 use crate::config::{RoutedPlan, parse_routed_mirror};
 use crate::fanout::producer::Producer;
 use crate::fanout::writer::BatchWriter;
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::record::{self, build_record};
 use crate::iggy_wire::{self as wire, PartitionInfo, PollFrom, Reply, Request, TopicInfo};
 use crate::statefile::routed::OpaqueCheckpoint;
 use crate::time::{Now, UnixMicros};
 
-/// A partition: the offset, id and payload size of each message, and the next offset.
+/// A partition: the offset, id and payload size of each message, and the next offset. The id is
+/// also the time of the append.
 #[derive(Clone, Default)]
 struct Log {
     messages: Vec<(u64, u128, usize)>,
@@ -26,7 +28,10 @@ struct Rig {
     source: RoutedMirror,
     producer: Producer,
     now: Millis,
-    asked: Option<(Request, u32)>,
+    asked: Option<LinkRequest>,
+    connection: u64,
+    /// The payload bytes of all replies, including those that were too large.
+    served_bytes: usize,
     is_saving: bool,
     saved: Option<Checkpoint>,
     batches: u64,
@@ -50,6 +55,8 @@ impl Rig {
             ids: 0,
             now: Millis(1),
             asked: None,
+            connection: 1,
+            served_bytes: 0,
             is_saving: false,
             saved: None,
             batches: 0,
@@ -70,7 +77,28 @@ impl Rig {
         }
     }
 
-    fn reply(&self, request: &Request, limit: u32) -> LinkAnswer {
+    fn answer(&mut self, request: LinkRequest) -> LinkAnswer {
+        let (poll, limit) = match request {
+            LinkRequest::Ask(request, limit) => return self.reply(&request, limit),
+            LinkRequest::Poll(Call::Plain(poll), limit) => (poll, limit),
+            LinkRequest::Poll(Call::PollSince { stream, topic, partition, time, count }, limit) => {
+                let log = &self.logs[partition as usize];
+                let first = log.messages.iter().find(|it| it.1 >= time.0.into());
+                let from = PollFrom::Offset(first.map_or(log.end, |it| it.0));
+                (Request::Poll { stream, topic, partition, from, count }, limit)
+            }
+            other => panic!("{other:?}"),
+        };
+        match self.reply(&poll, limit) {
+            LinkAnswer::Reply(Reply::Polled(polled)) => LinkAnswer::Polled(polled, self.connection),
+            too_large => {
+                self.connection += 1;
+                too_large
+            }
+        }
+    }
+
+    fn reply(&mut self, request: &Request, limit: u32) -> LinkAnswer {
         let Request::Poll { partition, from, count, .. } = *request else {
             let is_lookup = matches!(request, Request::Topic { .. });
             let reply = if is_lookup { Reply::Topic(Some(self.info())) } else { Reply::Done };
@@ -84,8 +112,9 @@ impl Rig {
         {
             let payload = &vec![b'x'; size];
             let message = record::Message { id, payload, ..Default::default() };
-            records
-                .extend_from_slice(&build_record(&[message]).unwrap().stored(partition, offset, 1));
+            let record = build_record(&[message]).unwrap();
+            records.extend_from_slice(&record.stored(partition, offset, id as u64));
+            self.served_bytes += size;
             found += 1;
         }
         if records.len() > limit as usize {
@@ -127,8 +156,10 @@ impl Rig {
         for action in actions {
             match action {
                 Action::Worker(WorkerRequest::Link(request)) => {
-                    let LinkRequest::Ask(request, limit) = *request else { continue };
-                    assert!(self.asked.replace((request, limit)).is_none(), "two requests");
+                    if matches!(*request, LinkRequest::Close) {
+                        continue;
+                    }
+                    assert!(self.asked.replace(*request).is_none(), "two requests");
                 }
                 Action::SaveNow => self.is_saving = true,
                 Action::Log { text, .. } => self.warnings += &text,
@@ -152,8 +183,8 @@ impl Rig {
 
     fn step(&mut self) -> Result<(), SourceError> {
         self.now.0 += 20;
-        let event = if let Some((request, limit)) = self.asked.take() {
-            SourceEvent::Worker(WorkerEvent::Link(Box::new(self.reply(&request, limit))))
+        let event = if let Some(request) = self.asked.take() {
+            SourceEvent::Worker(WorkerEvent::Link(Box::new(self.answer(request))))
         } else if std::mem::take(&mut self.is_saving) {
             self.saved = Some(self.source.checkpoint());
             SourceEvent::Saved
@@ -245,7 +276,7 @@ fn crashes_and_rewinds_lose_no_message_and_keep_the_order() {
 fn latest_is_saved_before_the_first_poll_and_new_partitions_start_at_their_first_message() {
     let mut rig = Rig::new("initial_offset = 'latest'", 1);
     rig.write(0, 3, 10);
-    while !matches!(rig.asked, Some((Request::Poll { .. }, _))) {
+    while !matches!(rig.asked, Some(LinkRequest::Poll(..))) {
         rig.step().unwrap();
     }
     rig.logs.push(Log::default());
@@ -314,6 +345,33 @@ fn a_start_at_the_end_and_a_large_message_are_compared_after_a_stall() {
         rig.now.0 += 60_000;
         assert_eq!(rig.settle(), Some("history_changed"), "{keys}");
     }
+}
+
+#[test]
+fn a_large_last_message_is_not_read_again_and_a_refilled_log_is_still_noticed() {
+    for size in [1_000, 20_000, 1_200_000] {
+        let mut rig = Rig::new("", 1);
+        for _ in 0..10 {
+            rig.write(0, 1, size);
+            (0..25).for_each(|_| rig.step().map(|()| rig.ack()).unwrap());
+        }
+        assert_eq!(rig.delivered.len(), 10);
+        assert!(rig.served_bytes <= 12 * size, "{} bytes of {size}", rig.served_bytes);
+        rig.logs[0] = Log::default();
+        rig.write(0, 10, size);
+        assert_eq!(rig.settle(), Some("history_changed"), "{size}");
+    }
+}
+
+#[test]
+fn a_restarted_server_whose_clock_has_gone_back_is_compared_by_its_last_message() {
+    let mut rig = Rig::new("", 1);
+    rig.ids = 100;
+    rig.write(0, 3, 20_000);
+    rig.settle();
+    (rig.logs[0], rig.ids, rig.connection) = (Log::default(), 0, 2);
+    rig.write(0, 3, 20_000);
+    assert_eq!(rig.settle(), Some("history_changed"));
 }
 
 #[test]

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use super::advice::{describe_hole, refusal, report};
 use super::follow::{Follow, FollowProgress};
 use super::io::{LinkAnswer, LinkRequest};
-use super::partition::{PartitionReader, PollOutcome};
+use super::partition::{PartitionReader, PollOutcome, PollReply};
 use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
 use crate::batch::TopicName;
 use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
 };
+use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Polled, Record, Reply, Request, TopicInfo, Verify};
 use crate::ingest::iggy::STALL;
 use crate::ingest::io::{Action, SourceCtx};
@@ -171,8 +172,13 @@ impl UpstreamSession {
             let name = TopicName { stream, topic };
             return LinkRequest::FirstSince(name, partition, UnixMicros(time));
         }
-        let (from, count) = self.topics[index].partitions[partition as usize].poll(cursor);
-        ask(Request::Poll { stream, topic, partition, from, count })
+        let reader = &self.topics[index].partitions[partition as usize];
+        let (from, count) = reader.poll(cursor);
+        let poll = match reader.poll_start_time(cursor) {
+            Some(time) => Call::PollSince { stream, topic, partition, time, count },
+            None => Call::Plain(Request::Poll { stream, topic, partition, from, count }),
+        };
+        LinkRequest::Poll(poll, self.limit(step) as u32)
     }
 
     /// The offsets from `position` to the ends, and the time up to which they count every message.
@@ -241,8 +247,8 @@ impl UpstreamSession {
             (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
                 return self.handle_lookup(cx, position, topic, info.as_ref());
             }
-            (Poll(topic, id), LinkAnswer::Reply(Reply::Polled(polled))) => {
-                return self.handle_polled(cx, position, (topic, id, asked_at), &polled);
+            (Poll(topic, id), LinkAnswer::Polled(polled, conn)) => {
+                return self.handle_polled(cx, position, (topic, id, asked_at), &polled, conn);
             }
             (Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
                 let partitions = &mut position.topics[self.place(topic)].partitions;
@@ -438,6 +444,7 @@ impl UpstreamSession {
         position: &mut MirrorPosition,
         (topic, id, asked_at): (usize, u32, Millis),
         polled: &Polled,
+        connection: u64,
     ) -> Result<AnswerEffect, SourceError> {
         let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
         let cursor = position.cursor(place, id);
@@ -454,7 +461,8 @@ impl UpstreamSession {
         self.polls += 1;
         let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
         let partition = self.partition(topic, id);
-        let outcome = partition.handle_reply(cursor, (polled, records), asked_at, has_retention);
+        let reply = PollReply { polled, records, connection };
+        let outcome = partition.handle_reply(cursor, reply, asked_at, has_retention);
         if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
             partition.measure(polled, USUAL_REPLY);
         }

@@ -42,7 +42,7 @@ impl<'a> PartitionCursor<'a> {
         info: &TopicInfo,
     ) -> Result<PartitionCursor<'a>, AdminError> {
         let log = cluster.partition(topic, partition, info).await?;
-        let end = log.log_end().await?;
+        let end = log.reported_end().await?;
         Ok(PartitionCursor {
             log,
             partition,

@@ -77,6 +77,17 @@ impl Link {
         answer.map(Answer::into_reply)
     }
 
+    /// Like [`Link::request_within`], for any call. It also returns the number of the connection
+    /// that has answered, which differs after every reconnect.
+    pub(crate) async fn call_within(
+        &mut self,
+        call: &Call,
+        limit: u32,
+    ) -> Result<(Answer, u64), CallError> {
+        let answer = self.shared.call_within(call, limit).await?;
+        Ok((answer, self.shared.state.borrow().dials))
+    }
+
     /// Like [`Link::request`], for any call.
     pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, CallError> {
         self.shared.call(call).await
@@ -123,6 +134,7 @@ struct LinkState {
     roster: Vec<Node>,
     /// A leader that the cluster named and that could not be reached.
     unreachable: Option<Arc<str>>,
+    dials: u64,
     failed_dials: u64,
     /// Why the latest dial has failed, if it has.
     dial_error: Option<CallError>,
@@ -369,6 +381,7 @@ impl SharedLink {
     async fn dial(&self) -> Result<Rc<Session>, CallError> {
         self.end_session().await;
         let session = self.open();
+        self.state.borrow_mut().dials += 1;
         self.state.borrow_mut().session = Some(session.clone());
         let place = session.logged_in().await.map_err(CallError::Unreachable)?;
         self.state.borrow_mut().place = Some(place);

@@ -17,6 +17,7 @@ mod history;
 mod holes;
 mod idle;
 mod lag;
+mod large_messages;
 mod limits;
 mod nodes;
 mod offsets;
