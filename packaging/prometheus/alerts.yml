@@ -156,6 +156,27 @@ groups:
             A failover now would lose these messages. `tidegate status {{ $labels.source }}` shows
             the partitions that are behind, and whether they catch up.
 
+      # Set the limit to your recovery point objective. Unlike the lag, this time also grows while
+      # upstream is unreachable. A mirror that has partitions but no such series cannot tell its loss.
+      - alert: TidegateRpoExceeded
+        expr: |
+          (
+            tidegate_mirror_failover_loss_seconds > 300
+            or (
+              sum without (status) (tidegate_feeds) > 0
+              unless tidegate_mirror_failover_loss_seconds
+            )
+          )
+          unless ignoring (reason) tidegate_conditions{reason="cut_over"}
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A failover of source {{ $labels.source }} may lose more than 5 minutes of writes
+          description: >-
+            The copy is behind, paused or stopped, or upstream has not been seen for that long.
+            `tidegate status {{ $labels.source }}` shows the cause.
+
       # Retention does not wait for a paused source. With a short expiry the headroom is always
       # small, so the backlog must also have used up half of its time.
       - alert: TidegateRetentionNear

@@ -270,6 +270,32 @@ tests:
         exp_samples:
           - { labels: '{source="behind"}', value: 1 }
 
+  - name: a failover would lose too much, or an unknown amount
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_failover_loss_seconds{job="tidegate", instance="a", source="unseen"}'
+        values: 0+60x20
+      - series: 'tidegate_mirror_failover_loss_seconds{job="tidegate", instance="a", source="idle"}'
+        values: 1x20
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="idle", status="Running"}'
+        values: 3x20
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="unknown", status="Running"}'
+        values: 3x20
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="elsewhere", status="Running"}'
+        values: 0x20
+      - series: 'tidegate_feeds{job="tidegate", instance="a", source="ended", status="Stopped"}'
+        values: 3x20
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="ended", reason="cut_over"}'
+        values: 1x20
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateRpoExceeded, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (source) (ALERTS{alertname="TidegateRpoExceeded", alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{source="unseen"}', value: 1 }
+          - { labels: '{source="unknown"}', value: 1 }
+
   - name: retention approaches a backlog
     interval: 1m
     input_series:

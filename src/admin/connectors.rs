@@ -8,6 +8,7 @@ use super::overview::{Overview, SourceOverview};
 use super::report::{ConditionReport, SourceStatusReport, TopicNameReport, source_report};
 use crate::batch::TopicName;
 use crate::shard::snapshot::DestinationSnapshot;
+use crate::time::Now;
 
 /// One row of `/connectors`.
 #[derive(Clone, Debug, Serialize)]
@@ -72,8 +73,8 @@ pub(super) fn connectors(view: &Overview) -> Vec<ConnectorReport> {
 }
 
 /// One source in full; `None` if there is none of that key.
-pub(super) fn connector(view: &Overview, key: &str) -> Option<SourceStatusReport> {
-    find(view, key).map(source_report)
+pub(super) fn connector(view: &Overview, key: &str, now: Now) -> Option<SourceStatusReport> {
+    find(view, key).map(|source| source_report(source, now))
 }
 
 /// The destinations of a source; `None` if there is no such source.
@@ -174,8 +175,11 @@ mod tests {
         let topics = serde_json::to_value(destinations(&view, "orders")).unwrap();
         assert_eq!(topics[0]["stream"], "orders");
         assert_eq!((&topics[0]["partitions"], &topics[0]["messages"]), (&2.into(), &12.into()));
-        assert!(connector(&view, "nobody").is_none() && destinations(&view, "nobody").is_none());
-        let one = serde_json::to_value(connector(&view, "orders")).unwrap();
+        assert!(
+            connector(&view, "nobody", Now::default()).is_none()
+                && destinations(&view, "nobody").is_none()
+        );
+        let one = serde_json::to_value(connector(&view, "orders", Now::default())).unwrap();
         assert_eq!(one["feeds"].as_array().map(Vec::len), Some(2));
     }
     #[test]

@@ -19,6 +19,7 @@ use crate::batch::SourceKey;
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
+use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Condition, Status, reason};
@@ -105,7 +106,7 @@ impl Aggregator {
         let (mut all_offsets, mut all_readiness) = (Vec::new(), Vec::new());
         let mut all_lag_times = LagTimes::default();
         let mut all_lags = HashMap::new();
-        let mut all_unstarted = Vec::new();
+        let (mut all_unstarted, mut all_losses) = (Vec::new(), Vec::new());
         for status in statuses {
             let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, .. } = status;
             for (key, bottleneck) in status.bottlenecks {
@@ -113,6 +114,7 @@ impl Aggregator {
                 *shown = Some(shown.map_or(bottleneck, |other| other.min(bottleneck)));
             }
             all_unstarted.extend(status.unstarted);
+            all_losses.extend(status.losses);
             all_lags.extend(lags);
             all_lag_times.merge(lag_times);
             all_offsets.extend(offsets.figures);
@@ -155,6 +157,7 @@ impl Aggregator {
             let parts: Vec<_> =
                 source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
             source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
+            source.failover_loss = failover_loss(source, &all_losses).filter(|_| is_complete);
         }
         let (info, group) = (self.info.clone(), self.group.clone());
         Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
@@ -337,6 +340,7 @@ impl SourceList {
             lag_as_of: None,
             lag: LagFigures::default(),
             feed_lags: Vec::new(),
+            failover_loss: None,
             bottleneck: None,
             full_link: None,
             unstarted: UnstartedLag::default(),
@@ -374,6 +378,20 @@ fn has_all_topics(source: &SourceOverview) -> bool {
         None => topics.len() + cut_over >= source.info.topics,
     };
     has_feeds && !source.findings.iter().any(lacks_a_topic)
+}
+
+/// Adds up the `parts` of a mirror's loss. It is unknown while a partition has no feed, or while
+/// the destination lacks messages that it has acked. After a cutover, nothing is left to lose.
+fn failover_loss(
+    source: &SourceOverview,
+    parts: &[(SourceKey, Option<FailoverLoss>)],
+) -> Option<FailoverLoss> {
+    let reasons = [reason::DESTINATION_NOT_READY.code, reason::CUT_OVER.code];
+    let is_measured = !source.unstarted.is_partial
+        && source.unstarted.messages.is_none()
+        && !source.conditions().any(|condition| reasons.contains(&condition.reason));
+    let parts = parts.iter().filter(|(key, _)| *key == source.info.key);
+    FailoverLoss::total(parts.map(|(_, loss)| *loss)).filter(|_| is_measured)
 }
 
 /// The condition of a source before its first report.

@@ -132,7 +132,7 @@ impl Sample {
     /// Reads the source's object in `/status`, because the figures of a whole group exist only in
     /// that form.
     fn of(view: &Overview, source: &SourceOverview, now: Now) -> Sample {
-        let own = || serde_json::to_value(source_report_with(source, std::iter::empty()));
+        let own = || serde_json::to_value(source_report_with(source, now, std::iter::empty()));
         let status = group_view(view, source, now).unwrap_or_else(|| own().unwrap_or_default());
         let totals = &status["totals"];
         let is_running = status["status"] == Status::Running.as_str();

@@ -7,7 +7,9 @@ use serde::Serialize;
 
 use super::metric_writer::MetricWriter;
 use super::overview::Overview;
+use crate::status::failover::LossReport;
 use crate::status::lag::LagFigures;
+use crate::time::Now;
 
 /// The fields of a feed and of a source's totals.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -50,7 +52,13 @@ const GAUGES: [Gauge; 4] = [
 ];
 
 /// A figure that is unknown or does not apply has no series.
-pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result {
+pub(super) fn encode(view: &Overview, now: Now, out: &mut MetricWriter<'_>) -> fmt::Result {
+    let losses = view.sources.iter().filter_map(|source| {
+        let seconds = LossReport::of(source.failover_loss, now.wall).failover_loss_seconds?;
+        Some(([("source", &*source.info.key)], seconds))
+    });
+    let help = "The destination has every message that upstream appended longer ago than this";
+    out.gauge("tidegate_mirror_failover_loss_seconds", help, losses)?;
     GAUGES.into_iter().try_for_each(|(name, help, of)| {
         let sources = view.sources.iter();
         let rows = sources.filter_map(|it| Some(([("source", &*it.info.key)], of(it.lag.into())?)));

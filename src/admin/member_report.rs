@@ -49,9 +49,10 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
     let mirrors = view.sources.iter().filter(|source| !source.feeds.is_empty()).count();
     let most_feeds = MIN_FEEDS.max(GROUP_FEEDS / (group.members.len() * mirrors).max(1));
     let parts = view.sources.iter().map(|source| {
-        let mut part = part(group, source, most_feeds);
+        let mut part = part(group, source, now, most_feeds);
         if part.units_digest.is_none() {
             (part.status, part.lag_as_of) = (condition_with(&part.status, &[]), None);
+            part.failover_loss = None;
         }
         if !is_live {
             part.status["status"] = Status::Degraded.as_str().into();
@@ -73,10 +74,10 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
 /// `None` unless the daemon is a member, and so knows the others.
 pub(crate) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> Option<Value> {
     let group = view.group.as_ref().filter(|it| it.members.iter().any(|it| it.is_self))?;
-    combine(group, &source.info.key, Some(&part(group, source, 1)), now.wall)
+    combine(group, &source.info.key, Some(&part(group, source, now, 1)), now.wall)
 }
 
-fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> MemberPart {
+fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usize) -> MemberPart {
     let urgency = |at: &usize| {
         let (feed, status) = (&source.feeds[*at], source.feeds[*at].snapshot.condition.status);
         (
@@ -89,7 +90,7 @@ fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> Memb
     feeds.sort_by_cached_key(|at| std::cmp::Reverse(urgency(at)));
     let behind = feeds.iter().take_while(|at| urgency(at) != (false, false, 0)).count();
     feeds.truncate(behind.max(QUIET_FEEDS).min(most_feeds));
-    let all = serde_json::to_value(source_report_with(source, feeds.iter().copied()));
+    let all = serde_json::to_value(source_report_with(source, now, feeds.iter().copied()));
     let mut status = condition_with(&all.unwrap_or_default(), &SOURCE_FIELDS);
     for feed in status["feeds"].as_array_mut().into_iter().flatten() {
         *feed = condition_with(feed, &FEED_FIELDS);
@@ -101,6 +102,7 @@ fn part(group: &GroupStatus, source: &SourceOverview, most_feeds: usize) -> Memb
         units_digest: own.and_then(|member| member.units_digest(&source.info.key)),
         is_paused: source.conditions().any(|it| pauses.contains(&it.reason)),
         lag_as_of: source.lag_as_of,
+        failover_loss: source.failover_loss,
         omitted: source.feeds.len() - feeds.len(),
         omitted_behind: behind.saturating_sub(feeds.len()),
         status,

@@ -98,7 +98,7 @@ impl Collector for Exposition {
         let mut out = MetricWriter { encoder };
         self.encode_sources(&mut out)?;
         self.encode_mirror(&mut out)?;
-        super::lag::encode(&self.view, &mut out)?;
+        super::lag::encode(&self.view, self.now, &mut out)?;
         super::topic_lag::encode(&self.view, &mut out)?;
         super::bottleneck::encode(&self.view, &mut out)?;
         super::traffic::encode(&self.view.clusters, &mut out)?;

@@ -24,6 +24,7 @@ use crate::shard::snapshot::{FeedSnapshot, RoutedSnapshot, ShardSnapshot, Source
 use crate::status::Condition;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
+use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
@@ -241,6 +242,8 @@ pub(crate) struct SourceOverview {
     /// The lag of a mirror, and of each of its `feeds` in their order.
     pub lag: LagFigures,
     pub feed_lags: Vec<LagFigures>,
+    /// What a failover to a mirror's destination would lose, if that is known.
+    pub failover_loss: Option<FailoverLoss>,
     pub bottleneck: Option<Bottleneck>,
     /// Set if the bottleneck is a link.
     pub full_link: Option<FullLink>,

@@ -23,6 +23,7 @@ use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
+use crate::status::failover::LossReport;
 use crate::status::fix::{TO_DO, split_detail};
 use crate::status::group::GroupStatus;
 use crate::status::reason::{Reason, SHARD_STUCK};
@@ -155,6 +156,8 @@ struct TotalsReport {
     #[serde(flatten)]
     lag: LagReport,
     lag_as_of: Option<String>,
+    #[serde(flatten)]
+    loss: LossReport,
     messages: u64,
     bytes: u64,
     messages_per_second: f64,
@@ -229,7 +232,7 @@ struct StuckReport {
 /// The whole state of the daemon.
 pub(crate) fn status_report(view: &Overview, now: Now) -> StatusReport {
     let with_group =
-        |it| SourceStatusReport { group: group_view(view, it, now), ..source_report(it) };
+        |it| SourceStatusReport { group: group_view(view, it, now), ..source_report(it, now) };
     StatusReport {
         daemon: DaemonReport {
             version: view.info.version,
@@ -305,13 +308,14 @@ fn shard_report(shard: &ShardView, now: Now) -> ShardReport {
     }
 }
 
-pub(super) fn source_report(source: &SourceOverview) -> SourceStatusReport {
-    source_report_with(source, 0..source.feeds.len())
+pub(super) fn source_report(source: &SourceOverview, now: Now) -> SourceStatusReport {
+    source_report_with(source, now, 0..source.feeds.len())
 }
 
 /// Lists only the feeds at these indexes.
 pub(super) fn source_report_with(
     source: &SourceOverview,
+    now: Now,
     feeds: impl Iterator<Item = usize>,
 ) -> SourceStatusReport {
     let mut feeds_by_status: BTreeMap<&'static str, usize> = BTreeMap::new();
@@ -335,7 +339,7 @@ pub(super) fn source_report_with(
         condition: source.into(),
         subject: source.subject.clone(),
         units: source.share.clone(),
-        totals: totals_report(source),
+        totals: totals_report(source, now),
         consumer_offsets: source.offsets.map(OffsetsReport::from),
         readiness: source.readiness.as_ref().map(ReadinessReport::from),
         bottleneck: BottleneckReport::of(source),
@@ -353,7 +357,7 @@ pub(super) fn source_report_with(
     }
 }
 
-fn totals_report(source: &SourceOverview) -> TotalsReport {
+fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
     let feeds = source.feeds.iter().map(|feed| feed.rates);
     let rates: Vec<Rates> = feeds.chain(source.routed.iter().map(|c| c.rates)).collect();
     let per_second = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
@@ -366,6 +370,7 @@ fn totals_report(source: &SourceOverview) -> TotalsReport {
         lag_messages: source.lag_messages(),
         lag,
         lag_as_of: source.lag_as_of.map(rfc3339),
+        loss: LossReport::of(source.failover_loss, now.wall),
         messages: totals.messages,
         bytes: totals.bytes,
         messages_per_second: tenths(per_second(|rates| rates.messages_per_second)),

@@ -208,7 +208,7 @@ async fn one_connector(
     State(shared): State<Arc<HandlerState>>,
     Path(key): Path<String>,
 ) -> Response {
-    found(&key, connector(&shared.cache.overview(), &key))
+    found(&key, connector(&shared.cache.overview(), &key, shared.cache.now()))
 }
 
 async fn its_destinations(

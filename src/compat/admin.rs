@@ -266,6 +266,7 @@ impl From<&View> for Overview {
                 lag: Default::default(),
                 unstarted: Default::default(),
                 feed_lags: Default::default(),
+                failover_loss: None,
                 bottleneck: None,
                 full_link: None,
                 totals,

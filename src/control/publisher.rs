@@ -7,8 +7,9 @@ use super::foreign_nodes::ForeignNodes;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::time::Now;
 
-/// Time between two publications while no condition changes.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two publications while a shard fails to report. It is longer than the time between
+/// a shard's reports, each round of which counts as a change.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(600);
 /// The same after a change. A start changes the condition of every feed, one after the other.
 pub(super) const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a publication in multiples of its duration, and the longest such pause. With

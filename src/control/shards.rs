@@ -29,6 +29,8 @@ struct ShardHandle {
     sender: ChannelSender<ShardCommand>,
     backlog: VecDeque<ShardCommand>,
     status: Option<ShardStatus>,
+    /// Whether the shard has reported since the last time that all shards had.
+    has_new_status: bool,
     drained: bool,
     ended: bool,
 }
@@ -72,6 +74,7 @@ impl ShardSet {
                 sender,
                 backlog,
                 status: None,
+                has_new_status: false,
                 drained: false,
                 ended: false,
             });
@@ -104,7 +107,8 @@ impl ShardSet {
         self.0.iter().any(|shard| !shard.borrow().backlog.is_empty())
     }
 
-    /// Keeps the status; true if a mirror feed was added, removed or changed its condition.
+    /// Keeps the status. Returns whether to publish early, because every shard has a new status, or
+    /// because a mirror feed was added, removed or changed its condition.
     pub fn handle_status(&self, shard: u16, status: ShardStatus) -> bool {
         let conditions = |status: &ShardStatus| {
             let of = |feed: &FeedSnapshot| (feed.condition.status, feed.condition.reason);
@@ -112,7 +116,12 @@ impl ShardSet {
         };
         let now = conditions(&status);
         let before = self.0[usize::from(shard)].borrow_mut().status.replace(status);
-        before.as_ref().map(conditions) != Some(now)
+        self.0[usize::from(shard)].borrow_mut().has_new_status = true;
+        let are_all_new = self.0.iter().all(|shard| shard.borrow().has_new_status);
+        if are_all_new {
+            self.0.iter().for_each(|shard| shard.borrow_mut().has_new_status = false);
+        }
+        are_all_new || before.as_ref().map(conditions) != Some(now)
     }
 
     /// Takes a source out of the shard's latest status, which is older than its removal.

@@ -191,7 +191,7 @@ impl Cutover<'_> {
         self.connections.run(async |both| destination::count_marked(&both.down, topics).await)
     }
 
-    /// Records the stops, also of partitions that are not behind, and whether there are gaps.
+    /// Records the stops, also of partitions that are not behind, any gaps, and the loss.
     fn find_stops(&mut self) -> Result<(), CommandFailure> {
         let (files, saved) = self.read_state()?;
         let entries: Vec<_> = saved.into_values().flat_map(BTreeMap::into_values).collect();
@@ -199,6 +199,11 @@ impl Cutover<'_> {
         self.summary.stops.add_saved(control, &self.topics);
         let status = self.mirror.status()?.unwrap_or_default();
         self.summary.stops.add_shown(&status);
+        // The daemon measures the loss only for the whole source.
+        if self.args.dry_run && self.args.topic.is_empty() && !self.summary.is_cut_over {
+            let loss = serde_json::from_value(status["totals"].clone());
+            self.summary.failover_loss = Some(loss.unwrap_or_default());
+        }
         // A running daemon may know of a gap that it has not saved yet.
         self.summary.is_gapless = status["totals"]["gaps"].as_u64().unwrap_or(0) == 0
             && entries.iter().all(|entry| entry.counters.gaps == 0 && entry.gaps.is_empty());

@@ -23,6 +23,7 @@ use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
+use crate::status::failover::FailoverLoss;
 use crate::status::fix;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::offsets::OffsetFigures;
@@ -33,7 +34,7 @@ pub use crate::status::slot::StreamCounters;
 pub use crate::status::slot::Watch;
 use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
-use crate::time::Millis;
+use crate::time::{Millis, UnixMicros};
 
 /// The status report of one shard, with every kind of feed.
 #[derive(Clone, Debug)]
@@ -44,6 +45,11 @@ pub(crate) struct ShardStatus {
     pub stop_causes: StopCauses,
     pub routed: Vec<RoutedSnapshot>,
     pub lag_times: LagTimes,
+    /// For each mirror feed that is copying, the last time at which upstream had no message beyond
+    /// the feed's end offset.
+    pub ends_seen_at: HashMap<FeedId, UnixMicros>,
+    /// The parts of what a failover would lose. The control thread derives them from the above.
+    pub losses: Vec<(SourceKey, Option<FailoverLoss>)>,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
     pub lags: HashMap<FeedId, LagFigures>,
     /// The same for each mirror's partitions without feeds. The latest of all reports counts.
@@ -64,12 +70,21 @@ impl ShardStatus {
             stop_causes: StopCauses::new(),
             routed: Vec::new(),
             lag_times: LagTimes::default(),
+            ends_seen_at: HashMap::new(),
+            losses: Vec::new(),
             lags: HashMap::new(),
             unstarted: HashMap::new(),
             usage: ShardResourceUsage::default(),
             bottlenecks: Vec::new(),
             traffic: TrafficByCluster::new(),
         }
+    }
+
+    /// Records that the feeds of `source` may lack topics or partitions that were created after
+    /// the time `at`.
+    pub fn add_discovery_time(&mut self, source: &SourceKey, at: Option<UnixMicros>) {
+        self.lag_times.add(source.clone(), at.map(|at| at.0));
+        self.losses.push((source.clone(), at.map(FailoverLoss::since)));
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::failover::{FailoverLoss, LossReport};
 use super::group::{GroupStatus, MemberStatus};
 use super::{Status, reason};
 use crate::time::UnixMicros;
@@ -47,6 +48,8 @@ pub(crate) struct MemberPart {
     pub is_paused: bool,
     /// In Unix microseconds.
     pub lag_as_of: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover_loss: Option<FailoverLoss>,
     /// The feeds that `status` lacks, and those of them that are behind or do not run.
     pub omitted: usize,
     pub omitted_behind: usize,
@@ -64,8 +67,12 @@ impl MemberReport {
     /// Dates the lags by the receiver's clock, at the earliest. The clocks need not agree.
     pub fn received(mut self, at: UnixMicros) -> MemberReport {
         let made_at = at.0.saturating_sub(TRANSIT.as_micros() as u64);
-        for as_of in self.sources.values_mut().filter_map(|part| part.lag_as_of.as_mut()) {
-            *as_of = made_at.saturating_sub(self.made_at.saturating_sub(*as_of));
+        for part in self.sources.values_mut() {
+            let loss = part.failover_loss.as_mut();
+            let loss_times = loss.map(|loss| [&mut loss.copied_until, &mut loss.counted_at]);
+            for time in loss_times.into_iter().flatten().chain(&mut part.lag_as_of) {
+                *time = made_at.saturating_sub(self.made_at.saturating_sub(*time));
+            }
         }
         self
     }
@@ -101,7 +108,7 @@ pub(crate) fn combine(
     let (member, worst) = conditions.max_by_key(|(_, it)| rank(it)).unwrap_or(asked);
     let mut whole = condition_with(worst, &["subject"]);
     whole["member"] = member.into();
-    whole["totals"] = totals(&parts.clone().collect::<Vec<_>>(), waiting.is_none());
+    whole["totals"] = totals(&parts.clone().collect::<Vec<_>>(), waiting.is_none(), now);
     whole["findings"] = members.findings(asked.1).into();
     let others = members.owners.iter().filter(|(member, _)| !member.is_self);
     let feeds = others.clone().flat_map(|(member, part)| listed(member, &part.status["feeds"]));
@@ -256,11 +263,12 @@ fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// A lag of zero, and the time of any lag, need a figure for every unit.
-fn totals(parts: &[&MemberPart], is_complete: bool) -> Value {
+fn totals(parts: &[&MemberPart], is_complete: bool, now: UnixMicros) -> Value {
     let all = |name: &'static str| parts.iter().map(move |part| &part.status["totals"][name]);
     let floats = |name| all(name).filter_map(Value::as_f64);
     let is_known = |name| is_complete && !parts.is_empty() && all(name).all(Value::is_number);
-    let mut totals = json!({});
+    let loss = FailoverLoss::total(parts.iter().map(|part| part.failover_loss));
+    let mut totals = json!(LossReport::of(loss.filter(|_| is_complete), now));
     for name in ["messages", "bytes", "errors", "gaps", "resets"] {
         totals[name] = sum(all(name).filter_map(Value::as_u64)).into();
     }
@@ -315,7 +323,9 @@ mod tests {
             "status": "Running", "reason": "", "units": {"total": 2},
             "totals": {"lag_messages": 0, "messages": 10},
         });
-        let own = MemberPart { lag_as_of: Some(60 * SECOND), status, ..MemberPart::default() };
+        let (lag_as_of, failover_loss) =
+            (Some(60 * SECOND), Some(FailoverLoss::since(UnixMicros(60 * SECOND))));
+        let own = MemberPart { lag_as_of, failover_loss, status, ..MemberPart::default() };
         combine(&group, "orders", Some(&own), UnixMicros(60 * SECOND))
     }
 
@@ -332,6 +342,22 @@ mod tests {
             [&all["reason"], &all["member"], &all["feeds"][0]["member"]],
             ["stalled", "b", "b"]
         );
+    }
+
+    #[test]
+    fn the_loss_of_a_group_needs_every_owner_and_does_not_compare_their_clocks() {
+        const LOSS: &str = include_str!("../../tests/golden/state/v1.report_loss");
+        let figures = |all: Value| {
+            json!([all["totals"]["failover_loss_seconds"], all["totals"]["failover_loss_messages"]])
+        };
+        assert_eq!(figures(whole(|_, _| {}).unwrap()), json!([null, null]), "an older release");
+
+        let mut report: MemberReport = serde_json::from_str(GOLDEN).unwrap();
+        let loss: FailoverLoss = serde_json::from_str(LOSS).unwrap();
+        assert_eq!(json!(loss), LOSS.parse::<Value>().unwrap());
+        report.sources.get_mut("orders").unwrap().failover_loss = Some(loss);
+        let received = report.received(UnixMicros(60 * SECOND)).sources["orders"].clone();
+        assert_eq!(figures(whole(|_, part| *part = received).unwrap()), json!([4.0, 27]));
     }
 
     #[test]

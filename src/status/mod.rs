@@ -6,6 +6,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
+pub(crate) mod failover;
 pub(crate) mod files;
 pub(crate) mod fix;
 pub(crate) mod group;

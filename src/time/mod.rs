@@ -47,6 +47,17 @@ impl Now {
         let fine = Duration::from_micros(self.wall.0.saturating_sub(earlier.wall.0));
         fine.clamp(coarse.saturating_sub(tick), coarse.saturating_add(tick))
     }
+
+    /// Converts a past time of the monotonic clock to the wall clock. Each thread has a monotonic
+    /// clock of its own, so a time is passed to another thread in this form.
+    pub(crate) fn wall_time_of(self, past: Millis) -> UnixMicros {
+        UnixMicros(self.wall.0.saturating_sub(self.mono.since(past).as_micros() as u64))
+    }
+
+    /// The reverse of [`Now::wall_time_of`].
+    pub(crate) fn mono_time_of(self, past: UnixMicros) -> Millis {
+        Millis(self.mono.0.saturating_sub(self.wall.0.saturating_sub(past.0).div_ceil(1000)))
+    }
 }
 
 impl Add<Duration> for Millis {

@@ -2,7 +2,7 @@
 
 import { html } from "./dom.js";
 import { count, duration } from "./format.js";
-import { conditionsOf, isElsewhere, lagOf } from "./model.js";
+import { conditionsOf, isElsewhere } from "./model.js";
 import { badge, facts, muted, name, prose } from "./parts.js";
 
 const MAX_STANDBYS = 10;
@@ -32,7 +32,7 @@ function standby(source, now) {
   const concern = (tone, word) => ({ detail }) => html("li", {}, badge(tone, word), " ", prose(detail));
   return html("div", {}, title,
     facts([
-      ["A failover now would lose", failoverLoss(source, now)],
+      ["A failover now would lose", failoverLoss(source)],
       ["Consumer groups", consumerGroups(source.consumer_offsets, now)],
       ["Readiness", readiness(source.readiness, now)],
     ]),
@@ -52,22 +52,27 @@ function counted(number, noun) {
   return `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 }
 
-/** While the primary is not followed, it may have accepted messages of which the daemon knows nothing. */
-function failoverLoss(source, now) {
-  const { lag_messages, lag_seconds, lag_as_of, gap_messages } = source.totals;
-  const isUnreachable = conditionsOf(source).some((condition) => condition.reason === "upstream_unreachable");
+/** A time that is an upper bound, and is therefore rounded up. */
+function atMost(seconds) {
+  const unit = seconds < 86_400 ? 60 : 3600;
+  return `at most ${seconds < 120 ? `${seconds} s` : duration(Math.ceil(seconds / unit) * unit)}`;
+}
+
+/** The daemon's figures include what the primary may have accepted since it was last seen. */
+function failoverLoss(source) {
+  const { failover_loss_seconds: seconds, failover_loss_messages: messages, lag_messages, gap_messages } = source.totals;
   const doubt = conditionsOf(source).find((condition) => UNCOUNTED_LOSSES.includes(condition.reason));
-  const isCertain = !lagOf(source).isLowerBound && !isUnreachable && !doubt && lag_seconds !== null;
-  const age = lag_seconds < 10 ? `${lag_seconds} s` : duration(lag_seconds);
-  const amount = [counted(lag_messages, "message"), lag_seconds !== null && `, ${age}`];
   const gaps = gap_messages > 0 && `; gaps have already skipped ${counted(gap_messages, "message")}`;
-  if (isCertain) return figure(amount, [`measured ${ago(lag_as_of, now)}`, gaps]);
-  const unseen = lag_as_of
-    ? ["all that ", name(source.from), ` has accepted since it was last measured, ${ago(lag_as_of, now)}`]
-    : ["some partitions of ", name(source.from), " have not been measured"];
+  if (typeof seconds === "number" && !doubt) {
+    const note = [`${count(lag_messages ?? 0)} seen on `, name(source.from), ", plus an estimate of its writes since then"];
+    return figure(`About ${counted(messages, "message")}, ${atMost(seconds)}`, [note, gaps]);
+  }
   const isBehind = lag_messages > 0;
-  const note = doubt ? ["the lag does not count the messages behind ", html("code", {}, doubt.reason)] : unseen;
-  return figure(badge("warn", isBehind ? ["At least ", amount] : "Unknown"), [isBehind && "and ", note, gaps]);
+  const note = doubt
+    ? ["the lag does not count the messages behind ", html("code", {}, doubt.reason)]
+    : ["whatever ", name(source.from), " has accepted unseen; not every partition has caught up since it started"];
+  const amount = isBehind ? `At least ${counted(lag_messages, "message")}` : "Unknown";
+  return figure(badge("warn", amount), [isBehind && "and ", note, gaps]);
 }
 
 function consumerGroups(offsets, now) {

@@ -175,6 +175,10 @@ pub(super) struct Totals {
     /// The outer `None` means an older daemon, which lacks the field.
     #[serde(deserialize_with = "present")]
     pub lag_as_of: Option<Option<Text>>,
+    /// The outer `None` means an older daemon here too.
+    #[serde(deserialize_with = "present")]
+    pub failover_loss_seconds: Option<Option<f64>>,
+    pub failover_loss_messages: Option<u64>,
     pub messages: u64,
     pub messages_per_second: f64,
     pub gaps: u64,
@@ -308,7 +312,9 @@ pub(super) struct Destination {
     pub last_error: Text,
 }
 
-fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Text>>, D::Error> {
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(from).map(Some)
 }
 

@@ -6,13 +6,14 @@ use clap::Args;
 use serde_json::Value;
 
 use super::client::DaemonClient;
-use super::model::{Condition, Report, Source};
+use super::model::{Condition, Report, Source, Units};
 use super::tables::{self, TextTable};
 use super::target::TargetArgs;
 use super::{Error, problems, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
+use crate::status::failover::LossReport;
 use crate::status::readiness::kind;
 use crate::status::reason::CUT_OVER;
 
@@ -105,6 +106,8 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
     let omitted = omitted.filter(|count| *count > 0);
     blocks
         .extend(omitted.map(|it| format!("{it} more partitions are listed only by their owners")));
+    let losses: Vec<_> = sources.iter().filter_map(failover_loss).collect();
+    blocks.extend((!losses.is_empty()).then(|| losses.join("\n")));
     blocks.extend(block(tables::traffic(status)));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
@@ -136,6 +139,17 @@ fn with_directions(status: &Report, sources: &[Source]) -> TextTable {
         }
     }
     table
+}
+
+/// Says what a failover to the destination of a mirror would lose, until it is cut over.
+fn failover_loss(source: &Source) -> Option<String> {
+    let is_here = source.whole.is_some() || !source.units.is_some_and(Units::is_elsewhere);
+    let is_standby = *source.kind == *"iggy" && *source.condition.reason != *CUT_OVER.code;
+    let loss = LossReport {
+        failover_loss_seconds: source.totals.failover_loss_seconds?,
+        failover_loss_messages: source.totals.failover_loss_messages,
+    };
+    (is_here && is_standby).then(|| format!("{}: {}", source.key, loss.text()))
 }
 
 /// Names the destinations of a routed source that can lose acked messages in a crash.

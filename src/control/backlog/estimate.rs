@@ -5,11 +5,16 @@
 //! report that did. This dates it by this host's clock. If the two reports are far apart, as after
 //! a restart, the append time in the message is used instead. That time comes from the server's
 //! clock, so it is limited to the interval between the reports.
+//!
+//! What a failover would lose needs an upper bound instead. A message was appended after the last
+//! time at which upstream was seen to end before it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::write_rate::WriteRate;
 use crate::iggy_wire::TopicInfo;
+use crate::status::failover::FailoverLoss;
 use crate::status::lag::{LagFigures, MIN_RATE_SPAN};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -28,6 +33,8 @@ pub(super) struct FeedSample {
     /// Upstream is connected, so `end` is current.
     pub is_current: bool,
     pub is_running: bool,
+    /// Upstream had no message beyond `end` at this time. It is `None` unless the feed is copying.
+    pub end_seen_at: Option<Millis>,
 }
 
 /// What a topic lookup tells about sizes and retention.
@@ -71,6 +78,8 @@ struct ArrivalWindow {
     end: u64,
     after: Option<Millis>,
     by: Millis,
+    /// Upstream certainly had none of them at this time, whereas `after` is only that of a report.
+    absent_at: Option<Millis>,
 }
 
 impl ArrivalWindow {
@@ -85,6 +94,9 @@ pub(super) struct BacklogHistory {
     latest: Option<FeedSample>,
     /// When the end was last current.
     current_at: Option<Millis>,
+    /// The latest [`FeedSample::end_seen_at`].
+    end_seen_at: Option<Millis>,
+    write_rate: Option<WriteRate>,
     arrivals: VecDeque<ArrivalWindow>,
     window: VecDeque<(Millis, FeedSample)>,
     oldest: Option<OldestMessage>,
@@ -96,6 +108,7 @@ impl BacklogHistory {
             // The history of the messages below the old position is not kept.
             *self = BacklogHistory::default();
         }
+        self.measure_writes(now, sample);
         self.latest = Some(sample);
         while self.arrivals.pop_front_if(|it| it.end <= sample.position).is_some() {}
         if sample.end <= sample.position {
@@ -108,14 +121,39 @@ impl BacklogHistory {
         if sample.is_current {
             self.current_at = Some(now);
         }
+        self.end_seen_at = self.end_seen_at.max(sample.end_seen_at);
+    }
+
+    fn measure_writes(&mut self, now: Millis, sample: FeedSample) {
+        // Lookups keep the end of a feed current while it does not poll, but they do not date it.
+        let is_looked_up = self.latest.is_some_and(|latest| latest.end < sample.end)
+            || (sample.is_current && sample.end_seen_at.is_none());
+        let polled_at = sample.end_seen_at.filter(|at| Some(*at) > self.end_seen_at);
+        if let Some(at) = polled_at.or(is_looked_up.then_some(now)) {
+            let rate = self.write_rate.get_or_insert(WriteRate::new(at, sample.end));
+            rate.handle_end(at, sample.end);
+        }
+    }
+
+    /// Returns `None` until the destination has everything that upstream had at some known time.
+    pub fn failover_loss(&self, now: Now) -> Option<FailoverLoss> {
+        let (sample, rate) = (self.latest?, self.write_rate?);
+        let copied_until = self.arrivals.front().map_or(self.end_seen_at, |it| it.absent_at)?;
+        Some(FailoverLoss {
+            copied_until: now.wall_time_of(copied_until).0,
+            messages: sample.end.saturating_sub(sample.position),
+            counted_at: now.wall_time_of(rate.seen_at()).0,
+            messages_per_hour: rate.messages_per_hour(),
+        })
     }
 
     fn record(&mut self, now: Millis, sample: FeedSample) {
         let (is_full, end) = (self.arrivals.len() == MAX_ARRIVALS, sample.end);
+        let (after, absent_at) = (self.current_at, self.end_seen_at);
         match self.arrivals.back_mut() {
             Some(last) if end <= last.end => {}
             Some(last) if is_full => (last.end, last.by) = (end, now),
-            _ => self.arrivals.push_back(ArrivalWindow { end, after: self.current_at, by: now }),
+            _ => self.arrivals.push_back(ArrivalWindow { end, after, by: now, absent_at }),
         }
         if !sample.is_current {
             self.window.clear();
@@ -192,6 +230,7 @@ fn time_for(messages: f64, per_second: f64) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::failover::LossReport;
 
     const START: u64 = 1_750_000_000;
 
@@ -200,7 +239,7 @@ mod tests {
     }
 
     fn sample(position: u64, end: u64) -> FeedSample {
-        FeedSample { position, end, is_current: true, is_running: true }
+        FeedSample { position, end, is_current: true, is_running: true, end_seen_at: None }
     }
 
     /// One sample per second, up to and including `until`.
@@ -215,6 +254,70 @@ mod tests {
         let now = Now { mono: Millis(second * 1000), wall: wall(START + second) };
         let LagFigures { age, catch_up, headroom, .. } = backlog.figures(now, retention);
         [age, catch_up, headroom].map(|it| it.map(|it| it.as_secs()))
+    }
+
+    /// A sample whose end was seen half a second before its report.
+    fn seen(second: u64, position: u64, end: u64) -> FeedSample {
+        let end_seen_at = (second * 1000).checked_sub(500).map(Millis);
+        FeedSample { end_seen_at, ..sample(position, end) }
+    }
+
+    /// The seconds and the messages that a failover would lose.
+    fn loss(backlog: &BacklogHistory, second: u64) -> Option<(f64, u64)> {
+        let now = Now { mono: Millis(second * 1000), wall: wall(START + second) };
+        let report = LossReport::of(backlog.failover_loss(now), now.wall);
+        report.failover_loss_seconds.zip(report.failover_loss_messages)
+    }
+
+    #[test]
+    fn the_loss_includes_the_unseen_time_and_grows_while_upstream_is_unreachable() {
+        let mut backlog = run(20, |second| seen(second, 100 * second, 100 * second));
+        assert_eq!(loss(&backlog, 20), Some((0.5, 50)));
+        let unreachable = FeedSample { is_current: false, ..sample(2000, 2000) };
+        (21..=80).for_each(|second| backlog.handle_sample(Millis(second * 1000), unreachable));
+        assert_eq!(loss(&backlog, 80), Some((60.5, 6050)));
+    }
+
+    #[test]
+    fn the_loss_of_a_paused_feed_counts_its_backlog_once() {
+        let at = |second| match second {
+            ..=10 => seen(second, 100 * second, 100 * second),
+            _ => sample(1000, 100 * second),
+        };
+        assert_eq!(loss(&run(30, at), 30), Some((20.5, 2000)));
+    }
+
+    #[test]
+    fn the_loss_is_unknown_until_a_first_backlog_is_copied_and_after_a_lost_tail() {
+        let mut backlog = run(9, |second| seen(second, 10 * second, 100));
+        assert_eq!(loss(&backlog, 9), None);
+        backlog.handle_sample(Millis(10_000), seen(10, 100, 100));
+        assert_eq!(loss(&backlog, 10), Some((0.5, 0)));
+        backlog.handle_sample(Millis(11_000), seen(11, 90, 100));
+        assert_eq!(loss(&backlog, 11), None);
+    }
+
+    #[test]
+    fn no_uncopied_message_is_older_than_the_bound() {
+        for seed in 0..100 {
+            let (mut rng, mut backlog) =
+                (fastrand::Rng::with_seed(seed), BacklogHistory::default());
+            let (mut appended_at, mut shown) = (Vec::new(), seen(1, 0, 0));
+            backlog.handle_sample(Millis(1000), shown);
+            for second in 2..300 {
+                if rng.u8(..4) > 0 {
+                    shown = seen(second, shown.position, appended_at.len() as u64);
+                }
+                if rng.u64(..=seed) == 0 {
+                    shown.position = rng.u64(shown.position..=shown.end);
+                }
+                appended_at.extend(vec![second as f64 - 0.4; rng.usize(..3)]);
+                backlog.handle_sample(Millis(second * 1000), shown);
+                let bound = loss(&backlog, second).unwrap().0;
+                let oldest = appended_at.get(shown.position as usize);
+                assert!(oldest.is_none_or(|at| second as f64 - at <= bound), "seed {seed}");
+            }
+        }
     }
 
     fn expiry(seconds: u64) -> Retention {

@@ -6,6 +6,7 @@
 
 mod estimate;
 mod unstarted;
+mod write_rate;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -20,6 +21,7 @@ use crate::shard::driver::link::Link;
 use crate::shard::event::{CallError, Failure};
 use crate::shard::pipeline::conns::topic_lookup_request;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
+use crate::status::failover::FailoverLoss;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
@@ -90,6 +92,8 @@ impl Backlogs {
                 // A topic that was deleted before the start never shows an end.
                 let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
                 status.lags.extend(is_deleted.then_some((feed.id, LagFigures::CAUGHT_UP)));
+                let loss = is_deleted.then(|| FailoverLoss::since(now.wall));
+                status.losses.push((feed.source.clone(), loss));
                 continue;
             }
             let tracked = self.feeds.entry(feed.id).or_default();
@@ -97,7 +101,9 @@ impl Backlogs {
                 *tracked = TrackedFeed::default();
             }
             (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
-            tracked.backlog.handle_sample(now.mono, sample_of(feed));
+            let end_seen_at = status.ends_seen_at.get(&feed.id).map(|at| now.mono_time_of(*at));
+            tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
+            status.losses.push((feed.source.clone(), tracked.backlog.failover_loss(now)));
             let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));
             let (lookup_at, mut retention) = known.flatten().copied().unwrap_or_default();
             let copied = mean(feed.counters.bytes, feed.counters.messages);
@@ -168,7 +174,7 @@ impl Backlogs {
     }
 }
 
-fn sample_of(feed: &FeedSnapshot) -> FeedSample {
+fn sample_of(feed: &FeedSnapshot, end_seen_at: Option<Millis>) -> FeedSample {
     // Upstream then shows another log than the feed's, or none, so the known end says nothing.
     let is_lost = [reason::HISTORY_CHANGED, reason::WAITING_UPSTREAM, reason::UPSTREAM_BEHIND]
         .iter()
@@ -178,6 +184,7 @@ fn sample_of(feed: &FeedSnapshot) -> FeedSample {
         end: feed.upstream_end,
         is_current: feed.upstream_node.is_some() && !is_lost,
         is_running: feed.condition.status == Status::Running,
+        end_seen_at: end_seen_at.filter(|_| !is_lost),
     }
 }
 

@@ -62,7 +62,8 @@ impl UnstartedBacklogs {
                 let end = end_of(info, partition).max(end_of(latest, partition));
                 let new = || (now.mono + READ_INTERVAL, BacklogHistory::default());
                 let (read_at, backlog) = topic.partitions.entry(partition).or_insert_with(new);
-                let sample = FeedSample { position, end, is_current, is_running: false };
+                let sample =
+                    FeedSample { position, end, is_current, is_running: false, end_seen_at: None };
                 backlog.handle_sample(now.mono, sample);
                 lags.push(end.saturating_sub(position));
                 figures.push(backlog.figures(now, retention));

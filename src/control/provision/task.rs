@@ -400,12 +400,12 @@ impl MirrorTask {
             // A partition that was added minutes ago may have no feed yet, and so no lag.
             let latest = machine.partitions_found_at().filter(|_| feeds.are_reported());
             self.found_at.set(latest.or(self.found_at.get()));
-            status.lag_times.add(self.plan.key.clone(), self.found_at.get().map(|at| at.0));
+            status.add_discovery_time(&self.plan.key, self.found_at.get());
         }
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));
-            status.lag_times.add(self.plan.key.clone(), self.listed_at.get().map(|at| at.0));
+            status.add_discovery_time(&self.plan.key, self.listed_at.get());
         }
     }
 

@@ -15,6 +15,7 @@ use crate::ops::exit::Exit;
 use crate::ops::tail::export::ExportCommand;
 use crate::ops::verify::outcome::{Verified, VerifyVerdict, topic_json};
 use crate::statefile::control::ControlState;
+use crate::status::failover::LossReport;
 use crate::status::readiness::{CutoverReadiness, kind};
 
 /// The most names in one line.
@@ -135,6 +136,8 @@ pub(crate) struct CutoverSummary {
     pub starts_late: bool,
     /// The time up to which `missing` is complete.
     pub upstream_seen_at: Option<String>,
+    /// What the daemon reports that a failover would lose. Only a dry run asks for it.
+    pub failover_loss: Option<LossReport>,
     /// What cannot be known, and what the operator should do next.
     pub warnings: Vec<String>,
     pub tails: Option<Verified>,
@@ -255,6 +258,7 @@ impl CutoverSummary {
         self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
         self.total_loss().iter().for_each(|total| add("", total));
         self.upstream_seen_at.iter().for_each(|at| add("", &self.coverage(at)));
+        self.failover_loss.iter().for_each(|loss| add("", &loss.text()));
         if let Some(tails) = &self.tails {
             tails.details().iter().chain([&tails.summary()]).for_each(|it| add("tails: ", it));
         }
@@ -291,6 +295,8 @@ impl CutoverSummary {
             "missing": Vec::from_iter(missing),
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
+            "failover_loss_seconds": self.failover_loss.and_then(|it| it.failover_loss_seconds),
+            "failover_loss_messages": self.failover_loss.and_then(|it| it.failover_loss_messages),
             "warnings": self.all_warnings(),
             "readiness": self.offsets.as_ref().map(|_| &self.readiness),
             "tails": self.tails.as_ref().map(Verified::json),

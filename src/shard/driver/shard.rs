@@ -113,6 +113,7 @@ impl Decider for Pipeline {
         status.offsets.maps = self.feeds.offset_maps();
         status.stop_causes = self.feeds.stop_causes();
         status.lag_times = self.feeds.lag_times(now);
+        status.ends_seen_at = self.ends_seen_at(now);
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }
 }
@@ -511,7 +512,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
 
     /// Sends a status report to the control thread.
     fn send_status_report(&mut self, now: Now) {
-        self.next_report_at = now.mono + STATUS_REPORT_INTERVAL;
+        // All shards report at about the same moments, so that no report waits for its publication.
+        let interval = STATUS_REPORT_INTERVAL.as_millis() as u64;
+        self.next_report_at = Millis((now.mono.0 + 1).next_multiple_of(interval));
         let snapshot = ShardSnapshot {
             shard: self.shard_number,
             taken_at: now.wall.0,

@@ -202,10 +202,9 @@ impl Feeds {
             .routed_ids()
             .filter_map(|id| self.routed(id))
             .map(RoutedFeed::source_key_and_lag_time);
-        let wall = |at| now.wall.0.saturating_sub(now.mono.since(at).as_micros() as u64);
         let mut times = LagTimes::default();
         for (source, at) in self.mirrors().map(Feed::source_and_lag_confirmed_at).chain(routed) {
-            times.add(source.clone(), at.map(wall));
+            times.add(source.clone(), at.map(|at| now.wall_time_of(at).0));
         }
         times
     }

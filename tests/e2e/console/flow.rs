@@ -62,12 +62,11 @@ pub fn draws_chains_cycles_and_many_sources(browser: &Browser) {
 
 pub fn shows_what_a_failover_would_lose(browser: &Browser, brokers: &Loopbacks) {
     browser.shows("#standby h3", "up → down");
-    browser.until(r"/^7 messages, [\d.]+ (s|min)$/.test($('#standby dd strong').innerText)");
+    // One partition has never caught up, so the daemon has no bound for the time.
+    browser.shows("#standby dd strong", "At least 7 messages");
     browser.shows("#standby", "1 synced");
     browser.shows("#standby", "checked");
-    // Without the primary, the daemon cannot know what else that cluster has accepted.
     brokers.up.stop();
-    browser.shows("#standby", "At least 7 messages");
     browser.shows("#flow .box.bad", "Unreachable");
     browser.until("$$('#findings .step').length > 0 && !document.body.innerText.includes('`')");
     assert_eq!(browser.eval("$$('img').length"), 0);
@@ -82,14 +81,14 @@ pub fn claims_no_zero_loss_if_the_lag_may_miss_messages(browser: &Browser) {
                 const source = {
                     key: "dr", from: "a", to: "b", reason, findings: [], feeds: [],
                     lag_unit: "messages",
-                    totals: { lag_messages: 0, lag_seconds: 0, lag_as_of: now },
+                    totals: { failover_loss_seconds: 121, failover_loss_messages: 0 },
                 };
                 const [[standby]] = standbys([source], now);
                 return standby.querySelector("dd strong").textContent;
             });
         })()"#,
     );
-    assert_eq!(shown, json!(["0 messages, 0 s", "Unknown", "Unknown"]));
+    assert_eq!(shown, json!(["About 0 messages, at most 3 min", "Unknown", "Unknown"]));
 }
 
 pub fn lists_remedies_one_by_one(browser: &Browser) {

@@ -64,6 +64,9 @@ fn members_show_their_group_and_catch_up_only_together() {
         assert!(metrics.lines().any(|it| it == line), "{line} is missing in\n{metrics}");
     }
     waits_for_both(home, other);
+    eventually(limit(), "what a failover of the whole group would lose", || {
+        daemon.status()?["sources"][0]["group"]["totals"]["failover_loss_seconds"].as_f64()
+    });
 
     // A member that offers no source, and whose texts would command a terminal or a page.
     let name = format!("{MARKUP}\u{1b}[2J");

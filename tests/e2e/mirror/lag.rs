@@ -1,5 +1,7 @@
 //! The lag in time and bytes, above all while the feeds do not poll.
 
+use std::time::Instant;
+
 use serde_json::Value;
 use tidegate::batch::TopicName;
 
@@ -13,6 +15,56 @@ fn totals(daemon: &Daemon, what: &str, holds: impl Fn(&Value) -> bool) -> Value 
 
 fn age(totals: &Value) -> Option<f64> {
     totals["lag_seconds"].as_f64()
+}
+
+fn loss(totals: &Value) -> Option<f64> {
+    totals["failover_loss_seconds"].as_f64()
+}
+
+/// Waits for a loss of three seconds, and checks that it covers the whole time `since`.
+#[track_caller]
+fn assert_loss_covers(daemon: &Daemon, since: Instant) -> Value {
+    totals(daemon, "a growing loss", |it| loss(it) > Some(3.0));
+    let elapsed = since.elapsed().as_secs_f64();
+    let shown = totals(daemon, "the totals", |_| true);
+    assert!(loss(&shown) >= Some(elapsed), "{elapsed}: {shown}");
+    shown
+}
+
+#[test]
+fn the_loss_of_a_failover_grows_during_a_pause_and_an_outage_and_is_unknown_after_a_restart() {
+    let both = Switches::start();
+    let rig = Rig::new(&both.pair, 2).with(|config| config.source("idle_interval", "20ms"));
+    let config = rig.home.config_file().display().to_string();
+    let output = |words: &[&str]| rig.home.run(&[words, &["--config", &config]].concat()).1;
+    let is_small = |it: &Value| loss(it).is_some_and(|seconds| seconds < 3.0);
+    rig.write_all(0..20);
+    let mut daemon = rig.start();
+    totals(&daemon, "a small loss", is_small);
+
+    assert_eq!(daemon.order("/sources/mirror/pause").expect("a reply").0, 200);
+    (0..2).for_each(|partition| _ = rig.reason(&mut daemon, partition, "paused"));
+    rig.write(0, 20..50);
+    assert_loss_covers(&daemon, Instant::now());
+    totals(&daemon, "the backlog", |it| it["failover_loss_messages"].as_u64() >= Some(30));
+    assert_eq!(daemon.order("/sources/mirror/resume").expect("a reply").0, 200);
+    totals(&daemon, "a small loss again", is_small);
+
+    both.up.stop();
+    let shown = assert_loss_covers(&daemon, Instant::now());
+    assert_eq!(shown["lag_messages"], 0);
+    let (_, metrics) = daemon.get("/metrics").expect("a reply");
+    assert!(metrics.contains("tidegate_mirror_failover_loss_seconds{source=\"mirror\"}"));
+    for command in [&["status"][..], &["cutover", "--source", "mirror", "--dry-run"]] {
+        let said = output(command);
+        assert!(said.contains("mirror: a failover now would lose at most the writes"), "{said}");
+    }
+    daemon.kill();
+
+    let mut daemon = rig.start();
+    rig.source_reason(&mut daemon, "upstream_unreachable");
+    assert!(output(&["status"]).contains("mirror: what a failover now would lose is unknown"));
+    daemon.kill();
 }
 
 #[test]
