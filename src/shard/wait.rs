@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::event::{ConnFailure, ConnId, Failure, Ticket};
 use crate::batch::TopicName;
+use crate::iggy_wire::Polled;
 use crate::pacing::TcpRoundTrip;
 
 /// What the server of a connection can do beyond plain requests.
@@ -26,16 +27,29 @@ pub(crate) struct Capabilities {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WaitId(pub u64);
 
-/// A long poll. The server answers it as soon as one of the partitions has a message at or after
-/// the given offset. The client keeps none of the messages, so the request needs no buffer.
+/// A long poll at one node. The server answers it as soon as one of the partitions has a message at
+/// or after the given offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wait {
     pub id: WaitId,
     pub topic: TopicName,
+    /// The id of the node that is expected to be the primary of all partitions.
+    pub primary: u8,
     /// Distinct partitions, each with its offset. The server looks at earlier ones first.
     pub targets: Vec<(u32, u64)>,
+    pub limit: WaitLimit,
     /// If no message arrives for this long, the server sends an empty answer.
     pub duration: Duration,
+}
+
+/// How many bytes of messages a long poll asks for. The server sends the first message even if it
+/// is larger, and the client then discards it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitLimit {
+    /// The reply may bring this many bytes in all. The caller has reserved memory for them.
+    Keep(u32),
+    /// The reply only serves as a notification. This many bytes of each partition are discarded.
+    Discard(u32),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,14 +60,20 @@ pub(crate) enum WaitCommand {
 }
 
 /// What the answer to a wait shows of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
-    Messages,
+    /// The server has sent this many bytes of new messages, which are `kept` if they fit the limit.
+    Messages {
+        bytes: u32,
+        kept: Option<Polled>,
+    },
     /// No message was returned. The offset is that of the last message, or 0 without any.
     CurrentOffset(u64),
     /// The partition had no message at or after the requested offset when the wait began.
     Idle,
     Refused(u32),
+    /// No request was sent, because the node with this id is the partition's primary.
+    OtherPrimary(u8),
 }
 
 /// The result of a long poll, by partition id. The server may leave out any partition, even one

@@ -4,6 +4,7 @@ use crate::batch::FeedId;
 use crate::iggy_wire::Request;
 use crate::shard::event::{ConnId, Input, Output, Ticket};
 use crate::shard::mailbox::ShardMessage;
+use crate::shard::wait::{ConnEvent, Wait, WaitCommand, WaitId, WaitLimit};
 
 use crate::sim::scenario::STREAM;
 
@@ -11,13 +12,16 @@ use crate::sim::scenario::STREAM;
 pub struct Memory {
     /// What a read may still bring, or a send holds, bytes.
     asked: Vec<(ConnId, Ticket, u64)>,
+    /// The bytes of messages that each long poll may still bring.
+    long_polls: Vec<(WaitId, u64)>,
     /// The feed that holds the oversize permit.
     pub slot: Option<FeedId>,
 }
 
 impl Memory {
     pub fn bytes(&self) -> u64 {
-        self.asked.iter().map(|(.., bytes)| bytes).sum()
+        let long_polls = self.long_polls.iter().map(|(_, bytes)| bytes);
+        self.asked.iter().map(|(.., bytes)| bytes).chain(long_polls).sum()
     }
 
     pub fn output(&mut self, output: &Output) {
@@ -37,6 +41,10 @@ impl Memory {
             Output::Call { conn, ticket, reply_limit, .. } => {
                 self.asked.push((*conn, *ticket, u64::from(*reply_limit)));
             }
+            Output::Wait(_, WaitCommand::Start(Wait { id, limit: WaitLimit::Keep(bytes), .. })) => {
+                self.long_polls.push((*id, u64::from(*bytes)));
+            }
+            Output::Wait(_, WaitCommand::Cancel(id)) => self.long_polls.retain(|it| it.0 != *id),
             Output::ToControl(ShardMessage::OversizePermitReleased { feed }) => {
                 self.slot.take_if(|holder| holder == feed);
             }
@@ -47,6 +55,7 @@ impl Memory {
     pub fn input(&mut self, input: &Input) {
         match input {
             Input::Replied { ticket, .. } => self.asked.retain(|(_, asked, _)| asked != ticket),
+            Input::Conn(ConnEvent::Waited(id, _)) => self.long_polls.retain(|it| it.0 != *id),
             Input::ConnDown { conn, .. } => self.asked.retain(|(over, ..)| over != conn),
             Input::OversizePermitGranted { feed } => self.slot = Some(*feed),
             _ => {}

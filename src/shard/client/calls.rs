@@ -86,7 +86,6 @@ impl CallRouter {
             WaitCommand::Start(wait) => {
                 let id = wait.id;
                 if let Err(error) = self.long_polls.start(now, wait, &mut self.routes, pool) {
-                    self.long_polls.cancel(id, pool);
                     pool.report_long_poll_result(
                         id,
                         Err(Failure::Malformed(describe_encode_error(&error))),

@@ -39,6 +39,8 @@ pub(super) struct TopicPartition {
 /// The socket that leads to a partition's primary.
 #[derive(Clone, Debug)]
 pub(super) struct PrimaryConnection {
+    /// The node's [`Replica::id`].
+    pub replica: u8,
     pub socket: SocketId,
     pub address: Arc<str>,
     pub routing_header_fields: Context,
@@ -130,6 +132,7 @@ impl Routes {
         };
         Ok(match pool.socket_state_of(&address) {
             SocketState::Up(socket) => PrimaryLookup::At(PrimaryConnection {
+                replica: route.primary,
                 socket,
                 address,
                 routing_header_fields: route.context(),

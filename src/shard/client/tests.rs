@@ -13,11 +13,13 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, Request, SendTo, Verify};
 use crate::loopback::{Fault, Scope, ServerVersion};
 use crate::shard::event::{ConnFailure, Failure, Input};
-use crate::shard::wait::{Wait, WaitCommand, WaitId};
+use crate::shard::wait::{Wait, WaitCommand, WaitId, WaitLimit};
 use crate::status::reason;
 
 const LOGIN: u32 = 40;
 const BIND: u32 = 15;
+/// The ids by which routes name the broker's three nodes.
+const REPLICA_IDS: [u8; 3] = [3, 0, 29];
 const ROUTE: u32 = 105;
 
 fn sends(rig: &Rig) -> Vec<&Vec<u8>> {
@@ -342,7 +344,9 @@ fn a_close_cancels_its_waits_before_it_logs_out() {
     let mut rig = Rig::new().ready();
     assert_eq!(rig.send(0), Ok(0));
     let (topic, now) = (TopicName::new("s", "t"), rig.now);
-    let wait = Wait { id: WaitId(1), topic, targets: vec![(0, 1)], duration: TIMEOUT };
+    let (targets, limit) = (vec![(0, 1)], WaitLimit::Discard(0));
+    let wait =
+        Wait { id: WaitId(1), topic, primary: REPLICA_IDS[0], targets, limit, duration: TIMEOUT };
     rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
     rig.pass(Duration::from_secs(1));
     rig.close();

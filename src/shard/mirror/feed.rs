@@ -117,7 +117,11 @@ impl Feed {
 
     /// Returns the view of this feed that the shard needs to check its idle topic for new messages.
     pub fn as_idle_feed_view(&mut self) -> IdleFeedView<'_> {
-        IdleFeedView { parts: &mut self.parts, is_copying: self.stage == FeedStage::Copying }
+        IdleFeedView {
+            parts: &mut self.parts,
+            is_copying: self.stage == FeedStage::Copying,
+            max_connections: self.poller.read_ahead.max_connections.0,
+        }
     }
 
     /// Does all the work that is possible without waiting. The pipeline calls this after each event
@@ -132,6 +136,8 @@ impl Feed {
         }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
+        // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
+        self.parts.upstream.long_poll_messages = None;
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
@@ -169,6 +175,10 @@ impl Feed {
                 }
             }
             FeedStage::Copying => {
+                self.poller.take_long_poll_messages(&mut self.parts, ctx);
+                if self.as_idle_feed_view().can_change_conn() && !self.poller.is_at_gap() {
+                    self.parts.upstream.change_conn_if_wanted(self.parts.config.id, ctx);
+                }
                 self.read_back.turn(&mut self.parts, ctx);
                 send::turn(&mut self.parts, ctx)?;
                 self.poller.turn(&mut self.parts, ctx)?;
@@ -641,11 +651,30 @@ impl Feed {
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
     /// includes every message that upstream had then.
     pub fn source_and_lag_confirmed_at(&self) -> (&SourceKey, Option<Millis>) {
-        // Nothing more is to be copied from a topic that was deleted or cut over.
-        let has_ended = self.parts.upstream.history().is_topic_deleted
-            || self.cutover_pause == Some(TopicHold::CutOver);
-        let for_ever = has_ended.then_some(Millis::NEVER);
-        (&self.parts.config.plan.key, for_ever.or(self.parts.upstream.reader().end_confirmed_at()))
+        let confirmed_at = self.parts.upstream.reader().end_confirmed_at();
+        (
+            &self.parts.config.plan.key,
+            self.has_topic_ended().then_some(Millis::NEVER).or(confirmed_at),
+        )
+    }
+
+    /// Returns the last time at which upstream had no message beyond the feed's end offset. This
+    /// relies on the watcher of the source too, which `watched_at` dates. A feed that is not
+    /// copying returns `None`, because upstream may have another log by now.
+    pub fn end_seen_at(
+        &self,
+        watched_at: impl Fn(&SourceKey) -> Option<Millis>,
+    ) -> Option<(FeedId, Millis)> {
+        let (config, reader) = (&self.parts.config, self.parts.upstream.reader());
+        let is_following = self.stage == FeedStage::Copying && reader.not_ready_since().is_none();
+        let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
+        Some((config.id, self.has_topic_ended().then_some(Millis::NEVER).or(seen_at)?))
+    }
+
+    /// Whether nothing more is to be copied, because the topic was deleted or cut over.
+    fn has_topic_ended(&self) -> bool {
+        self.parts.upstream.history().is_topic_deleted
+            || self.cutover_pause == Some(TopicHold::CutOver)
     }
 
     /// What limits the feed's speed at this moment, or `None` unless it is copying a backlog.

@@ -76,6 +76,10 @@ impl UpstreamHistory {
         }
     }
 
+    pub fn set_conn(&mut self, conn: ConnId) {
+        self.conn = conn;
+    }
+
     pub fn topic_created_at(&self) -> u64 {
         self.topic_created_at
     }

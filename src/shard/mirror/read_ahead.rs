@@ -187,7 +187,8 @@ impl ReadAhead {
             let Some(next) = self.next_range(parts, allowance, may_cut, is_link_full) else {
                 break;
             };
-            let most = self.max_connections.0;
+            let for_long_polls = ctx.conns.extra_slots_with_feeds(&parts.config.plan.key);
+            let most = self.max_connections.0.saturating_sub(for_long_polls);
             let quota = *quota.get_or_insert_with(|| {
                 ctx.read_pool.register_and_compute_quota(now, parts.config.id, connections, most)
             });

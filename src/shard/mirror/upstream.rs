@@ -9,18 +9,32 @@ use std::ops::Range;
 use super::checkpoint::MirrorCheckpoint;
 use super::history::UpstreamHistory;
 use super::throttle::Throttle;
-use crate::batch::Fingerprint;
+use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
-use crate::iggy_wire::Verify;
-use crate::ingest::iggy::Reader;
+use crate::iggy_wire::{Polled, Verify};
+use crate::ingest::iggy::{ChangeHint, Reader};
 use crate::shard::event::{ConnId, FeedSpec};
-use crate::shard::pipeline::conns::{ConnOptions, Side};
+use crate::shard::pipeline::conns::ConnOptions;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::wait::Finding;
 use crate::time::Millis;
+
+/// A feed that has moved for its long polls returns to its first connection when it has this
+/// backlog, so that the partitions of a topic do not read theirs over one connection.
+const BACKLOG_BYTES_TO_MOVE_BACK: u64 = 16 << 20;
 
 pub(super) struct Upstream {
     conn: ConnId,
+    /// The connection that the feed was assigned at its start.
+    first_conn: ConnId,
+    /// The connection to which the feed is to move, because it has room for a long poll.
+    requested_conn: Option<ConnId>,
+    /// The id of the node that is thought to be the partition's primary. It groups long polls.
+    primary: Option<u8>,
+    /// The messages that a long poll has just brought. The feed's turn in the same step takes or
+    /// drops them.
+    pub long_poll_messages: Option<Polled>,
     reader: Reader,
     history: UpstreamHistory,
     throttle: Throttle,
@@ -34,17 +48,15 @@ pub(super) struct Upstream {
 impl Upstream {
     pub fn new(spec: &FeedSpec, ctx: &mut Ctx<'_>, backoff: &Backoff) -> Upstream {
         let plan = &spec.plan;
-        let options = ConnOptions {
-            feed: spec.id,
-            source: &plan.key,
-            side: Side::Upstream,
-            cluster: &plan.from,
-            node: None,
-        };
+        let options = ConnOptions::upstream(spec.id, plan);
         let conn = ctx.conns.assign(options, ctx.now.mono, backoff.clone());
         let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
         Upstream {
             conn,
+            first_conn: conn,
+            requested_conn: None,
+            primary: None,
+            long_poll_messages: None,
             reader: Reader::new(verify),
             history: UpstreamHistory::new(spec, conn),
             throttle: Throttle::default(),
@@ -55,6 +67,59 @@ impl Upstream {
 
     pub fn conn(&self) -> ConnId {
         self.conn
+    }
+
+    pub fn primary(&self) -> u8 {
+        self.primary.unwrap_or_default()
+    }
+
+    /// Assumes that this node is the partition's primary, unless one is assumed or known already.
+    pub fn guess_primary(&mut self, primary: u8) {
+        self.primary.get_or_insert(primary);
+    }
+
+    /// Makes the feed move to `conn` in its next turn.
+    pub fn request_move(&mut self, conn: ConnId) {
+        self.requested_conn = Some(conn);
+    }
+
+    /// Moves the feed to the requested connection, or back to its first one for a backlog. As after
+    /// a reconnect, the topic and the last message read are then checked again.
+    pub fn change_conn_if_wanted(&mut self, feed: FeedId, ctx: &mut Ctx<'_>) {
+        let backlog = self.reader.end() - self.reader.cursor();
+        let has_backlog =
+            backlog.saturating_mul(self.reader.message_size()) >= BACKLOG_BYTES_TO_MOVE_BACK;
+        let requested = self.requested_conn.take();
+        let wanted = if has_backlog { Some(self.first_conn) } else { requested };
+        if let Some(conn) = wanted.filter(|conn| *conn != self.conn && ctx.conns.is_up(*conn)) {
+            ctx.conns.add_feed_to_slot(feed, conn);
+            ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.outputs);
+            self.history.set_conn(conn);
+            self.handle_conn_down();
+        }
+    }
+
+    /// Applies what a long poll that began at `asked_at` shows of the partition. Returns false if
+    /// only a poll can explain it.
+    pub fn handle_finding(&mut self, finding: &Finding, asked_at: Millis) -> bool {
+        let reader = &mut self.reader;
+        match *finding {
+            Finding::Messages { bytes, ref kept } => {
+                // If the feed cannot take the messages, the hint makes it poll with room for them.
+                let (end, bytes) = (reader.cursor().saturating_add(1), bytes.into());
+                reader.saw_end(end);
+                let hint = ChangeHint { end: Some(end), messages: 1, bytes, unseen_since: None };
+                reader.handle_hint(hint);
+                self.long_poll_messages = kept.clone();
+            }
+            Finding::OtherPrimary(primary) => self.primary = Some(primary),
+            Finding::Refused(_) => return false,
+            Finding::CurrentOffset(last) if last != reader.reported_end().saturating_sub(1) => {
+                return false;
+            }
+            Finding::CurrentOffset(_) | Finding::Idle => reader.confirm_end(asked_at),
+        }
+        true
     }
 
     pub fn reader(&self) -> &Reader {

@@ -1,15 +1,16 @@
-//! Long polls for idle partitions. A *long poll* (a `Wait` in the code) is one request for several
-//! partitions of a topic, which the server answers when one has new messages or the time is up.
+//! Long polls for partitions that have caught up. A *long poll* (a `Wait` in the code) is one
+//! request for several partitions of a topic, which the server answers when one has new messages or
+//! the time is up.
 //!
-//! The idle feeds of a topic that share a connection also share one long poll at a time. Such a
-//! feed does not poll by itself and holds no memory. The reply names the feeds that have to poll,
-//! and the others wait again. When a feed joins, the long poll is replaced. If the server has no
-//! room for a topic's long poll, or it keeps failing, the lookups of [`super::watch`] take over.
+//! The feeds of a topic that share a connection and a primary form a *group*, which has one long
+//! poll at a time. The reply brings the messages. The feeds take them in their next turn, and the
+//! next long poll starts in the same step, so a message costs one exchange. A feed that cannot take
+//! its messages, or that has a backlog, leaves the group and polls. When a feed joins, the long
+//! poll is replaced. If the server has no room for a group's long poll, or it keeps failing, the
+//! watcher of [`super::watch`] takes over.
 //!
-//! A reply may name only one of several partitions that have new messages, so a topic lookup
-//! follows it. The end offsets of the other partitions count as confirmed only by a long poll that
-//! has waited for a while without messages. A feed whose end is not confirmed in that way polls now
-//! and then.
+//! A reply does not confirm the end offset of every partition that it leaves out. A feed whose end
+//! has not been confirmed for a long time therefore polls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,229 +18,353 @@ use std::time::Duration;
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
+use crate::config::budget::FEED_SHARE;
 use crate::iggy_wire::ServerError;
-use crate::ingest::iggy::Reader;
+use crate::iggy_wire::v010::request::MOST_TARGETS;
 use crate::shard::event::{ConnId, Failure, Output, Wake};
-use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, Waited};
+use crate::shard::pipeline::conns::{ConnOptions, Conns, Side};
+use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit, Waited};
 use crate::time::Millis;
 
 /// The most long polls on one connection. By default a server admits 64 concurrent reads of a
 /// session, and ordinary polls need the rest.
 const MAX_LONG_POLLS_PER_CONN: usize = 48;
-/// A feed whose end offset no long poll confirms polls by itself every [`IdlePace::poll`]. If
-/// another partition of the topic is busy, it polls this many times as often, because the replies
-/// may name only the busy partition.
-const BUSY_TOPIC_POLL_SPEEDUP: u32 = 5;
-/// The minimum time between two long polls of a topic, for each partition in them, because a long
+/// The least memory that a long poll reserves for its reply. It is small, because every idle topic
+/// holds it.
+const MIN_REPLY_BYTES: u64 = 16 << 10;
+/// The minimum time between two long polls of a group, for each partition in them, because a long
 /// poll costs the server one read per partition. The total is capped at
 /// [`IDLE_REQUEST_RETRY_DELAY`].
 const LONG_POLL_PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
-/// After this many failed long polls in a row, a topic uses none for [`LONG_POLL_SUSPENSION`].
+/// After this many failed long polls in a row, a group uses none for [`LONG_POLL_SUSPENSION`].
 const MAX_LONG_POLL_FAILURES: u32 = 3;
 const LONG_POLL_SUSPENSION: Duration = Duration::from_secs(30);
+/// How long a new connection is kept for the feeds that are about to move there, and a place on a
+/// connection for a feed that has moved.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a feed without a place looks whether a new connection has logged in.
+const NEW_CONN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-type ConnAndTopic = (ConnId, TopicName);
-
-#[derive(Debug, Default)]
-pub(super) struct IdleLongPolls {
-    long_polls_by_topic: BTreeMap<ConnAndTopic, TopicLongPoll>,
-    /// The topics whose long poll is to be started or replaced, ordered by the earliest time for
-    /// it.
-    long_polls_by_start_time: BTreeSet<(Millis, ConnAndTopic)>,
-    in_flight: BTreeMap<WaitId, ConnAndTopic>,
-    /// For each connection, how many topics have a long poll in flight or due on it.
-    long_poll_count_by_conn: BTreeMap<ConnId, usize>,
-    last_wait_id: u64,
+/// What the feeds of a group have in common.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    conn: ConnId,
+    topic: TopicName,
+    primary: u8,
+    /// Numbers the ranges of [`MOST_TARGETS`] partitions, because a request can name no more.
+    partition_range: usize,
 }
 
 #[derive(Debug, Default)]
-struct TopicLongPoll {
-    /// The waiting feeds and the offsets that they wait for. Two feeds may copy one partition.
-    awaited_offset_by_feed: BTreeMap<(u32, FeedId), u64>,
-    /// Whether a long poll for these feeds is in flight or due.
-    is_in_flight_or_due: bool,
-    idle_check_intervals: IdlePace,
-    wait_in_flight: Option<WaitId>,
+struct Group {
+    /// The waiting feeds, each with its partition. Two feeds may copy one partition.
+    feeds: BTreeSet<(u32, FeedId)>,
+    pace: IdlePace,
+    /// The long poll in flight, and the memory that is reserved for its reply.
+    in_flight: Option<(WaitId, u64)>,
+    /// When the long poll is to be started or replaced.
+    due_at: Option<Millis>,
     started_at: Millis,
     /// The earliest time at which the next long poll may start.
     next_start_at: Millis,
-    /// The number of long polls started so far. It rotates the order of the partitions in the
-    /// request.
-    started_count: usize,
+    /// The bytes of the messages in the latest reply.
+    latest_reply_bytes: u64,
     consecutive_failures: u32,
     suspended_until: Millis,
 }
 
+#[derive(Debug, Default)]
+pub(super) struct IdleLongPolls {
+    groups: BTreeMap<GroupKey, Group>,
+    groups_by_due_time: BTreeSet<(Millis, GroupKey)>,
+    groups_by_wait: BTreeMap<WaitId, GroupKey>,
+    /// For each connection, how many groups have a place on it.
+    place_count_by_conn: BTreeMap<ConnId, usize>,
+    /// For each connection, the primary that a long poll has named last.
+    latest_primary_by_conn: BTreeMap<ConnId, u8>,
+    last_wait_id: u64,
+}
+
 impl IdleLongPolls {
-    /// Adds an idle feed to the long poll of its topic. Returns false if the topic cannot use long
-    /// polls at the moment.
-    pub fn add_idle_feed(&mut self, now: Millis, feed: &IdleFeedView<'_>, pace: IdlePace) -> bool {
-        let parts = &*feed.parts;
-        let key = (parts.upstream.conn(), parts.config.topic.upstream.clone());
-        let group = self.long_polls_by_topic.entry(key.clone()).or_default();
-        if now < group.suspended_until {
-            return false;
+    /// Whether the feed's group can use long polls at the moment. A feed that has not learned its
+    /// primary yet is grouped with those that have, because a single server leads all partitions.
+    pub fn admits(&self, now: Millis, feed: &mut IdleFeedView<'_>) -> bool {
+        let upstream = &mut feed.parts.upstream;
+        if let Some(primary) = self.latest_primary_by_conn.get(&upstream.conn()) {
+            upstream.guess_primary(*primary);
         }
-        if !group.is_in_flight_or_due {
-            let load = self.long_poll_count_by_conn.entry(parts.upstream.conn()).or_default();
-            if *load >= MAX_LONG_POLLS_PER_CONN {
-                return false;
-            }
-            *load += 1;
-            group.is_in_flight_or_due = true;
+        let key = GroupKey::of(feed);
+        self.has_room_for(&key) && self.groups.get(&key).is_none_or(|it| now >= it.suspended_until)
+    }
+
+    /// Adds a feed to the long poll of its group, which must admit it.
+    pub fn add_feed(&mut self, feed: &IdleFeedView<'_>, pace: IdlePace) {
+        let key = GroupKey::of(feed);
+        let group = self.groups.entry(key.clone()).or_default();
+        group.pace = pace;
+        let is_new = group.feeds.insert((feed.parts.config.partition, feed.parts.config.id));
+        if is_new || !feed.parts.upstream.reader().is_in_long_poll() {
+            let at = group.next_start_at;
+            self.schedule(key, at);
         }
-        group.idle_check_intervals = pace;
-        let offset = parts.upstream.reader().awaited_offset();
-        if group.awaited_offset_by_feed.insert((parts.config.partition, parts.config.id), offset)
-            != Some(offset)
-        {
-            self.long_polls_by_start_time.insert((group.next_start_at, key));
+    }
+
+    /// If the feed's connection has no room for its long poll, tells the feed to move to one that
+    /// has, preferably to the other feeds of its topic. If there is none, opens enough connections
+    /// for the source's `topic_count` topics. Returns when the feed needs its next turn for that.
+    pub fn move_feed_if_conn_is_full(
+        &mut self,
+        now: Millis,
+        conns: &mut Conns,
+        feed: &mut IdleFeedView<'_>,
+        topic_count: usize,
+    ) -> Wake {
+        let own = GroupKey::of(feed);
+        if self.has_room_for(&own) || !feed.can_change_conn() {
+            return None;
         }
-        true
+        let plan = &feed.parts.config.plan;
+        let best = conns
+            .slots_of_source(&plan.key, Side::Upstream)
+            .filter(|conn| conns.is_up(*conn) && conns.slot(*conn).capabilities.can_wait)
+            .map(|conn| GroupKey { conn, ..own.clone() })
+            .filter(|key| self.has_room_for(key))
+            .min_by_key(|key| !self.has_place(key));
+        let Some(key) = best else {
+            let options = ConnOptions::upstream(feed.parts.config.id, plan);
+            let wanted = topic_count.div_ceil(MAX_LONG_POLLS_PER_CONN);
+            let (backoff, period) = (&feed.parts.backoff, now..now + MOVE_TIMEOUT);
+            let is_dialling =
+                conns.open_spare_slots(options, backoff, period, wanted, feed.max_connections);
+            return is_dialling.then(|| now + NEW_CONN_CHECK_INTERVAL);
+        };
+        feed.parts.upstream.request_move(key.conn);
+        if !self.has_place(&key) {
+            self.schedule(key, now + MOVE_TIMEOUT);
+        }
+        Some(now)
     }
 
     /// Forgets a feed. A long poll in flight still includes its partition until it ends.
     pub fn remove_feed(&mut self, id: FeedId) {
-        self.long_polls_by_topic.retain(|_, group| {
-            group.awaited_offset_by_feed.retain(|(_, feed), _| *feed != id);
-            group.is_in_flight_or_due
+        self.groups.retain(|_, group| {
+            group.feeds.retain(|(_, feed)| *feed != id);
+            group.has_place()
         });
     }
 
     /// Starts the long polls that are due, and returns when the next one is due.
     pub fn turn(&mut self, cx: &mut IdleMonitorCtx<'_>) -> Wake {
-        while self.long_polls_by_start_time.first().is_some_and(|(at, _)| *at <= cx.now) {
-            let (_, key) = self.long_polls_by_start_time.pop_first()?;
+        while self.groups_by_due_time.first().is_some_and(|(at, _)| *at <= cx.now) {
+            let (_, key) = self.groups_by_due_time.pop_first()?;
             self.start_long_poll(cx, key);
         }
-        self.long_polls_by_start_time.first().map(|(at, _)| *at)
+        self.groups_by_due_time.first().map(|(at, _)| *at)
     }
 
-    fn start_long_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, key: ConnAndTopic) {
-        let Some(group) = self.long_polls_by_topic.get_mut(&key) else { return };
-        let conn = key.0;
-        if let Some(id) = group.wait_in_flight.take() {
-            self.in_flight.remove(&id);
+    fn has_place(&self, key: &GroupKey) -> bool {
+        self.groups.get(key).is_some_and(Group::has_place)
+    }
+
+    fn has_room_for(&self, key: &GroupKey) -> bool {
+        let places = self.place_count_by_conn.get(&key.conn).copied().unwrap_or(0);
+        places < MAX_LONG_POLLS_PER_CONN || self.has_place(key)
+    }
+
+    /// Sets the time at which the group's long poll is started or replaced.
+    fn schedule(&mut self, key: GroupKey, at: Millis) {
+        let group = self.groups.entry(key.clone()).or_default();
+        if !group.has_place() {
+            *self.place_count_by_conn.entry(key.conn).or_default() += 1;
+        }
+        if let Some(earlier) = group.due_at.replace(at) {
+            self.groups_by_due_time.remove(&(earlier, key.clone()));
+        }
+        self.groups_by_due_time.insert((at, key));
+    }
+
+    fn start_long_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, key: GroupKey) {
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        let (now, conn) = (cx.now, key.conn);
+        group.due_at = None;
+        if let Some((id, bytes)) = group.in_flight.take() {
+            self.groups_by_wait.remove(&id);
+            cx.budget.release_long_poll(bytes);
             cx.out.push(Output::Wait(conn, WaitCommand::Cancel(id)));
         }
         let is_usable = cx.conns.is_up(conn) && !cx.draining;
-        group.wake_feeds_unless(cx, |_, feed| is_usable && feed.is_caught_up_and_idle());
-        if group.awaited_offset_by_feed.is_empty() {
-            self.long_poll_count_by_conn.entry(conn).and_modify(|load| *load -= 1);
-            group.is_in_flight_or_due = false;
+        group.wake_feeds_unless(cx, &key, |_, feed| is_usable && feed.can_await_messages(now));
+        let Some(limit) = group.reserve_memory(cx) else {
+            group.wake_feeds_unless(cx, &key, |_, _| false);
+            self.place_count_by_conn.entry(conn).and_modify(|count| *count -= 1);
             return;
-        }
+        };
         self.last_wait_id += 1;
-        let (id, targets) = (WaitId(self.last_wait_id), group.awaited_partition_offsets());
+        let (id, targets) = (WaitId(self.last_wait_id), group.begin_long_poll(cx));
         let pause =
             LONG_POLL_PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        group.next_start_at =
-            cx.now + pause.clamp(Duration::from_millis(1), IDLE_REQUEST_RETRY_DELAY);
-        group.wait_in_flight = Some(id);
-        group.started_at = cx.now;
-        group.started_count += 1;
-        let wait =
-            Wait { id, topic: key.1.clone(), targets, duration: group.idle_check_intervals.wait() };
+        group.next_start_at = now + pause.clamp(Duration::from_millis(1), IDLE_REQUEST_RETRY_DELAY);
+        let reserved = if let WaitLimit::Keep(bytes) = limit { bytes.into() } else { 0 };
+        group.in_flight = Some((id, reserved));
+        group.started_at = now;
+        let (topic, primary, duration) = (key.topic.clone(), key.primary, group.pace.wait());
+        let wait = Wait { id, topic, primary, targets, limit, duration };
         cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
-        self.in_flight.insert(id, key);
+        self.groups_by_wait.insert(id, key);
     }
 
-    /// Handles the end of a long poll by waking the feeds that have new messages. If it failed, all
-    /// its feeds poll to find out why. Returns the feeds that keep waiting although the reply may
-    /// have left their messages out, so that the caller can look up their topic.
-    pub fn handle_long_poll_reply(
-        &mut self,
-        cx: &mut IdleMonitorCtx<'_>,
-        id: WaitId,
-        waited: Waited,
-    ) -> Vec<FeedId> {
-        let Some(key) = self.in_flight.remove(&id) else { return Vec::new() };
-        let Some(group) = self.long_polls_by_topic.get_mut(&key) else { return Vec::new() };
-        let (is_answered, is_lost) = (waited.is_ok(), waited == Err(Failure::Lost));
-        let lacks_room = waited == Err(Failure::Refused(ServerError::TOO_MANY_POLLS));
-        let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
-        let is_refused = findings.values().any(|finding| matches!(finding, Finding::Refused(_)));
-        group.consecutive_failures = if (is_answered && !is_refused) || is_lost {
-            0
-        } else {
-            group.consecutive_failures + 1
-        };
-        if group.consecutive_failures >= MAX_LONG_POLL_FAILURES || lacks_room {
-            group.consecutive_failures = 0;
-            group.suspended_until = cx.now + LONG_POLL_SUSPENSION;
-        }
-        let goes_on = is_answered && cx.now >= group.suspended_until;
+    /// Handles the end of a long poll by passing the new messages to their feeds. If it failed, all
+    /// its feeds poll to find out why.
+    pub fn handle_reply(&mut self, cx: &mut IdleMonitorCtx<'_>, id: WaitId, waited: Waited) {
+        let Some(key) = self.groups_by_wait.remove(&id) else { return };
+        let Some(group) = self.groups.get_mut(&key) else { return };
         let (now, asked_at) = (cx.now, group.started_at);
-        let has_messages = findings.values().any(|finding| *finding == Finding::Messages);
-        let confirm_within = group.idle_check_intervals.poll()
-            / if has_messages { BUSY_TOPIC_POLL_SPEEDUP } else { 1 };
-        group.wake_feeds_unless(cx, |partition, feed| {
-            let reader = feed.parts.upstream.reader_mut();
-            let has_to_poll = match findings.get(&partition) {
-                Some(finding) => apply_long_poll_result(reader, *finding, asked_at),
-                None => reader.end_confirmed_at().is_none_or(|at| now.since(at) > confirm_within),
+        let goes_on = group.count_outcome(now, &waited);
+        let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
+        // The next reply may be a whole wait away.
+        let confirm_within = group.pace.poll().saturating_sub(group.pace.wait());
+        let has_messages = findings.values().any(|it| matches!(it, Finding::Messages { .. }));
+        // A reply that comes early does not tell for how long the server has waited.
+        let silent_until =
+            Some(asked_at + group.pace.wait()).filter(|until| *until <= now && !has_messages);
+        let mut feeds_with_news = Vec::new();
+        group.wake_feeds_unless(cx, &key, |partition, feed| {
+            let upstream = &mut feed.parts.upstream;
+            if !goes_on || !upstream.reader_mut().end_long_poll(now) {
+                // A feed that has joined after the start waits for the next long poll.
+                return goes_on;
+            }
+            let Some(finding) = findings.get(&partition) else {
+                let confirmed_at = upstream.reader().end_confirmed_at();
+                return confirmed_at.is_some_and(|at| now.since(at) <= confirm_within);
             };
-            goes_on && !has_to_poll
+            if let Finding::OtherPrimary(primary) = finding {
+                self.latest_primary_by_conn.insert(key.conn, *primary);
+            }
+            if matches!(finding, Finding::Messages { .. } | Finding::OtherPrimary(_)) {
+                feeds_with_news.push(feed.parts.config.id);
+            }
+            let stays = upstream.handle_finding(finding, asked_at);
+            if let Some(until) = silent_until.filter(|_| stays) {
+                upstream.reader_mut().handle_silence(until);
+            }
+            stays
         });
-        self.long_polls_by_start_time.remove(&(group.next_start_at, key.clone()));
+        cx.ready_feeds.extend(feeds_with_news);
+        let message_bytes = |finding: &Finding| match finding {
+            Finding::Messages { bytes, .. } => u64::from(*bytes),
+            _ => 0,
+        };
+        group.latest_reply_bytes = findings.values().map(message_bytes).sum();
         if !has_messages {
             // Pause before the next long poll, in case the server answers each one at once.
-            group.next_start_at = group.started_at + IDLE_REQUEST_RETRY_DELAY;
+            group.next_start_at = asked_at + IDLE_REQUEST_RETRY_DELAY;
         }
-        group.wait_in_flight = None;
-        self.long_polls_by_start_time.insert((group.next_start_at, key));
-        group.awaited_offset_by_feed.keys().filter(|_| has_messages).map(|(_, id)| *id).collect()
+        // The group is scheduled while its long poll still holds its place on the connection.
+        let at = group.next_start_at;
+        self.schedule(key.clone(), at);
+        let ended = self.groups.get_mut(&key).and_then(|group| group.in_flight.take());
+        cx.budget.release_long_poll(ended.map_or(0, |(_, bytes)| bytes));
     }
 }
 
-impl TopicLongPoll {
-    /// Removes the feeds for which `waits` returns false, and makes them poll again.
+impl GroupKey {
+    fn of(feed: &IdleFeedView<'_>) -> GroupKey {
+        let parts = &*feed.parts;
+        GroupKey {
+            conn: parts.upstream.conn(),
+            topic: parts.config.topic.upstream.clone(),
+            primary: parts.upstream.primary(),
+            partition_range: parts.config.partition as usize / MOST_TARGETS,
+        }
+    }
+}
+
+impl Group {
+    /// Whether the group counts towards [`MAX_LONG_POLLS_PER_CONN`].
+    fn has_place(&self) -> bool {
+        self.in_flight.is_some() || self.due_at.is_some()
+    }
+
+    /// Forgets the feeds that have stopped waiting in this group. Of the others, removes those for
+    /// which `waits` returns false, and makes them poll.
     fn wake_feeds_unless(
         &mut self,
         cx: &mut IdleMonitorCtx<'_>,
+        key: &GroupKey,
         mut waits: impl FnMut(u32, &mut IdleFeedView<'_>) -> bool,
     ) {
-        self.awaited_offset_by_feed.retain(|&(partition, id), _| {
+        self.feeds.retain(|&(partition, id)| {
             let Some(mut feed) = cx.feed(id) else { return false };
-            if !feed.parts.upstream.reader().is_polling_suspended() {
+            let upstream = &feed.parts.upstream;
+            let has_moved = (upstream.conn(), upstream.primary()) != (key.conn, key.primary);
+            if has_moved || !upstream.reader().is_polling_suspended() {
                 return false;
             }
             let stays = waits(partition, &mut feed);
             if !stays {
-                feed.parts.upstream.reader_mut().nudge();
+                feed.parts.upstream.reader_mut().leave_long_polls();
                 cx.ready_feeds.push_back(id);
             }
             stays
         });
     }
 
-    /// The partitions to wait for, each once and with its offset. The order rotates, because a
-    /// server may leave the last ones out of its answer.
-    fn awaited_partition_offsets(&self) -> Vec<(u32, u64)> {
-        let mut targets: Vec<_> =
-            self.awaited_offset_by_feed.iter().map(|(key, offset)| (key.0, *offset)).collect();
-        targets.sort_unstable();
-        targets.dedup_by_key(|(partition, _)| *partition);
-        let first = self.started_count % targets.len();
-        targets.rotate_left(first);
-        targets
+    /// Reserves memory for two of the largest expected messages, or for twice the latest reply.
+    ///
+    /// Without that memory, or under a rate limit, the long poll is only a notification, and its
+    /// messages cross the link twice. A group with large messages is left to the watcher instead.
+    /// Returns `None` in that case, and if the group has no feeds.
+    fn reserve_memory(&mut self, cx: &mut IdleMonitorCtx<'_>) -> Option<WaitLimit> {
+        let mut is_throttled = false;
+        let sizes = self.feeds.iter().filter_map(|(_, id)| {
+            let feed = cx.feed(*id)?;
+            is_throttled |= feed.parts.upstream.is_throttled();
+            Some(feed.parts.upstream.reader().message_size())
+        });
+        let message_bytes = sizes.max()?;
+        let expected = message_bytes.max(self.latest_reply_bytes.min(FEED_SHARE));
+        let bytes = u32::try_from((2 * expected).max(MIN_REPLY_BYTES)).unwrap_or(u32::MAX);
+        if !is_throttled && cx.budget.reserve_long_poll(bytes.into()) {
+            return Some(WaitLimit::Keep(bytes));
+        }
+        if message_bytes <= MIN_REPLY_BYTES {
+            return u32::try_from(message_bytes).ok().map(WaitLimit::Discard);
+        }
+        self.suspended_until = cx.now + LONG_POLL_SUSPENSION;
+        None
     }
-}
 
-/// Applies what a long poll has reported about one partition to its reader, and returns whether the
-/// reader has to poll.
-fn apply_long_poll_result(reader: &mut Reader, finding: Finding, asked_at: Millis) -> bool {
-    match finding {
-        Finding::Messages => {
-            // Record that new messages exist, so that the feed polls before it waits again.
-            reader.saw_end(reader.cursor().saturating_add(1));
-            true
+    /// Tells the readers that a long poll begins, and returns its partitions, each once and with
+    /// its offset. The partition that has had no messages for the longest time comes first, so that
+    /// a busy one cannot crowd it out of the reply.
+    fn begin_long_poll(&self, cx: &mut IdleMonitorCtx<'_>) -> Vec<(u32, u64)> {
+        let (now, mut targets) = (cx.now, Vec::new());
+        for &(partition, id) in &self.feeds {
+            let Some(feed) = cx.feed(id) else { continue };
+            let reader = feed.parts.upstream.reader_mut();
+            reader.begin_long_poll(now);
+            targets.push((partition, reader.awaited_offset(), reader.replied_at()));
         }
-        Finding::Refused(_) => true,
-        Finding::CurrentOffset(last) if last != reader.reported_end().saturating_sub(1) => true,
-        Finding::CurrentOffset(_) | Finding::Idle => {
-            reader.confirm_end(asked_at);
-            false
+        targets.sort_unstable();
+        targets.dedup_by_key(|(partition, ..)| *partition);
+        targets.sort_by_key(|(.., replied_at)| *replied_at);
+        targets.into_iter().map(|(partition, offset, _)| (partition, offset)).collect()
+    }
+
+    /// Counts a failed long poll, and returns whether the feeds may go on waiting.
+    fn count_outcome(&mut self, now: Millis, waited: &Waited) -> bool {
+        let is_refusal = |(_, finding): &(u32, Finding)| matches!(finding, Finding::Refused(_));
+        self.consecutive_failures = match waited {
+            Ok(findings) if !findings.iter().any(is_refusal) => 0,
+            Err(Failure::Lost) => 0,
+            Err(Failure::Refused(ServerError::TOO_MANY_POLLS)) => MAX_LONG_POLL_FAILURES,
+            _ => self.consecutive_failures + 1,
+        };
+        if self.consecutive_failures >= MAX_LONG_POLL_FAILURES {
+            self.consecutive_failures = 0;
+            self.suspended_until = now + LONG_POLL_SUSPENSION;
         }
+        waited.is_ok() && now >= self.suspended_until
     }
 }

@@ -41,6 +41,8 @@ pub struct Budget {
     poll_bytes: u64,
     /// The bytes that are counted for an oversize permit: zero or [`OVERSIZE_PERMIT_BYTES`].
     oversize_bytes: u64,
+    /// The part of the pool that is reserved for the replies to long polls.
+    long_poll_bytes: u64,
     has_freed_memory: bool,
     /// The memory for the replies to lookups, which polls can never take.
     pub reserve: Reserve,
@@ -84,6 +86,7 @@ impl Budget {
             bytes_taken_from_pool: 0,
             poll_bytes: 0,
             oversize_bytes: 0,
+            long_poll_bytes: 0,
             has_freed_memory: false,
             reserve: Reserve::default(),
             large_poll_queue: BufferWaitQueue::default(),
@@ -221,6 +224,30 @@ impl Budget {
         reservation.buffered_replies.push_back((until, bytes));
         reservation.buffered_bytes += bytes;
         self.release_read_ahead(reservation, bytes);
+    }
+
+    /// Reserves `bytes` of the pool for the reply to a long poll, and returns false if they are not
+    /// available. Long polls hold their memory while nothing happens, so they yield to waiting
+    /// feeds and never take more than a quarter of the pool.
+    pub(crate) fn reserve_long_poll(&mut self, bytes: u64) -> bool {
+        let has_room = !self.has_feeds_awaiting_memory()
+            && self.long_poll_bytes + bytes <= self.pool_bytes / 4
+            && self.bytes_taken_from_pool + bytes <= self.pool_bytes
+            && self.poll_bytes + bytes <= self.max_poll_bytes();
+        if has_room {
+            self.long_poll_bytes += bytes;
+            self.bytes_taken_from_pool += bytes;
+            self.poll_bytes += bytes;
+        }
+        has_room
+    }
+
+    pub(crate) fn release_long_poll(&mut self, bytes: u64) {
+        assert!(bytes <= self.long_poll_bytes, "long polls do not hold {bytes} bytes of {self:?}");
+        self.long_poll_bytes -= bytes;
+        self.bytes_taken_from_pool -= bytes;
+        self.poll_bytes -= bytes;
+        self.has_freed_memory |= bytes > 0;
     }
 
     /// Releases the replies whose messages all lie below `position`, up to which the destination
@@ -411,6 +438,17 @@ mod tests {
         budget.acked(&mut one, 100);
         assert_eq!((budget.held(), one.total()), (0, 0));
         assert_eq!(budget.available(&one, true), budget.ceiling());
+    }
+
+    #[test]
+    fn long_polls_take_at_most_a_quarter_of_the_pool_and_only_what_is_free() {
+        let mut budget = Budget::new(SHARD_RESERVE + FEED_SHARE + 8 * MIB);
+        budget.add_feed();
+        let mut feed = Reservation::default();
+        assert!(budget.reserve_long_poll(2 * MIB) && !budget.reserve_long_poll(1));
+        assert_eq!((budget.held(), budget.available(&feed, true)), (2 * MIB, FEED_SHARE + 6 * MIB));
+        budget.release_long_poll(2 * MIB);
+        assert!(budget.reserve(&mut feed, budget.ceiling(), true) && !budget.reserve_long_poll(1));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! needs it. Any other slot is closed, and may later be reused for another node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::commit::policy::Backoff;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_pipeline_conns::*;
-use crate::config::{ClusterPlan, same_address};
+use crate::config::{ClusterPlan, MirrorPlan, same_address};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
@@ -28,8 +29,9 @@ use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place
 use crate::shard::wait::Capabilities;
 use crate::time::{Millis, Now};
 
-/// The most upstream connections that the feeds of one source use on one shard, apart from pooled
-/// ones. There are several because the server answers the polls of a connection one at a time.
+/// The most upstream connections that the feeds of one source are assigned on one shard. There are
+/// several because the server answers the polls of a connection one at a time. Further connections
+/// are opened only to read ahead, or when long polls have filled these.
 pub const UPSTREAM_CONNECTIONS: usize = 4;
 /// The most connections of one source to one destination node on one shard. Every feed on a lost
 /// connection has to find its position again, so spreading the feeds limits that work.
@@ -79,6 +81,14 @@ pub struct ConnOptions<'a> {
     pub cluster: &'a Arc<ClusterPlan>,
     /// The node to connect to, or `None` for the first configured address that answers.
     pub node: Option<&'a Arc<str>>,
+}
+
+impl<'a> ConnOptions<'a> {
+    /// The options of a mirror feed's connection to upstream.
+    pub(crate) fn upstream(feed: FeedId, plan: &'a MirrorPlan) -> ConnOptions<'a> {
+        let (source, cluster) = (&plan.key, &plan.from);
+        ConnOptions { feed, source, side: Side::Upstream, cluster, node: None }
+    }
 }
 
 /// Whether a slot can take requests.
@@ -199,6 +209,37 @@ impl Conns {
     ) {
         let index = self.find_or_add_vacant_slot(&options, now, backoff);
         self.keep_in_read_pool(conn_id_of_index(index), until);
+    }
+
+    /// Opens up to `wanted` slots to which feeds can move, but leaves the source no more than
+    /// `limit`. They stay in the read pool for `period`. Opens none while another slot is being
+    /// dialled. Returns whether any slot may be about to come up.
+    pub(crate) fn open_spare_slots(
+        &mut self,
+        options: ConnOptions<'_>,
+        backoff: &Backoff,
+        period: Range<Millis>,
+        wanted: usize,
+        limit: usize,
+    ) -> bool {
+        let slots = self.slots_of_source(options.source, options.side);
+        let open: Vec<ConnId> = slots.filter(|conn| self.slot(*conn).should_stay_open()).collect();
+        if open.iter().any(|conn| !self.is_up(*conn)) {
+            return true;
+        }
+        let count = wanted.min(limit.saturating_sub(open.len()));
+        for _ in 0..count {
+            self.open_read_pool_slot(options, period.start, backoff.clone(), period.end);
+        }
+        count > 0
+    }
+
+    /// How many upstream slots beyond [`UPSTREAM_CONNECTIONS`] the feeds of a source keep open
+    /// outside the read pool.
+    pub(crate) fn extra_slots_with_feeds(&self, source: &SourceKey) -> usize {
+        let slots = self.slots_of_source(source, Side::Upstream).map(|conn| self.slot(conn));
+        let kept = slots.filter(|slot| !slot.feeds.is_empty() && slot.in_read_pool_until.is_none());
+        kept.count().saturating_sub(UPSTREAM_CONNECTIONS)
     }
 
     pub(crate) fn keep_in_read_pool(&mut self, conn: ConnId, until: Millis) {
@@ -591,7 +632,8 @@ impl Conns {
     ) {
         let Slot { pacing_path, round_trip: tcp_round_trip, .. } = *self.slot(conn);
         let Some(window) = self.paced_paths.window(pacing_path) else { return };
-        let delivery = result.as_ref().ok().map(|reply| Delivery::of(reply, tcp_round_trip));
+        let reply_bytes = result.as_ref().ok().map(Reply::polled_bytes);
+        let delivery = reply_bytes.map(|reply_bytes| Delivery { reply_bytes, tcp_round_trip });
         window.end_request(now, ticket.0, delivery);
     }
 

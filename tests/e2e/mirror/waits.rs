@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use tidegate::batch::TopicName;
 use tidegate::loopback::{Control, Fault, Message, Scope, ServerVersion, Times};
 
 use super::{Rig, THEN, each, limit, source};
 use crate::support::{Daemon, Loopbacks, Versions, eventually, throughout, when};
 
 const BIND: u32 = 15;
+const CANCEL: u32 = 108;
 const LOGIN: u32 = 40;
 const TOPIC_LOOKUP: u32 = 300;
 const ROUTE: u32 = 105;
@@ -18,7 +20,7 @@ fn brokers(test: &str) -> Option<Loopbacks> {
     Loopbacks::of(test, Versions { up: ServerVersion::V0_10, ..Versions::chosen() }, 1)
 }
 
-/// A shard has four upstream connections. A wait lasts 3.6 s, and an unconfirmed end 9 s.
+/// A shard has four upstream connections. A wait lasts 1.8 s.
 fn one_shard(brokers: &Loopbacks, partitions: u32) -> Rig {
     Rig::new(&brokers.pair, partitions)
         .with(|config| config.daemon("shards", 1).source("idle_interval", "30ms"))
@@ -123,15 +125,69 @@ fn one_large_message_in_each_of_many_partitions_takes_few_waits() {
 }
 
 #[test]
+fn a_long_poll_brings_the_messages_without_a_poll_or_a_cancel() {
+    each(&[1, 3], |&nodes| {
+        let test = "a_long_poll_brings_the_messages";
+        let Some(brokers) = (if nodes == 1 { brokers(test) } else { three_nodes(test) }) else {
+            return;
+        };
+        let up: &Control = if nodes == 1 { &brokers.up } else { &brokers.nodes[0] };
+        let rig = Rig::new(&brokers.pair, 12).with(|config| config.daemon("shards", 1));
+        let mut daemon = rig.start();
+        until_parked(up, 4 * nodes);
+        let requests = || [POLL, CANCEL].map(|code| up.requests(code));
+        let before = requests();
+        for round in 0..5 {
+            rig.write_all(round..round + 1);
+            rig.copied(&mut daemon);
+        }
+        // A busy machine may delay a long poll so much that its feeds check their logs by a poll.
+        let extra: u64 = requests().iter().zip(before).map(|(now, before)| now - before).sum();
+        assert!(extra < 30, "{extra} polls and cancels for 60 messages");
+        rig.assert_exact();
+    });
+}
+
+#[test]
+fn many_topics_get_further_connections_within_the_limit() {
+    each(&[5, 32], |&limit_of_conns| {
+        let Some(brokers) = brokers("many_topics_get_further_connections") else { return };
+        let topics: Vec<_> = (0..260).map(|it| TopicName::new("many", &format!("t{it}"))).collect();
+        topics.iter().for_each(|topic| brokers.pair.up.create_topic(topic, 2));
+        let rig = Rig::new(&brokers.pair, 1).with(|config| {
+            let config = topics.iter().fold(config, |config, topic| config.topic(topic));
+            config.daemon("shards", 1).source("max_upstream_connections", limit_of_conns)
+        });
+        let mut daemon = rig.start();
+        // Four connections have room for 192 long polls, and each further one for 48. On
+        // those, the partitions of a topic share one.
+        let expected = if limit_of_conns == 5 { 240..=240 } else { 260..=260 + 192 / 2 };
+        let parked = || brokers.up.parked_reads();
+        eventually(limit(), "more long polls", || when(expected.contains(&parked())));
+        let places = || topics.iter().flat_map(|topic| (0..2).map(move |it| (topic, it)));
+        for (topic, partition) in places() {
+            brokers.pair.up.append(topic, partition, &[rig.workload.message(partition, 0, THEN)]);
+        }
+        eventually(limit(), "the copy", || {
+            daemon.assert_running();
+            when(places().all(|(topic, partition)| brokers.pair.down.end(topic, partition) == 1))
+        });
+        assert!(parked() <= *expected.end(), "{} long polls", parked());
+    });
+}
+
+#[test]
 fn a_poll_that_the_server_has_no_room_for_keeps_its_route_and_is_no_error() {
     let Some(brokers) = brokers("a_poll_that_the_server_has_no_room_for") else { return };
     let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
-    let rig = rig.with(|config| config.up("request_timeout", "20s"));
+    // A connection for reading ahead would ask for a route of its own.
+    let rig = rig.with(|it| it.up("request_timeout", "20s").source("max_upstream_connections", 4));
     let mut daemon = rig.start();
     until_parked(up, 1);
     let routes = up.requests(ROUTE);
     up.fault(Fault::Reject { code: 90, applied: false }, Scope::polls(), Times::Next(3));
-    rig.write_all(0..3);
+    // The long poll brings only the first of these messages.
+    rig.write_all(0..3_000);
     rig.copied(&mut daemon);
     assert_no_errors(&rig, &daemon);
     assert_eq!((up.applied_faults().len(), up.requests(ROUTE)), (3, routes));
@@ -229,6 +285,8 @@ fn partitions_wait_at_their_primaries_and_follow_them() {
 fn messages_that_grow_a_thousandfold_overflow_no_reply() {
     let Some(brokers) = brokers("messages_that_grow_a_thousandfold") else { return };
     let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
+    // On a busy machine the daemon would otherwise log in to read ahead.
+    let rig = rig.with(|config| config.source("max_upstream_connections", 4));
     let mut daemon = rig.start();
     until_parked(up, 1);
     let logins = up.requests(LOGIN) + up.requests(BIND);

@@ -3,49 +3,64 @@
 use std::time::Duration;
 
 use super::rig::{LIMIT, Rig, TIMEOUT, poll};
-use super::{ROUTE, reject};
+use super::{REPLICA_IDS, ROUTE, reject};
 use crate::batch::TopicName;
-use crate::loopback::{Fault, Scope};
+use crate::loopback::Scope;
 use crate::shard::event::Failure;
-use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId};
+use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit};
 
 const WAIT: Duration = Duration::from_secs(5);
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// A client that has routes to the three empty partitions, and waits for these.
+/// A client that has routes to the three empty partitions, and waits for these at node 0.
 fn waiting_for(partitions: &[u32], prepare: impl FnOnce(&mut Rig)) -> Rig {
     let mut rig = Rig::new().ready();
+    rig.core.nodes().set_primary(Some(0));
     (0..3).for_each(|partition| _ = rig.ask(&poll(partition)).expect("an empty log"));
     prepare(&mut rig);
-    let (topic, now) = (TopicName::new("s", "t"), rig.now);
-    let targets = partitions.iter().map(|partition| (*partition, 0)).collect();
-    let wait = Wait { id: WaitId(1), topic, targets, duration: WAIT };
-    rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
-    rig.pass(MOMENT);
+    start_wait(&mut rig, partitions, WaitLimit::Keep(4096));
     rig
 }
 
+fn start_wait(rig: &mut Rig, partitions: &[u32], limit: WaitLimit) {
+    let (topic, now) = (TopicName::new("s", "t"), rig.now);
+    let targets = partitions.iter().map(|partition| (*partition, 0)).collect();
+    let wait =
+        Wait { id: WaitId(1), topic, primary: REPLICA_IDS[0], targets, limit, duration: WAIT };
+    rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
+    rig.pass(MOMENT);
+}
+
 #[test]
-fn partitions_are_idle_once_every_primary_has_waited_in_vain() {
+fn partitions_are_idle_once_the_server_has_waited_in_vain() {
     let mut rig = waiting_for(&[0, 1, 2], |_| ());
-    rig.fault(Fault::Slow(WAIT), Scope::polls().partition(2), 1);
-    rig.pass(WAIT);
     assert_eq!(rig.waited, []);
     rig.pass(WAIT);
     assert_eq!(rig.waited, [Ok([0, 1, 2].map(|id| (id, Finding::Idle)).to_vec())]);
 }
 
 #[test]
-fn an_early_answer_says_nothing_of_the_partitions_that_it_leaves_out() {
+fn an_early_answer_shows_only_the_partitions_before_its_messages_to_be_idle() {
     let mut rig = waiting_for(&[0, 1], |rig| rig.core.behaviour().longest_wait = WAIT / 2);
     rig.pass(WAIT);
     assert_eq!(rig.waited, [Ok(vec![])]);
 
-    let mut rig = waiting_for(&[0, 1], |_| ());
-    rig.pass(WAIT - 5 * MOMENT);
+    let mut rig = waiting_for(&[0, 1, 2], |_| ());
     assert_eq!(rig.send(1), Ok(0));
-    rig.pass(WAIT);
-    assert_eq!(rig.waited, [Ok(vec![(1, Finding::Messages)])]);
+    rig.pass(MOMENT);
+    start_wait(&mut rig, &[1], WaitLimit::Discard(4096));
+    let [Ok(kept), Ok(discarded)] = &rig.waited[..] else { panic!("{:?}", rig.waited) };
+    assert!(matches!(kept[..], [(0, Finding::Idle), (1, Finding::Messages { kept: Some(_), .. })]));
+    assert!(matches!(discarded[..], [(1, Finding::Messages { bytes: 1.., kept: None })]));
+}
+
+#[test]
+fn a_wait_names_the_partitions_that_have_another_primary() {
+    let mut rig = Rig::new().ready();
+    (0..3).for_each(|partition| _ = rig.ask(&poll(partition)).expect("an empty log"));
+    start_wait(&mut rig, &[0, 1, 2], WaitLimit::Keep(4096));
+    let others = [1, 2].map(|id| (id, Finding::OtherPrimary(REPLICA_IDS[id as usize]))).to_vec();
+    assert_eq!(rig.waited, [Ok(others)]);
 }
 
 #[test]
