@@ -40,9 +40,9 @@ impl IdlePace {
         self.interval
     }
 
-    /// The usual time from the reply to one check of a busy stream or topic until the next check.
+    /// The shortest time from the reply to one check of a busy stream or topic until the next one.
     pub fn watch_pause(self) -> Duration {
-        self.interval * 3 / 10
+        self.interval / 4
     }
 
     /// The limit up to which [`IdlePace::watch_pause`] grows for many topics or a slow link.

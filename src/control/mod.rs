@@ -27,6 +27,7 @@ pub(crate) mod machine;
 pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
 pub(crate) mod oversize_permit;
+mod partition_search;
 pub(crate) mod paths;
 mod pauses;
 pub(crate) mod placement;

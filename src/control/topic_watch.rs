@@ -1,4 +1,4 @@
-//! Runs the watcher ([`crate::ingest::watcher`]) of one mirror, and tells all shards what it finds.
+//! Runs the [`TopicWatcher`] of one mirror, and tells all shards what it finds.
 //!
 //! A topic's partitions are spread over the shards, so a watcher on each shard would repeat every
 //! listing. The shards are also told regularly up to which time upstream has been seen. If those
@@ -20,11 +20,11 @@ use crate::iggy_wire::decode::stream_totals;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Request, ServerError};
-use crate::ingest::watcher::{StreamSummary, TopicWatcher};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
 use crate::shard::mirror::watch::IdleEvent;
+use crate::shard::mirror::watcher::{StreamSummary, TopicWatcher};
 use crate::time::Millis;
 
 /// The time before the watch begins, in which the source finds its topics and starts their feeds.
@@ -153,15 +153,21 @@ impl<'a> WatchSession<'a> {
     /// Sends the changes to the shards, and now and then the time up to which they are complete.
     fn report(&self, watcher: &mut TopicWatcher) {
         let (now, changes) = (self.now(), watcher.take_changes());
+        if changes.iter().any(|change| self.source.shows_unfound_partition(change)) {
+            self.source.partition_search.borrow_mut().handle_unfound(self.control.clock.now());
+        }
         if !changes.is_empty() {
             tell_shards(self.control, self.source, &IdleEvent::Changed(changes.into()));
         }
         let pause = self.source.options.idle_pace.watch_pause();
         if self.reported.get().is_none_or(|at| now.since(at) >= pause)
             && let Some(seen_at) = watcher.seen_at()
+            && let Some(node) = self.link.place()
         {
             self.reported.set(Some(now));
-            tell_shards(self.control, self.source, &IdleEvent::Seen(now.since(seen_at)));
+            let age = now.since(seen_at);
+            self.source.partition_search.borrow_mut().handle_watched(self.control.clock.now(), age);
+            tell_shards(self.control, self.source, &IdleEvent::Seen(node, age));
         }
     }
 

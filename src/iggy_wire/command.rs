@@ -228,6 +228,13 @@ pub struct StreamInfo {
     pub topics: u32,
 }
 
+impl Reply {
+    /// The size of the reply's body, if it answers a poll.
+    pub(crate) fn polled_bytes(&self) -> Option<u64> {
+        if let Reply::Polled(polled) = self { Some(polled.body_len()) } else { None }
+    }
+}
+
 /// A topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicInfo {

@@ -240,6 +240,12 @@ impl Run {
         )
     }
 
+    /// The number of unsent records, of which the first and the last may be incomplete.
+    pub(crate) fn record_count(&self) -> usize {
+        let later = self.record_index.later.len();
+        later.saturating_sub(self.first_record.next_record_index).saturating_add(1)
+    }
+
     /// Returns when the server appended the last record, and the bytes of its last message.
     pub(crate) fn last_append_time_and_message_len(&self) -> (u64, usize) {
         (self.last_record.appended_at, self.last_record.last_frame_len)

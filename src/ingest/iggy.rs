@@ -13,11 +13,14 @@
 //! too large is lost with its connection. Its header has given its size, so the next polls for
 //! those messages reserve enough.
 
+mod long_poll;
+
 use std::ops::Range;
 use std::time::Duration;
 
-use super::history::{end_of_log_read, fingerprint};
-use super::poll_timer::PollTimer;
+use self::long_poll::Continuity;
+use super::history::{end_of_log_read, fingerprint, time_after_large_message};
+use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 #[doc(hidden, no_inline)]
@@ -35,6 +38,12 @@ pub const IDLE_FIRST: Duration = Duration::from_millis(1);
 /// If the latest reply is older than this, the next poll reads the last message again, to check
 /// that the log has not been replaced meanwhile.
 pub const STALL: Duration = Duration::from_secs(1);
+/// Replaces [`STALL`] for a partition that has become idle without an empty reply, as a distant one
+/// does. It is the pause of a watcher, so a partition that grows in every round counts as busy.
+const MAX_UNPROVEN_SLEEP: Duration = Duration::from_millis(100);
+/// A partition is polled at most this often for messages that a watcher has seen, because its node
+/// may lag behind the watcher's. The pauses double from [`IDLE_LONGEST`], and add up to 3 s.
+const MAX_POLLS_FOR_HINT: u32 = 7;
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the number of messages per poll grows after a reply that had as many
@@ -47,11 +56,6 @@ const INITIAL_MESSAGE_BYTES_GUESS: u64 = 4096;
 pub const RESERVE_LEAST: u64 = 64 * 1024;
 /// The bytes reserved for the headers of a reply and of its records, in addition to the messages.
 const REPLY_HEADER_MARGIN_BYTES: u64 = 4096;
-
-/// A last message of up to this size is read again as the overlap, because it is no larger than the
-/// headers of a poll. Polling by time instead costs a 0.9 server a read from its disk, and about
-/// five times the CPU time.
-const MAX_OVERLAP_BYTES: usize = 600;
 
 /// A poll to send upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,15 +113,17 @@ pub(crate) struct ChangeHint {
 }
 
 /// The hints that no reply has answered yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct PendingHint {
-    /// The hints are answered once the cursor has reached this offset.
+    /// The end offset that the watcher has seen, or `u64::MAX` if it has only seen a change.
     end: u64,
     messages: u64,
     bytes: u64,
     unseen_since: Option<Millis>,
     /// Whether a poll has been sent since the latest hint, so that its reply answers them all.
     is_polled: bool,
+    /// How many polls have not found the messages up to `end`.
+    polls_in_vain: u32,
 }
 
 /// The reader of one partition.
@@ -137,6 +143,7 @@ pub struct Reader {
     /// connection that has shown it, because the clock of a restarted server may have gone back.
     time_after_last_message: Option<UnixMicros>,
     can_poll_by_time: bool,
+    continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
     is_polling_by_time: bool,
@@ -159,10 +166,12 @@ pub struct Reader {
     /// The end offset that upstream last reported.
     reported_end_offset: u64,
     has_reported_end: bool,
-    /// When the last poll was sent.
+    /// When the last poll or long poll was sent.
     poll_sent_at: Millis,
     /// When upstream last confirmed its end offset: it had no later message at that time.
     end_confirmed_at: Option<Millis>,
+    /// The end of the latest long poll that has run its full time without a message.
+    silent_until: Millis,
     /// Set if upstream keeps reporting an end offset whose last messages it has lost in a crash:
     /// the cursor at which the stored messages really end, and the higher end that is reported.
     cursor_and_stale_end: Option<(u64, u64)>,
@@ -180,6 +189,7 @@ impl Reader {
             must_reread_last_message: false,
             time_after_last_message: None,
             can_poll_by_time: false,
+            continuity: Continuity::Unknown,
             poll_in_flight: None,
             is_polling_by_time: false,
             pending_hint: None,
@@ -196,6 +206,7 @@ impl Reader {
             has_reported_end: false,
             poll_sent_at: Millis(0),
             end_confirmed_at: None,
+            silent_until: Millis(0),
             cursor_and_stale_end: None,
             not_ready_since: None,
         }
@@ -210,6 +221,7 @@ impl Reader {
         self.end_confirmed_at = None;
         self.must_reread_last_message = last.is_some();
         self.time_after_last_message = None;
+        self.continuity = Continuity::Unknown;
         self.poll_in_flight = None;
         self.timer.make_due();
         self.not_ready_since = None;
@@ -226,6 +238,7 @@ impl Reader {
         self.poll_in_flight = None;
         self.must_reread_last_message = self.last_read_fingerprint.is_some();
         self.time_after_last_message = None;
+        self.continuity = Continuity::Unknown;
         self.timer.make_due();
         self.timer.wake_after_back_off();
     }
@@ -320,7 +333,13 @@ impl Reader {
     /// is the time up to which a watcher has passed on every change as a hint.
     pub(crate) fn end_seen_at(&self, watched_at: Option<Millis>) -> Option<Millis> {
         let watched_at = self.pending_hint.map_or(watched_at, |hint| hint.unseen_since);
-        self.end_confirmed_at.map(|confirmed_at| confirmed_at.max(watched_at.unwrap_or_default()))
+        let watched_at = watched_at.unwrap_or_default().max(self.silent_until);
+        self.end_confirmed_at.map(|confirmed_at| confirmed_at.max(watched_at))
+    }
+
+    /// Records that a long poll has waited in vain until at least this time.
+    pub(crate) fn handle_silence(&mut self, until: Millis) {
+        self.silent_until = until;
     }
 
     /// Makes a poll due that is large enough for the messages of `hint`. The partition does not
@@ -328,7 +347,7 @@ impl Reader {
     pub(crate) fn handle_hint(&mut self, hint: ChangeHint) {
         let ChangeHint { end, messages, bytes, unseen_since } = hint;
         let end = end.filter(|end| *end > self.cursor).unwrap_or(u64::MAX);
-        let new = PendingHint { end, messages: 0, bytes: 0, unseen_since, is_polled: false };
+        let new = PendingHint { end, unseen_since, ..PendingHint::default() };
         let pending = self.pending_hint.get_or_insert(new);
         pending.end = pending.end.max(end);
         pending.messages = pending.messages.saturating_add(messages);
@@ -339,13 +358,21 @@ impl Reader {
         }
     }
 
-    /// Records that a reply has shown the end of the log. If its poll was sent too early to answer
-    /// the hints, another one is due.
+    /// Records that a reply has shown the end of the log. Another poll follows if this one was sent
+    /// too early to answer the hints, or if its node does not have the hinted messages yet.
     fn handle_confirming_reply(&mut self) {
         self.confirm_end(self.poll_sent_at);
-        self.pending_hint.take_if(|hint| hint.is_polled || hint.end <= self.cursor);
-        if self.pending_hint.is_some() {
+        self.continuity = Continuity::SeenAt(self.replied_at);
+        self.pending_hint.take_if(|hint| hint.end <= self.cursor);
+        let Some(hint) = &mut self.pending_hint else { return };
+        let is_reported = hint.end == u64::MAX || hint.end <= self.reported_end_offset;
+        if !hint.is_polled {
             self.nudge();
+        } else if is_reported || hint.polls_in_vain + 1 >= MAX_POLLS_FOR_HINT {
+            self.pending_hint = None;
+        } else if self.reported_end_offset <= self.cursor {
+            self.timer.next_poll_at = self.replied_at + IDLE_LONGEST * (1 << hint.polls_in_vain);
+            hint.polls_in_vain += 1;
         }
     }
 
@@ -514,6 +541,7 @@ impl Reader {
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
         (self.poll_in_flight, self.is_polling_by_time) = (Some(ask), false);
+        self.continuity = Continuity::Unknown;
         self.pending_hint.iter_mut().for_each(|hint| hint.is_polled = true);
     }
 
@@ -602,7 +630,7 @@ impl Reader {
         self.reported_end_offset = self
             .corrected_end_offset(polled.current_offset.saturating_add(1))
             .max(run.next_offset());
-        let (appended_at, last_message_len) = run.last_append_time_and_message_len();
+        let last_append = run.last_append_time_and_message_len();
         let run = match self.check_reply_continuity(asked, run) {
             Ok(run) => run,
             Err(outcome) => return outcome,
@@ -610,12 +638,24 @@ impl Reader {
         // A poll that has proven the log to be unchanged need not be followed by another such.
         self.must_reread_last_message &= asked == self.cursor && !self.is_polling_by_time;
         let outcome = self.advance_cursor(now, ask, polled.count, run, size);
-        // A poll by time would skip the rest of a record, so the whole log must have been read.
-        let is_whole = self.reported_end_offset == self.cursor;
-        self.time_after_last_message = (is_whole && last_message_len > MAX_OVERLAP_BYTES)
-            .then_some(UnixMicros(appended_at.saturating_add(1)));
+        self.remember_last_append(last_append);
         self.handle_confirming_reply();
         outcome
+    }
+
+    /// Lets a poll by time replace the overlap if the last message is large. Such a poll would skip
+    /// the rest of a record, so the whole log must have been read.
+    fn remember_last_append(&mut self, (appended_at, message_len): (u64, usize)) {
+        let is_whole = self.reported_end_offset == self.cursor;
+        self.time_after_last_message =
+            time_after_large_message(UnixMicros(appended_at), message_len).filter(|_| is_whole);
+    }
+
+    fn move_cursor_past(&mut self, run: &Run) {
+        self.cursor = run.next_offset();
+        self.record_size.handle_reply(run);
+        self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
+        self.awaits_initial_offset = false;
     }
 
     /// Whether a reply begins at the cursor, or is empty because the log ends there.
@@ -664,6 +704,7 @@ impl Reader {
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
         (self.time_after_last_message, self.must_reread_last_message) = (None, true);
+        self.continuity = Continuity::Unknown;
         Some(run)
     }
 
@@ -674,7 +715,8 @@ impl Reader {
 
     /// Whether the next poll must prove that the log has not been replaced.
     fn needs_proof(&self, now: Millis) -> bool {
-        let stalled = now.since(self.replied_at) > STALL;
+        let longest = if self.timer.is_idle() { MAX_UNPROVEN_SLEEP } else { STALL };
+        let stalled = now.since(self.replied_at) > longest;
         (self.must_reread_last_message || stalled)
             && self.last_read_fingerprint.is_some()
             && self.cursor > 0
@@ -789,12 +831,9 @@ impl Reader {
             self.timer.handle_empty_reply(now);
             return Outcome::Idle;
         };
-        self.cursor = run.next_offset();
-        self.record_size.handle_reply(&run);
-        self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
-        self.awaits_initial_offset = false;
-        let has_several_records = run.last_and_rest().1 > 0;
-        self.timer.handle_messages(now, count, has_several_records);
+        self.move_cursor_past(&run);
+        let reply = ReplySize { messages: count, records: run.record_count(), bytes: size };
+        self.timer.handle_messages(now, reply);
         if self.reported_end_offset > self.cursor {
             self.timer.make_due();
         }
@@ -950,6 +989,58 @@ mod tests {
             let outcome = reader.replied(Millis(5_002), reply(9..11, 11, &other));
             assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
         }
+    }
+
+    #[test]
+    fn a_long_poll_continues_the_log_only_in_an_unbroken_chain() {
+        let wait = |reader: &mut Reader, offsets: Range<u64>, meanwhile: fn(&mut Reader)| {
+            reader.begin_long_poll(Millis(2));
+            meanwhile(reader);
+            reader.end_long_poll(Millis(9_000));
+            reader.accept_long_poll_reply(reply(offsets.clone(), offsets.end, b"a")).is_some()
+        };
+        let mut reader = caught_up_reader();
+        assert!(
+            reader.can_begin_long_poll(Millis(2)) && !reader.can_begin_long_poll(Millis(2_000))
+        );
+        assert!(!wait(&mut reader, 11..12, |_| ()) && !wait(&mut reader, 9..12, |_| ()));
+        assert!(wait(&mut reader, 10..12, |_| ()) && reader.can_begin_long_poll(Millis(9_001)));
+        assert_eq!((reader.cursor(), reader.end_confirmed_at()), (12, Some(Millis(2))));
+
+        let breaks: [fn(&mut Reader); 3] =
+            [Reader::reconnected, Reader::leave_long_polls, |reader| reader.seek(10, None)];
+        for meanwhile in breaks {
+            let mut reader = caught_up_reader();
+            assert!(!wait(&mut reader, 10..12, meanwhile));
+            assert!(reader.cursor() == 10 && !reader.can_begin_long_poll(Millis(9_001)));
+        }
+    }
+
+    #[test]
+    fn a_distant_partition_that_has_slept_after_its_messages_proves_its_log() {
+        for (now, from) in [(150, 3), (400, 2)] {
+            let mut reader = Reader::new(Verify::Full);
+            reader.set_long_round_trip(Some(Duration::from_millis(80)));
+            let first = PollRequest { from: PollFrom::Offset(0), count: 8, reserve: RESERVE_LEAST };
+            reader.poll_sent_at(Millis(0), first);
+            reader.replied(Millis(80), reply(0..3, 3, b"a"));
+            assert!(reader.is_idle());
+            assert_eq!(poll(&mut reader, now), (PollFrom::Offset(from), false));
+        }
+    }
+
+    #[test]
+    fn a_node_that_lacks_the_hinted_messages_is_asked_again_for_three_seconds() {
+        let (mut reader, mut times) = (caught_up_reader(), vec![5_000]);
+        reader.set_long_round_trip(Some(Duration::from_millis(80)));
+        let hint = ChangeHint { end: Some(11), messages: 1, bytes: 1_000, unseen_since: None };
+        reader.handle_hint(hint);
+        while let Some(&now) = times.last().filter(|_| !reader.is_idle()) {
+            poll(&mut reader, now);
+            reader.replied(Millis(now), empty_reply(10));
+            times.extend((!reader.is_idle()).then(|| reader.next_at().0));
+        }
+        assert_eq!(times, [5_000, 5_050, 5_150, 5_350, 5_750, 6_550, 8_150]);
     }
 
     #[test]

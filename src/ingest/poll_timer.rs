@@ -1,8 +1,8 @@
 //! Decides when the reader of a partition polls next, from the pace at which messages have arrived.
 //!
 //! The pause between polls doubles while they find nothing. At [`IDLE_LONGEST`] the partition
-//! counts as *idle*, and a watcher or a long poll takes over. On a long path the pause is at least
-//! the round trip, so a distant partition becomes idle after few polls in vain, or none.
+//! counts as *idle*, and a watcher or a long poll takes over. A long path may be billed by the
+//! byte, so a distant partition becomes idle at once unless further messages are likely.
 
 use std::time::Duration;
 
@@ -11,11 +11,23 @@ use crate::time::Millis;
 
 /// How many polls are made between two messages that arrive at a steady pace.
 const POLLS_BETWEEN_ARRIVALS: u32 = 3;
-/// A reply with this many messages is followed by the next poll at once.
+/// On a short path, a reply with this many messages is followed by the next poll at once.
 const MIN_MESSAGES_TO_POLL_AT_ONCE: u32 = 8;
+/// On a long path, that takes this many records, because the next poll then probably finds more.
+const MIN_RECORDS_TO_POLL_AT_ONCE: usize = 3;
+/// This many bytes suffice too, because a poll in vain adds only 4 % to them.
+const MIN_BYTES_TO_POLL_AT_ONCE: u64 = 16 << 10;
 /// On a short path, a partition that has just become idle is polled once more after this time. That
 /// finds a purge early even if the same number of messages and bytes has followed it.
 const FIRST_IDLE_POLL_DELAY: Duration = Duration::from_secs(5);
+
+/// What a reply with new messages has brought.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplySize {
+    pub messages: u32,
+    pub records: usize,
+    pub bytes: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct PollTimer {
@@ -68,10 +80,15 @@ impl PollTimer {
         self.next_poll_at
     }
 
-    /// Schedules the next poll after a reply with `count` messages. Several records show that the
-    /// partition is written more often than it is polled.
-    pub fn handle_messages(&mut self, now: Millis, count: u32, has_several_records: bool) {
-        self.polls_without_pause |= count >= MIN_MESSAGES_TO_POLL_AT_ONCE || has_several_records;
+    /// Schedules the next poll after a reply with new messages.
+    pub fn handle_messages(&mut self, now: Millis, reply: ReplySize) {
+        let ReplySize { messages, records, bytes } = reply;
+        let is_distant = self.long_round_trip.is_some();
+        self.polls_without_pause = match is_distant {
+            true => records >= MIN_RECORDS_TO_POLL_AT_ONCE || bytes >= MIN_BYTES_TO_POLL_AT_ONCE,
+            false => self.polls_without_pause || messages >= MIN_MESSAGES_TO_POLL_AT_ONCE,
+        };
+        let silence = now.since(std::mem::replace(&mut self.messages_arrived_at, now));
         // The new value is capped, because a long silence does not predict the rate that follows.
         // If the first poll after a pause already found messages, the pause was too long, so the
         // new value is zero.
@@ -79,12 +96,12 @@ impl PollTimer {
             true => (self.arrival_interval + IDLE_FIRST) * 2,
             false => Duration::ZERO,
         };
-        let since = now.since(self.messages_arrived_at).min(most);
-        self.arrival_interval = (self.arrival_interval + since) / 2;
-        self.messages_arrived_at = now;
+        self.arrival_interval = (self.arrival_interval + silence.min(most)) / 2;
         self.make_due();
         if !self.polls_without_pause {
-            self.delay_poll(now, self.arrival_interval / POLLS_BETWEEN_ARRIVALS);
+            let is_sparse = is_distant && silence > 2 * IDLE_LONGEST;
+            let usual = self.arrival_interval / POLLS_BETWEEN_ARRIVALS;
+            self.delay_poll(now, if is_sparse { IDLE_LONGEST } else { usual });
         }
     }
 
@@ -98,7 +115,7 @@ impl PollTimer {
         self.polls_without_pause = false;
     }
 
-    /// Delays the next poll by `pause`, rounded up to whole milliseconds.
+    /// Delays the next poll by `pause`, but at least by a long round trip.
     fn delay_poll(&mut self, now: Millis, pause: Duration) {
         let shortest = self.long_round_trip.unwrap_or(IDLE_FIRST);
         self.pause = pause.max(shortest).min(IDLE_LONGEST);

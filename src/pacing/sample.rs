@@ -2,7 +2,6 @@
 //! them to the controller.
 
 use super::TcpRoundTrip;
-use crate::iggy_wire::Reply;
 
 /// What the reply to a successful request shows.
 #[derive(Clone, Copy, Debug, Default)]
@@ -10,13 +9,6 @@ pub(crate) struct Delivery {
     /// The size of a poll's reply, which may differ from the size that was expected.
     pub reply_bytes: Option<u64>,
     pub tcp_round_trip: Option<TcpRoundTrip>,
-}
-
-impl Delivery {
-    pub fn of(reply: &Reply, tcp_round_trip: Option<TcpRoundTrip>) -> Delivery {
-        let reply_bytes = if let Reply::Polled(it) = reply { Some(it.body_len()) } else { None };
-        Delivery { reply_bytes, tcp_round_trip }
-    }
 }
 
 /// A mean in which each request counts by its size, so that many small requests do not hide what

@@ -49,7 +49,7 @@ pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
 use super::discovery::{Destinations, Discovery, DiscoveryChanges, ListingResult, TopicListing};
 use super::placement::discovered_number;
-use crate::batch::FeedId;
+use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
 use crate::config::selection::Selection;
 use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
@@ -297,6 +297,12 @@ impl Provisioner {
         let is_running =
             |topic: &&ProvisionedTopic| topic.condition.status == Status::Running && !topic.is_held;
         self.topics.values().filter(is_running).filter_map(|topic| topic.found_at).min()
+    }
+
+    /// Whether a topic that is copied from `upstream` has feeds for fewer than `count` partitions.
+    pub(crate) fn has_unfound_partitions(&self, upstream: &TopicName, count: u32) -> bool {
+        let mut copies = self.topics.values().filter(|topic| topic.name.upstream == *upstream);
+        copies.any(|topic| !topic.is_held && topic.added.len() < count as usize)
     }
 
     /// When the latest listing began, once each of its topics has feeds or a finding.

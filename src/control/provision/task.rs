@@ -24,6 +24,7 @@ use crate::control::discovery::ListingResult;
 use crate::control::group::partitions::{OwnedPartitions, PartitionChange, PartitionKey};
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::offsets::{self, task::OffsetSync};
+use crate::control::partition_search::PartitionSearch;
 use crate::control::policies::Policies;
 use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
@@ -36,11 +37,13 @@ use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
+use crate::shard::mirror::watcher::TopicChange;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::statefile::{SourceState, format};
+use crate::status::failover::FailoverLoss;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The most requests in flight that measure the lag. Each may fetch a message.
@@ -68,8 +71,7 @@ pub(crate) struct MirrorTask {
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
-    /// The same for the lookups of the topics' partitions.
-    found_at: Cell<Option<UnixMicros>>,
+    pub(in crate::control) partition_search: RefCell<PartitionSearch>,
     /// When [`MirrorTask::renew_topics`] last took effect.
     renewed_at: Cell<Option<Millis>>,
     pub(in crate::control) offsets: Option<OffsetSync>,
@@ -107,7 +109,7 @@ impl MirrorTask {
             feeds: RefCell::default(),
             shared: None,
             listed_at: Cell::new(None),
-            found_at: Cell::new(None),
+            partition_search: RefCell::default(),
             renewed_at: Cell::new(None),
             paused: Cell::new(false),
             held: RefCell::default(),
@@ -192,6 +194,13 @@ impl MirrorTask {
     /// A number that changes whenever a feed is added or removed.
     pub(in crate::control) fn feeds_version(&self) -> u64 {
         self.feeds.borrow().version()
+    }
+
+    /// Whether a change shows a partition that the provisioner has not found yet.
+    pub(in crate::control) fn shows_unfound_partition(&self, change: &TopicChange) -> bool {
+        let machine = self.machine.borrow();
+        let known = machine.as_ref().zip(change.new_partition_count);
+        known.is_some_and(|(machine, count)| machine.has_unfound_partitions(&change.topic, count))
     }
 
     /// The upstream topics that have a feed on this daemon.
@@ -396,11 +405,15 @@ impl MirrorTask {
         if !self.ending.is_set() {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
         }
+        let mut search = self.partition_search.borrow_mut();
+        search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
         if self.options.idle_pace.delays_discovery() {
             // A partition that was added minutes ago may have no feed yet, and so no lag.
-            let latest = machine.partitions_found_at().filter(|_| feeds.are_reported());
-            self.found_at.set(latest.or(self.found_at.get()));
-            status.add_discovery_time(&self.plan.key, self.found_at.get());
+            status.lag_times.add(self.plan.key.clone(), search.found_at().map(|at| at.0));
+        }
+        if feeds.count() > 0 {
+            let loss = search.complete_at().map(FailoverLoss::since);
+            status.losses.push((self.plan.key.clone(), loss));
         }
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());

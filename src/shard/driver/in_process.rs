@@ -254,7 +254,7 @@ mod tests {
             assert!(matches!(&up[..], [Event::ConnUp { conn: ConnId(3), .. }]), "{up:?}");
             let create = Request::CreateStream { stream: "s".into() };
             conn.call(Ticket(1), create.clone().into(), 4096);
-            conn.call(Ticket(2), create.into(), 4096);
+            conn.call(Ticket(2), create.clone().into(), 4096);
             let replies = seen();
             let [Event::Replied { ticket: Ticket(1), result: Ok(Reply::Done) }, again] =
                 &replies[..]

@@ -49,3 +49,4 @@ pub(crate) mod throttle;
 mod upstream;
 mod waits;
 pub(crate) mod watch;
+pub(crate) mod watcher;

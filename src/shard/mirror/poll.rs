@@ -15,7 +15,7 @@ use super::upstream::Upstream;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
-use crate::iggy_wire::{PollFrom, Polled, ServerError, TopicInfo};
+use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo};
 use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
@@ -192,19 +192,64 @@ impl FeedPoller {
     }
 
     /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
-    /// reply can be checked against it. No gap, bad record, oversize message, rate limit or outage
-    /// may need attention.
+    /// reply can be checked against it.
     fn may_read_ahead(&self, parts: &MirrorFeedComponents) -> bool {
+        parts.upstream.reader().last_read().is_some() && self.is_undisturbed(parts)
+    }
+
+    /// Whether no gap, bad record, oversize message, rate limit or outage needs attention.
+    fn is_undisturbed(&self, parts: &MirrorFeedComponents) -> bool {
         let MirrorFeedComponents { upstream, destination, bad_records, buffers, .. } = parts;
-        let reader = upstream.reader();
         let is_plain = self.unreadable_record.is_none()
             && !bad_records.has_pending_skip()
             && upstream.next_recorded_gap().is_none();
         let is_large = self.needs_oversize_permit || buffers.holds_or_awaits_permit();
-        let is_known = parts.upstream.is_topic_verified()
-            && reader.last_read().is_some()
-            && reader.not_ready_since().is_none();
+        let is_known =
+            upstream.is_topic_verified() && upstream.reader().not_ready_since().is_none();
         is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_in_outage()
+    }
+
+    /// Whether a jump in the offsets is being explained or skipped.
+    pub fn is_at_gap(&self) -> bool {
+        self.gap_detector.has_unexplained_jump() || self.gap_detector.has_offsets_to_skip()
+    }
+
+    /// Queues the messages that a long poll has brought. If anything is unusual or memory is short,
+    /// they are dropped, and an ordinary poll reads them again.
+    pub fn take_long_poll_messages(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        let Some(polled) = parts.upstream.long_poll_messages.take() else { return };
+        if !self.is_undisturbed(parts) || self.is_at_gap() || has_read_enough(parts) {
+            return;
+        }
+        // The index of the records takes up to a twelfth of their size.
+        let (bytes, is_progressing) = (polled.body_len(), is_making_progress(parts, ctx.now.mono));
+        let reservation = &mut parts.buffers.poll_reservation;
+        if !ctx.budget.reserve(reservation, bytes + bytes / 12, is_progressing) {
+            return;
+        }
+        match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
+            Some(run) => self.queue_run(parts, ctx, run, bytes),
+            None => ctx.budget.arrived(reservation, 0, 0),
+        }
+    }
+
+    /// Passes the new records of a reply of `bytes` to the writer, and charges the feed for them.
+    fn queue_run(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        run: Run,
+        bytes: u64,
+    ) {
+        let held = (bytes + run.index_memory_bytes())
+            .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
+        ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
+        self.unreadable_record.take_if(|record| record.offset < run.next_offset());
+        if parts.destination.writer().is_empty() {
+            parts.health.record_progress(ctx.now.mono);
+        }
+        parts.destination.writer_mut().push(run);
+        self.report_running(parts, ctx);
     }
 
     /// Sends the next poll that finds out why upstream skipped offsets. While a topic lookup is in
@@ -503,17 +548,7 @@ impl FeedPoller {
             }
         }
         match outcome {
-            Outcome::Records(run) => {
-                let held = (bytes + run.index_memory_bytes())
-                    .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
-                ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
-                self.unreadable_record.take_if(|record| record.offset < run.next_offset());
-                if parts.destination.writer().is_empty() {
-                    parts.health.record_progress(ctx.now.mono);
-                }
-                parts.destination.writer_mut().push(*run);
-                self.report_running(parts, ctx);
-            }
+            Outcome::Records(run) => self.queue_run(parts, ctx, *run, bytes),
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.
             Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
@@ -762,7 +797,7 @@ fn rate_limited_message_count(
 }
 
 /// Whether the feed has read enough for its next send, or has a poll in flight.
-fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
+pub(super) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
     // A reply that ends with a whole record may have as little as half of the requested size.
     let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
     let most = match parts.destination.writer().waiting() + target_poll_bytes(parts).min(size) / 2

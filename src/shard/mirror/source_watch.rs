@@ -2,8 +2,8 @@
 //!
 //! The control thread normally runs one watcher for all shards, so that a stream is listed only
 //! once. While its reports are absent, the shard runs a watcher of its own over the connections of
-//! its feeds. That happens during a start, when the control thread's connection fails, on Iggy
-//! 0.10, and in a program that runs a pipeline without a control thread.
+//! its feeds. That happens during a start, when the control thread's connection fails or leads to
+//! another node, on Iggy 0.10, and in a program that runs a pipeline without a control thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
 use crate::iggy_wire::Reply;
 use crate::ingest::iggy::ChangeHint;
-use crate::ingest::watcher::{TopicChange, TopicWatcher, WatchRequest};
 use crate::shard::event::{Failure, Wake};
+use crate::shard::mirror::watcher::{TopicChange, TopicWatcher, WatchRequest};
 use crate::shard::pipeline::conns::MAX_TOPIC_REPLY_BYTES;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::time::Millis;
@@ -48,6 +48,10 @@ impl SourceWatch {
 
     pub fn watched_at(&self) -> Option<Millis> {
         self.watched_at
+    }
+
+    pub fn topic_count(&self) -> usize {
+        self.feeds_by_topic.len()
     }
 
     pub fn add_feed(&mut self, topic: &TopicName, id: FeedId) {
@@ -152,7 +156,7 @@ impl SourceWatch {
         change: &TopicChange,
     ) -> bool {
         let Some(feed) = cx.feeds.mirror_mut(id) else { return false };
-        let IdleFeedView { parts, is_copying } = feed.as_idle_feed_view();
+        let IdleFeedView { parts, is_copying, .. } = feed.as_idle_feed_view();
         let known = parts.checkpoint.entry_with_position().map(|entry| entry.upstream_created_at);
         let is_replaced = is_copying && change.created_at.is_some_and(|at| Some(at) != known);
         let end = match change.partitions.as_ref().map(|it| it.get(&parts.config.partition)) {
@@ -163,7 +167,8 @@ impl SourceWatch {
         let reader = parts.upstream.reader();
         let may_lag = cx.conns.may_topic_counts_lag(parts.upstream.conn());
         let is_read = |end| end == reader.awaited_offset() || (may_lag && end < reader.cursor());
-        if end.is_some_and(is_read) {
+        // A long poll brings the messages by itself, and fails if the topic is replaced.
+        if end.is_some_and(is_read) || reader.is_in_long_poll() {
             return false;
         }
         if is_replaced {

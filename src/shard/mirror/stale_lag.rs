@@ -85,8 +85,8 @@ impl StaleLagLookups {
         for _ in 0..LOOKUPS_AT_ONCE {
             // While the reserve has no memory for the reply, the topic stays at the front of the
             // queue.
-            if cx.reserve.waiting() > 0 || cx.reserve.lent() + MAX_TOPIC_REPLY_BYTES > SHARD_RESERVE
-            {
+            let reserve = &cx.budget.reserve;
+            if reserve.waiting() > 0 || reserve.lent() + MAX_TOPIC_REPLY_BYTES > SHARD_RESERVE {
                 break;
             }
             let Some(id) = self.queued_feeds.pop_front() else { break };

@@ -1,25 +1,27 @@
 //! Lets the idle feeds of a shard sleep, and wakes them when their partitions have new messages.
 //!
 //! Where the server supports long polls, the idle partitions of a topic share one
-//! ([`IdleLongPolls`]). Otherwise a *watcher* ([`crate::ingest::watcher`]) reports which topics
-//! have changed. That is only a hint, so an idle feed still polls every [`IdlePace::poll`].
+//! ([`IdleLongPolls`]). Otherwise a [`watcher`](super::watcher) reports which topics have changed.
+//! That is only a hint, so an idle feed still polls every [`IdlePace::poll`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::parts::MirrorFeedComponents;
+use super::poll::has_read_enough;
 use super::source_watch::SourceWatch;
 use super::stale_lag::StaleLagLookups;
 use super::waits::IdleLongPolls;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::IdlePace;
 use crate::iggy_wire::{Reply, Request};
-use crate::ingest::watcher::TopicChange;
-use crate::shard::event::{Failure, Output, Wake};
-use crate::shard::pipeline::conns::Conns;
+use crate::shard::event::{Failure, Output, Place, Wake};
+use crate::shard::mirror::watcher::TopicChange;
+use crate::shard::pipeline::budget::Budget;
+use crate::shard::pipeline::conns::{Conns, Side};
 use crate::shard::pipeline::feeds::Feeds;
-use crate::shard::pipeline::reserve::{Reserve, Use};
+use crate::shard::pipeline::reserve::Use;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::shard::wait::{WaitId, Waited};
 use crate::time::Millis;
@@ -37,8 +39,8 @@ pub(crate) enum IdleEvent {
     Pace(IdlePace),
     /// The control thread's watcher has found these changes.
     Changed(Arc<[TopicChange]>),
-    /// That watcher has reported every change that is older than this.
-    Seen(Duration),
+    /// That watcher has reported every change that this node has had for longer than this time.
+    Seen(Place, Duration),
     /// Makes every idle feed poll at once if its end offset was last confirmed longer ago than
     /// this.
     RenewEnds(Duration),
@@ -49,19 +51,42 @@ pub(crate) enum IdleEvent {
 pub(crate) struct IdleFeedView<'a> {
     pub(super) parts: &'a mut MirrorFeedComponents,
     pub(super) is_copying: bool,
+    /// The source's `max_upstream_connections`.
+    pub(super) max_connections: usize,
 }
 
 impl IdleFeedView<'_> {
     /// Whether the feed is caught up, has nothing in flight and expects no message soon.
     pub(super) fn is_caught_up_and_idle(&self) -> bool {
-        let MirrorFeedComponents { upstream, destination, buffers, .. } = &*self.parts;
+        self.has_nothing_to_read() && self.parts.destination.writer().is_empty()
+    }
+
+    /// Whether the feed may take part in a long poll. It may still be sending earlier messages.
+    pub(super) fn can_await_messages(&self, now: Millis) -> bool {
+        let reader = self.parts.upstream.reader();
+        self.has_nothing_to_read()
+            && reader.reported_end() <= reader.cursor()
+            && reader.can_begin_long_poll(now)
+            && !has_read_enough(self.parts)
+    }
+
+    /// Whether the feed may move to another upstream connection. It must await no reply on its own,
+    /// and be able to check the log on the new one, which it cannot right after a gap.
+    pub(super) fn can_change_conn(&self) -> bool {
+        let MirrorFeedComponents { upstream, checkpoint, .. } = &*self.parts;
+        let can_check_log =
+            upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_none();
+        upstream.is_topic_verified() && !upstream.reader().is_waiting() && can_check_log
+    }
+
+    fn has_nothing_to_read(&self) -> bool {
+        let MirrorFeedComponents { upstream, buffers, .. } = &*self.parts;
         let reader = upstream.reader();
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying
             && upstream.is_topic_verified()
             && is_idle
-            && destination.writer().is_empty()
             && !upstream.throttle().is_queued()
             // A feed gives the oversize permit back only after a poll, and other feeds may need it.
             && !buffers.holds_or_awaits_permit()
@@ -73,7 +98,7 @@ pub(crate) struct IdleMonitorCtx<'a> {
     pub now: Millis,
     pub feeds: &'a mut Feeds,
     pub conns: &'a mut Conns,
-    pub reserve: &'a mut Reserve,
+    pub budget: &'a mut Budget,
     /// The queue of feeds that will get a turn. An idle feed is woken by adding it here.
     pub ready_feeds: &'a mut VecDeque<FeedId>,
     pub out: &'a mut Vec<Output>,
@@ -102,7 +127,7 @@ impl IdleMonitorCtx<'_> {
         let Some(conn) = self.feed(feed).map(|feed| feed.parts.upstream.conn()) else {
             return false;
         };
-        let has_room = self.reserve.borrow_now(feed, reserve_use_for(purpose), limit);
+        let has_room = self.budget.reserve.borrow_now(feed, reserve_use_for(purpose), limit);
         if has_room {
             let waiter = RequestOrigin { feed, feed_attempt_number: 0, purpose };
             self.conns.send_request(conn, request, limit, waiter, self.out);
@@ -164,28 +189,52 @@ impl IdleTopicMonitors {
     pub fn monitor_feed_if_idle(
         &mut self,
         now: Millis,
-        conns: &Conns,
-        feed: IdleFeedView<'_>,
+        conns: &mut Conns,
+        mut feed: IdleFeedView<'_>,
     ) -> Wake {
         // A poll that is due may be waiting only because pacing has no room on the link. It must
         // not be put off.
         let slot = conns.slot(feed.parts.upstream.conn());
         let is_queued = conns.paced_paths.is_queued(slot.pacing_path, feed.parts.config.id);
-        if !feed.is_caught_up_and_idle() || is_queued {
+        let (can_wait, is_idle) = (slot.capabilities.can_wait, feed.is_caught_up_and_idle());
+        let may_join = can_wait && feed.can_await_messages(now);
+        let is_suspended = feed.parts.upstream.reader().is_polling_suspended();
+        if is_queued || !(is_idle || may_join || is_suspended) {
             return None;
         }
         let source = self.sources.get_mut(&feed.parts.config.plan.key)?;
-        if slot.capabilities.can_wait {
-            if feed.parts.upstream.reader().reported_end() > feed.parts.upstream.reader().cursor() {
-                return None;
-            }
-            if self.long_polls.add_idle_feed(now, &feed, source.pace()) {
-                feed.parts.upstream.reader_mut().suspend_polling();
-                return Some(Millis::NEVER);
-            }
+        let is_admitted = can_wait && self.long_polls.admits(now, &mut feed);
+        if may_join && is_admitted {
+            self.long_polls.add_feed(&feed, source.pace());
+            feed.parts.upstream.reader_mut().suspend_polling();
+            // A feed that is still sending keeps its own timer.
+            return is_idle.then_some(Millis::NEVER);
         }
+        let reader = feed.parts.upstream.reader_mut();
+        if is_suspended {
+            reader.leave_long_polls();
+            return Some(now);
+        }
+        if !is_idle || (can_wait && reader.reported_end() > reader.cursor()) {
+            return None;
+        }
+        if is_admitted {
+            // The feed's latest reply is too old for a long poll to follow it.
+            reader.nudge();
+            return Some(now + IDLE_REQUEST_RETRY_DELAY);
+        }
+        let poll_at = reader.sleep_while_idle(source.pace().poll());
         source.watch(now, &feed.parts.config.topic.upstream);
-        Some(feed.parts.upstream.reader_mut().sleep_while_idle(source.pace().poll()))
+        let move_at = match can_wait {
+            true => self.long_polls.move_feed_if_conn_is_full(
+                now,
+                conns,
+                &mut feed,
+                source.topic_count(),
+            ),
+            false => None,
+        };
+        Some(move_at.map_or(poll_at, |at| at.min(poll_at)))
     }
 
     pub fn handle_event(
@@ -197,8 +246,15 @@ impl IdleTopicMonitors {
         match (event, self.sources.get_mut(&source)) {
             (IdleEvent::Pace(pace), _) => self.sources.entry(source).or_default().set_pace(pace),
             (IdleEvent::Changed(changes), Some(watch)) => watch.wake_feeds(cx, &changes),
-            (IdleEvent::Seen(age), Some(watch)) => watch.handle_seen_by_control(cx.now, age),
-            (IdleEvent::Changed(_) | IdleEvent::Seen(_), None) => {}
+            (IdleEvent::Seen(node, age), Some(watch)) => {
+                // Another node may lag behind the one that a feed polls, or be ahead of it.
+                let conns = cx.conns.slots_of_source(&source, Side::Upstream);
+                let mut open = conns.filter(|conn| cx.conns.is_up(*conn));
+                if open.all(|conn| cx.conns.slot(conn).place() == Some(&node)) {
+                    watch.handle_seen_by_control(cx.now, age);
+                }
+            }
+            (IdleEvent::Changed(_) | IdleEvent::Seen(..), None) => {}
             (IdleEvent::RenewEnds(max_age), _) => refresh_end_offsets(cx, &source, max_age),
         }
     }
@@ -209,13 +265,7 @@ impl IdleTopicMonitors {
         id: WaitId,
         waited: Waited,
     ) {
-        let now = cx.now;
-        for id in self.long_polls.handle_long_poll_reply(cx, id, waited) {
-            let Some(IdleFeedView { parts, .. }) = cx.feed(id) else { continue };
-            if let Some(source) = self.sources.get_mut(&parts.config.plan.key) {
-                source.watch(now, &parts.config.topic.upstream);
-            }
-        }
+        self.long_polls.handle_reply(cx, id, waited);
     }
 
     /// Sends the long polls, topic lookups and stream listings that are due. Returns when the next

@@ -22,7 +22,7 @@ pub(crate) mod source;
 pub(crate) mod waiter;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ use crate::shard::mirror::watch::{IdleMonitorCtx, IdleTopicMonitors, reserve_use
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
 use crate::status::bottleneck::Bottleneck;
-use crate::time::{Millis, Now};
+use crate::time::{Millis, Now, UnixMicros};
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
@@ -179,6 +179,13 @@ impl Pipeline {
             Some(status)
         };
         self.feeds.mirrors().filter_map(status).collect()
+    }
+
+    /// Returns [`Feed::end_seen_at`] of every mirror feed that knows it.
+    pub(crate) fn ends_seen_at(&self, now: Now) -> HashMap<FeedId, UnixMicros> {
+        let watched_at = |source: &SourceKey| self.idle_topic_watches.watched_at(source);
+        let seen = self.feeds.mirrors().filter_map(|feed| feed.end_seen_at(watched_at));
+        seen.map(|(id, at)| (id, now.wall_time_of(at))).collect()
     }
 
     /// Returns the status of every routed feed.
@@ -523,7 +530,7 @@ impl Pipeline {
             idle_topic_watches: watches,
             feeds,
             conns,
-            budget: Budget { reserve, .. },
+            budget,
             ready_feeds: ready,
             ..
         } = self;
@@ -531,7 +538,7 @@ impl Pipeline {
         let draining = self.draining;
         action(
             watches,
-            &mut IdleMonitorCtx { now, feeds, conns, reserve, ready_feeds: ready, out, draining },
+            &mut IdleMonitorCtx { now, feeds, conns, budget, ready_feeds: ready, out, draining },
         )
     }
 
@@ -682,7 +689,7 @@ impl Pipeline {
         {
             let view = feed.as_idle_feed_view();
             let idle_until =
-                self.idle_topic_watches.monitor_feed_if_idle(now.mono, &self.conns, view);
+                self.idle_topic_watches.monitor_feed_if_idle(now.mono, &mut self.conns, view);
             // An idle feed sleeps until its topic has news, unless it has a suspicion to confirm.
             let own = wake_at.filter(|_| idle_until.is_none() || feed.suspects_unreadable_copy());
             wake_at = [idle_until, own].into_iter().flatten().min();

@@ -10,10 +10,8 @@
 //! before it. For example, a quiet stream is covered by the summary. A stream that changes all the
 //! time is listed again and again, and its busiest topics are looked up together with the listing.
 //!
-//! The result is only a hint that makes a feed poll. The poll decides what the log holds.
-//!
-//! The watcher performs no I/O. The control thread runs one for all shards of a mirror. A shard
-//! runs its own while it hears nothing from that one.
+//! The result is only a hint that makes a feed poll. The watcher performs no I/O. The control
+//! thread runs one for all shards of a mirror, and a shard runs its own while that one is silent.
 
 mod stream;
 #[cfg(test)]

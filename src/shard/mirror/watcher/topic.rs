@@ -28,6 +28,8 @@ pub(crate) struct TopicChange {
     pub topic: TopicName,
     /// The topic's creation time, unless it is missing or could not be looked up.
     pub created_at: Option<u64>,
+    /// The topic's number of partitions, unless an earlier change has shown the same.
+    pub new_partition_count: Option<u32>,
     /// How many messages and bytes the whole topic has gained.
     pub new_messages: u64,
     pub new_bytes: u64,
@@ -38,7 +40,14 @@ pub(crate) struct TopicChange {
 
 impl TopicChange {
     pub(super) fn unknown(topic: TopicName) -> TopicChange {
-        TopicChange { topic, created_at: None, new_messages: 0, new_bytes: 0, partitions: None }
+        TopicChange {
+            topic,
+            created_at: None,
+            new_partition_count: None,
+            new_messages: 0,
+            new_bytes: 0,
+            partitions: None,
+        }
     }
 }
 
@@ -199,12 +208,14 @@ impl WatchedTopic {
         if lookup.is_in_round {
             self.count_check(now, has_changed);
         }
+        let is_new_total = self.reported != Some(totals);
         let change = self.change_to(totals, changed);
         outputs.changes.extend(has_news.then_some(change));
 
         let counts = partitions.iter().map(|row| row.messages_count);
         let adds_up = counts.fold(0, u64::saturating_add) == totals.messages;
-        let since = if has_changed { now } else { self.inconsistent_since.unwrap_or(now) };
+        let since =
+            if has_changed || is_new_total { now } else { self.inconsistent_since.unwrap_or(now) };
         self.inconsistent_since = Some(since).filter(|_| !adds_up);
         (self.partitions, self.seen_at) = (partitions, Some(lookup.asked_at));
         has_changed
@@ -235,8 +246,10 @@ impl WatchedTopic {
         totals: TopicTotals,
         partitions: Option<BTreeMap<u32, Option<u64>>>,
     ) -> TopicChange {
+        let is_new = self.reported.is_none_or(|it| !it.is_same_topic(totals));
         let before = self.reported.replace(totals).unwrap_or(totals);
         TopicChange {
+            new_partition_count: is_new.then_some(totals.partitions),
             topic: self.name.clone(),
             created_at: Some(totals.created_at).filter(|_| totals != TopicTotals::default()),
             new_messages: totals.messages.saturating_sub(before.messages),

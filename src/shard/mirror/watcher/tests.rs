@@ -1,3 +1,5 @@
+//! Runs a watcher against a model of a server, and counts its requests.
+
 use super::*;
 use crate::iggy_wire::PartitionInfo;
 
@@ -135,9 +137,13 @@ fn a_busy_stream_is_listed_without_summaries_and_only_its_hot_topic_is_looked_up
     };
     rig.run(2_000, writes);
     rig.forget();
-    rig.run(14_000, writes);
+    rig.run(16_000, writes);
     assert!(!rig.watcher.wants_summary());
-    assert_eq!((rig.listings, rig.lookups), (100, 100), "a round takes 80 ms, and the pause 60");
+    assert_eq!(
+        (rig.listings, rig.lookups),
+        (100, 100),
+        "a round takes 80 ms, and so does the pause"
+    );
     let hot = rig.changes.iter().filter(|(_, change)| change.topic == name(0));
     assert!(hot.clone().count() == 100 && hot.clone().all(|it| it.1.partitions.is_some()));
 }
