@@ -234,54 +234,47 @@ groups:
             Senders that do not retry lose these events. Check the destination with
             `tidegate status`. If the source is Running, raise max_connections or ack_timeout.
 
-  # These alerts report events, and resolve after an hour. Events are likely right after a start,
-  # before the first scrape, where increase() cannot see them. So a counter that is saved is also
-  # compared with its last value before an outage, and a counter that starts at zero is also read
-  # directly while the process is young.
+  # These alerts fire until an operator runs `tidegate acknowledge`.
   - name: tidegate-data-loss
     rules:
-      # A mirror's total is too low until all its partitions have reported. So the first 2 minutes
-      # of a process are left out, and `for` outlasts their return through the offset. The units of a
-      # group move with their old gaps, so there the time of the latest gap decides.
       - alert: TidegateDataSkipped
         expr: |
-          (
-            increase((
-              tidegate_mirror_gaps_total
-                unless on (job, instance) time() - process_start_time_seconds < 120
-            )[1h:1m]) > 0
-            or increase(tidegate_capture_gaps_total[1h]) > 0
-            or increase(tidegate_file_lost_bytes_total[1h]) > 0
-            or tidegate_mirror_gaps_total > last_over_time(tidegate_mirror_gaps_total[1w] offset 1h)
-            or tidegate_capture_gaps_total
-              > last_over_time(tidegate_capture_gaps_total[1w] offset 1h)
-            or tidegate_file_lost_bytes_total
-              > last_over_time(tidegate_file_lost_bytes_total[1w] offset 1h)
-          )
-          unless tidegate_group_last_gap_timestamp_seconds
-          or time() - (tidegate_group_last_gap_timestamp_seconds > 0) < 3600
-        for: 3m
+          tidegate_source_unacknowledged_losses{kind="skipped"} > 0
         labels:
           severity: critical
         annotations:
           summary: Source {{ $labels.source }} skipped data that it will never deliver
           description: >-
-            The log, and recent_gaps in /status, name the range. Backfill it from another copy. If
-            retention or rotation removed it, keep upstream data for longer.
+            `tidegate status` names the range. Backfill it from another copy, and run
+            `tidegate acknowledge`. If retention or rotation removed it, keep upstream data longer.
 
       - alert: TidegateDestinationLostMessages
         expr: |
-          increase(tidegate_capture_lost_tails_total[1h]) > 0
-          or tidegate_capture_lost_tails_total > 0
-            and on (job, instance) time() - process_start_time_seconds < 3600
+          tidegate_source_unacknowledged_losses{kind="destination"} > 0
         labels:
           severity: critical
         annotations:
           summary: A destination of source {{ $labels.source }} lost acknowledged messages
           description: >-
-            The messages are not sent again. The log names the topic: backfill it, and give it
-            durability = "persisted".
+            `tidegate status` names the topic. Backfill it, give it durability = "persisted", and
+            run `tidegate acknowledge`.
 
+      - alert: TidegateLossSuspected
+        expr: |
+          tidegate_source_unacknowledged_losses{kind="suspected"} > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Source {{ $labels.source }} may have missed messages
+          description: >-
+            `tidegate status` says why. Compare the destination with upstream, and run
+            `tidegate acknowledge`.
+
+  # These alerts report events, and resolve after an hour. Events are likely right after a start,
+  # before the first scrape, where increase() cannot see them. So each counter is also read directly
+  # while the process is young.
+  - name: tidegate-undelivered-messages
+    rules:
       - alert: TidegateMessagesRejected
         expr: |
           label_replace(
@@ -316,8 +309,8 @@ groups:
 
       - alert: TidegateMessagesUndelivered
         expr: |
-          increase(tidegate_message_outcomes_total{outcome!="unmatched"}[1h]) > 0
-          or tidegate_message_outcomes_total{outcome!="unmatched"} > 0
+          increase(tidegate_message_outcomes_total{outcome!="unmatched", outcome!="lost"}[1h]) > 0
+          or tidegate_message_outcomes_total{outcome!="unmatched", outcome!="lost"} > 0
             and on (job, instance) time() - process_start_time_seconds < 3600
         labels:
           severity: warning

@@ -367,116 +367,35 @@ tests:
         exp_samples:
           - { labels: '{source="unavailable"}', value: 1 }
 
-  - name: data is skipped while the daemon runs
+  - name: losses are found, and acknowledged three hours later
     interval: 4m
     input_series:
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="mirror"}'
-        values: 0 0 0 1x10
-      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="capture"}'
-        values: 0 0 0 1x10
-      - series: 'tidegate_file_lost_bytes_total{job="tidegate", instance="a", source="files"}'
-        values: 0 0 0 1x10
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
-        values: 3x13
+      - series: 'tidegate_source_unacknowledged_losses{job="tidegate", instance="a", source="skipped", kind="skipped"}'
+        values: 0 0 1x45 0x10
+      - series: 'tidegate_source_unacknowledged_losses{job="tidegate", instance="a", source="destination", kind="destination"}'
+        values: 0 0 1x45 0x10
+      - series: 'tidegate_source_unacknowledged_losses{job="tidegate", instance="a", source="suspected", kind="suspected"}'
+        values: 0 0 1x45 0x10
     alert_rule_test:
-      - { eval_time: 8m, alertname: TidegateDataSkipped, exp_alerts: [] }
-      - { eval_time: 80m, alertname: TidegateDataSkipped, exp_alerts: [] }
-    promql_expr_test:
-      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
-        eval_time: 20m
-        exp_samples:
-          - { labels: '{source="mirror"}', value: 1 }
-          - { labels: '{source="capture"}', value: 1 }
-          - { labels: '{source="files"}', value: 1 }
-
-  - name: data is skipped at the start after a long outage
-    interval: 4m
-    input_series:
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="mirror"}'
-        values: 2 2 _x30 3x25
-      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="capture"}'
-        values: 2 2 _x30 3x25
-      - series: 'tidegate_file_lost_bytes_total{job="tidegate", instance="a", source="files"}'
-        values: 2 2 _x30 3x25
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
-        values: 2 2 _x30 2x25
-    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateDataSkipped, exp_alerts: [] }
       - { eval_time: 200m, alertname: TidegateDataSkipped, exp_alerts: [] }
-    promql_expr_test:
-      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
-        eval_time: 135m
-        exp_samples:
-          - { labels: '{source="mirror"}', value: 1 }
-          - { labels: '{source="capture"}', value: 1 }
-          - { labels: '{source="files"}', value: 1 }
-
-  - name: the partitions of a mirror report one by one after a restart
-    interval: 1m
-    input_series:
-      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
-        values: -9000x9 590x80
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="old"}'
-        values: 5x9 2 2 5x78
-      - series: 'tidegate_mirror_gaps_total{job="tidegate", instance="a", source="new"}'
-        values: 5x9 2 2 6x78
-    promql_expr_test:
-      - expr: sum by (source) (max_over_time(ALERTS{alertname="TidegateDataSkipped", alertstate="firing"}[2h]))
-        eval_time: 85m
-        exp_samples:
-          - { labels: '{source="new"}', value: 1 }
-
-  - name: units move to a member, one with an old gap and one that finds a gap
-    interval: 4m
-    input_series:
-      - series: 'tidegate_capture_gaps_total{job="tidegate", instance="a", source="old"}'
-        values: 0 0 _x28 1x25
-      - series: 'tidegate_group_last_gap_timestamp_seconds{job="tidegate", instance="a", source="old"}'
-        values: 0x29 600x25
-      - series: 'tidegate_group_last_gap_timestamp_seconds{job="tidegate", instance="a", source="new"}'
-        values: 0x29 7190x25
-    alert_rule_test:
-      - { eval_time: 30m, alertname: TidegateDataSkipped, exp_alerts: [] }
-      - { eval_time: 190m, alertname: TidegateDataSkipped, exp_alerts: [] }
-    promql_expr_test:
-      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
-        eval_time: 130m
-        exp_samples:
-          - { labels: '{source="new"}', value: 1 }
-
-  - name: a destination loses messages in an old process
-    interval: 1m
-    input_series:
-      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
-        values: -9000x80
-      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="new"}'
-        values: 0x4 1x75
-      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="old"}'
-        values: 4x80
-    alert_rule_test:
       - { eval_time: 4m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
-      - { eval_time: 70m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
+      - { eval_time: 200m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
+      - { eval_time: 4m, alertname: TidegateLossSuspected, exp_alerts: [] }
+      - { eval_time: 200m, alertname: TidegateLossSuspected, exp_alerts: [] }
     promql_expr_test:
-      - expr: sum by (source) (ALERTS{alertname="TidegateDestinationLostMessages", alertstate="firing"})
-        eval_time: 10m
+      - expr: sum by (source) (ALERTS{alertname="TidegateDataSkipped", alertstate="firing"})
+        eval_time: 180m
         exp_samples:
-          - { labels: '{source="new"}', value: 1 }
-
-  - name: a destination loses messages before the first scrape
-    interval: 1m
-    input_series:
-      - series: 'process_start_time_seconds{job="tidegate", instance="a"}'
-        values: 0x80
-      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="early"}'
-        values: 1x80
-      - series: 'tidegate_capture_lost_tails_total{job="tidegate", instance="a", source="never"}'
-        values: 0x80
-    alert_rule_test:
-      - { eval_time: 70m, alertname: TidegateDestinationLostMessages, exp_alerts: [] }
-    promql_expr_test:
+          - { labels: '{source="skipped"}', value: 1 }
       - expr: sum by (source) (ALERTS{alertname="TidegateDestinationLostMessages", alertstate="firing"})
-        eval_time: 10m
+        eval_time: 180m
         exp_samples:
-          - { labels: '{source="early"}', value: 1 }
+          - { labels: '{source="destination"}', value: 1 }
+      - expr: sum by (source) (ALERTS{alertname="TidegateLossSuspected", alertstate="firing"})
+        eval_time: 180m
+        exp_samples:
+          - { labels: '{source="suspected"}', value: 1 }
 
   - name: messages are rejected in an old process
     interval: 1m
@@ -559,7 +478,7 @@ tests:
         values: 0x4 1x75
       - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="logs", outcome="unmatched"}'
         values: 0x4 1x75
-      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="old", outcome="lost"}'
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="old", outcome="dropped"}'
         values: 4x80
     alert_rule_test:
       - { eval_time: 4m, alertname: TidegateMessagesUndelivered, exp_alerts: [] }
@@ -585,7 +504,7 @@ tests:
         values: 1x80
       - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="logs", outcome="unmatched"}'
         values: 1x80
-      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="never", outcome="lost"}'
+      - series: 'tidegate_message_outcomes_total{job="tidegate", instance="a", source="never", outcome="dropped"}'
         values: 0x80
     alert_rule_test:
       - { eval_time: 70m, alertname: TidegateMessagesUndelivered, exp_alerts: [] }

@@ -101,6 +101,7 @@ impl Aggregator {
     ) -> Overview {
         let clusters = self.cluster_reports(now, &mut statuses);
         let mut sources = SourceList::new(&self.info.sources);
+        sources.take_ledgers(&mut statuses);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
         let (mut all_offsets, mut all_readiness) = (Vec::new(), Vec::new());
@@ -325,6 +326,12 @@ impl SourceList {
         sources
     }
 
+    /// The first status carries the ledgers of all sources.
+    fn take_ledgers(&mut self, statuses: &mut [ShardStatus]) {
+        let Some(first) = statuses.first_mut() else { return };
+        self.list.iter_mut().for_each(|it| it.ledger = first.ledgers.remove(&it.info.key));
+    }
+
     fn add(&mut self, info: ConfiguredSource) -> usize {
         let place = self.list.len();
         self.index.insert(info.key.clone(), place);
@@ -333,6 +340,7 @@ impl SourceList {
             info,
             subject: String::new(),
             findings: Vec::new(),
+            ledger: None,
             offsets: None,
             readiness: None,
             feeds: Vec::new(),

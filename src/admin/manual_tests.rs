@@ -34,6 +34,7 @@ fn full_scrape() -> String {
     mirror.lag = LagFigures { age: time, bytes: Some(0), catch_up: time, headroom: time };
     mirror.feed_lags = vec![mirror.lag];
     mirror.failover_loss = Some(Default::default());
+    mirror.ledger = Some(Default::default());
     mirror.info.topic_lag_metrics = Some(1);
     mirror.offsets = Some(OffsetFigures { completed_at: Some(0), ..Default::default() });
     (mirror.readiness, mirror.share) = (Some(Default::default()), Some(Default::default()));

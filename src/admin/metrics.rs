@@ -97,6 +97,7 @@ impl Collector for Exposition {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = MetricWriter { encoder };
         self.encode_sources(&mut out)?;
+        super::losses::encode(&self.view, &mut out)?;
         self.encode_mirror(&mut out)?;
         super::lag::encode(&self.view, self.now, &mut out)?;
         super::topic_lag::encode(&self.view, &mut out)?;

@@ -23,6 +23,7 @@ mod group;
 mod history;
 mod lag;
 mod ledger;
+mod losses;
 pub(crate) mod member_report;
 mod metric_writer;
 mod metrics;

@@ -27,6 +27,7 @@ use crate::status::bottleneck::Bottleneck;
 use crate::status::failover::FailoverLoss;
 use crate::status::group::GroupStatus;
 use crate::status::lag::{LagFigures, UnstartedLag};
+use crate::status::losses::LossLedger;
 use crate::status::offsets::OffsetFigures;
 use crate::status::readiness::ReadinessStatus;
 use crate::time::{Millis, Now, UnixMicros};
@@ -229,6 +230,8 @@ pub(crate) struct SourceOverview {
     /// What `condition` is about: a partition, a topic, or empty for the whole source.
     pub subject: String,
     pub findings: Vec<SourceFinding>,
+    /// The unacknowledged losses, once they are known.
+    pub ledger: Option<LossLedger>,
     /// Set if the mirror syncs consumer offsets.
     pub offsets: Option<OffsetFigures>,
     /// Set if it syncs offsets or permissions.

@@ -14,6 +14,7 @@ use super::bottleneck::BottleneckReport;
 use super::group::Share;
 use super::lag::LagReport;
 use super::ledger::{Change, Rates};
+use super::losses::UnacknowledgedLossReport;
 use super::member_report::group_view;
 use super::offsets::{OffsetsReport, ReadinessReport};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
@@ -135,6 +136,8 @@ pub(super) struct SourceStatusReport {
     totals: TotalsReport,
     feeds_by_status: BTreeMap<&'static str, usize>,
     findings: Vec<FindingReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    losses: Option<Vec<UnacknowledgedLossReport>>,
     history: Vec<ChangeReport>,
     feeds: Vec<FeedStatusReport>,
     capture: Option<SlotStatusReport>,
@@ -324,6 +327,7 @@ pub(super) fn source_report_with(
     }
     let (advisor, feeds) = (&source.info.advisor, feeds.map(|at| (at, &source.feeds[at])));
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
+    let losses = UnacknowledgedLossReport::all(source);
     let mut capabilities = source.info.capabilities;
     capabilities.can_abandon |=
         source.routed.as_ref().is_some_and(|it| it.snapshot.status.can_abandon);
@@ -348,12 +352,16 @@ pub(super) fn source_report_with(
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
         feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), advisor)).collect(),
-        capture: source.routed.as_ref().and_then(|it| SlotStatusReport::of(it, advisor)),
+        capture: source
+            .routed
+            .as_ref()
+            .and_then(|it| SlotStatusReport::of(it, losses.as_deref(), advisor)),
         routed: source
             .routed
             .as_ref()
             .filter(|it| it.snapshot.status.slot.is_none())
-            .map(|it| RoutedStatusReport::of(it, advisor)),
+            .map(|it| RoutedStatusReport::of(it, losses.as_deref(), advisor)),
+        losses,
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::losses::UnacknowledgedLossReport;
 use super::overview::RoutedView;
 use super::report::{ConditionReport, GAPS_SHOWN, TopicNameReport, rfc3339, tenths};
 use super::snapshots::SnapshotsReport;
@@ -12,7 +13,7 @@ use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{LsnGap, Rejection, RoutedSnapshot};
 use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::files::FileStatus;
-use crate::status::outcomes::OutcomeCount;
+use crate::status::outcomes::{MessageOutcome, OutcomeCount};
 use crate::status::slot::SlotStatus;
 
 #[derive(Clone, Debug, Serialize)]
@@ -112,11 +113,11 @@ struct RoutingReport {
     not_durable: Vec<TopicNameReport>,
 }
 
-/// The messages with one outcome and one reason, since the start.
+/// The messages with one outcome and one reason.
 #[derive(Clone, Debug, Serialize)]
 struct OutcomeReport {
     outcome: &'static str,
-    reason: &'static str,
+    reason: String,
     count: u64,
     last_at: String,
     last_cause: String,
@@ -125,11 +126,37 @@ struct OutcomeReport {
 }
 
 impl OutcomeReport {
+    /// The lost messages are those of the unacknowledged `losses`, if these are known. The other
+    /// outcomes count from the source's start.
+    fn all(
+        shown: &RoutedSnapshot,
+        losses: Option<&[UnacknowledgedLossReport]>,
+        advisor: &Advisor,
+    ) -> Vec<OutcomeReport> {
+        let lost = losses.into_iter().flatten().filter(|loss| loss.count > 0);
+        let entries = shown.outcomes.entries().iter();
+        let others = entries.filter(|it| losses.is_none() || it.outcome != MessageOutcome::Lost);
+        let others = others.map(|it| OutcomeReport::of(it, &shown.source, advisor));
+        lost.map(OutcomeReport::of_loss).chain(others).collect()
+    }
+
+    fn of_loss(loss: &UnacknowledgedLossReport) -> OutcomeReport {
+        OutcomeReport {
+            outcome: MessageOutcome::Lost.as_str(),
+            reason: loss.reason.clone(),
+            count: loss.count,
+            last_at: loss.last_at.clone(),
+            last_cause: loss.last_cause.clone(),
+            advice: loss.remedies.concat(),
+            remedies: loss.remedies.clone(),
+        }
+    }
+
     fn of(entry: &OutcomeCount, source: &str, advisor: &Advisor) -> OutcomeReport {
         let advice = advisor.advise(entry.advice(), &AdviceNames::of(source));
         OutcomeReport {
             outcome: entry.outcome.as_str(),
-            reason: entry.reason,
+            reason: entry.reason.to_owned(),
             count: entry.count,
             last_at: entry.last_at.to_string(),
             last_cause: entry.last_cause.clone(),
@@ -140,8 +167,12 @@ impl OutcomeReport {
 }
 
 impl RoutedStatusReport {
-    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> RoutedStatusReport {
-        let (shown, outcomes) = (&view.snapshot, view.snapshot.outcomes.entries().iter());
+    pub(super) fn of(
+        view: &RoutedView,
+        losses: Option<&[UnacknowledgedLossReport]>,
+        advisor: &Advisor,
+    ) -> RoutedStatusReport {
+        let shown = &view.snapshot;
         RoutedStatusReport {
             shard: view.shard,
             condition: ConditionReport::new(&shown.condition, shown.advice(advisor)),
@@ -164,7 +195,7 @@ impl RoutedStatusReport {
             resets: shown.counters.resets,
             epoch: shown.epoch,
             routing: routing_report(shown),
-            outcomes: outcomes.map(|it| OutcomeReport::of(it, &shown.source, advisor)).collect(),
+            outcomes: OutcomeReport::all(shown, losses, advisor),
             files: shown.status.files,
         }
     }
@@ -172,13 +203,17 @@ impl RoutedStatusReport {
 
 impl SlotStatusReport {
     /// `None` for a source without a replication slot.
-    pub(super) fn of(view: &RoutedView, advisor: &Advisor) -> Option<SlotStatusReport> {
+    pub(super) fn of(
+        view: &RoutedView,
+        losses: Option<&[UnacknowledgedLossReport]>,
+        advisor: &Advisor,
+    ) -> Option<SlotStatusReport> {
         let slot = view.snapshot.status.slot.as_ref()?;
         let older = slot.gaps.len().saturating_sub(GAPS_SHOWN);
         Some(SlotStatusReport {
             slot: slot.slot.to_string(),
             database: slot.database.to_string(),
-            routed: RoutedStatusReport::of(view, advisor),
+            routed: RoutedStatusReport::of(view, losses, advisor),
             received: lsn(slot.received),
             confirmed: (slot.confirmed != 0).then(|| lsn(slot.confirmed)),
             upstream_end: lsn(slot.upstream_end),

@@ -28,10 +28,11 @@ use super::process::ProcessUsage;
 use super::report::{liveness, readiness, status_report};
 use super::runtime::{self, ApiAccess, RuntimeApi};
 use super::status_cache::StatusCache;
-use super::{STATUS_SCHEMA, abandon, console, snapshot_request};
+use super::{STATUS_SCHEMA, abandon, console, losses, snapshot_request};
 use crate::config::{AdminToken, RouteTransform, value};
 use crate::shard::admin_command::{
-    Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand, SnapshotCommand, SourceCommand,
+    AcknowledgeCommand, Action, AdminRequest, Answer, Refused, Reopen, ReopenCommand,
+    SnapshotCommand, SourceCommand,
 };
 use crate::shard::mailbox::ChannelSender;
 
@@ -52,7 +53,7 @@ const PATHS: [&str; 13] = [
     "/reload/{number}",
 ];
 /// The commands, which are sent by POST.
-const ORDERS: [&str; 9] = [
+const ORDERS: [&str; 10] = [
     "/sources/{key}/pause",
     "/sources/{key}/resume",
     "/sources/{key}/restart",
@@ -62,6 +63,7 @@ const ORDERS: [&str; 9] = [
     "/sources/{key}/accept-gap",
     "/sources/{key}/lock",
     "/sources/{key}/unlock",
+    "/sources/{key}/acknowledge",
 ];
 /// Largest body of a request, bytes.
 pub(super) const MAX_BODY_BYTES: usize = 4096;
@@ -102,6 +104,7 @@ pub(super) fn router(shared: HandlerState) -> Router {
         .route("/sources/{key}/accept-gap", reopen(Reopen::AcceptGap))
         .route("/sources/{key}/lock", reopen(Reopen::Lock))
         .route("/sources/{key}/unlock", reopen(Reopen::Unlock))
+        .route("/sources/{key}/acknowledge", post(acknowledge))
         .merge(console::routes())
         .merge(history::routes())
         .merge(super::reloads::routes())
@@ -272,6 +275,21 @@ async fn snapshot(
     source_command(&shared, &key, command).await
 }
 
+async fn acknowledge(
+    State(shared): State<Arc<HandlerState>>,
+    Path(key): Path<String>,
+    body: RequestBody,
+) -> Response {
+    let through = match body.map(|body| losses::read_request(&body)) {
+        Ok(Ok(through)) => through,
+        Ok(Err(text)) => return refusal(StatusCode::BAD_REQUEST, text),
+        Err(rejection) => return unread(&rejection),
+    };
+    let source = key.as_str().into();
+    let command = |reply| SourceCommand::Acknowledge(AcknowledgeCommand { source, through, reply });
+    source_command(&shared, &key, command).await
+}
+
 fn reopen(purpose: Reopen) -> MethodRouter<Arc<HandlerState>> {
     post(
         async move |State(shared): State<Arc<HandlerState>>,
@@ -430,7 +448,7 @@ async fn no_such_method(method: Method, uri: Uri) -> Response {
 struct UnknownRouteBody {
     error: String,
     paths: [&'static str; 13],
-    orders: [&'static str; 9],
+    orders: [&'static str; 10],
 }
 
 pub(super) fn refusal(status: StatusCode, error: String) -> Response {

@@ -14,7 +14,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Look at messages", &["tail", "topics", "dead-letters", "route explain"]),
     ("Operate a running daemon", &["top", "pause", "resume", "restart", "reload", "snapshot"]),
     ("Compare clusters and fail over", &["plan", "verify", "cutover", "failback"]),
-    ("Recover", &["state", "abandon-batch"]),
+    ("Recover", &["state", "abandon-batch", "acknowledge"]),
     (
         "Set up",
         &["config show", "config schema", "config convert", "gateway", "completions", "man"],

@@ -73,6 +73,7 @@ mod tests {
     fn every_command_takes_its_source_in_either_form_but_not_in_both() {
         let required = [
             ("abandon-batch", ""),
+            ("acknowledge", ""),
             ("cutover", ""),
             ("failback", ""),
             ("pause", ""),

@@ -258,6 +258,7 @@ impl From<&View> for Overview {
                 condition,
                 subject,
                 findings,
+                ledger: None,
                 offsets: None,
                 readiness: None,
                 feeds,

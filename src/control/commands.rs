@@ -1,4 +1,4 @@
-//! Carries out admin commands: pause, resume, restart, abandon-batch and snapshot.
+//! Carries out admin commands: pause, resume, restart, abandon-batch, snapshot and acknowledge.
 //!
 //! A pause is durable before the shards receive it, so that a crash in between cannot lose it.
 
@@ -16,7 +16,8 @@ use crate::batch::{FeedId, SourceKey};
 use crate::config::RoutedPlan;
 use crate::coordination::Hold;
 use crate::shard::admin_command::{
-    Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder, SourceCommand,
+    AcknowledgeCommand, Action, AdminRequest, Answer, Refused, SnapshotCommand, SnapshotOrder,
+    SourceCommand,
 };
 use crate::shard::driver::wake::listen;
 use crate::shard::event::Input;
@@ -83,6 +84,13 @@ impl AdminCommands {
         match command {
             SourceCommand::Snapshot(command) => self.handle_snapshot(control, command),
             SourceCommand::Reopen(command) => control.requests.handle_reopen(control, command),
+            SourceCommand::Acknowledge(AcknowledgeCommand { source, through, reply }) => {
+                if let Err(refused) = takes_commands(control, &source) {
+                    return reply(Err(refused));
+                }
+                let control = control.clone();
+                monoio::spawn(async move { reply(control.acknowledge(&source, through).await) });
+            }
             SourceCommand::RenewLags(max_age) => {
                 super::topic_watch::renew_lags(control, max_age);
                 control.group.iter().for_each(|group| group.request_lags(max_age));
@@ -200,7 +208,7 @@ impl AdminCommands {
         paused: bool,
         reply: AnswerCallback,
     ) {
-        if group_of(control, &key).is_none() {
+        if control.group_of(&key).is_none() {
             return reply(self.mark_paused(control, &key, paused));
         }
         let control = control.clone();
@@ -255,7 +263,7 @@ impl AdminCommands {
         };
         let routed = control.routed.borrow();
         let is_absent = !routed.contains_key(key) && control.mirror(key).is_none();
-        if let Some(status) = group_of(control, key).filter(|_| is_absent).map(GroupTask::status) {
+        if let Some(status) = control.group_of(key).filter(|_| is_absent).map(GroupTask::status) {
             return Err(Refused::Conflict(match status.owners(key).find(|it| !it.is_self) {
                 Some(it) => format!(
                     "source {key:?} runs on member {} ({}); run the command there",
@@ -293,7 +301,7 @@ pub(super) fn serve<T: 'static>(
 
 fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
     let is_mirror = control.mirrors.borrow().iter().any(|source| source.plan.key == *key);
-    let is_shared = group_of(control, key).is_some();
+    let is_shared = control.group_of(key).is_some();
     if !is_mirror && !is_shared && !control.routed.borrow().contains_key(key) {
         return Err(Refused::Unknown(key.to_string()));
     }
@@ -306,14 +314,9 @@ fn takes_commands(control: &Control, key: &SourceKey) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The group, if it shares this source.
-fn group_of<'a>(control: &'a Control, source: &str) -> Option<&'a GroupTask> {
-    control.group.as_ref().filter(|group| group.has(source))
-}
-
 /// Pauses or resumes a shared source on all members, through its header.
 async fn set_hold(control: &Control, key: &SourceKey, paused: bool) -> Answer {
-    let group = group_of(control, key).ok_or_else(|| Refused::Unknown(key.to_string()))?;
+    let group = control.group_of(key).ok_or_else(|| Refused::Unknown(key.to_string()))?;
     let wanted = match group.hold(key) {
         Some(Hold::CutOver(home)) if paused => Hold::CutOver(home),
         Some(Hold::CutOver(home)) if home != group.home() => {
@@ -385,7 +388,7 @@ fn restart(control: &Control, key: &SourceKey) -> Answer {
     for source in control.mirrors.borrow().iter().filter(|source| source.plan.key == *key) {
         source.update(|provisioner| provisioner.begin_again(control.clock.now()));
     }
-    let status = group_of(control, key).map(GroupTask::status).unwrap_or_default();
+    let status = control.group_of(key).map(GroupTask::status).unwrap_or_default();
     let others: Vec<_> = status.owners(key).filter(|it| !it.is_self).map(|it| &*it.name).collect();
     let others = others.join(", ");
     match status.share(key) {

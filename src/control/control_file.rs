@@ -14,9 +14,14 @@ use crate::statefile::store::{MODE, SaveError};
 
 /// Writes the file of `source` in `dir`, or removes it if `state` is empty.
 pub(crate) fn write(dir: &Path, source: &str, state: &ControlState) -> Result<(), SaveError> {
-    let file = dir.join(file_name(source));
-    let written = if state.is_empty() { remove(&file) } else { replace(&file, &state.encode()) };
-    written.and_then(|()| File::open(dir)?.sync_all()).map_err(|error| {
+    let image = (!state.is_empty()).then(|| state.encode());
+    write_or_remove(&dir.join(file_name(source)), image.as_deref())
+}
+
+/// Durably replaces any file with `image`, or removes it if there is none.
+pub(super) fn write_or_remove(file: &Path, image: Option<&[u8]>) -> Result<(), SaveError> {
+    let written = image.map_or_else(|| remove(file), |image| replace(file, image));
+    written.and_then(|()| sync_directory(file)).map_err(|error| {
         let (step, path) = ("write", file.display().to_string());
         match error.raw_os_error() {
             Some(libc::ENOSPC | libc::EDQUOT) => SaveError::DiskFull { step, path },
@@ -28,6 +33,10 @@ pub(crate) fn write(dir: &Path, source: &str, state: &ControlState) -> Result<()
 /// Replaces any file, and syncs its directory.
 pub(crate) fn replace_durably(file: &Path, image: &[u8]) -> io::Result<()> {
     replace(file, image)?;
+    sync_directory(file)
+}
+
+fn sync_directory(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 

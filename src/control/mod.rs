@@ -23,6 +23,7 @@ mod foreign_nodes;
 pub(crate) mod group;
 pub(crate) mod held_topics;
 pub(crate) mod import;
+pub(crate) mod losses;
 pub(crate) mod machine;
 pub(crate) mod mirror_feeds;
 pub(crate) mod offsets;
@@ -57,6 +58,7 @@ use std::time::{Duration, Instant};
 use self::commands::AdminCommands;
 use self::discovery::Destinations;
 use self::group::{GroupTask, PublishGroup};
+use self::losses::LocalLedgers;
 use self::oversize_permit::OversizePermit;
 use self::paths::PathControllers;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
@@ -209,6 +211,7 @@ pub(crate) fn run(
             feeds_started: Cell::new(0),
             stopping_sources: Stopping::default(),
             commands: AdminCommands::default(),
+            local_ledgers: LocalLedgers::default(),
             requests: Requests::default(),
             oversize_permit: RefCell::default(),
             publisher: RefCell::new(Publisher::new(options.publish)),
@@ -283,6 +286,7 @@ struct Control {
     feeds_started: Cell<u32>,
     stopping_sources: Stopping,
     commands: AdminCommands,
+    local_ledgers: LocalLedgers,
     requests: Requests,
     oversize_permit: RefCell<OversizePermit>,
     security: RefCell<SecurityFindings>,
@@ -371,8 +375,10 @@ impl Control {
     fn publish(&self) {
         let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
         self.commands.hide_ended_pauses(&mut statuses, now);
+        self.local_ledgers.retry_writes(self.state_dir.path());
         if let Some(first) = statuses.first_mut() {
             first.traffic = self.traffic.borrow().clone();
+            first.ledgers = self.ledgers();
         }
         let mut findings = self.own_findings();
         self.group.iter().for_each(|group| group.weigh(self, &statuses, &findings));
@@ -422,6 +428,11 @@ impl Control {
         self.mirrors.borrow().iter().find(|mirror| *mirror.plan.key == *source).cloned()
     }
 
+    /// The group, if it shares this source.
+    fn group_of(&self, source: &str) -> Option<&GroupTask> {
+        self.group.as_ref().filter(|group| group.has(source))
+    }
+
     /// The mirror that a feed belongs to, and the index of its topic.
     fn mirror_of(&self, feed: FeedId) -> Option<(Rc<provision::task::MirrorTask>, usize)> {
         self.mirrors.borrow().iter().find_map(|it| Some((it.clone(), it.topic_of(feed)?)))
@@ -449,9 +460,8 @@ impl Control {
                 self.stopping_sources.handle_removed(&removed);
                 self.group.iter().for_each(|group| group.stopping.handle_removed(&removed));
             }
-            ShardMessage::Save(save) => {
-                self.group.as_ref().expect("only a group shares a source").handle_save(shard, save);
-            }
+            ShardMessage::Loss(source, change) => self.handle_loss(&source, *change),
+            ShardMessage::Save(save) => self.handle_save(shard, save),
             ShardMessage::Released(feed) => {
                 self.feeds.borrow_mut().remove(&feed);
                 let unit = self.mirror_of(feed).and_then(|(it, _)| it.handle_released(feed));

@@ -60,6 +60,7 @@ impl SourceStartInputs {
             let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), options, place));
             control.mirrors.borrow_mut().push(source.clone());
             control.commands.restore_pause(control, &plan.key);
+            control.local_ledgers.load(control.state_dir.path(), &plan.key);
             if let Err(failure) = self.start_mirror(control, &source) {
                 source.set_findings(vec![finding(control, &plan.key, failure)]);
             }
@@ -76,6 +77,7 @@ impl SourceStartInputs {
                 continue;
             }
             control.commands.restore_pause(control, key);
+            control.local_ledgers.load(control.state_dir.path(), key);
             let feed = self.start_routed(control, plan, shard, workers);
             let feed = feed.map_err(|failure| finding(control, key, failure));
             control

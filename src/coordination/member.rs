@@ -23,6 +23,7 @@ use super::{Eligibility, EligibilityEvidence, Key, Record, Unit, View};
 use crate::batch::SourceKey;
 use crate::statefile::StateFile;
 use crate::statefile::control::Stop;
+use crate::status::losses::{LedgerChange, LossLedger};
 use crate::time::Millis;
 
 /// The balance reads every unit, so it is followed by a pause of 1 ms for this many.
@@ -158,6 +159,26 @@ impl Member {
         }
     }
 
+    /// Writes a change to the source's ledger of losses. No position is written before it.
+    pub fn change_ledger(&mut self, source: &str, change: LedgerChange) {
+        if let Some(offer) = self.offers.get_mut(source) {
+            offer.ledger_queue.push(change);
+        }
+    }
+
+    pub fn has_unsaved_ledger(&self, source: &str) -> bool {
+        self.offers.get(source).is_some_and(|offer| !offer.ledger_queue.is_empty())
+    }
+
+    /// The ledger of each source that has a header, with the changes that wait to be written.
+    pub fn ledgers(&self, view: &View) -> Vec<(SourceKey, LossLedger)> {
+        let ledger = |offer: &Offer| {
+            let stored = &view.header(&offer.source)?.losses;
+            Some((offer.source.clone(), offer.ledger_queue.applied_to(stored)))
+        };
+        self.offers.values().filter_map(ledger).collect()
+    }
+
     /// How long a failure must last before units move because of it.
     pub fn grace(&self) -> Duration {
         self.session.ttl.min(MAX_GRACE)
@@ -274,6 +295,9 @@ impl Member {
             self.forget_claims();
         }
         self.assignments.handle_committed(revision);
+        for offer in self.offers.values_mut() {
+            offer.ledger_queue.handle_committed(revision.is_some());
+        }
     }
 
     fn forget_claims(&mut self) {
@@ -345,6 +369,11 @@ impl Member {
     /// Returns what to do now, and the latest time for the next call.
     pub fn poll(&mut self, now: Millis, view: &View) -> (Vec<Output>, Millis) {
         self.check_session(now, view);
+        for offer in self.offers.values_mut().filter(|_| self.writer.is_shown_by(view)) {
+            if let Some(header) = view.header(&offer.source) {
+                offer.ledger_queue.handle_stored(&header.losses);
+            }
+        }
         let sources: Vec<SourceKey> = self.offers.keys().cloned().collect();
         sources.iter().for_each(|source| self.start_or_stop(view, source));
         self.balance(now, view);
@@ -456,6 +485,9 @@ impl Member {
 
     fn poll_txn(&mut self, now: Millis, view: &View) -> Option<Txn> {
         let me = self.id()?;
+        // A position must not reach etcd before the loss that it has moved past.
+        let awaits_ledger =
+            self.sources().any(|key| self.has_unsaved_ledger(key) && view.header(key).is_some());
         self.writer.turns(now, view).find_map(|kind| {
             let txn = match kind {
                 TxnKind::Member => self.announce(view, me),
@@ -466,6 +498,7 @@ impl Member {
                     conditions: vec![(Key::Report(me), view.reports.get(&me).map_or(0, |it| it.0))],
                     writes: vec![Write::Put(Key::Report(me), report, Some(me))],
                 }),
+                TxnKind::Urgent | TxnKind::Progress if awaits_ledger => None,
                 TxnKind::Urgent | TxnKind::Progress => {
                     self.assignments.poll_txn(view, kind == TxnKind::Progress)
                 }
@@ -489,6 +522,9 @@ impl Member {
     }
 
     fn write_source(&mut self, now: Millis, view: &View) -> Option<Txn> {
+        if let Some(txn) = self.offers.values_mut().find_map(|offer| offer.poll_ledger_txn(view)) {
+            return Some(txn);
+        }
         let (home, may_begin) = (&self.profile.home, now >= self.session.settled_at());
         let mut offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
         offers.find_map(|offer| offer.poll_txn(view, home, may_begin))

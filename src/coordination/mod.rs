@@ -15,6 +15,7 @@ mod assignments;
 mod balance;
 mod eligibility;
 mod keys;
+mod ledger_queue;
 mod member;
 mod offer;
 pub(crate) mod record;

@@ -7,12 +7,14 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::eligibility::EligibilityTracker;
+use super::ledger_queue::LedgerQueue;
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
 use crate::batch::{Direction, SourceKey};
 use crate::statefile::control::TopicPair;
 use crate::statefile::held_topics::HeldTopics;
+use crate::status::losses::LossLedger;
 
 /// Whether a mirror's configuration has a topic. etcd also keeps the records of former ones.
 pub(crate) type TopicFilter = Box<dyn Fn(&TopicPair) -> bool>;
@@ -64,6 +66,9 @@ pub(crate) struct Offer {
     local: LocalState,
     /// The part of `local` that lists the topics which were cut over.
     pub held_topics: HeldTopics,
+    /// The part of `local` that lists the unacknowledged losses.
+    pub local_ledger: LossLedger,
+    pub(super) ledger_queue: LedgerQueue,
     since: Revision,
     pub(super) stage: OfferStage,
     pub(super) is_withdrawn: bool,
@@ -92,6 +97,8 @@ impl Offer {
             direction: None,
             local,
             held_topics: HeldTopics::default(),
+            local_ledger: LossLedger::default(),
+            ledger_queue: LedgerQueue::default(),
             since: 0,
             stage: OfferStage::Idle,
             is_withdrawn: false,
@@ -188,19 +195,31 @@ impl Offer {
             }
             _ => return None,
         };
+        Some(self.header_txn(view, &header))
+    }
+
+    /// The write of the queued changes to the ledger of losses, if there are any.
+    pub(super) fn poll_ledger_txn(&mut self, view: &View) -> Option<Txn> {
+        let header = view.header(&self.source)?;
+        let losses = self.ledger_queue.poll_write(&header.losses)?;
+        Some(self.header_txn(view, &Header { losses, ..header.clone() }))
+    }
+
+    fn header_txn(&self, view: &View, header: &Header) -> Txn {
         let put = Write::Put(Key::Source(self.source.clone()), header.encode(), None);
-        Some(Txn { conditions: vec![view.header_condition(&self.source)], writes: vec![put] })
+        Txn { conditions: vec![view.header_condition(&self.source)], writes: vec![put] }
     }
 
     fn first_header(&self, view: &View, home: &str, may_begin: bool) -> Option<Header> {
         let LocalState::Own(_, hold) = &self.local else { return None };
+        let new = Header { losses: self.local_ledger.clone(), ..Header::default() };
         if self.has_state() {
             let (moving, direction) = (Some(home.to_owned()), self.direction.clone());
             let (hold, topics) = (hold.clone(), self.held_topics.clone());
-            return Some(Header { moving, direction, hold, topics, ..Header::default() });
+            return Some(Header { moving, direction, hold, topics, ..new });
         }
         let mut offers = view.members.values().filter_map(|it| it.sources.get(&self.source));
-        (may_begin && !offers.any(|it| it.has_state)).then(Header::default)
+        (may_begin && !offers.any(|it| it.has_state)).then_some(new)
     }
 
     fn create_records(&mut self, view: &View) -> Option<Txn> {

@@ -9,6 +9,7 @@ use super::Eligibility;
 use super::store::Revision;
 use crate::batch::{Direction, SourceKey};
 use crate::statefile::held_topics::HeldTopics;
+use crate::status::losses::LossLedger;
 
 /// What a daemon says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +70,9 @@ pub(crate) struct Header {
     /// The direction that a failback will give it, as of the last cutover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failback: Option<Direction>,
+    /// Any member may change it at any time.
+    #[serde(skip_serializing_if = "LossLedger::is_unused")]
+    pub losses: LossLedger,
 }
 
 /// What an operator has ordered for a source on all members.

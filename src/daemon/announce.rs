@@ -191,7 +191,8 @@ impl Announcer {
 
     fn announce_gaps(&mut self, feed: &FeedSnapshot) {
         let fresh = feed.gaps.iter().filter(|gap| gap.found_at >= self.started_at).count();
-        let news = self.news(feed.id, feed.counters.gaps, fresh);
+        // The gap records that a failback writes for stranded messages are not counted.
+        let news = self.news(feed.id, feed.counters.gaps, fresh.min(feed.counters.gaps as usize));
         for gap in feed.gaps.iter().skip(feed.gaps.len().saturating_sub(news)) {
             tracing::warn!(
                 target: LOG_TARGET,

@@ -19,6 +19,7 @@ use crate::ops::dead_letters::progress;
 use crate::ops::message_output::readable_lines;
 use crate::statefile::format;
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
+use crate::status::losses::{Loss, LossLedger};
 use crate::status::member_report::{MemberReport, combine};
 use crate::time::UnixMicros;
 
@@ -34,7 +35,15 @@ pub(super) fn etcd(data: &[u8]) -> bool {
     let key = str::from_utf8(data).ok().and_then(Key::parse);
     assert!(key.as_ref().is_none_or(|key| key.to_string().into_bytes() == data));
     let values = [json::<Header>(data), json::<MemberInfo>(data), report(data), record(data)];
-    key.is_some() || values.contains(&true)
+    key.is_some() || values.contains(&true) || ledger(data)
+}
+
+/// Whatever a stored ledger holds, a further loss can be recorded in it.
+fn ledger(data: &[u8]) -> bool {
+    let Ok(mut ledger) = serde_json::from_slice::<LossLedger>(data) else { return false };
+    ledger.record(Loss::new("gap", "s/t partition 0", 1, "gone", UnixMicros(1)));
+    assert!(ledger.losses.iter().any(|loss| loss.reason == "gap" && loss.count > 0));
+    json::<LossLedger>(data)
 }
 
 fn json<T: Serialize + DeserializeOwned>(data: &[u8]) -> bool {
@@ -97,6 +106,7 @@ pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
         r#"{"moving":"h:/s","edits":2,"hold":{"cut_over":"h:/s"}}"#,
         r#"{"profile":{"name":"a","home":"h:/s"},"sources":{"orders":{"digest":"d"}}}"#,
     ]);
+    seeds.push(include_bytes!("../../tests/golden/state/v1.losses").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.report").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.record").to_vec());
     let golden = include_bytes!("../../tests/golden/state/v7.state");

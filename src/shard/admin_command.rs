@@ -94,8 +94,17 @@ impl fmt::Debug for AdminRequest {
 pub(crate) enum SourceCommand {
     Snapshot(SnapshotCommand),
     Reopen(ReopenCommand),
+    Acknowledge(AcknowledgeCommand),
     /// Every mirror asks upstream again for what it last saw longer ago than this.
     RenewLags(std::time::Duration),
+}
+
+/// Ends the report of a source's losses.
+pub(crate) struct AcknowledgeCommand {
+    pub source: SourceKey,
+    /// The number of the last loss to acknowledge, or `None` for all.
+    pub through: Option<u64>,
+    pub reply: Box<dyn FnOnce(Answer) + Send>,
 }
 
 /// Stops a source, and starts it from its saved state unless a command has locked that.

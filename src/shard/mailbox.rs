@@ -29,6 +29,7 @@ use crate::config::ClusterPlan;
 use crate::ingest::worker_io::WorkerRequest;
 use crate::pacing::{PathKey, TransferReport};
 use crate::statefile::store::SaveError;
+use crate::status::losses::LedgerChange;
 
 /// Hands a source's request to its worker thread. The function must neither block nor lock, because
 /// a shard calls it.
@@ -46,8 +47,8 @@ pub(crate) enum ShardCommand {
     Cluster(Arc<str>, Option<Arc<ClusterPlan>>),
     /// The sources whose state is in etcd, and the time until which they may send.
     Lease(Arc<BTreeSet<SourceKey>>, Instant),
-    /// The reply to [`ShardMessage::Save`]. If etcd has stored the state, the shard writes its
-    /// local file too.
+    /// The reply to [`ShardMessage::Save`]. Unless it is an error, the shard writes its local
+    /// file.
     Shared(SharedSave, Result<(), SaveError>),
     /// Close every connection and end the thread.
     Stop,
@@ -92,7 +93,10 @@ pub(crate) enum ShardMessage {
     /// The reply to [`Input::Remove`]: the source has no feed, connection or save left on the
     /// shard.
     Removed(RemovedSource),
-    /// A source that runs in a group wants to save its state, which must reach etcd first.
+    /// A feed has found a loss, which must be durable before the source's next save.
+    Loss(SourceKey, Box<LedgerChange>),
+    /// A source wants to save its state. That must first reach etcd if the source runs in a group,
+    /// and must wait for the losses that were reported before it.
     Save(SharedSave),
     /// The reply to [`Input::Release`]: the feed has been dropped, and its last save has ended.
     Released(FeedId),
@@ -100,7 +104,7 @@ pub(crate) enum ShardMessage {
     Ended(Result<(), String>),
 }
 
-/// The content of a state file that the control thread has to store in etcd.
+/// The content of a state file that the shard may write only when the control thread says so.
 #[derive(Debug)]
 pub(crate) struct SharedSave {
     pub source: SourceKey,

@@ -26,6 +26,7 @@ use crate::status::bottleneck::Bottleneck;
 use crate::status::failover::FailoverLoss;
 use crate::status::fix;
 use crate::status::lag::{LagFigures, UnstartedLag};
+use crate::status::losses::LossLedger;
 use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
 use crate::status::readiness::ReadinessStatus;
@@ -60,6 +61,8 @@ pub(crate) struct ShardStatus {
     pub bottlenecks: Vec<(SourceKey, Bottleneck)>,
     /// The traffic of the whole daemon. The control thread adds it to the first shard's status.
     pub traffic: TrafficByCluster,
+    /// The unacknowledged losses of every source, which are added in the same way.
+    pub ledgers: BTreeMap<SourceKey, LossLedger>,
 }
 
 impl ShardStatus {
@@ -77,6 +80,7 @@ impl ShardStatus {
             usage: ShardResourceUsage::default(),
             bottlenecks: Vec::new(),
             traffic: TrafficByCluster::new(),
+            ledgers: BTreeMap::new(),
         }
     }
 

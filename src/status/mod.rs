@@ -11,6 +11,7 @@ pub(crate) mod files;
 pub(crate) mod fix;
 pub(crate) mod group;
 pub(crate) mod lag;
+pub(crate) mod losses;
 pub(crate) mod member_report;
 pub(crate) mod offsets;
 pub(crate) mod outcomes;

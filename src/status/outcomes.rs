@@ -2,8 +2,10 @@
 //!
 //! A source records with `SourceCtx::record`, the fan-out in its producer, and a webhook listener
 //! in `admin::requests`. Status, the log, metrics and the alerts then need no further code.
+//! The feed also passes each loss on to the source's [`LossLedger`].
 
 use super::advice::escape_unprintable;
+use super::losses::{Loss, LossLedger};
 use crate::time::UnixMicros;
 
 /// The longest cause, before its escapes.
@@ -96,6 +98,8 @@ impl OutcomeCount {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outcomes {
     entries: Vec<OutcomeCount>,
+    /// The losses that the feed has yet to report to the control thread.
+    new_losses: LossLedger,
     now: UnixMicros,
 }
 
@@ -107,7 +111,7 @@ impl Outcomes {
 
     /// No entries, at the same time.
     pub fn empty(&self) -> Outcomes {
-        Outcomes { entries: Vec::new(), now: self.now }
+        Outcomes { now: self.now, ..Outcomes::default() }
     }
 
     /// Counts messages. `cause` may quote a sender, but no credential, secret path or payload.
@@ -126,6 +130,20 @@ impl Outcomes {
             entry.formatted += 1;
             entry.last_cause = printable(&cause());
         }
+        if outcome == MessageOutcome::Lost {
+            let loss = Loss::new(reason, "", count, &entry.last_cause, now);
+            self.new_losses.record(loss);
+        }
+    }
+
+    /// Notes that an unknown number of messages, perhaps none, may have been lost.
+    pub fn suspect_loss(&mut self, reason: &'static str, cause: &str) {
+        self.new_losses.record(Loss::new(reason, "", 0, cause, self.now));
+    }
+
+    /// The losses since the last call.
+    pub fn take_new_losses(&mut self) -> Vec<Loss> {
+        std::mem::take(&mut self.new_losses.losses)
     }
 
     /// Adds the counts of `other`. The later cause wins.

@@ -310,6 +310,9 @@ impl Control {
                 let next = self.large.released(shard, feed);
                 grant(world, next);
             }
+            ShardMessage::Loss(source, change) => {
+                world.story.tell(|| format!("{source}: {change:?}"));
+            }
             ShardMessage::Drained => self.drained += 1,
             ShardMessage::Note { source, text, .. } => {
                 world.exactly_once.iter_mut().for_each(|it| it.handle_note(&source, &text));

@@ -65,6 +65,12 @@ function whatToDo({ remedies, advice }) {
     html("ul", { class: "remedies" }, all.map((remedy) => html("li", {}, prose(remedy))))];
 }
 
+/** The unacknowledged losses, newest first, and the other messages that were not delivered as configured. */
+function outcomesOf({ losses = [], capture, routed }) {
+  const others = ((capture ?? routed)?.outcomes ?? []).filter((it) => it.outcome !== "lost");
+  return [...losses.map((loss) => ({ ...loss, outcome: "lost" })).reverse(), ...others];
+}
+
 export function findings(status) {
   const { error, finished_at } = status.daemon.last_reload ?? {};
   const refused = {
@@ -72,8 +78,7 @@ export function findings(status) {
     detail: error, advice: "correct the file and reload; the earlier configuration runs meanwhile",
   };
   const all = [...(error ? [refused] : []), ...findingsOf(status.sources)];
-  const outcomes = status.sources.flatMap((source) =>
-    ((source.capture ?? source.routed)?.outcomes ?? []).map((it) => ({ ...it, source: source.key })));
+  const outcomes = status.sources.flatMap((source) => outcomesOf(source).map((it) => ({ ...it, source: source.key })));
   if (all.length + outcomes.length === 0) return muted("None.");
   const age = (since) => duration((Date.parse(status.daemon.now) - Date.parse(since)) / 1000);
   const item = (it) => html("article", { class: toneOf(it.status) },
@@ -87,8 +92,8 @@ export function findings(status) {
   const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
     html("p", {},
       html("strong", {}, it.source), " ",
-      badge(OUTCOMES[it.outcome] ?? "warn", `${count(it.count)} ${it.outcome.replace("_", "-")}`), " ",
-      html("code", {}, it.reason), " ", muted(`the last ${age(it.last_at)} ago`)),
+      badge(OUTCOMES[it.outcome] ?? "warn", `${it.count > 0 ? count(it.count) : "possibly some"} ${it.outcome.replace("_", "-")}`), " ",
+      html("code", {}, it.reason), it.subject && [" ", name(it.subject)], " ", muted(`the last ${age(it.last_at)} ago`)),
     html("p", {}, name(prose(it.last_cause))),
     whatToDo(it));
   const shown = [...all.slice(0, MAX_FINDINGS).map(item), ...outcomes.slice(0, MAX_FINDINGS).map(outcome)];

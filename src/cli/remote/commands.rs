@@ -1,5 +1,5 @@
 //! The subcommands that act on one source of a running daemon: `tidegate pause`, `resume`,
-//! `restart`, `snapshot` and `abandon-batch`.
+//! `restart`, `snapshot`, `abandon-batch` and `acknowledge`.
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
@@ -87,6 +87,16 @@ pub(in crate::cli) struct AbandonArgs {
     yes: bool,
 }
 
+/// The arguments of `acknowledge`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct AcknowledgeArgs {
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Only the losses up to this number, which status prints; default: all
+    #[arg(long, value_name = "NUMBER")]
+    through: Option<u64>,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Through {
     Lsn(Lsn),
@@ -144,6 +154,15 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
     send(&client, (key.as_str(), args.source.json), "cdc/abandon-batch", &body.to_string(), |now| {
         oldest_held(now) != Some(loss.oldest)
     })
+}
+
+pub(super) fn acknowledge(args: &AcknowledgeArgs) -> Result<Exit, Error> {
+    let SourceArgs { source, target, json: is_json } = &args.source;
+    let client = DaemonClient::new(target)?;
+    client.status(None)?.0.source(source)?;
+    let body = json!({"through": args.through}).to_string();
+    // The daemon publishes its status before it answers.
+    send(&client, (source.as_str(), *is_json), "acknowledge", &body, |_| true)
 }
 
 fn oldest_held(source: &Source) -> Option<Lsn> {

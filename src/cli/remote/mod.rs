@@ -54,6 +54,8 @@ pub(super) enum RemoteCommand {
     Snapshot(commands::SnapshotArgs),
     /// Give up rows that a Postgres capture cannot deliver; they are lost
     AbandonBatch(commands::AbandonArgs),
+    /// End the report of a source's lost messages; its position is kept
+    Acknowledge(commands::AcknowledgeArgs),
 }
 
 impl RemoteCommand {
@@ -68,6 +70,7 @@ impl RemoteCommand {
             Self::Reload(args) => reload::run(args),
             Self::Snapshot(args) => commands::snapshot(args),
             Self::AbandonBatch(args) => commands::abandon(args),
+            Self::Acknowledge(args) => commands::acknowledge(args),
         };
         outcome.unwrap_or_else(|error| match &error {
             Error::Config(errors) => report::fail_config(json, errors),

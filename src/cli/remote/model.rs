@@ -130,6 +130,8 @@ pub(super) struct Source {
     pub readiness: Readiness,
     pub totals: Totals,
     pub findings: Vec<Finding>,
+    /// The unacknowledged losses, oldest first. An older daemon lists them only as outcomes.
+    pub losses: Option<Vec<Outcome>>,
     pub feeds: Vec<Feed>,
     pub capture: Option<Routed>,
     pub routed: Option<Routed>,
@@ -256,6 +258,8 @@ pub(super) struct Outcome {
     #[serde(rename = "outcome")]
     pub name: Text,
     pub reason: Text,
+    /// The partition of a mirror that has a loss.
+    pub subject: Text,
     pub count: u64,
     pub last_at: Text,
     pub last_cause: Text,

@@ -15,6 +15,8 @@ mod page;
 
 /// Further findings of a source with the same reason are only counted.
 const FINDINGS_PER_REASON: usize = 3;
+/// Older losses of a source are only counted.
+const LOSSES_SHOWN: usize = 10;
 /// These concern a whole server, so every topic and task that uses it reports them.
 const OUTAGES: [Reason; 6] = [
     reason::UPSTREAM_UNREACHABLE,
@@ -144,17 +146,32 @@ fn feeds(source: &Source) -> Vec<Affected<'_>> {
     by_reason.into_values().collect()
 }
 
-/// The messages that did not reach their destination as configured.
+/// The unacknowledged losses, and the other messages that did not reach their destination as
+/// configured.
 pub(super) fn outcomes(report: &Report, source: &Source) -> Vec<ShownProblem> {
-    let problem = |outcome: &Outcome| {
-        let Outcome { name, reason, count, last_at, .. } = outcome;
+    let problem = |name: &str, outcome: &Outcome| {
+        let Outcome { reason, subject, count, last_at, .. } = outcome;
+        let count = if *count > 0 { count.to_string() } else { "possibly some".to_owned() };
         let mut title = format!("{}: {count} {} ({reason})", source.key, name.replace('_', "-"));
+        title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
         title.extend(report.age(last_at).map(|age| format!(", the last {} ago", span(age))));
         let remedies = remedies(&outcome.remedies, &outcome.advice);
         let seen = outcome.last_cause.to_string();
         ShownProblem { title, seen, remedies, ..ShownProblem::default() }
     };
-    source.routed().into_iter().flat_map(|routed| &routed.outcomes).map(problem).collect()
+    let losses = source.losses.as_deref().unwrap_or_default();
+    let older = losses.len().saturating_sub(LOSSES_SHOWN);
+    let title = format!("{}: {older} older losses; --json shows all", source.key);
+    let mut all = Vec::from_iter((older > 0).then(|| ShownProblem { title, ..Default::default() }));
+    for loss in &losses[older..] {
+        // The command that acknowledges a loss covers the older ones too.
+        all.last_mut().into_iter().for_each(|previous| previous.remedies.clear());
+        all.push(problem("lost", loss));
+    }
+    let others = source.routed().into_iter().flat_map(|routed| &routed.outcomes);
+    let others = others.filter(|it| source.losses.is_none() || *it.name != *"lost");
+    all.extend(others.map(|it| problem(&it.name, it)));
+    all
 }
 
 /// An older daemon has only `advice`.

@@ -47,6 +47,7 @@ use crate::statefile::control::{Stop, TopicPair, TopicStart};
 use crate::statefile::store::SaveError;
 use crate::statefile::{StateFiles, format};
 use crate::status::group::GroupStatus;
+use crate::status::losses::{LedgerChange, LossLedger};
 use crate::status::reason;
 use crate::workers::etcd::Etcd;
 
@@ -209,6 +210,19 @@ impl GroupTask {
 
     pub fn want_hold(&self, source: &str, hold: Option<Hold>) {
         self.update(|member| member.want_hold(source, hold));
+    }
+
+    /// The ledger of losses of each source that has a header.
+    pub fn ledgers(&self) -> Vec<(SourceKey, LossLedger)> {
+        self.member.borrow().ledgers(&self.view.borrow())
+    }
+
+    pub fn change_ledger(&self, source: &str, change: LedgerChange) {
+        self.update(|member| member.change_ledger(source, change));
+    }
+
+    pub fn has_unsaved_ledger(&self, source: &str) -> bool {
+        self.member.borrow().has_unsaved_ledger(source)
     }
 
     /// Shares where the copies of a topic begin. The first member to do so decides.

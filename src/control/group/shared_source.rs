@@ -15,7 +15,7 @@ use crate::control::pauses::Pauses;
 use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
 use crate::control::sources::{self, RoutedStart, StartFailure};
-use crate::control::{Control, RoutedSource, held_topics, provision};
+use crate::control::{Control, RoutedSource, held_topics, losses, provision};
 use crate::coordination::{Hold, LocalState, Member, Offer, Record, TopicFilter, View, record};
 use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
@@ -137,6 +137,7 @@ impl SharedSource {
             SharedPlan::Routed { .. } => None,
         };
         let mut offer = Offer::new(key.clone(), digest, topics, local);
+        offer.local_ledger = losses::read(dir, key);
         if let SharedPlan::Mirror(plan, ..) = &self.plan {
             offer.held_topics = held_topics::read(dir, key)?;
             offer.is_exact = plan.partitions == Partitions::Preserve;

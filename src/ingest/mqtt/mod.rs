@@ -210,7 +210,16 @@ impl Mqtt {
         if is_first && let Some(detail) = self.overflow.describe(self.plan.loss_of_unread()) {
             cx.warn(detail);
         }
+        self.record_overflow_risk(cx);
         self.report(cx);
+    }
+
+    fn record_overflow_risk(&mut self, cx: &mut SourceCtx<'_>) {
+        if self.overflow.poll_record(cx.now.mono)
+            && let Some(detail) = self.overflow.describe(self.plan.loss_of_unread())
+        {
+            cx.batch.producer().outcomes.suspect_loss(reason::POSSIBLE_DROPS.code, &detail);
+        }
     }
 
     /// Queues the acknowledgements that are due, and notes whether they have held the broker back.
@@ -364,6 +373,7 @@ impl Source for Mqtt {
                 if self.session.awaits_retained() {
                     self.in_flight.probe_queue(&mut self.outgoing);
                 }
+                self.record_overflow_risk(cx);
                 if self.overflow.expire(cx.now.wall) {
                     self.report(cx);
                 }

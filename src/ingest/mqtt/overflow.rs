@@ -8,10 +8,13 @@
 
 use std::time::Duration;
 
-use crate::time::UnixMicros;
+use crate::time::{Millis, UnixMicros};
 
 /// How long status shows a period after its end.
 const SHOWN_FOR: Duration = Duration::from_secs(3600);
+/// The least time between two entries in the source's ledger of losses, each of which costs a
+/// write.
+const RECORD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why messages have waited at the broker.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +43,9 @@ impl BacklogPeriod {
 pub(super) struct OverflowRisk {
     suspected: Option<BacklogPeriod>,
     reported: Option<BacklogPeriod>,
+    /// The reported period has grown since it was last recorded as a suspected loss.
+    is_unrecorded: bool,
+    recorded_at: Option<Millis>,
 }
 
 impl OverflowRisk {
@@ -56,7 +62,18 @@ impl OverflowRisk {
     pub fn confirm(&mut self) -> bool {
         let Some(period) = self.suspected.take() else { return false };
         self.reported = Some(period.including(self.reported));
+        self.is_unrecorded = true;
         true
+    }
+
+    /// Whether the reported period is to be recorded as a suspected loss now.
+    pub fn poll_record(&mut self, now: Millis) -> bool {
+        let is_due = self.is_unrecorded
+            && self.recorded_at.is_none_or(|at| now.since(at) >= RECORD_INTERVAL);
+        if is_due {
+            (self.is_unrecorded, self.recorded_at) = (false, Some(now));
+        }
+        is_due
     }
 
     /// Ends the report after [`SHOWN_FOR`]. Returns true if it has done so.

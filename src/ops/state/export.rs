@@ -18,7 +18,7 @@ use crate::batch::SourceKey;
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
 use crate::control::group::{home, marker};
-use crate::control::{control_file, held_topics, import};
+use crate::control::{control_file, held_topics, import, losses};
 use crate::coordination::store::Write;
 use crate::coordination::{Header, Hold, Key, Record, record};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
@@ -138,6 +138,7 @@ impl Export<'_> {
             control_file::replace_durably(&self.dir.join(file_name(source, 0)), &file.encode())?;
         }
         control_file::write(self.dir, source, &all.control).map_err(io::Error::other)?;
+        losses::write(self.dir, source, &header.losses).map_err(io::Error::other)?;
         if self.config.imports.contains_key(source) {
             import::mark(self.dir, source)?;
         }

@@ -129,7 +129,7 @@ impl<'a> EtcdSource<'a> {
             topics,
             hold,
             direction,
-            failback: None,
+            ..Header::default()
         })
     }
 

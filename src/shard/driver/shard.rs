@@ -9,7 +9,7 @@
 //! dropped, because the next one replaces it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::ops::ControlFlow;
@@ -204,6 +204,8 @@ struct EventLoop<D, Out> {
     /// The local copy of a group's state could not be written at the latest save. That is logged
     /// once and stops nothing, because etcd has the state.
     is_local_state_copy_failing: Rc<Cell<bool>>,
+    /// The sources whose next save must wait until the control thread has saved a loss.
+    sources_with_new_loss: BTreeSet<SourceKey>,
     spill_files: Spills,
     workers: HashMap<FeedId, WorkerHandle>,
     lease_fence: Fence,
@@ -263,6 +265,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             removed_sources_closing: Vec::new(),
             saves_in_flight: Rc::default(),
             is_local_state_copy_failing: Rc::default(),
+            sources_with_new_loss: BTreeSet::new(),
             spill_files: spills,
             workers: HashMap::new(),
             lease_fence: Fence::default(),
@@ -320,6 +323,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                     match result {
                         Ok(()) => self.save(source, generation, image),
                         result => {
+                            self.sources_with_new_loss.insert(source.clone());
                             self.events.push_input(Input::Persisted { source, generation, result })
                         }
                     }
@@ -405,7 +409,8 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 self.send_call(conn, ticket, call, reply_limit, timeout);
             }
             Output::Persist { source, generation, image } => {
-                if self.lease_fence.is_shared(&source) {
+                if self.sources_with_new_loss.remove(&source) || self.lease_fence.is_shared(&source)
+                {
                     let save = ShardMessage::Save(SharedSave { source, generation, image });
                     return self.unsent_control_messages.push_back(save.into());
                 }
@@ -425,8 +430,15 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 }
             }
             Output::Spill { feed, op } => self.spill_files.push(feed, op),
-            Output::ToControl(message) => self.unsent_control_messages.push_back(message.into()),
+            Output::ToControl(message) => self.send_to_control(message),
         }
+    }
+
+    fn send_to_control(&mut self, message: ShardMessage) {
+        if let ShardMessage::Loss(source, _) = &message {
+            self.sources_with_new_loss.insert(source.clone());
+        }
+        self.unsent_control_messages.push_back(message.into());
     }
 
     /// Calls `act` if the connection still exists and leads to a real server. The in-process broker

@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use super::context::Ctx;
+use super::gap_reporter::GapReporter;
 use crate::batch::{FeedId, SourceKey};
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::event::{ConnFailure, ConnId};
+use crate::shard::event::{ConnFailure, ConnId, Output};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::routed::RoutedFeed;
 use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
+use crate::status::losses::LedgerChange;
 use crate::time::{Millis, Now};
 
 /// A mirror feed or a routed feed.
@@ -122,6 +125,26 @@ pub(super) struct ScheduledFeed {
     /// Whether the feed's source was paused at its latest turn. An event that the feed handles
     /// before its next turn sees this value, not a newer one.
     pub paused: bool,
+    gap_reporter: GapReporter,
+}
+
+impl ScheduledFeed {
+    /// Reports what the feed has lost during a call. The report precedes the save of any position
+    /// that the call has changed.
+    pub fn report_losses(&mut self, now: Now, out: &mut Vec<Output>) {
+        let report = |change| Output::ToControl(ShardMessage::Loss(self.source.clone(), change));
+        match &mut self.feed {
+            AnyFeed::Mirror(feed) => {
+                let change =
+                    feed.entry().and_then(|it| self.gap_reporter.poll_change(it, now.wall));
+                out.extend(change.map(Box::new).map(report));
+            }
+            AnyFeed::Routed(feed) => {
+                let changes = feed.take_new_losses().into_iter().map(LedgerChange::Record);
+                out.extend(changes.map(Box::new).map(report));
+            }
+        }
+    }
 }
 
 /// All feeds of a shard, by id.
@@ -148,10 +171,14 @@ impl Feeds {
             self.routed.insert(id);
             self.highest_routed_id = self.highest_routed_id.max(Some(id));
         }
-        self.by_id.insert(
-            id,
-            ScheduledFeed { feed, source, next_turn_at: None, draining: false, paused: false },
-        );
+        let gap_reporter = match &feed {
+            AnyFeed::Mirror(feed) => feed.entry().map(GapReporter::new).unwrap_or_default(),
+            AnyFeed::Routed(_) => GapReporter::default(),
+        };
+        let (next_turn_at, draining, paused) = (None, false, false);
+        let scheduled =
+            ScheduledFeed { feed, source, next_turn_at, draining, paused, gap_reporter };
+        self.by_id.insert(id, scheduled);
         for event in self.early_mirror_events.remove(&id).unwrap_or_default() {
             self.handle_mirror_event(id, event);
         }

@@ -15,6 +15,7 @@ pub mod conns;
 pub(crate) mod context;
 mod fair_queue;
 pub(crate) mod feeds;
+mod gap_reporter;
 pub(crate) mod leaving;
 pub(crate) mod paths;
 pub mod reserve;
@@ -527,12 +528,7 @@ impl Pipeline {
         action: impl FnOnce(&mut IdleTopicMonitors, &mut IdleMonitorCtx<'_>) -> T,
     ) -> T {
         let Pipeline {
-            idle_topic_watches: watches,
-            feeds,
-            conns,
-            budget,
-            ready_feeds: ready,
-            ..
+            idle_topic_watches: watches, feeds, conns, budget, ready_feeds: ready, ..
         } = self;
         let now = now.mono;
         let draining = self.draining;
@@ -631,6 +627,7 @@ impl Pipeline {
         ctx.paused = scheduled.paused;
         action(&mut scheduled.feed, &mut ctx);
         let wake_at = ctx.next_turn_at;
+        scheduled.report_losses(now, out);
         self.wake_memory_waiters();
         wake_at
     }

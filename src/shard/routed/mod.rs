@@ -38,6 +38,7 @@ use crate::iggy_wire::Reply;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::source::{Source, SourceError, Stop};
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
+use crate::status::losses::Loss;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::{Status, condition, reason};
 use crate::time::{Millis, Now};
@@ -293,6 +294,11 @@ impl RoutedFeed {
             }
             _ => None,
         }
+    }
+
+    /// The losses that the feed has found since the last call.
+    pub fn take_new_losses(&mut self) -> Vec<Loss> {
+        self.runner.delivery.producer.outcomes.take_new_losses()
     }
 
     /// Notes that a save of the state file begins. Returns the number of acked batches that the

@@ -6,6 +6,7 @@
 mod changes;
 mod faults;
 mod frozen;
+mod losses;
 mod members;
 
 use std::sync::Arc;

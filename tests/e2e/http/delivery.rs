@@ -133,8 +133,16 @@ fn a_topic_that_acks_from_memory_is_named_and_its_loss_is_found_after_a_restart(
     daemon.stop();
     let crash = tidegate::loopback::Crash { lose_tail: 1, ..Default::default() };
     rig.broker.crash(crash).expect("a restart");
-    let _daemon = rig.start();
+    let daemon = rig.start();
     rig.post("", "second").assert(200, "");
     says("1 lost (destination_lost_tail)");
+    says("Degraded (destination_lost_tail)");
     assert_eq!(rig.run(&["status"]).0, 1);
+
+    daemon.stop();
+    let _daemon = rig.start();
+    says("hooks --through 1`");
+    eventually(limit(), "exit code 0", || when(rig.run(&["status"]).0 == 0));
+    assert_eq!(rig.run(&["acknowledge", "hooks"]).0, 0);
+    assert!(!rig.run(&["status"]).1.contains("1 lost"));
 }

@@ -19,6 +19,7 @@ mod idle;
 mod lag;
 mod large_messages;
 mod limits;
+mod losses;
 mod nodes;
 mod offsets;
 mod outage;

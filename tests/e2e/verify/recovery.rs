@@ -76,7 +76,11 @@ fn lagging_groups_return_exactly_and_unshared_messages_stay_where_they_are() {
     rig.write(&*rig.pair.up, 0, 200..205);
     commit(&rig, "slow", 29);
     rig.says(&AUTO, 0, &[]);
-    rig.mirror().stop();
+    let daemon = rig.mirror();
+    // The messages that the first swap stranded are no new loss.
+    let source = daemon.status().expect("a status")["sources"][0].clone();
+    assert!(source["totals"]["gaps"] == 0 && source["losses"][0].is_null(), "{source:#}");
+    daemon.stop();
     rig.says(&["verify"], 0, &["55 messages compared", "gap: upstream offsets 50 to 79"]);
     rig.says(&CUTOVER, 0, &[]);
     assert_eq!(offset(&rig, "slow"), Some(19));

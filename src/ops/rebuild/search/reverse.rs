@@ -34,7 +34,6 @@ pub(crate) fn reversed(old: &FeedState, now: u64) -> FeedState {
         first_count: Some(0),
         ..FeedState::fresh(old.downstream.clone(), old.upstream.clone(), old.partition)
     };
-    (entry.counters.gaps, entry.counters.gap_messages) = (0, 0);
     let mut ranges = old_map.shared(old.position).peekable();
     let start = ranges.peek().map(|first| (first.downstream, first.upstream));
     let (mut position, mut end) =
@@ -55,6 +54,9 @@ pub(crate) fn reversed(old: &FeedState, now: u64) -> FeedState {
         }
         (position, end) = (here + len, there + len);
     }
+    // These gaps are the messages that an earlier cutover has stranded. That loss was reported
+    // then, so it is not counted again.
+    (entry.counters.gaps, entry.counters.gap_messages) = (0, 0);
     let last = old.last.and_then(|last| {
         let offset = old_map.downstream(last.offset).filter(|offset| *offset < position)?;
         Some(LastMessage { offset, ..last })

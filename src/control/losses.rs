@@ -1,0 +1,204 @@
+//! Saves the unacknowledged losses of each source, and carries out `tidegate acknowledge`.
+//!
+//! ```text
+//! shard ── loss ──▶ control thread ──▶ <source>.losses, or the source's header in etcd
+//!       ── save ──▶ (waits for that) ──▶ the positions
+//! ```
+//! A save that follows a loss passes through this thread, and fails until the loss is durable. A
+//! crash can therefore make a source find a loss twice, but never makes it forget one.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::stopping::POLL_INTERVAL;
+use super::{Control, control_file};
+use crate::batch::SourceKey;
+use crate::shard::admin_command::{Answer, Refused};
+use crate::shard::driver::clock::wall;
+use crate::shard::mailbox::{ShardCommand, SharedSave};
+use crate::statefile::store::SaveError;
+use crate::status::losses::{LedgerChange, Loss, LossKind, LossLedger};
+
+/// The most bytes that are read of a ledger's file. A full ledger has less than half of that.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// How long an acknowledgement waits for etcd.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn path(dir: &Path, source: &str) -> PathBuf {
+    dir.join(format!("{source}.losses"))
+}
+
+/// Reads the ledger of `source`. A file that cannot be read may have held losses, so it counts as a
+/// suspected one. It does not stop the source, which would only add to the damage.
+pub(crate) fn read(dir: &Path, source: &str) -> LossLedger {
+    let (path, mut ledger) = (path(dir, source), LossLedger::default());
+    let parse = |file: File| -> io::Result<LossLedger> {
+        Ok(serde_json::from_reader(BufReader::new(file.take(MAX_FILE_BYTES)))?)
+    };
+    match File::open(&path).and_then(parse) {
+        Ok(saved) => return saved,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => {
+            let cause = format!("{} lists losses, and cannot be read: {error}", path.display());
+            let loss = Loss::new("losses_unreadable", "", 0, &cause, wall());
+            ledger.record(Loss { kind: LossKind::Suspected, ..loss });
+        }
+    }
+    ledger
+}
+
+/// Replaces the file durably. A source that has never lost anything has none.
+pub(crate) fn write(dir: &Path, source: &str, ledger: &LossLedger) -> Result<(), SaveError> {
+    let image = serde_json::to_vec(ledger).expect("a ledger is a plain value");
+    control_file::write_or_remove(&path(dir, source), (!ledger.is_unused()).then_some(&image[..]))
+}
+
+/// The ledgers of the sources whose state is in `state_dir`.
+#[derive(Default)]
+pub(super) struct LocalLedgers(RefCell<BTreeMap<SourceKey, LocalLedger>>);
+
+struct LocalLedger {
+    ledger: LossLedger,
+    /// The file lacks a change, because writing it has failed.
+    is_unsaved: bool,
+}
+
+impl LocalLedger {
+    fn read(dir: &Path, source: &str) -> LocalLedger {
+        LocalLedger { ledger: read(dir, source), is_unsaved: false }
+    }
+
+    fn save(&mut self, dir: &Path, source: &str) -> Result<(), SaveError> {
+        if self.is_unsaved {
+            write(dir, source, &self.ledger)?;
+            self.is_unsaved = false;
+        }
+        Ok(())
+    }
+}
+
+impl LocalLedgers {
+    /// Reads the file of a source that starts, which `state export` may have replaced.
+    pub fn load(&self, dir: &Path, source: &SourceKey) {
+        let mut ledgers = self.0.borrow_mut();
+        if !ledgers.get(source).is_some_and(|it| it.is_unsaved) {
+            ledgers.insert(source.clone(), LocalLedger::read(dir, source));
+        }
+    }
+
+    /// Repeats the writes that have failed. The source's next save reports a further failure.
+    pub fn retry_writes(&self, dir: &Path) {
+        self.0.borrow_mut().iter_mut().for_each(|(source, it)| _ = it.save(dir, source));
+    }
+
+    fn with<T>(&self, dir: &Path, key: &SourceKey, act: impl FnOnce(&mut LocalLedger) -> T) -> T {
+        act(self.0.borrow_mut().entry(key.clone()).or_insert_with(|| LocalLedger::read(dir, key)))
+    }
+}
+
+impl Control {
+    /// The ledger of each source. That of a shared source is missing until etcd has answered.
+    pub(super) fn ledgers(&self) -> BTreeMap<SourceKey, LossLedger> {
+        let local = self.local_ledgers.0.borrow();
+        let local = local.iter().filter(|(source, _)| self.group_of(source).is_none());
+        let local = local.map(|(source, it)| (source.clone(), it.ledger.clone()));
+        local.chain(self.group.iter().flat_map(|group| group.ledgers())).collect()
+    }
+
+    pub(super) fn handle_loss(&self, source: &SourceKey, change: LedgerChange) {
+        let dir = self.state_dir.path();
+        match self.group_of(source) {
+            Some(group) => group.change_ledger(source, change),
+            None => self.local_ledgers.with(dir, source, |local| {
+                local.ledger.apply(&change);
+                local.is_unsaved = true;
+                if let Err(error) = local.save(dir, source) {
+                    tracing::warn!(%source, %error, "a loss cannot be saved yet");
+                }
+            }),
+        }
+        self.changed();
+    }
+
+    /// Lets a shard write its state file once etcd has the state, or once the source's losses are
+    /// on disk.
+    pub(super) fn handle_save(&self, shard: u16, save: SharedSave) {
+        if let Some(group) = self.group_of(&save.source) {
+            return group.handle_save(shard, save);
+        }
+        let (dir, source) = (self.state_dir.path(), &save.source);
+        let result = self.local_ledgers.with(dir, source, |local| local.save(dir, source));
+        self.shards.send(shard, ShardCommand::Shared(save, result));
+    }
+
+    /// Removes the losses of a source up to the number `through`, or all of them.
+    pub(super) async fn acknowledge(&self, source: &SourceKey, through: Option<u64>) -> Answer {
+        let unknown = || Refused::Conflict(format!("etcd has no state of source {source:?} yet"));
+        let before = self.ledgers().remove(source).ok_or_else(unknown)?;
+        let through = through.map_or(before.last_number, |it| it.min(before.last_number));
+        let (acknowledged, newer): (Vec<&Loss>, Vec<&Loss>) =
+            before.losses.iter().partition(|loss| loss.number <= through);
+        if !acknowledged.is_empty() {
+            self.save_acknowledgement(source, LedgerChange::Acknowledge(through)).await?;
+        }
+        for Loss { reason, subject, count, last_cause, .. } in &acknowledged {
+            tracing::info!(%source, reason, subject, count, last_cause, "loss acknowledged");
+        }
+        // A status request that follows the reply must show the change.
+        self.publish();
+        let mut done = match &acknowledged[..] {
+            [] => "there was nothing to acknowledge".to_owned(),
+            losses => format!("acknowledged {}", describe(losses)),
+        };
+        done.extend((!newer.is_empty()).then(|| format!("; newer are {}", describe(&newer))));
+        Ok(done)
+    }
+
+    async fn save_acknowledgement(
+        &self,
+        source: &SourceKey,
+        change: LedgerChange,
+    ) -> Result<(), Refused> {
+        let Some(group) = self.group_of(source) else {
+            let dir = self.state_dir.path();
+            return self.local_ledgers.with(dir, source, |local| {
+                let mut ledger = local.ledger.clone();
+                ledger.apply(&change);
+                write(dir, source, &ledger).map_err(|it| Refused::Failed(it.to_string()))?;
+                *local = LocalLedger { ledger, is_unsaved: false };
+                Ok(())
+            });
+        };
+        if !group.status().has_lease {
+            return Err(Refused::Conflict("this member has no lease; ask another one".into()));
+        }
+        group.change_ledger(source, change);
+        let deadline = self.clock.now().mono + ETCD_TIMEOUT;
+        while group.has_unsaved_ledger(source) {
+            if self.clock.now().mono >= deadline {
+                let why = "etcd has not confirmed it yet; the daemon keeps trying";
+                return Err(Refused::Failed(why.into()));
+            }
+            monoio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Sums up losses by their reason, as in `100 lost (gap), possibly some lost (possible_drops)`.
+fn describe(losses: &[&Loss]) -> String {
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    for loss in losses {
+        let count = counts.entry(&loss.reason).or_default();
+        *count = count.saturating_add(loss.count);
+    }
+    let text = |(reason, count): (&str, u64)| match count {
+        0 => format!("possibly some lost ({reason})"),
+        count => format!("{count} lost ({reason})"),
+    };
+    Vec::from_iter(counts.into_iter().map(text)).join(", ")
+}

@@ -1,0 +1,163 @@
+//! The losses of a source that no operator has acknowledged yet.
+//!
+//! A feed reports each [`Loss`] to the control thread, which saves it in the source's
+//! [`LossLedger`] before the feed's next position is saved. The ledger is kept apart from the
+//! positions, so that neither a reset nor a failback can remove a loss from it. The same JSON is
+//! the content of `<source>.losses`, and a field of a shared source's header.
+
+use serde::{Deserialize, Serialize};
+
+use super::outcomes::printable;
+use super::reason;
+use crate::time::UnixMicros;
+
+/// The most entries of a ledger that name a subject. Older ones are summed up by their reason.
+const MAX_SUBJECTS: usize = 32;
+
+/// The classes of losses, each of which has its own alert.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum LossKind {
+    /// The source has continued after data that it could not read or deliver.
+    Skipped,
+    /// The destination no longer has messages that it acked.
+    Destination,
+    /// The source cannot tell whether messages are missing. A kind that a later release has saved
+    /// is read as this one.
+    #[serde(other)]
+    Suspected,
+}
+
+impl LossKind {
+    pub const ALL: [LossKind; 3] = [LossKind::Skipped, LossKind::Destination, LossKind::Suspected];
+
+    fn of(code: &str) -> LossKind {
+        if code == reason::DESTINATION_LOST_TAIL.code {
+            LossKind::Destination
+        } else if [reason::ROWS_MISSED.code, reason::POSSIBLE_DROPS.code].contains(&code) {
+            LossKind::Suspected
+        } else {
+            LossKind::Skipped
+        }
+    }
+
+    /// The label in status and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LossKind::Skipped => "skipped",
+            LossKind::Destination => "destination",
+            LossKind::Suspected => "suspected",
+        }
+    }
+}
+
+/// The messages that were lost for one reason in one place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Loss {
+    /// The [`LossLedger::last_number`] at which the entry last grew, or 0 outside a ledger.
+    pub number: u64,
+    pub kind: LossKind,
+    pub reason: String,
+    /// The partition of a mirror. It is empty if the entry concerns the whole source.
+    pub subject: String,
+    /// A loss of unknown size counts as one message, and a mere risk as none.
+    pub count: u64,
+    /// When the first and the last of these losses were found, in Unix microseconds.
+    pub first_at: u64,
+    pub last_at: u64,
+    pub last_cause: String,
+}
+
+impl Loss {
+    pub fn new(reason: &str, subject: &str, count: u64, cause: &str, now: UnixMicros) -> Loss {
+        Loss {
+            number: 0,
+            kind: LossKind::of(reason),
+            reason: reason.to_owned(),
+            subject: printable(subject),
+            count,
+            first_at: now.0,
+            last_at: now.0,
+            last_cause: printable(cause),
+        }
+    }
+
+    fn has_place_of(&self, other: &Loss) -> bool {
+        self.reason == other.reason && self.subject == other.subject
+    }
+
+    /// The sum of this loss and an `earlier` one.
+    fn including(self, earlier: &Loss) -> Loss {
+        let count = self.count.saturating_add(earlier.count);
+        Loss { count, first_at: self.first_at.min(earlier.first_at), ..self }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LedgerChange {
+    Record(Loss),
+    /// A mirror sends messages after all that it had recorded as skipped.
+    Retract(Loss),
+    /// An operator has seen the losses up to and including this number.
+    Acknowledge(u64),
+}
+
+/// The unacknowledged losses of one source. Reasons are literals and subjects are limited, which
+/// bounds its size (I5).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LossLedger {
+    /// Grows with every loss and is never reset, so that an acknowledgement cannot cover a loss
+    /// that was found after the operator looked.
+    pub last_number: u64,
+    /// In the order of their numbers.
+    pub losses: Vec<Loss>,
+}
+
+impl LossLedger {
+    /// Whether no loss was ever recorded.
+    pub fn is_unused(&self) -> bool {
+        *self == LossLedger::default()
+    }
+
+    pub fn apply(&mut self, change: &LedgerChange) {
+        match change {
+            LedgerChange::Record(loss) => self.record(loss.clone()),
+            LedgerChange::Retract(loss) => self.losses.retain_mut(|known| {
+                if !known.has_place_of(loss) {
+                    return true;
+                }
+                known.count = known.count.saturating_sub(loss.count);
+                known.count > 0
+            }),
+            LedgerChange::Acknowledge(through) => self.losses.retain(|it| it.number > *through),
+        }
+    }
+
+    pub fn record(&mut self, loss: Loss) {
+        self.last_number = self.last_number.saturating_add(1);
+        self.insert(Loss { number: self.last_number, ..loss });
+        let has_subject = |loss: &Loss| !loss.subject.is_empty();
+        while self.losses.iter().filter(|it| has_subject(it)).count() > MAX_SUBJECTS
+            && let Some(oldest) = self.losses.iter().position(has_subject)
+        {
+            let loss = self.losses.remove(oldest);
+            let last_cause = printable(&format!("{}: {}", loss.subject, loss.last_cause));
+            self.insert(Loss { subject: String::new(), last_cause, ..loss });
+        }
+    }
+
+    /// Adds `loss` to the entry with its reason and subject. The higher number of the two applies.
+    fn insert(&mut self, loss: Loss) {
+        let known = self.losses.iter().position(|known| known.has_place_of(&loss));
+        let sum = match known.map(|at| self.losses.remove(at)) {
+            Some(known) if known.number > loss.number => known.including(&loss),
+            Some(known) => loss.including(&known),
+            None => loss,
+        };
+        let at = self.losses.partition_point(|known| known.number < sum.number);
+        self.losses.insert(at, sum);
+    }
+}
+
+#[cfg(test)]
+mod tests;

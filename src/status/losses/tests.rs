@@ -1,0 +1,64 @@
+use super::*;
+
+const GOLDEN: &str = include_str!("../../../tests/golden/state/v1.losses");
+
+fn gap(partition: u64, count: u64, at: u64) -> Loss {
+    Loss::new("gap", &format!("s/t partition {partition}"), count, "gone", UnixMicros(at))
+}
+
+fn total(ledger: &LossLedger) -> u64 {
+    ledger.losses.iter().map(|loss| loss.count).sum()
+}
+
+#[test]
+fn the_format_is_frozen() {
+    let mut ledger = LossLedger::default();
+    ledger.record(gap(0, 5, 10));
+    ledger.record(Loss::new("destination_lost_tail", "", 100, "a crash", UnixMicros(20)));
+    ledger.record(gap(0, 2, 30));
+    ledger.record(Loss::new("possible_drops", "", 0, "a full queue", UnixMicros(40)));
+    assert_eq!(serde_json::to_string(&ledger).unwrap(), GOLDEN);
+    assert_eq!(serde_json::from_str::<LossLedger>(GOLDEN).unwrap(), ledger);
+    let newer = GOLDEN.replace(r#""suspected""#, r#""novel","more":1"#);
+    assert_eq!(serde_json::from_str::<LossLedger>(&newer).unwrap(), ledger);
+}
+
+#[test]
+fn an_acknowledgement_spares_what_was_found_after_the_operator_looked() {
+    let mut ledger = LossLedger::default();
+    (0..2).for_each(|partition| ledger.record(gap(partition, 5, 1)));
+    let shown = ledger.last_number;
+    ledger.record(gap(0, 1, 2));
+    ledger.apply(&LedgerChange::Acknowledge(shown));
+    assert_eq!(ledger.losses, [Loss { number: 3, first_at: 1, ..gap(0, 6, 2) }]);
+    ledger.apply(&LedgerChange::Acknowledge(3));
+    ledger.record(gap(0, 1, 3));
+    ledger.apply(&LedgerChange::Acknowledge(3));
+    assert_eq!(total(&ledger), 1);
+}
+
+#[test]
+fn a_retraction_removes_only_the_messages_that_are_sent_after_all() {
+    let mut ledger = LossLedger::default();
+    [gap(0, 7, 1), gap(0, 2, 2), gap(1, 2, 3)].into_iter().for_each(|loss| ledger.record(loss));
+    (0..2).for_each(|partition| ledger.apply(&LedgerChange::Retract(gap(partition, 2, 4))));
+    assert_eq!((ledger.losses.len(), total(&ledger)), (1, 7));
+}
+
+#[test]
+fn a_ledger_stays_small_and_forgets_no_unacknowledged_message() {
+    for seed in 0..20 {
+        let (mut rng, mut ledger) = (fastrand::Rng::with_seed(seed), LossLedger::default());
+        let mut counts = Vec::new();
+        for at in 0..300 {
+            counts.push(rng.u64(1..100));
+            ledger.record(gap(rng.u64(..100), counts[at], 1));
+            assert!(ledger.losses.len() <= MAX_SUBJECTS + 1, "seed {seed}");
+            assert!(ledger.losses.is_sorted_by_key(|loss| loss.number), "seed {seed}");
+        }
+        assert_eq!(total(&ledger), counts.iter().sum::<u64>(), "seed {seed}");
+        let through = rng.usize(..counts.len());
+        ledger.apply(&LedgerChange::Acknowledge(through as u64));
+        assert!(total(&ledger) >= counts[through..].iter().sum::<u64>(), "seed {seed}");
+    }
+}

@@ -1,0 +1,72 @@
+//! The unacknowledged losses of a shared source move with its state, and every member shows them.
+
+use super::{Rig, SOURCE};
+use crate::support::fleet::LONG_LEASE;
+use crate::support::{Config, Daemon, Workload, eventually, stage::limit, when};
+
+/// Waits until each of `members` shows this many lost messages.
+#[track_caller]
+fn until_lost(rig: &mut Rig, members: &[usize], expected: u64) {
+    rig.fleet.until(&format!("{expected} lost messages on {members:?}"), |fleet| {
+        members.iter().all(|member| {
+            let source = fleet.source(*member, SOURCE);
+            let Some(losses) = source["losses"].as_array() else { return false };
+            losses.iter().filter_map(|loss| loss["count"].as_u64()).sum::<u64>() == expected
+        })
+    });
+}
+
+/// Appends 10 messages, and lets retention remove them if they `expire`.
+fn append(rig: &Rig, expire: bool) {
+    let (workload, end) = (Workload::new(1), rig.pair.up.end(&rig.topic, 0));
+    let mut messages = Vec::from_iter((end..end + 10).map(|it| workload.message(0, it, 1)));
+    if expire {
+        // This message fills the segment.
+        messages[9].payload = vec![7; 1 << 20].into();
+    }
+    rig.pair.up.append(&rig.topic, 0, &messages);
+    if expire {
+        rig.pair.up.trim(&rig.topic, 0, 0);
+    }
+}
+
+#[test]
+fn losses_are_adopted_shared_acknowledged_anywhere_and_exported() {
+    let mut rig = Rig::new(LONG_LEASE, 1);
+    let options = [("segment_size", "1048576"), ("messages_required_to_save", "1")];
+    rig.pair.up.create_topic_with(&rig.topic, 1, &options);
+    let config = Config::new(&rig.pair).topic(&rig.topic);
+    let run_alone = |rig: &Rig, member: usize, copied: u64| {
+        let daemon = Daemon::start(&rig.fleet.homes[member], &config);
+        append(rig, false);
+        eventually(limit(), "the copy", || when(rig.pair.down.end(&rig.topic, 0) == copied));
+        daemon
+    };
+    run_alone(&rig, 0, 10).stop();
+    append(&rig, true);
+    run_alone(&rig, 0, 20).stop();
+
+    rig.configure(&[0, 1], &config);
+    append(&rig, true);
+    append(&rig, false);
+    rig.fleet.start(0);
+    until_lost(&mut rig, &[0], 20);
+    rig.fleet.start(1);
+    until_lost(&mut rig, &[0, 1], 20);
+    rig.fleet.command(1, &["acknowledge", SOURCE]);
+    until_lost(&mut rig, &[0, 1], 0);
+
+    rig.fleet.until("the copy", |_| rig.pair.down.end(&rig.topic, 0) == 30);
+    rig.fleet.stop(0);
+    rig.fleet.stop(1);
+    append(&rig, true);
+    append(&rig, false);
+    rig.fleet.start(0);
+    until_lost(&mut rig, &[0], 10);
+    rig.fleet.stop(0);
+    rig.fleet.command(1, &["state", "export", "--yes"]);
+    let daemon = run_alone(&rig, 1, 50);
+    eventually(limit(), "the exported loss", || {
+        when(daemon.status()?["sources"][0]["losses"][0]["count"] == 10)
+    });
+}
