@@ -159,6 +159,17 @@ impl<'a> PartitionClient<'a> {
         }
     }
 
+    /// Returns the first message that was appended at or after `time`, as a record of its own.
+    pub async fn message_since(&self, time: UnixMicros) -> Result<Option<Record>, AdminError> {
+        let TopicName { stream, topic } = self.topic.clone();
+        let call = Call::PollSince { stream, topic, partition: self.partition, time, count: 1 };
+        let link = self.client.link_by_id(&self.first_lane());
+        let limit = u32::try_from(OVERSIZE_PERMIT_BYTES).unwrap_or(u32::MAX);
+        let answer = self.client.repeat(async || link.call_within(&call, limit).await).await?;
+        let records = self.records(&self.polled(answer.into_reply())?)?;
+        Ok(records.into_iter().find(|record| record.appended_at() >= time))
+    }
+
     /// Appends a batch to the partition. The send is retried only if the server says that it did
     /// not accept it. After any other failure the batch may have been appended, and a retry could
     /// duplicate it.

@@ -1,5 +1,7 @@
 //! Defines the subcommands of `tidegate`, and calls the one that the command line names.
 
+use std::ffi::OsString;
+
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
@@ -84,6 +86,20 @@ pub(super) fn innermost(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_, next)| innermost(next))
 }
 
+/// Whether a command line that cannot be parsed gets its error as JSON on standard output. That is
+/// not so for `tail` and for commands without `--json`, because their output is data, which is
+/// often redirected to a file.
+pub(super) fn reports_errors_as_json(arguments: &[OsString]) -> bool {
+    let program = command_line();
+    let command = arguments
+        .iter()
+        .skip(1)
+        .fold(&program, |command, word| command.find_subcommand(word).unwrap_or(command));
+    let has_flag = command.get_arguments().any(|argument| argument.get_long() == Some("json"));
+    let prints_report = command.has_subcommands() || (has_flag && command.get_name() != "tail");
+    prints_report && arguments.iter().any(|argument| argument == "--json")
+}
+
 /// Runs the parsed command line.
 pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     let Program { log_level, command } = Program::from_arg_matches(matches)?;
@@ -94,7 +110,8 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     if !matches!(command, TopLevelCommand::Run(_) | TopLevelCommand::PluginHost(_))
         && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or(usual_level))
     {
-        return Ok(report::fail(json, Exit::Usage, &error));
+        let is_report = !matches!(command, TopLevelCommand::Tail(_));
+        return Ok(report::fail(json && is_report, Exit::Usage, &error));
     }
     Ok(match command {
         TopLevelCommand::Bench(benchmark) => benchmark.run(matches),

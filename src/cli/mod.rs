@@ -2,8 +2,8 @@
 //! the logic of the larger ones is in [`crate::ops`].
 //!
 //! Results go to standard output, and errors and logs to standard error. With `--json`, both
-//! results and errors are one JSON object on standard output. A wrong command line exits with 2,
-//! like a wrong configuration.
+//! results and errors are one JSON object on standard output, except for `tail`, whose output is
+//! only messages. A wrong command line exits with 2, like a wrong configuration.
 
 #[cfg(test)]
 mod advice_tests;
@@ -60,7 +60,7 @@ pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     match parse(&arguments).and_then(|matches| command::run(&matches)) {
         Ok(exit) => exit.into(),
-        Err(error) => usage(&error, arguments.iter().any(|argument| argument == "--json")).into(),
+        Err(error) => usage(&error, command::reports_errors_as_json(&arguments)).into(),
     }
 }
 

@@ -116,6 +116,30 @@ async fn suggest_topic(cluster: &AdminClient, written: &str) -> Option<String> {
     in_any_stream.or_else(|| nearest(written, &names).map(str::to_owned))
 }
 
+/// Fails if the stream does not exist, because the server would list it like an empty one. Any
+/// other failure is left to that listing, which needs fewer grants than this lookup.
+async fn find_stream(cluster: &AdminClient, name: &str) -> Result<Arc<str>, CommandFailure> {
+    let stream: Arc<str> = name.into();
+    if (1..=LONGEST_NAME).contains(&name.len()) {
+        match cluster.ask(Request::Stream { stream: stream.clone() }).await {
+            Ok(Reply::Stream(None)) => {}
+            Err(error) if error.is_not_found() => {}
+            Err(error) if error.is_unavailable() => return Err((Exit::Peer, error.to_string())),
+            _ => return Ok(stream),
+        }
+    }
+    let streams = match cluster.ask(Request::Streams).await {
+        Ok(Reply::Streams(streams)) => streams,
+        _ => Vec::new(),
+    };
+    let (key, names) = (cluster.key(), Vec::from_iter(streams.iter().map(|info| &*info.name)));
+    let advice = match nearest(name, &names) {
+        Some(similar) => format!("did you mean {similar:?}?"),
+        None => format!("`tidegate topics {key}` lists all topics"),
+    };
+    Err((Exit::Usage, format!("cluster {key} has no stream {name:?}; {advice}")))
+}
+
 /// The topics of a cluster, in the order of their names.
 pub(crate) struct TopicListing {
     cluster: Arc<str>,
@@ -130,7 +154,7 @@ impl TopicListing {
     ) -> Result<TopicListing, CommandFailure> {
         let unexpected = || AdminError::unexpected_reply(cluster.key());
         let streams: Vec<Arc<str>> = match stream {
-            Some(stream) => vec![stream.into()],
+            Some(stream) => vec![find_stream(cluster, stream).await?],
             None => match cluster.ask(Request::Streams).await {
                 Ok(Reply::Streams(all)) => all.into_iter().map(|info| info.name.into()).collect(),
                 other => {

@@ -26,6 +26,20 @@ impl MirrorClusters {
     }
 }
 
+/// The keys of the clusters between which a mirror copies. Text for people uses these instead of
+/// "upstream" and "destination", because a failback swaps the roles.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterNames {
+    pub from: Arc<str>,
+    pub to: Arc<str>,
+}
+
+impl ClusterNames {
+    pub fn of(source: &MirrorPlan) -> ClusterNames {
+        ClusterNames { from: source.from.key.clone(), to: source.to.key.clone() }
+    }
+}
+
 /// The clusters of a mirror for a command that blocks between its requests. The connections are
 /// opened on demand, and closed when this is dropped.
 pub(crate) struct MirrorConnections {

@@ -14,6 +14,7 @@ mod destination;
 mod group;
 mod inventory;
 mod mirror;
+mod mistyped;
 mod summary;
 mod topics;
 
@@ -88,6 +89,7 @@ pub(crate) fn cut_over(
         is_dry_run: args.dry_run,
         is_forced: args.force,
         export: ExportCommand::new(&config, &source.from.key),
+        has_earlier_cutovers: warning.is_some(),
         has_exclusions: args.topic.is_empty()
             && !config.mirror_options(&source.key).selection.exclude.is_empty(),
         ..CutoverSummary::default()
@@ -98,7 +100,11 @@ pub(crate) fn cut_over(
     let connections = MirrorConnections::new(&config, source).map_err(peer)?;
     let mut cutover =
         Cutover { args, config: &config, source, names, mirror, connections, topics, summary };
-    let failure = cutover.perform().err();
+    let mut failure = cutover.perform().err();
+    // A dry run reports this last, because its findings are useful without the right to act.
+    if args.dry_run && failure.is_none() {
+        failure = cutover.mirror.check_access().err();
+    }
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
     }
@@ -255,6 +261,9 @@ impl Cutover<'_> {
         let CutoverRequest { quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
         let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
         let Some(first) = self.take_inventory()? else { return Ok(None) };
+        let (options, topics) = (self.config.mirror_options(&self.source.key), &self.topics);
+        let kept = &self.args.keep_group;
+        self.connections.run(async |both| mistyped::groups(both, &options, topics, kept).await)?;
         let (started, mut reported) = (Instant::now(), Duration::ZERO);
         loop {
             std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
@@ -311,8 +320,12 @@ impl Cutover<'_> {
         let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
         let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
         let refused: Vec<_> = now.refused.iter().map(verify::refusal_text).collect();
+        let from = &self.source.from.key;
+        let grows = format!("{from} still gets messages");
+        let lacks = format!("include names what {from} does not have");
+        let correct = "correct or remove those entries, and reload";
         for (obstacle, names, seen, fix) in [
-            (CutoverObstacle::UpstreamGrows, &grown, "upstream still grows", "stop its producers"),
+            (CutoverObstacle::UpstreamGrows, &grown, grows.as_str(), "stop its producers"),
             (CutoverObstacle::Behind, &behind, "the copy is behind", cause.as_str()),
             (
                 CutoverObstacle::TopicsRefused,
@@ -320,6 +333,7 @@ impl Cutover<'_> {
                 "topics are left out",
                 "exclude or fix them",
             ),
+            (CutoverObstacle::TopicsMissing, &now.unmatched, lacks.as_str(), correct),
         ] {
             self.summary.obstacles.remove(&obstacle);
             if !names.is_empty() {
@@ -391,8 +405,9 @@ impl Cutover<'_> {
                 format!("whether {from} received messages or topics after {at} is unknown")
             }
             None => format!(
-                "how much is missing is unknown, because no running daemon has seen every upstream \
-                 end; the positions were last saved {saved_at}"
+                "how much is missing is unknown, because no running daemon has seen every end \
+                 offset on {}; the positions were last saved {saved_at}",
+                self.source.from.key
             ),
         });
         self.summary.warnings.push(summary::last_sync(&status));
@@ -429,18 +444,25 @@ fn peer(error: AdminError) -> CommandFailure {
     (Exit::Peer, error.to_string())
 }
 
-/// Opens the source where its state is: in the etcd of its group, or on this machine.
+/// Opens the source where its state is: in the etcd of its group, or on this machine. A real run
+/// that lacks a right fails here, before it waits for anything.
 fn open_mirror<'a>(
     config: &'a Config,
     args: &'a CutoverRequest<'_>,
 ) -> Result<Box<dyn Mirror + 'a>, CommandFailure> {
-    if let Some(source) = EtcdSource::open(config, &args.source)? {
-        return Ok(Box::new(GroupMirror::open(source, &config.daemon.state_dir, args.dry_run)?));
+    let mirror: Box<dyn Mirror + 'a> = match EtcdSource::open(config, &args.source)? {
+        Some(source) => Box::new(GroupMirror::open(source, &config.daemon.state_dir)?),
+        None => {
+            let local = LocalMirror::open(config, args)?;
+            if config.coordination.is_some() && local.has_daemon() {
+                let why = "the group has not started the source yet; see `tidegate status`";
+                return Err((Exit::Findings, format!("{why}, and try again")));
+            }
+            Box::new(local)
+        }
+    };
+    if !args.dry_run {
+        mirror.check_access()?;
     }
-    let mirror = LocalMirror::open(config, args)?;
-    if config.coordination.is_some() && mirror.has_daemon() {
-        let why = "the group has not started the source yet; see `tidegate status`, and try again";
-        return Err((Exit::Findings, why.to_owned()));
-    }
-    Ok(Box::new(mirror))
+    Ok(mirror)
 }

@@ -122,7 +122,11 @@ impl DeadLetterTopic {
         });
         let [(key, cluster, topic, plan)] = chosen.collect::<Vec<_>>()[..] else {
             let known: Vec<&str> = all.iter().map(|it| &**it.0).collect();
-            return Err(format!("name one of the sources with --source: {}", known.join(", ")));
+            let known = known.join(", ");
+            return Err(match args.source {
+                Some(name) => format!("there is no source {name:?}; expected one of {known}"),
+                None => format!("name one of the sources with --source: {known}"),
+            });
         };
         let topic = match args.topic.map(|it| it.split_once('/')) {
             Some(Some((stream, topic))) => TopicName::new(stream, topic),

@@ -31,7 +31,9 @@ use super::tail::export::ExportCommand;
 use super::{statedir, verify};
 use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::Direction;
-use crate::config::{Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, direction};
+use crate::config::{
+    Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, TopicPlan, direction,
+};
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::newest_feeds;
 
@@ -86,6 +88,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     summary.direction = Some(wanted.clone());
     summary.export = ExportCommand::new(config, &wanted.to);
 
+    let is_local = shared.is_none();
     let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
     let all = match &store {
         Some(store) if CutoverState::read(dir, key, store.header())? != standing => {
@@ -112,15 +115,21 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         checked => checked?,
     }
     let is_forced = |(it, _): &(FailbackObstacle, _)| args.force && *it != FailbackObstacle::Grows;
-    let Some(mut store) = store.filter(|_| summary.obstacles.iter().all(is_forced)) else {
-        return Ok(());
-    };
-    check_refused(&source, &decided.outcomes, decided.lost(&store).as_deref())?;
-    check_stops(&source, &decided.outcomes)?;
+    let is_accepted = summary.obstacles.iter().all(is_forced);
+    if is_accepted {
+        let lost = store.as_ref().and_then(|store| decided.lost(store));
+        check_refused(&source, &decided.outcomes, lost.as_deref())?;
+        check_stops(&source, &decided.outcomes)?;
+    }
+    // A dry run reports this last, because its findings are useful without the right to act.
+    if args.dry_run && is_local {
+        LocalSource::check_access(dir, args.connect)?;
+    }
+    let Some(mut store) = store.filter(|_| is_accepted) else { return Ok(()) };
     store.begin_failback(key, &wanted)?;
     summary.progress = FailbackStage::Begun;
     decided.save(config, &source, &mut store)?;
-    store.release_topics(key, |_| true)?;
+    store.hold_topics(key, &summary.left_behind)?;
     store.finish_failback(key)?;
     summary.progress = FailbackStage::Done;
     summary.warnings.extend(await_daemon(dir, key, &wanted));
@@ -186,10 +195,16 @@ fn compare(
     let refused = found.refused.iter().filter_map(|it| options.selection.matching(&it.upstream));
     let refused: BTreeSet<_> = refused.map(|it| it.downstream).collect();
     uncopied.retain(|it| !refused.contains(&it.topic));
+    let missing = decided.outcomes.iter().filter(|outcome| outcome.is_missing_upstream);
+    let missing: Vec<TopicPlan> = missing
+        .map(|it| TopicPlan { upstream: it.upstream.clone(), downstream: it.downstream.clone() })
+        .collect();
     decided.forget_deleted(&found.deleted);
+    decided.forget_deleted(&missing);
     summary.handle_outcomes(&decided.outcomes);
     summary.handle_refused(&found.refused);
     summary.uncopied.extend(uncopied);
+    summary.handle_missing(&source.from.key, &missing);
     Ok((source, decided))
 }
 
@@ -211,7 +226,8 @@ fn never_copied(
     let found = forward.topics.iter().zip(infos).flat_map(|(topic, info)| {
         let name = &topic.upstream;
         let rows = info.iter().flat_map(|info| &info.partitions);
-        let is_copied = |id| outcomes.iter().any(|it| it.downstream == *name && it.partition == id);
+        let shared = || outcomes.iter().filter(|outcome| !outcome.shares_nothing());
+        let is_copied = |id| shared().any(|it| it.downstream == *name && it.partition == id);
         let rows = rows.filter(|row| row.messages_count > 0 && !is_copied(Some(row.id)));
         let uncopied = rows.map(|row| Uncopied {
             topic: name.clone(),
@@ -226,7 +242,8 @@ fn never_copied(
 /// A refused partition stops at its saved entry. Without one under its names it starts as new.
 fn check_stops(source: &MirrorPlan, outcomes: &[RebuildOutcome]) -> Result<(), CommandError> {
     let is_new = |it: &&RebuildOutcome| {
-        it.begins_anew() || (it.is_refused() && it.upstream != it.downstream)
+        let is_renamed = it.upstream != it.downstream;
+        !it.is_missing_upstream && (it.begins_anew() || (it.is_refused() && is_renamed))
     };
     let appends = source.on_nonempty_destination == OnNonemptyDestination::Append;
     let Some(outcome) = outcomes.iter().find(is_new).filter(|_| appends) else { return Ok(()) };

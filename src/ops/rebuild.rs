@@ -23,8 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use self::lookup::{LookupAnswer, LookupRequest, PartitionLookup};
-use self::outcome::{MirrorClusters, RebuildOutcome, RebuildResult};
+use self::outcome::{RebuildOutcome, RebuildResult};
 use self::tail::Tail;
+use super::clusters::ClusterNames;
 use super::exit::{CommandError, Exit};
 use super::operator::Operator;
 use super::running_source::ConnectToDaemon;
@@ -127,7 +128,7 @@ pub(crate) fn rebuild(
 
 /// A rebuild that has written nothing yet.
 pub(crate) struct PlannedRebuild {
-    clusters: MirrorClusters,
+    clusters: ClusterNames,
     /// The files of the source.
     files: StateFiles,
     pub outcomes: Vec<RebuildOutcome>,
@@ -157,8 +158,7 @@ impl PlannedRebuild {
         let wanted = LookupRequest { source, selection, accept, saved: &saved, skips_new, quiet };
         let looked = lookup::look_up(plan, wanted).map_err(peer)?;
 
-        let clusters =
-            MirrorClusters { from: source.from.key.to_string(), to: source.to.key.to_string() };
+        let clusters = ClusterNames::of(source);
         let (now, mut outcomes) = (wall().0, Vec::new());
         for mut looked in looked {
             let Some(topic) = source.topics.get(looked.topic) else { continue };
@@ -185,12 +185,14 @@ impl PlannedRebuild {
         Ok(PlannedRebuild { clusters, files, outcomes, states })
     }
 
-    /// Removes the positions of these topics, for which the daemon would otherwise wait for ever.
+    /// Removes the positions of these topics, in either direction. The daemon would otherwise wait
+    /// for them for ever.
     pub(crate) fn forget_deleted(&mut self, topics: &[TopicPlan]) {
         let (saved, now) = (newest_feeds(self.files.usable()), wall().0);
         for topic in topics {
             let is_it = |it: &&FeedState| {
-                (&it.upstream, &it.downstream) == (&topic.upstream, &topic.downstream)
+                [(&it.upstream, &it.downstream), (&it.downstream, &it.upstream)]
+                    .contains(&(&topic.upstream, &topic.downstream))
             };
             let entries: Vec<&FeedState> = saved.iter().filter(is_it).collect();
             forget::remove(&mut self.states, &self.files, &entries, now);

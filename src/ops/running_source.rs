@@ -21,6 +21,9 @@ pub(crate) trait RunningSource {
     /// Whether the daemon has the source, and it is neither paused nor stopped.
     fn is_running(&self) -> Result<bool, CommandFailure>;
 
+    /// Fails if the daemon would refuse a command for lack of the admin token. It changes nothing.
+    fn check_token(&self) -> Result<(), CommandFailure>;
+
     /// Sends an admin command without a body, such as `pause`.
     fn command(&self, command: &str) -> Result<(), CommandFailure>;
 

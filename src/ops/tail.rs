@@ -79,8 +79,9 @@ impl TailRequest<'_> {
             return Err((Exit::Usage, format!("{topic} has no partition {partition}; {has}")));
         }
         let failed = |error: AdminError| request_failure(&error, "read_topic");
+        let (cursors, printed, has_restarted) = Default::default();
         let mut reader =
-            TopicReader { request: self, cluster, topic, info, cursors: Vec::new(), printed: 0 };
+            TopicReader { request: self, cluster, topic, info, cursors, printed, has_restarted };
         reader.open().await.map_err(failed)?;
         if reader.print_unread(output).await.map_err(failed)?.is_break() {
             return Ok(Exit::Ok);
@@ -100,6 +101,8 @@ struct TopicReader<'a> {
     info: TopicInfo,
     cursors: Vec<PartitionCursor<'a>>,
     printed: u64,
+    /// Whether the latest refresh has found a log that had started again.
+    has_restarted: bool,
 }
 
 impl<'a> TopicReader<'a> {
@@ -134,6 +137,9 @@ impl<'a> TopicReader<'a> {
         self.cursors = opened.await.into_iter().collect::<Result<_, AdminError>>()?;
         if let TailStart::Last(count) = start {
             last::seek_to_last(&mut self.cursors, count).await?;
+        }
+        for cursor in self.cursors.iter_mut().filter(|_| self.request.follow) {
+            cursor.date_skipped_messages().await?;
         }
         Ok(())
     }
@@ -198,7 +204,7 @@ impl<'a> TopicReader<'a> {
         let mut is_in_outage = false;
         while output.flush().is_continue() {
             self.cluster.sleep(FOLLOW_INTERVAL).await;
-            let printed = match self.refresh().await {
+            let printed = match self.refresh(is_in_outage).await {
                 Ok(true) => self.print_unread(output).await,
                 Ok(false) => {
                     let (cluster, topic) = (self.cluster.key(), &self.topic);
@@ -220,31 +226,46 @@ impl<'a> TopicReader<'a> {
         Ok(Exit::Ok)
     }
 
-    /// Learns of new messages and new partitions. One lookup of the topic shows which partitions
-    /// have changed, so idle ones are not polled. Returns false if the topic no longer exists.
-    async fn refresh(&mut self) -> Result<bool, AdminError> {
+    /// Learns of new messages and new partitions. Returns false if the topic no longer exists.
+    async fn refresh(&mut self, is_in_outage: bool) -> Result<bool, AdminError> {
         let info = self.cluster.topic(&self.topic).await?;
         let Some(info) = info.filter(|info| info.created_at == self.info.created_at) else {
             return Ok(false);
         };
         self.info = info;
         self.cursors.retain(|cursor| cursor.partition < self.info.partitions_count);
-        for (index, partition) in self.partitions().enumerate() {
-            let listed_end = self.info.partition(partition).map(|row| row.end());
-            let known = self.cursors.get(index);
-            if known.is_some_and(|known| Some(known.end) == listed_end && known.is_at_end()) {
-                continue;
-            }
-            // The partition may have another leader by now, so its cursor is replaced.
-            let mut cursor = self.open_cursor(partition).await?;
-            match self.cursors.get_mut(index) {
-                Some(known) => {
-                    cursor.continue_after(known);
-                    *known = cursor;
-                }
-                None => self.cursors.push(cursor),
-            }
+        self.refresh_cursors(is_in_outage).await?;
+        for partition in self.partitions().skip(self.cursors.len()) {
+            let cursor = self.open_cursor(partition).await?;
+            self.cursors.push(cursor);
         }
         Ok(true)
+    }
+
+    /// Refreshes the partitions that the topic's lookup shows to have changed. The lookup hides a
+    /// refill with as many messages as before. A purge affects the whole topic, so it is enough to
+    /// refresh one partition that had messages, unless a purge is under way.
+    async fn refresh_cursors(&mut self, is_in_outage: bool) -> Result<(), AdminError> {
+        let info = &self.info;
+        let has_changed = |cursor: &PartitionCursor<'_>| {
+            let listed_end = info.partition(cursor.partition).map(|row| row.end());
+            is_in_outage || listed_end != Some(cursor.end) || !cursor.is_at_end()
+        };
+        let changed = self.cursors.iter().filter(|cursor| has_changed(cursor)).count();
+        let (was_purging, mut has_checked) = (std::mem::take(&mut self.has_restarted), false);
+        for cursor in &mut self.cursors {
+            let is_changed = has_changed(cursor);
+            let needs_check = !has_checked || was_purging || self.has_restarted;
+            if is_changed {
+                // The partition may have another leader by now.
+                cursor.log = self.cluster.partition(&self.topic, cursor.partition, info).await?;
+            } else if !(needs_check && cursor.has_seen_messages()) {
+                continue;
+            }
+            has_checked |= cursor.has_seen_messages();
+            self.has_restarted |= cursor.refresh(is_changed).await?;
+            cursor.shrink_to(BUFFER_BYTES / changed.max(1) as u64);
+        }
+        Ok(())
     }
 }

@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 use indicatif::ProgressBar;
 
 pub(crate) use self::compare::MessageTally;
-use self::outcome::{Verified, VerifyOutcome};
+use self::outcome::{Verified, VerifyOutcome, VerifyVerdict};
 pub(crate) use self::read::{SavedEntries, VerifyScope, VerifyStart};
 use self::read::{SourceVerifier, VerifyJob};
-use super::clusters::{MirrorClusters, MirrorConnections};
+use super::clusters::{ClusterNames, MirrorClusters, MirrorConnections};
 use super::exit::{CommandFailure, Exit};
 use super::state::saved::SavedState;
 use super::topics;
@@ -75,6 +75,17 @@ pub(crate) fn verify_all(
             "no mirror copies a topic {topic:?}; expected STREAM/TOPIC by the upstream names, as \
              `tidegate state show` lists them"
         ));
+    }
+    // A topic that was copied before it was deleted has a position, and is reported as usual.
+    let is_unknown = |source: &Verified| {
+        matches!(
+            source.outcomes[..],
+            [VerifyOutcome { verdict: VerifyVerdict::UpstreamDeleted, position: None, .. }]
+        )
+    };
+    if let Some(topic) = topic.filter(|_| verified.iter().all(is_unknown)) {
+        let from = &verified[0].clusters.from;
+        return Err(format!("cluster {from} has no topic {topic:?}; correct its name in include"));
     }
     verified.extend(skipped);
     Ok(verified)
@@ -167,7 +178,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         ));
     }
     let outcomes = compare_topics(reader, &topics, saved).await;
-    Some(Verified { source: source.key.clone(), outcomes, problems, refused_messages })
+    let clusters = ClusterNames::of(source);
+    Some(Verified { source: source.key.clone(), clusters, outcomes, problems, refused_messages })
 }
 
 pub(crate) fn refusal_text(refusal: &topics::Refusal) -> String {
@@ -184,7 +196,8 @@ pub(crate) async fn compare(
 ) -> Verified {
     let reader = SourceVerifier { config, source, clusters, scope, bar: &ProgressBar::hidden() };
     let outcomes = compare_topics(&reader, &source.topics, saved).await;
-    Verified { source: source.key.clone(), outcomes, problems: Vec::new(), refused_messages: 0 }
+    let (source, clusters) = (source.key.clone(), ClusterNames::of(source));
+    Verified { source, clusters, outcomes, problems: Vec::new(), refused_messages: 0 }
 }
 
 async fn compare_topics(

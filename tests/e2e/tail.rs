@@ -185,10 +185,43 @@ fn following_receives_a_large_message_once_and_notices_a_purge() {
         rig.brokers.down.purge("shop", "orders").unwrap();
         rig.append_payloads(0, vec![vec![b'y'; size]; 2]);
         rig.brokers.down.resume();
-        assert!(warnings.any(|line| line.contains("gone back from offset 10 to 2")));
+        assert!(warnings.any(|line| line.contains("purged or has lost messages")));
+        assert!(lines.by_ref().take(2).all(|line| line.starts_with('y')));
+
+        // While the topic is idle, some rounds must pass without the last message being received.
+        let before = proxy.reply_bytes();
+        std::thread::sleep(Duration::from_secs(1));
+        rig.append(0, 5..6);
+        assert_eq!(lines.next().unwrap(), "5");
+        assert!(size < 1 << 20 || proxy.reply_bytes() - before < size);
         child.kill().unwrap();
         child.wait().unwrap();
     }
+}
+
+#[test]
+fn following_prints_every_message_of_a_refill_whatever_its_size() {
+    let Some(rig) = Rig::new("following_a_refill", ServerVersion::V0_9, 1) else { return };
+    rig.append(0, 0..10);
+    rig.append(2, 10..20);
+    // The messages of partition 0 are never printed, and its refill must be noticed all the same.
+    let mut command = rig.command("tail shop/orders --raw --follow -n 1");
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "19");
+    for (first, count) in [(100, 10), (200, 15), (300, 5), (400, 5), (500, 1), (600, 1)] {
+        rig.brokers.down.pause();
+        rig.brokers.down.purge("shop", "orders").unwrap();
+        rig.append(0, first..first + count);
+        rig.append(2, first + count..first + 2 * count);
+        rig.brokers.down.resume();
+        let printed = lines.by_ref().take(2 * count as usize).map(|line| line.parse().unwrap());
+        let mut printed: Vec<u32> = printed.collect();
+        printed.sort_unstable();
+        assert_eq!(printed, Vec::from_iter(first..first + 2 * count));
+    }
+    child.kill().unwrap();
+    child.wait().unwrap();
 }
 
 #[test]
@@ -202,6 +235,11 @@ fn topics_are_listed_and_a_mistyped_name_gets_the_nearest() {
     assert_eq!(orders["messages"], 5);
     assert!(rig.run("topics", 0).0.contains(r"a/b/c\u{1b}"));
     assert_eq!(rig.run("topics up", 0).0, "up: 0 topics\n");
+    assert!(rig.run("topics --stream shop", 0).0.ends_with("down: 1 topic\n"));
+    for words in ["topics --stream none --json", "topics --json --none"] {
+        let report: Value = serde_json::from_str(&rig.run(words, 2).0).unwrap();
+        assert_eq!(report["error"]["kind"], "usage");
+    }
     rig.run("tail a/b/c\x1b", 0);
     for (words, said) in [
         ("tail shop/oders --json", "did you mean \"shop/orders\"?"),
@@ -209,6 +247,12 @@ fn topics_are_listed_and_a_mistyped_name_gets_the_nearest() {
         ("tail up shop/orders", "`tidegate topics up`"),
         ("tail dwon shop/orders", "the configuration has: down, up"),
         ("tail shop/orders --partition 3", "has no partition 3"),
+        ("tail shop/orders --since yesterday --json", "expected a time such as"),
+        ("--log-level info tail shop/orders --json --raw", "cannot be used with"),
+        ("config schema --json", "unexpected argument"),
+        ("topics --stream shpo", "has no stream \"shpo\""),
+        ("topics --stream shops", "did you mean \"shop\"?"),
+        ("topics --stream=", "has no stream"),
     ] {
         let (out, err) = rig.run(words, 2);
         assert!(out.is_empty() && err.contains(said), "{words}: {out}{err}");

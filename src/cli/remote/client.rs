@@ -114,6 +114,16 @@ impl DaemonClient {
         self.parse::<Done>(&self.accept(reply)?).map(|it| it.done)
     }
 
+    /// Fails if the daemon would refuse this client's commands. The daemon checks the token before
+    /// the path, so a command that does not exist tests the token and changes nothing.
+    pub fn check_token(&self, source: &str) -> Result<(), Error> {
+        let path = format!("/sources/{}/no-command", segment(source));
+        match self.exchange(&path, Some(""), REQUEST_TIMEOUT)? {
+            (404, _) => Ok(()),
+            reply => self.accept(reply).map(drop),
+        }
+    }
+
     /// Requests a reload and waits for its end. Returns its report, and the body as it came.
     pub fn reload(&self) -> Result<(ReloadReport, Vec<u8>), Error> {
         let mut reply = self.exchange("/reload", Some(""), REQUEST_TIMEOUT)?;

@@ -91,6 +91,11 @@ impl RunningSource for SourceHandle {
         }
     }
 
+    fn check_token(&self) -> Result<(), CommandFailure> {
+        // The read keeps the token from a server that is not a daemon.
+        self.client.status(None).and_then(|_| self.client.check_token(&self.key)).map_err(failure)
+    }
+
     fn await_command(&self, command: &str, limit: Duration) -> Result<(), CommandFailure> {
         let started = Instant::now();
         loop {

@@ -13,6 +13,7 @@ use crate::control::provision::mark::is_mark;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::ops::clusters::ClusterNames;
 use crate::ops::verify::SavedEntries;
 use crate::ops::verify::difference::{DifferingField, MessageDifference};
 use crate::ops::verify::outcome::{Verified, VerifyOutcome, VerifyVerdict};
@@ -74,6 +75,7 @@ pub(super) async fn compare_last(
     });
     Verified {
         source: source.key.clone(),
+        clusters: ClusterNames::of(source),
         outcomes: outcomes.collect(),
         problems: Vec::new(),
         refused_messages: 0,
@@ -84,7 +86,7 @@ async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<VerifyVerdic
     let FeedState { downstream: name, partition, .. } = entry;
     let info = down.topic(name).await?;
     let Some(info) = info.filter(|info| info.created_at == entry.downstream_created_at) else {
-        let why = "the destination topic was deleted or recreated".to_owned();
+        let why = format!("the topic on {} was deleted or recreated", down.key());
         return Ok(VerifyVerdict::Different(MessageDifference::of_topic(why)));
     };
     let log = down.partition(name, *partition, &info).await?;
@@ -100,7 +102,7 @@ async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<VerifyVerdic
             last.offset,
             at,
             field,
-            format!("the destination {why}"),
+            format!("{} {why}", down.key()),
         ))
     };
     let is_passed =

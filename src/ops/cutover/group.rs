@@ -30,20 +30,8 @@ pub(super) struct GroupMirror<'a> {
 }
 
 impl<'a> GroupMirror<'a> {
-    pub fn open(
-        source: EtcdSource<'a>,
-        dir: &'a Path,
-        is_dry_run: bool,
-    ) -> Result<GroupMirror<'a>, CommandFailure> {
+    pub fn open(source: EtcdSource<'a>, dir: &'a Path) -> Result<GroupMirror<'a>, CommandFailure> {
         source.require_complete()?;
-        // Only the member that has the cutover marker can undo the cutover.
-        if !is_dry_run {
-            if !marker::exists(dir, &source.key).is_ok_and(|exists| exists) {
-                let seen = format!("source {:?} has not run in state_dir {dir:?}", source.key);
-                return Err((Exit::Usage, format!("{seen}; run the command on a member")));
-            }
-            statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
-        }
         Ok(GroupMirror { source, dir, last_status: None })
     }
 
@@ -81,6 +69,16 @@ impl<'a> GroupMirror<'a> {
 impl Mirror for GroupMirror<'_> {
     fn has_daemon(&self) -> bool {
         self.source.view.oldest_offer(&self.source.key).is_some()
+    }
+
+    /// Only the member that has the cutover marker can undo the cutover.
+    fn check_access(&self) -> Result<(), CommandFailure> {
+        let (dir, key) = (self.dir, &self.source.key);
+        if !marker::exists(dir, key).is_ok_and(|exists| exists) {
+            let seen = format!("source {key:?} has not run in state_dir {dir:?}");
+            return Err((Exit::Usage, format!("{seen}; run the command on a member")));
+        }
+        statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))
     }
 
     fn status(&self) -> Result<Option<Value>, CommandFailure> {

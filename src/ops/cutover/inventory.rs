@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::mistyped;
 use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
@@ -30,6 +31,8 @@ pub(super) struct UpstreamInventory {
     pub topics: Vec<TopicPlan>,
     /// The matching topics that are not copied.
     pub refused: Vec<Refusal>,
+    /// Describes the entries of `include` that match no topic, and of which nothing was copied.
+    pub unmatched: Vec<String>,
     pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
 }
 
@@ -42,9 +45,16 @@ impl UpstreamInventory {
         saved: &SavedEntries,
     ) -> Result<UpstreamInventory, AdminError> {
         let found = topics::discover(config, source, clusters).await?;
-        let (topics, up) = (found.plan.topics, &clusters.up);
+        let (up, options) = (&clusters.up, config.mirror_options(&source.key));
+        let patterns = mistyped::patterns(up, &options.selection, &found).await;
+        let topics = found.plan.topics;
         let infos =
             try_side_by_side(&topics, async |topic| up.topic(&topic.upstream).await).await?;
+        let missing = topics.iter().zip(&infos).filter_map(|(topic, info)| {
+            (info.is_none() && !saved.contains_key(topic)).then(|| topic.upstream.clone())
+        });
+        let mut unmatched = mistyped::topics(up, &missing.collect::<Vec<_>>()).await;
+        unmatched.extend(patterns);
         let existing =
             topics.iter().zip(&infos).filter_map(|(topic, info)| Some((topic, info.as_ref()?)));
         let all = existing
@@ -55,7 +65,7 @@ impl UpstreamInventory {
             Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
         });
         let partitions = partitions.await?.into_iter().collect();
-        Ok(UpstreamInventory { topics, refused: found.refused, partitions })
+        Ok(UpstreamInventory { topics, refused: found.refused, unmatched, partitions })
     }
 
     /// One line for each partition that is new or longer.

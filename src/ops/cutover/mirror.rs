@@ -27,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) trait Mirror {
     fn has_daemon(&self) -> bool;
 
+    /// Fails if this process lacks a right that it needs to stop the source. It changes nothing.
+    fn check_access(&self) -> Result<(), CommandFailure>;
+
     /// The source's object in the status of its daemon, or as the members of its group report it.
     fn status(&self) -> Result<Option<Value>, CommandFailure>;
 
@@ -79,7 +82,6 @@ impl<'a> LocalMirror<'a> {
             false => match StateDir::open(dir) {
                 Ok(lock) => (None, Some(lock)),
                 Err(StateDirError::Lock(LockError::Held { .. })) => {
-                    statedir::probe_writable(dir).map_err(state)?;
                     (Some(connect().map_err(unusable)?), None)
                 }
                 Err(error) => return Err(state(error)),
@@ -101,6 +103,16 @@ impl<'a> LocalMirror<'a> {
 impl Mirror for LocalMirror<'_> {
     fn has_daemon(&self) -> bool {
         self.daemon.is_some()
+    }
+
+    fn check_access(&self) -> Result<(), CommandFailure> {
+        let writable = statedir::probe_writable(&self.config.daemon.state_dir);
+        writable.map_err(|error| (Exit::State, error.to_string()))?;
+        let Some(daemon) = &self.daemon else { return Ok(()) };
+        daemon.check_token().map_err(|(exit, why)| {
+            let other_way = "Or stop the daemon, because a cutover also works without one";
+            (exit, format!("the daemon would refuse to stop the source: {why}. {other_way}"))
+        })
     }
 
     fn status(&self) -> Result<Option<Value>, CommandFailure> {

@@ -28,6 +28,7 @@ pub(crate) enum CutoverObstacle {
     UpstreamGrows,
     Behind,
     TopicsRefused,
+    TopicsMissing,
     Tails,
 }
 
@@ -38,6 +39,7 @@ impl CutoverObstacle {
             CutoverObstacle::UpstreamGrows => "upstream_grows",
             CutoverObstacle::Behind => "behind",
             CutoverObstacle::TopicsRefused => "topics_refused",
+            CutoverObstacle::TopicsMissing => "topics_missing",
             CutoverObstacle::Tails => "tails",
         }
     }
@@ -81,10 +83,11 @@ impl Missing {
         missing.filter(|it| it.to.is_none() || it.from < it.to).collect()
     }
 
-    pub fn text(&self) -> String {
+    /// `cluster` is the name of upstream.
+    pub fn text(&self, cluster: &str) -> String {
         let what = match (self.from, self.to) {
-            (Some(from), Some(to)) => format!("upstream offsets {from} to {}", to - 1),
-            (Some(from), None) => format!("whatever upstream had from offset {from} on"),
+            (Some(from), Some(to)) => format!("offsets {from} to {} on {cluster}", to - 1),
+            (Some(from), None) => format!("whatever {cluster} had from offset {from} on"),
             (None, _) => "everything, because no position in this topic is saved".to_owned(),
         };
         format!("{} partition {}: {what}", self.topic, self.partition)
@@ -129,6 +132,8 @@ pub(crate) struct CutoverSummary {
     pub export: ExportCommand,
     /// The topics that are not copied, and that `missing` therefore lacks.
     pub left_out: Vec<LeftOut>,
+    /// Whether topics are left out because they were cut over singly.
+    pub has_earlier_cutovers: bool,
     /// Whether the source has `exclude`.
     pub has_exclusions: bool,
     /// Whether a saved copy begins above upstream offset 0. This is set only without upstream,
@@ -166,7 +171,7 @@ impl CutoverSummary {
 
     fn all_warnings(&self) -> Vec<String> {
         let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
-        let in_use = self.offsets.iter().flat_map(LastOffsetSync::warnings);
+        let in_use = self.offsets.iter().flat_map(|offsets| offsets.warnings(&self.from));
         self.warnings.iter().cloned().chain(in_use).chain(shared).collect()
     }
 
@@ -193,14 +198,16 @@ impl CutoverSummary {
             self.starts_late || self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
         let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
         let mut compared = self.tails.iter().flat_map(|tails| &tails.outcomes);
-        let names_missing_topic =
-            compared.any(|outcome| matches!(outcome.verdict, VerifyVerdict::UpstreamDeleted));
+        let names_missing_topic = has(CutoverObstacle::TopicsMissing)
+            || compared.any(|outcome| matches!(outcome.verdict, VerifyVerdict::UpstreamDeleted));
+        let older = format!("older messages that {} does not hold", self.to);
         let all = [
             (!self.is_gapless, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
-            (is_shorter && !starts_late, "older messages that the destination does not hold"),
+            (is_shorter && !starts_late, older.as_str()),
             (!self.left_out.is_empty(), "the topics that are left out"),
             (names_missing_topic, "any topic whose name is mistyped in include"),
+            (self.has_earlier_cutovers, "the topics that were cut over before"),
             (self.has_exclusions, "the topics that exclude matches"),
             (!self.stops.0.is_empty(), "the effects of the stops"),
             (has(CutoverObstacle::Tails), "the findings of the tail comparison"),
@@ -250,8 +257,13 @@ impl CutoverSummary {
         let mut add = |label: &str, text: &str| {
             lines.push(format!("{source}: {label}{}", text.replace('\n', "\\n")));
         };
+        // Stops and readiness entries come from the daemon's code, which speaks of the roles.
+        let CutoverReadiness { obstacles, warnings, .. } = &self.readiness;
+        if !(self.stops.0.is_empty() && obstacles.is_empty() && warnings.is_empty()) {
+            add("", &format!("upstream is {}, and the destination is {}", self.from, self.to));
+        }
         self.stops.lines().for_each(|it| add("stopped: ", &it));
-        self.missing.iter().for_each(|it| add("not copied: ", &it.text()));
+        self.missing.iter().for_each(|it| add("not copied: ", &it.text(&self.from)));
         for missing in self.missing.iter().filter(|_| self.is_forced) {
             add("to save them: ", &self.export_command(missing));
         }
@@ -269,7 +281,7 @@ impl CutoverSummary {
             offsets.rewound().for_each(|it| add(label, &it));
         }
         if let Some(count) = self.marked {
-            add("", &format!("the marks of {count} destination topics {verb} removed"));
+            add("", &format!("the marks of {count} topics on {} {verb} removed", self.to));
         }
         self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.is_forced { "forced: " } else { "refused: " };
@@ -312,11 +324,14 @@ pub(super) struct LastOffsetSync(pub Report);
 
 impl LastOffsetSync {
     /// The groups that are still in use upstream, and so may move on after the sync.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.0.groups.iter().filter(|it| it.is_in_use).map(|group| {
+    pub fn warnings(&self, from: &str) -> Vec<String> {
+        let in_use = self.0.groups.iter().filter(|it| it.is_in_use).map(|group| {
             let name = group.name();
-            format!("{name} still has members upstream, and will repeat what they read from now on")
-        })
+            format!(
+                "{name} still has members on {from}, and will repeat what they read from now on"
+            )
+        });
+        in_use.collect()
     }
 
     pub fn text(&self) -> String {

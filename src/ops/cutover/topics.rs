@@ -94,9 +94,9 @@ fn find(
                  source"
             ),
             (None, _) => format!(
-                "source {:?} copies no topic {name:?}; expected STREAM/TOPIC by the upstream \
-                 names, as `tidegate state show` lists them",
-                source.key
+                "source {:?} copies no topic {name:?}; expected STREAM/TOPIC by the names on \
+                 {}, as `tidegate state show` lists them",
+                source.key, source.from.key
             ),
         };
         Err((Exit::Usage, why))
@@ -146,6 +146,10 @@ impl TopicsMirror<'_> {
 impl Mirror for TopicsMirror<'_> {
     fn has_daemon(&self) -> bool {
         self.source.has_daemon()
+    }
+
+    fn check_access(&self) -> Result<(), CommandFailure> {
+        self.source.check_access()
     }
 
     fn status(&self) -> Result<Option<Value>, CommandFailure> {

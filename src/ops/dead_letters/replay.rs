@@ -93,6 +93,9 @@ pub(super) async fn run(
         return Err((Exit::Usage, format!("source {:?} {why}; use list and show", target.source)));
     };
     let _lock = (!is_dry).then(|| progress::lock(target)).transpose()?;
+    // A dry run takes no lock, so it would not notice that the progress cannot be saved.
+    let writable = crate::ops::statedir::probe_writable(&target.state_dir);
+    writable.map_err(|error| (Exit::State, error.to_string()))?;
     let mut replay = LetterReplay {
         cluster,
         target,

@@ -5,19 +5,22 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use crate::batch::{Direction, TopicName};
+use crate::config::TopicPlan;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::ops::rebuild::outcome::{self, RebuildOutcome};
 use crate::ops::tail::export::ExportCommand;
 use crate::ops::topics::Refusal;
 use crate::ops::verify::outcome::topic_json;
+use crate::statefile::held_topics::{HeldTopics, TopicHold};
 
 /// A reason to refuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailbackObstacle {
     NotCutOver,
-    /// `--force` overrides this one and the next.
+    /// `--force` overrides this one and the next two.
     NoAgreement,
     TopicsRefused,
+    TopicsMissing,
     Grows,
 }
 
@@ -27,6 +30,7 @@ impl FailbackObstacle {
             FailbackObstacle::NotCutOver => "not_cut_over",
             FailbackObstacle::NoAgreement => "no_agreement",
             FailbackObstacle::TopicsRefused => "topics_refused",
+            FailbackObstacle::TopicsMissing => "topics_missing",
             FailbackObstacle::Grows => "old_primary_grows",
         }
     }
@@ -58,6 +62,9 @@ pub(crate) struct FailbackSummary {
     table: String,
     partitions: Vec<Value>,
     pub uncopied: Vec<Uncopied>,
+    /// The listed topics whose messages only the old primary has. They count as cut over to it,
+    /// because the reversed mirror would otherwise wait for them for ever.
+    pub left_behind: HeldTopics,
     /// Saves the uncopied messages from the old primary.
     pub export: ExportCommand,
     /// With what was seen and what to do.
@@ -76,11 +83,15 @@ impl FailbackSummary {
     /// cutover of single topics has followed it (`is_partial`).
     pub fn handle_not_cut_over(&mut self, saved: Option<Direction>, is_partial: bool) {
         if is_partial {
-            let why = "only single topics are cut over, and a failback reverses the whole source; \
-                       run `tidegate cutover` without --topic first";
-            return self.obstacles.push((FailbackObstacle::NotCutOver, why.to_owned()));
+            let earlier = saved.map(|way| format!("since a failback, the mirror copies {way}; "));
+            let why = format!(
+                "{}only single topics are cut over, and a failback reverses the whole source; to \
+                 reverse it, run `tidegate cutover` without --topic first",
+                earlier.unwrap_or_default()
+            );
+            return self.obstacles.push((FailbackObstacle::NotCutOver, why));
         }
-        let advice = "a failback follows `tidegate cutover`, with --force if upstream is gone";
+        let advice = "a failback follows `tidegate cutover`, with --force if the primary is gone";
         if saved.is_none() {
             let why = format!("the source is not cut over; {advice}");
             return self.obstacles.push((FailbackObstacle::NotCutOver, why));
@@ -107,7 +118,7 @@ impl FailbackSummary {
                 first.name(),
             ));
         }
-        let mut refused = outcomes.iter().filter(|it| it.is_refused());
+        let mut refused = outcomes.iter().filter(|it| it.is_refused() && !it.is_missing_upstream);
         if let Some(first) = refused.next() {
             let why = format!(
                 "no position is found in {} of {} partitions, such as {}; --force leaves them \
@@ -127,6 +138,33 @@ impl FailbackSummary {
             topics.len()
         );
         self.obstacles.push((FailbackObstacle::TopicsRefused, why));
+    }
+
+    /// Records the listed topics that the new primary, `from`, does not have. It must be called
+    /// when `uncopied` is complete.
+    pub fn handle_missing(&mut self, from: &str, topics: &[TopicPlan]) {
+        let Some(TopicPlan { upstream: first, .. }) = topics.first() else { return };
+        let why = format!(
+            "{from} lacks {} of the topics that include lists, such as {first}; create them \
+             there, or remove them from include; --force fails back without them",
+            topics.len()
+        );
+        self.obstacles.push((FailbackObstacle::TopicsMissing, why));
+        let has_messages =
+            |topic: &&TopicPlan| self.uncopied.iter().any(|range| range.topic == topic.downstream);
+        let held = topics.iter().filter(has_messages);
+        let held = held.map(|topic| (topic.upstream.clone(), TopicHold::CutOver));
+        self.left_behind = HeldTopics(held.collect());
+    }
+
+    /// The warnings, with one for each topic that a finished failback has left behind.
+    fn all_warnings(&self) -> Vec<String> {
+        let held = self.left_behind.cut_over().filter(|_| self.progress == FailbackStage::Done);
+        let held = held.map(|topic| {
+            let undo = "`tidegate cutover` with --topic and --undo";
+            format!("{topic} counts as cut over, so it is not copied until you run {undo}")
+        });
+        held.chain(self.warnings.iter().cloned()).collect()
     }
 
     pub fn exit(&self) -> Exit {
@@ -157,7 +195,7 @@ impl FailbackSummary {
             add("warning: ", &format!("only {old} has {what}"));
             add("to save them: ", &self.export.line(topic, *partition, *start, Some(*end)));
         }
-        self.warnings.iter().for_each(|it| add("warning: ", it));
+        self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.progress == FailbackStage::Done { "forced: " } else { "refused: " };
         self.obstacles.iter().for_each(|(_, why)| add(label, why));
         self.failure.iter().for_each(|(_, why)| add("error: ", why));
@@ -185,7 +223,7 @@ impl FailbackSummary {
             "partitions": self.partitions,
             "only_old_primary": uncopied.collect::<Vec<_>>(),
             "obstacles": obstacles.collect::<Vec<_>>(),
-            "warnings": self.warnings,
+            "warnings": self.all_warnings(),
             "failure": self.failure.as_ref().map(|(_, why)| why),
         })
     }

@@ -62,6 +62,8 @@ pub(crate) struct PartitionLookup {
 pub(crate) enum LookupAnswer {
     /// A topic or partition is missing. Holds the description and the advice.
     Missing(String, &'static str),
+    /// Upstream does not have the topic. Holds the destination's partition count, if it has it.
+    NoUpstreamTopic(Option<u32>),
     /// A former upstream no longer has the topic or the partition of this entry.
     Absent(Box<FeedState>),
     /// A former destination no longer has the discovered topic of this entry.
@@ -234,16 +236,11 @@ fn examinations<'a>(
 ) -> Vec<Examination<'a>> {
     let (source, topic) = (wanted.source, &wanted.source.topics[index]);
     let only = wanted.selection.and_then(|selection| selection.partition);
-    let missing = |name: &TopicName, key: &str, to_do| {
-        Examination::Done(PartitionLookup {
-            topic: index,
-            partition: only,
-            answer: LookupAnswer::Missing(format!("{name} does not exist on cluster {key}"), to_do),
-        })
-    };
+    let whole_topic =
+        |answer| Examination::Done(PartitionLookup { topic: index, partition: only, answer });
     let Some(up) = up else {
-        let to_do = "restore it, or correct include";
-        return vec![missing(&topic.upstream, &source.from.key, to_do)];
+        let partitions = down.map(|down| down.partitions_count);
+        return vec![whole_topic(LookupAnswer::NoUpstreamTopic(partitions))];
     };
     let count = down.map_or(0, |down| down.partitions_count);
     let is_absent = |old: &&FeedState| {
@@ -268,7 +265,8 @@ fn examinations<'a>(
         }
         let to_do = "restore it; or forget the positions with `tidegate state reset` and let \
                 the copy start over";
-        all.push(missing(&topic.downstream, &source.to.key, to_do));
+        let why = format!("{} does not exist on cluster {}", topic.downstream, source.to.key);
+        all.push(whole_topic(LookupAnswer::Missing(why, to_do)));
         return all;
     };
     let partitions: Vec<u32> = match only {
@@ -309,8 +307,9 @@ async fn search_partition(
     };
     let accept = wanted.accept.get(&partition).copied();
     if partition >= down.partitions_count && accept.is_some() {
-        let why = format!("{} has {} partitions", topic.downstream, down.partitions_count);
-        return Ok(LookupAnswer::Missing(why, "add the partition to the destination first"));
+        let (name, to) = (&topic.downstream, &wanted.source.to.key);
+        let why = format!("{name} on {to} has {} partitions", down.partitions_count);
+        return Ok(LookupAnswer::Missing(why, "add the partition there first"));
     }
     let (verdict, evidence) = (Verdict::Empty, PartitionEvidence::default());
     let mut it =

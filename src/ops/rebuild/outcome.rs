@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::lookup::{LookupAnswer, PartitionLookup, Searched};
 use crate::batch::{Gap, Repeat, TopicName};
 use crate::config::TopicPlan;
+use crate::ops::clusters::ClusterNames;
 use crate::ops::rebuild::search::agreement::{Agreement, trimmed_position};
 use crate::ops::rebuild::search::entry::{Accepted, Identity, accepted, found, lost, missing};
 use crate::ops::rebuild::search::matching::Place;
@@ -23,8 +24,10 @@ pub(crate) struct RebuildOutcome {
     pub downstream: TopicName,
     pub partition: Option<u32>,
     pub kind: RebuildResult,
+    /// The topic is refused because upstream does not have it.
+    pub is_missing_upstream: bool,
     /// The clusters, by whose names the detail calls the two sides.
-    clusters: MirrorClusters,
+    clusters: ClusterNames,
     /// The destination's end offset, if known.
     pub end: Option<u64>,
     /// Saved position, if there is one.
@@ -47,13 +50,6 @@ pub(crate) struct RebuildOutcome {
     candidates: Vec<u64>,
     /// The candidate up to which both sides agree. The others are guesses.
     agreed: Option<u64>,
-}
-
-/// The keys of the clusters between which a mirror copies.
-#[derive(Clone, Debug)]
-pub(crate) struct MirrorClusters {
-    pub from: String,
-    pub to: String,
 }
 
 /// The result for a partition.
@@ -103,7 +99,7 @@ impl RebuildOutcome {
     /// `saved`: the newest entry of that partition. `now`: microseconds since the Unix epoch.
     pub(crate) fn of(
         looked: PartitionLookup,
-        clusters: &MirrorClusters,
+        clusters: &ClusterNames,
         topic: &TopicPlan,
         saved: Option<&FeedState>,
         now: u64,
@@ -113,6 +109,7 @@ impl RebuildOutcome {
             downstream: topic.downstream.clone(),
             partition: looked.partition,
             kind: RebuildResult::Refused,
+            is_missing_upstream: false,
             clusters: clusters.clone(),
             end: None,
             saved: saved.map(|saved| saved.position),
@@ -132,6 +129,7 @@ impl RebuildOutcome {
                 outcome.detail = why;
                 outcome.advice = to_do.to_owned();
             }
+            LookupAnswer::NoUpstreamTopic(partitions) => outcome.refuse_topic(partitions),
             LookupAnswer::Absent(old) => {
                 (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
                 outcome.detail = format!(
@@ -150,6 +148,19 @@ impl RebuildOutcome {
             },
         }
         outcome
+    }
+
+    /// Refuses a topic that upstream lacks. `partitions` is the destination's partition count.
+    fn refuse_topic(&mut self, partitions: Option<u32>) {
+        let from = &self.clusters.from;
+        let count = partitions.map(|count| format!(" with a partition count of {count}"));
+        self.is_missing_upstream = true;
+        self.detail = format!("{} does not exist on cluster {from}", self.upstream);
+        self.advice = format!(
+            "restore it or create it on {from}{}, or else correct or remove its entry in include; \
+             then run the same command again",
+            count.unwrap_or_default()
+        );
     }
 
     /// Judges by the `old` entry of the opposite direction. `saved` is that of the same names.
@@ -199,13 +210,14 @@ impl RebuildOutcome {
         let own = saved.filter(|saved| identity.is_of(saved));
         let is_replaced =
             saved.is_some_and(|saved| saved.upstream_created_at != identity.upstream_created_at);
+        let ClusterNames { from, to } = self.clusters.clone();
         match *verdict {
             Verdict::Empty if evidence.has_changed => {
                 self.end = Some(0);
-                self.detail = "the destination is empty, and upstream no longer has the message \
-                               before the saved position"
-                    .to_owned();
-                self.advice = "copy all that upstream has with --accept-tail auto".to_owned();
+                self.detail = format!(
+                    "{to} is empty, and {from} no longer has the message before the saved position"
+                );
+                self.advice = format!("copy all that {from} has with --accept-tail auto");
                 return;
             }
             Verdict::Empty => self.empty(saved),
@@ -215,8 +227,8 @@ impl RebuildOutcome {
                 let missing = missing(identity, saved, end, place.offset + 1).unwrap_or(0);
                 if let missing @ 1.. = missing.saturating_sub(evidence.unmapped) {
                     self.detail = format!(
-                        "the last messages are those up to upstream offset {}, and {missing} that \
-                         were copied before them are not there any more",
+                        "the last messages are those up to offset {} of {from}, and {missing} \
+                         that were copied before them are not there any more",
                         place.offset
                     );
                     self.advice = format!(
@@ -232,7 +244,7 @@ impl RebuildOutcome {
                 } else {
                     RebuildResult::Unchanged
                 };
-                self.detail = thin(place, tail);
+                self.detail = thin(&self.clusters, place, tail);
             }
             Verdict::Accepted { end, position, agreed } => {
                 self.accept(searched, saved, (end, position, agreed), now);
@@ -241,8 +253,7 @@ impl RebuildOutcome {
                 if trimmed_position(own, (end, upstream_end), evidence).is_some() =>
             {
                 (self.end, self.kind) = (Some(end), RebuildResult::Unchanged);
-                self.detail =
-                    "retention has emptied the destination; its end is the saved one".into();
+                self.detail = format!("retention has emptied it on {to}; its end is the saved one");
             }
             Verdict::Refused(ref refusal @ Refusal::Nowhere { first, nearest: None, .. })
                 if evidence.has_changed || is_replaced =>
@@ -250,8 +261,8 @@ impl RebuildOutcome {
                 self.refuse(refusal);
                 self.candidates = vec![first];
                 self.advice = format!(
-                    "upstream was purged, recreated or rewritten; if all that it holds is new to \
-                     the destination, copy it with --accept-tail {first}"
+                    "the topic on {from} was purged, recreated or rewritten; if all that it holds \
+                     is new to {to}, copy it with --accept-tail {first}"
                 );
                 return;
             }
@@ -282,27 +293,29 @@ impl RebuildOutcome {
         (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
         let lost = lost(identity, saved, end, agreed)
             .map(|lost| describe_lost(&self.clusters, &lost, position));
+        let from = &self.clusters.from;
         let compared = match saved {
             None => Some("no saved position to compare with".to_owned()),
             Some(saved) if saved.upstream_created_at != identity.upstream_created_at => {
-                Some("the saved position belongs to another upstream topic".into())
+                Some(format!("the saved position belongs to another topic than that on {from}"))
             }
-            Some(_) => skipped(gap, repeats),
+            Some(_) => skipped(from, gap, repeats),
         };
         let reversed =
             evidence.is_reversed.then(|| describe_reversed(&self.clusters, self.unshared.as_ref()));
         let expired = evidence.earliest.filter(|earliest| *earliest > position);
-        let expired = expired.map(|earliest| describe_expired(&(position..earliest)));
+        let expired = expired.map(|earliest| describe_expired(from, &(position..earliest)));
         let said: Vec<_> = [reversed, lost, compared, expired].into_iter().flatten().collect();
         self.detail = match evidence.earliest {
             _ if !said.is_empty() => said.join("; "),
             Some(_) => "nothing is skipped or copied twice".to_owned(),
-            None => "nothing that upstream still has is skipped or copied twice".to_owned(),
+            None => format!("nothing that {from} still has is skipped or copied twice"),
         };
     }
 
     fn refuse(&mut self, refusal: &Refusal) {
-        (self.detail, self.advice) = (refusal.to_string(), refusal.advice());
+        (self.detail, self.advice) =
+            (refusal.describe(&self.clusters), refusal.advise(&self.clusters));
         let (end, candidates) = match *refusal {
             Refusal::Nowhere { end, nearest, .. } => {
                 (end, nearest.iter().map(|nearest| nearest.offset + 1).collect())
@@ -324,11 +337,12 @@ impl RebuildOutcome {
         self.end = Some(0);
         let known = saved.and_then(|saved| saved.map().downstream(saved.position)).unwrap_or(0);
         if known > 0 {
-            self.detail =
-                format!("the destination is empty; the saved state says that it ends at {known}");
-            self.advice = "restore it, or set on_destination_lost; or name the next upstream \
-                           offset to copy with --accept-tail"
-                .to_owned();
+            let ClusterNames { from, to } = &self.clusters;
+            self.detail = format!("{to} is empty; the saved state says that it ends at {known}");
+            self.advice = format!(
+                "restore it, or set on_destination_lost; or name the next offset of {from} to copy \
+                 with --accept-tail"
+            );
             return;
         }
         self.kind = RebuildResult::Empty;
@@ -354,6 +368,12 @@ impl RebuildOutcome {
     /// Whether the position was neither found nor saved in a readable file.
     pub(crate) fn begins_anew(&self) -> bool {
         self.is_refused() && self.saved.is_none()
+    }
+
+    /// Whether the copy begins at upstream's offset 0, so that none of the destination's messages
+    /// is a copy. It is false if `unshared` already lists them.
+    pub(crate) fn shares_nothing(&self) -> bool {
+        self.position() == Some(0) && self.unshared.is_none()
     }
 
     /// The topic and partition, for messages.
@@ -457,24 +477,24 @@ fn span(first: u64, last: u64) -> Value {
 }
 
 /// Notes that the result rests on fewer messages than usual.
-fn thin(place: Place, tail: u64) -> String {
+fn thin(ClusterNames { from, to }: &ClusterNames, place: Place, tail: u64) -> String {
     use crate::ops::rebuild::search::TAIL_MESSAGES;
     let compared = place.compared;
     if compared < tail {
-        let from = place.offset + 1 - compared;
+        let first = place.offset + 1 - compared;
         format!(
-            "decided by {compared} messages instead of {tail}: upstream has none below offset \
-             {from}"
+            "decided by {compared} messages instead of {tail}: {from} has none below offset \
+             {first}"
         )
     } else if compared < TAIL_MESSAGES {
-        format!("decided by {compared} messages: the destination has no more")
+        format!("decided by {compared} messages: {to} has no more")
     } else {
         String::new()
     }
 }
 
-fn describe_lost(clusters: &MirrorClusters, lost: &Range<u64>, position: u64) -> String {
-    let (MirrorClusters { from, to }, first, last) = (clusters, lost.start, lost.end - 1);
+fn describe_lost(clusters: &ClusterNames, lost: &Range<u64>, position: u64) -> String {
+    let (ClusterNames { from, to }, first, last) = (clusters, lost.start, lost.end - 1);
     let text =
         format!("{to} no longer has the messages that {from} has at offsets {first} to {last}");
     if position > last {
@@ -483,8 +503,8 @@ fn describe_lost(clusters: &MirrorClusters, lost: &Range<u64>, position: u64) ->
     format!("{text}, and the copy goes back to offset {position}")
 }
 
-fn describe_reversed(clusters: &MirrorClusters, unshared: Option<&Range<u64>>) -> String {
-    let MirrorClusters { from, to } = clusters;
+fn describe_reversed(clusters: &ClusterNames, unshared: Option<&Range<u64>>) -> String {
+    let ClusterNames { from, to } = clusters;
     let only = unshared.map(|Range { start, end }| {
         format!("; {to} keeps offsets {start} to {}, which {from} lacks", end - 1)
     });
@@ -492,25 +512,25 @@ fn describe_reversed(clusters: &MirrorClusters, unshared: Option<&Range<u64>>) -
     format!("the last copy went from {to} to {from}, so the direction is reversed{only}")
 }
 
-fn describe_expired(expired: &Range<u64>) -> String {
+fn describe_expired(from: &str, expired: &Range<u64>) -> String {
     format!(
-        "retention has removed upstream offsets {} to {}, so they cannot be copied: the next start \
-         applies on_offset_expired",
+        "retention has removed offsets {} to {} of {from}, so they cannot be copied: the next \
+         start applies on_offset_expired",
         expired.start,
         expired.end - 1
     )
 }
 
-fn skipped(gap: Option<Gap>, repeats: Option<Repeat>) -> Option<String> {
+fn skipped(from: &str, gap: Option<Gap>, repeats: Option<Repeat>) -> Option<String> {
     Some(match (gap, repeats) {
         (Some(gap), _) => format!(
-            "upstream offsets {} to {} ({} messages) will not be copied: a gap record",
+            "offsets {} to {} of {from} ({} messages) will not be copied: a gap record",
             gap.first,
             gap.last,
             gap.len()
         ),
         (None, Some(it)) => format!(
-            "upstream offsets {} to {} ({} messages) will be copied once more: a repeat record",
+            "offsets {} to {} of {from} ({} messages) will be copied once more: a repeat record",
             it.first,
             it.last,
             it.len()

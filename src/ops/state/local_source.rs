@@ -58,6 +58,17 @@ impl<'a> LocalSource<'a> {
         Ok(LocalSource { dir, key, _dir_lock: None, beside: Some((lock, daemon)) })
     }
 
+    /// Fails if this process lacks a right that it needs to lock and change the state. This is for
+    /// a dry run, and changes nothing.
+    pub fn check_access(dir: &Path, connect: ConnectToDaemon<'_>) -> Result<(), CommandFailure> {
+        statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
+        let Some(pid) = statedir::holder(dir) else { return Ok(()) };
+        connect().and_then(|daemon| daemon.check_token()).map_err(|(_, why)| {
+            let held = format!("process {pid} holds {}", dir.display());
+            (Exit::State, format!("{held}. The command cannot work beside that process: {why}"))
+        })
+    }
+
     /// Reads every state file. Those of this source are durable when this returns.
     pub fn read(&self) -> Result<StateFiles, StateDirError> {
         let found = statedir::read(self.dir)?;

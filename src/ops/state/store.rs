@@ -119,13 +119,17 @@ impl StateStore<'_> {
         };
         let mut kept = old.clone();
         kept.0.retain(|name, _| !is_released(name));
+        if kept == old { Ok(()) } else { self.hold_topics(key, &kept) }
+    }
+
+    /// Replaces the list of the topics that the mirror leaves out.
+    pub fn hold_topics(&mut self, key: &str, held: &HeldTopics) -> Result<(), CommandFailure> {
         match self {
-            _ if kept == old => Ok(()),
             StateStore::Directory(source) => {
-                held_topics::write(source.dir, key, &kept).map_err(|why| failed(source.dir, &why))
+                held_topics::write(source.dir, key, held).map_err(|why| failed(source.dir, &why))
             }
             StateStore::Etcd(source) => {
-                source.set_header(|it| Some(Header { topics: kept.clone(), ..it }))
+                source.set_header(|it| Some(Header { topics: held.clone(), ..it }))
             }
         }
     }

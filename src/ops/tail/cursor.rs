@@ -1,11 +1,16 @@
 //! Reads a range of one partition's offsets in order, with polls of a limited size.
+//!
+//! A purge starts the offsets again at 0, so they cannot show that a log was purged and refilled
+//! between two looks. A cursor that follows a log therefore asks for the first message that is
+//! newer than all that it has seen. That is normally the next message, or none, so the question
+//! transfers nothing twice. After a purge, the answer has an offset that the cursor has passed.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::admin_client::{AdminClient, AdminError, PartitionClient};
 use crate::batch::TopicName;
-use crate::iggy_wire::{Record, TopicInfo};
+use crate::iggy_wire::{PollFrom, Record, TopicInfo};
 use crate::ops::text::complain;
 use crate::time::UnixMicros;
 
@@ -20,7 +25,7 @@ const POLL_BYTES: u64 = 2 << 20;
 pub(super) struct PartitionCursor<'a> {
     pub log: PartitionClient<'a>,
     pub partition: u32,
-    /// The partition's end offset when the cursor was opened.
+    /// The partition's end offset when the cursor was opened or refreshed.
     pub end: u64,
     /// Whether some offsets of the range could not be read, for example because of retention.
     pub has_missed_messages: bool,
@@ -31,6 +36,9 @@ pub(super) struct PartitionCursor<'a> {
     polled: VecDeque<Record>,
     reply_bytes: u64,
     poll_count: u32,
+    /// No message below the offset `seen_end` was appended after `seen_until`.
+    seen_end: u64,
+    seen_until: UnixMicros,
 }
 
 impl<'a> PartitionCursor<'a> {
@@ -53,6 +61,8 @@ impl<'a> PartitionCursor<'a> {
             polled: VecDeque::new(),
             reply_bytes: 0,
             poll_count: FIRST_POLL_COUNT,
+            seen_end: 0,
+            seen_until: UnixMicros(0),
         })
     }
 
@@ -69,18 +79,62 @@ impl<'a> PartitionCursor<'a> {
         self.polled.clear();
     }
 
-    /// Continues where an earlier cursor of the same partition has stopped.
-    pub fn continue_after(&mut self, earlier: &PartitionCursor<'_>) {
-        self.unread.start = earlier.unread.start;
-        self.poll_count = earlier.poll_count;
-        if self.end < earlier.end {
-            self.warn(&format!(
-                "its end has gone back from offset {} to {}, so it was purged or has lost \
-                 messages; following from there",
-                earlier.end, self.end
-            ));
-            self.unread.start = self.unread.start.min(self.end);
+    /// Whether [`PartitionCursor::refresh`] would notice that the log was purged and refilled.
+    pub fn has_seen_messages(&self) -> bool {
+        self.seen_end > 0
+    }
+
+    /// Looks at the last message of the log, if the range has no message that would date it.
+    pub async fn date_skipped_messages(&mut self) -> Result<(), AdminError> {
+        if !self.is_at_end() || self.end == 0 {
+            return Ok(());
         }
+        match self.log.message_at(PollFrom::Last).await? {
+            Some(last) => self.mark_seen(&last),
+            None if self.log.log_start().await? >= self.end => self.seen_end = self.end,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Extends the range to the present end of the log, for which it asks only if the log
+    /// `may_have_grown`. Returns whether the log has started again, so that the range went back.
+    pub async fn refresh(&mut self, may_have_grown: bool) -> Result<bool, AdminError> {
+        let mut end = if may_have_grown { self.log.reported_end().await? } else { self.end };
+        let newer = match self.has_seen_messages() {
+            true => self.log.message_since(UnixMicros(self.seen_until.0.saturating_add(1))).await?,
+            false => None,
+        };
+        let first = newer.as_ref().map(Record::first_offset);
+        let is_refilled = first.is_some_and(|first| first < self.seen_end);
+        if is_refilled {
+            // The end may have been read before the purge.
+            end = self.log.reported_end().await?;
+        }
+        let (has_restarted, mut start) = (is_refilled || end < self.end, self.unread.start);
+        if has_restarted {
+            start = start.min(first.unwrap_or(end));
+            self.seen_end = self.seen_end.min(start);
+            let cause = "it was purged or has lost messages";
+            self.warn(&format!("{cause}; following from offset {start}"));
+        }
+        self.end = newer.as_ref().map_or(end, |record| end.max(record.next_offset()));
+        self.seek(start..self.end);
+        match newer {
+            Some(record) if first == Some(start) => {
+                self.reply_bytes = record.len() as u64;
+                self.polled.push_back(record);
+            }
+            // The range begins at a future offset, and this message must not be received again.
+            Some(_) => self.date_skipped_messages().await?,
+            None => {}
+        }
+        Ok(has_restarted)
+    }
+
+    fn mark_seen(&mut self, record: &Record) {
+        self.seen_end = self.seen_end.max(record.next_offset());
+        self.seen_until = self.seen_until.max(record.appended_at());
     }
 
     /// The time at which the next record was appended, or `None` at the end of the range. If no
@@ -94,7 +148,10 @@ impl<'a> PartitionCursor<'a> {
 
     /// Takes the record that [`PartitionCursor::next_time`] has found.
     pub fn take_record(&mut self) -> Option<Record> {
-        self.polled.pop_front().inspect(|record| self.unread.start = record.next_offset())
+        let record = self.polled.pop_front()?;
+        self.unread.start = record.next_offset();
+        self.mark_seen(&record);
+        Some(record)
     }
 
     /// Frees the buffer if it is larger than `bytes`. Its records are polled again later.

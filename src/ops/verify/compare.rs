@@ -340,11 +340,12 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             Ok(())
         } else if lacks_copy {
             let why = why_missing(span.downstream(cursor), down, self.destination_end);
-            let detail = format!("the destination lacks the copy: {why}");
+            let detail = format!("{} lacks the copy: {why}", self.logs.copies.cluster());
             Err(self.differ_at_cursor(DifferingField::MissingCopy, detail))
         } else {
             let why = why_missing(cursor, up, self.upstream_end);
-            let detail = format!("upstream lacks the message that was copied: {why}");
+            let from = self.logs.originals.cluster();
+            let detail = format!("{from} lacks the message that was copied: {why}");
             Err(self.differ_at_cursor(DifferingField::MissingOriginal, detail))
         }
     }
@@ -403,7 +404,9 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             Some(original) if original.offset == upstream => {
                 MessageDifference::between(&original, &copy).map(|difference| difference.detail)
             }
-            None if originals.end <= upstream => Some("upstream has no message for it".to_owned()),
+            None if originals.end <= upstream => {
+                Some(format!("{} has no message for it", self.logs.originals.cluster()))
+            }
             _ => None,
         };
         let Some(why) = why else { return Ok(()) };

@@ -4,6 +4,7 @@
 use serde::Serialize;
 
 use crate::iggy_wire::{MessageView, Record};
+use crate::ops::clusters::ClusterNames;
 use crate::time::UnixMicros;
 
 /// What differs. The first four are fields of a message.
@@ -59,7 +60,7 @@ impl MessageDifference {
             upstream_offset: None,
             destination_offset: Some(destination),
             field: DifferingField::Foreign,
-            detail: format!("the destination has a message that is not a copy: {why}"),
+            detail: format!("this message is not a copy: {why}"),
         }
     }
 
@@ -71,13 +72,16 @@ impl MessageDifference {
         let (field, detail) = if original.id != copy.id {
             (
                 DifferingField::Id,
-                format!("the id is {:#x} upstream and {:#x} in the copy", original.id, copy.id),
+                format!(
+                    "the id is {:#x} in the original and {:#x} in the copy",
+                    original.id, copy.id
+                ),
             )
         } else if original.origin_timestamp != copy.origin_timestamp {
             let [up, down] = [original, copy].map(|it| UnixMicros(it.origin_timestamp));
             (
                 DifferingField::OriginTime,
-                format!("the origin time is {up} upstream and {down} in the copy"),
+                format!("the origin time is {up} in the original and {down} in the copy"),
             )
         } else if original.user_headers != copy.user_headers {
             (DifferingField::Headers, bytes("headers", original.user_headers, copy.user_headers))
@@ -89,9 +93,9 @@ impl MessageDifference {
         Some(MessageDifference::at(original.offset, copy.offset, field, detail))
     }
 
-    pub fn text(&self) -> String {
-        let sides = [("upstream", self.upstream_offset), ("destination", self.destination_offset)];
-        let offsets = sides.map(|(side, offset)| offset.map(|it| format!("{side} offset {it}")));
+    pub fn text(&self, ClusterNames { from, to }: &ClusterNames) -> String {
+        let sides = [(from, self.upstream_offset), (to, self.destination_offset)];
+        let offsets = sides.map(|(side, offset)| offset.map(|it| format!("offset {it} on {side}")));
         let offsets: Vec<String> = offsets.into_iter().flatten().collect();
         match offsets.is_empty() {
             true => self.detail.clone(),
@@ -103,7 +107,9 @@ impl MessageDifference {
 fn bytes(what: &str, original: &[u8], copy: &[u8]) -> String {
     let same = original.iter().zip(copy).take_while(|(left, right)| left == right).count();
     let (up, down) = (original.len(), copy.len());
-    format!("the {what} differ from byte {same} on ({up} bytes upstream, {down} in the copy)")
+    format!(
+        "the {what} differ from byte {same} on ({up} bytes in the original, {down} in the copy)"
+    )
 }
 
 /// Records of both sides whose first `count` messages belong together.

@@ -6,6 +6,7 @@ use super::compare::MessageTally;
 use super::difference::MessageDifference;
 use crate::batch::{Gap, Repeat, SourceKey, TopicName};
 use crate::config::TopicPlan;
+use crate::ops::clusters::ClusterNames;
 use crate::ops::exit::Exit;
 use crate::ops::text::utc;
 use crate::statefile::FeedState;
@@ -51,21 +52,23 @@ impl VerifyVerdict {
     }
 
     /// `None` if the counts say everything.
-    fn text(&self) -> Option<String> {
+    fn text(&self, clusters: &ClusterNames) -> Option<String> {
+        let ClusterNames { from, to } = clusters;
         let why = match self {
             VerifyVerdict::Equal
             | VerifyVerdict::NothingToCompare
             | VerifyVerdict::LastCopyIntact => return None,
-            VerifyVerdict::Different(it) => return Some(format!("different: {}", it.text())),
-            VerifyVerdict::NotStarted => "its copy has not begun",
+            VerifyVerdict::Different(it) => {
+                return Some(format!("different: {}", it.text(clusters)));
+            }
+            VerifyVerdict::NotStarted => "its copy has not begun".to_owned(),
             VerifyVerdict::NoState => {
-                "the destination has messages and no position is saved; run `tidegate state \
-                 rebuild`"
+                format!("{to} has messages and no position is saved; run `tidegate state rebuild`")
             }
-            VerifyVerdict::UpstreamDeleted => {
-                "upstream has no such topic; if its name is mistyped, the real topic is not copied"
-            }
-            VerifyVerdict::Failed(why) => why,
+            VerifyVerdict::UpstreamDeleted => format!(
+                "{from} has no such topic; if its name is mistyped, the real topic is not copied"
+            ),
+            VerifyVerdict::Failed(why) => why.clone(),
         };
         Some(format!("not compared: {why}"))
     }
@@ -101,17 +104,15 @@ impl VerifyOutcome {
         format!("{}{partition}", self.topic.upstream)
     }
 
-    /// One line for each gap record and each repeat record.
-    pub fn records(&self) -> impl Iterator<Item = String> {
+    /// One line for each gap record and each repeat record. `from` is the name of upstream.
+    pub fn records(&self, from: &str) -> Vec<String> {
         let gaps = self.gaps.iter().map(|it| ("gap", it.first, it.last, it.found_at));
         let repeats = self.repeats.iter().map(|it| ("repeat", it.first, it.last, it.found_at));
-        gaps.chain(repeats).map(|(kind, first, last, at)| {
-            format!(
-                "{}: {kind}: upstream offsets {first} to {last}, recorded {}",
-                self.name(),
-                utc(at)
-            )
-        })
+        let lines = gaps.chain(repeats).map(|(kind, first, last, at)| {
+            let (name, time) = (self.name(), utc(at));
+            format!("{name}: {kind}: offsets {first} to {last} on {from}, recorded {time}")
+        });
+        lines.collect()
     }
 
     pub fn json(&self) -> Value {
@@ -146,6 +147,8 @@ pub(crate) fn topic_json(name: &TopicName) -> Value {
 #[derive(Debug)]
 pub(crate) struct Verified {
     pub source: SourceKey,
+    /// Only the outcomes use these names, so a source without outcomes may lack them.
+    pub clusters: ClusterNames,
     pub outcomes: Vec<VerifyOutcome>,
     /// Why all or a part of the source was not verified, with the exit code that follows.
     pub problems: Vec<(Exit, String)>,
@@ -174,6 +177,7 @@ impl Verified {
     pub fn refused(source: &SourceKey, exit: Exit, why: String) -> Verified {
         Verified {
             source: source.clone(),
+            clusters: ClusterNames::default(),
             outcomes: Vec::new(),
             problems: vec![(exit, why)],
             refused_messages: 0,
@@ -198,7 +202,7 @@ impl Verified {
             matches!(a.verdict, VerifyVerdict::Failed(_)) && a.verdict == b.verdict
         };
         for group in self.outcomes.chunk_by(is_same_failure) {
-            let Some(text) = group[0].verdict.text() else { continue };
+            let Some(text) = group[0].verdict.text(&self.clusters) else { continue };
             // A topic whose partitions are named does not count once more.
             let topics = group.chunk_by(|a, b| a.topic == b.topic);
             let named: Vec<&VerifyOutcome> = topics
@@ -210,7 +214,7 @@ impl Verified {
                 more => format!("{first} and {more} more: {text}"),
             });
         }
-        lines.extend(self.outcomes.iter().flat_map(VerifyOutcome::records));
+        lines.extend(self.outcomes.iter().flat_map(|outcome| outcome.records(&self.clusters.from)));
         lines
     }
 
@@ -232,9 +236,10 @@ impl Verified {
 
     pub fn summary(&self) -> String {
         let (tally, result) = (self.tally(), self.result().replace('_', " "));
+        let from = &self.clusters.from;
         if let intact @ 1.. = self.intact() {
             return format!(
-                "{result}: upstream was not read; {intact} of {} partitions end with their last \
+                "{result}: {from} was not read; {intact} of {} partitions end with their last \
                  saved copy",
                 self.outcomes.len()
             );
@@ -255,7 +260,7 @@ impl Verified {
             text.extend((count > 0).then(|| format!(", {count} {what}")));
         }
         if is_partial {
-            text += &format!("; upstream holds {} messages that were not compared", tally.left_out);
+            text += &format!("; {from} holds {} messages that were not compared", tally.left_out);
         }
         text
     }

@@ -137,7 +137,7 @@ impl SourceVerifier<'_> {
     ) -> Result<VerifyOutcome, AdminError> {
         let FeedState { upstream, downstream, partition, .. } = entry;
         let MirrorClusters { up, down } = self.clusters;
-        let (original, copy) = match identify(entry, infos.original.as_ref(), infos.copy.as_ref()) {
+        let (original, copy) = match identify(entry, infos, self.source) {
             Ok(both) => both,
             Err(verdict) => return Ok(VerifyOutcome::of_entry(entry, verdict)),
         };
@@ -223,10 +223,11 @@ impl SourceVerifier<'_> {
 /// Both topics, if they are the ones that the entry belongs to.
 fn identify<'a>(
     entry: &FeedState,
-    original: Option<&'a TopicInfo>,
-    copy: Option<&'a TopicInfo>,
+    infos: &'a TopicInfos,
+    source: &MirrorPlan,
 ) -> Result<(&'a TopicInfo, &'a TopicInfo), VerifyVerdict> {
-    let check = |side: &str, info: Option<&'a TopicInfo>, created_at: u64| {
+    let (original, copy) = (infos.original.as_ref(), infos.copy.as_ref());
+    let check = |cluster: &str, info: Option<&'a TopicInfo>, created_at: u64| {
         let why = match info {
             None => "does not exist".to_owned(),
             Some(info) if info.created_at != created_at => {
@@ -239,12 +240,12 @@ fn identify<'a>(
             Some(info) => return Ok(info),
         };
         Err(VerifyVerdict::Different(MessageDifference::of_topic(format!(
-            "the {side} topic {why}"
+            "the topic on {cluster} {why}"
         ))))
     };
     if original.is_none() {
         return Err(VerifyVerdict::UpstreamDeleted);
     }
-    let original = check("upstream", original, entry.upstream_created_at)?;
-    Ok((original, check("destination", copy, entry.downstream_created_at)?))
+    let original = check(&source.from.key, original, entry.upstream_created_at)?;
+    Ok((original, check(&source.to.key, copy, entry.downstream_created_at)?))
 }

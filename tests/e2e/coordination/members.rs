@@ -107,7 +107,7 @@ fn any_member_tells_the_errors_the_lag_and_the_loss_of_the_whole_group() {
     until_says(&mut rig.fleet, 0, &WAIT, 1, &["will not catch up", &subject]);
 
     drop(way);
-    let missing = format!("partition {theirs}: upstream offsets 3 to 3");
+    let missing = format!("partition {theirs}: offsets 3 to 3 on up");
     let report = [missing.as_str(), "has everything else that", "were last synced at"];
     until_says(&mut rig.fleet, 0, &["cutover", "--source", SOURCE, "--dry-run"], 4, &report);
     // The member that has seen this end is gone.

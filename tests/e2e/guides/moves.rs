@@ -106,7 +106,7 @@ fn fail_over_and_fail_back() {
 
     reader.brokers.up.start().expect("the same port");
     let report = reader.shell("tidegate cutover --config tidegate.toml --source dr --force");
-    assert!(report.contains("partition 1: upstream offsets 250 to 299"), "{report}");
+    assert!(report.contains("partition 1: offsets 250 to 299 on east"), "{report}");
     reader.stop();
     let mut by_hand = reference("cutover", BY_HAND);
     reader.follow(&mut by_hand, BY_HAND, 2);

@@ -19,7 +19,7 @@ fn a_foreign_writer_is_refused_and_accepting_its_tail_goes_on_behind_it() {
     let refused = &report["partitions"][0];
     assert_eq!((&refused["result"], &refused["candidates"][0]), (&"refused".into(), &100.into()));
     let detail = text(&refused["detail"]);
-    assert!(detail.contains("agree up to upstream offset 99; the 3 messages"), "{detail}");
+    assert!(detail.contains("agree up to offset 99 of up; the 3 messages"), "{detail}");
     assert!(text(&refused["advice"]).contains("--accept-tail 100"), "{refused:#}");
     assert_eq!(rig.saved(0)["position"], 100, "it keeps what was saved");
 
@@ -83,7 +83,7 @@ fn an_upstream_that_lost_its_tail_and_grew_again_is_gone_on_with_where_both_side
     let report = rig.rebuild(&["--yes", "--json"]).exits(1).json();
     let refused = &report["partitions"][0];
     assert_eq!(refused["candidates"], serde_json::json!([330]), "{refused:#}");
-    assert!(text(&refused["detail"]).contains("agree up to upstream offset 329"), "{refused:#}");
+    assert!(text(&refused["detail"]).contains("agree up to offset 329 of up"), "{refused:#}");
     assert!(text(&refused["advice"]).contains("--accept-tail 330"), "{refused:#}");
     let accepted = &rig.accept(330).exits(0).json()["partitions"][0];
     assert_eq!((&accepted["gap"], &accepted["repeats"]), (&Value::Null, &Value::Null));
@@ -194,7 +194,7 @@ fn an_accepted_offset_that_retention_has_passed_is_reported() {
     assert!(detail().contains("nothing is skipped"));
     brokers.up.retain_from(&rig.topic.stream, &rig.topic.topic, 0, 120).expect("a partition");
     let detail = detail();
-    assert!(detail.contains("retention has removed upstream offsets 100 to 119"), "{detail}");
+    assert!(detail.contains("retention has removed offsets 100 to 119 of up"), "{detail}");
     assert!(!detail.contains("nothing"), "{detail}");
 }
 

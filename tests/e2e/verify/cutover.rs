@@ -102,8 +102,54 @@ fn a_group_that_a_member_keeps_from_its_offset_is_an_obstacle() {
     assert!(markers(&rig).is_empty());
     down.leave(&rig.topic, "held");
     rig.says(&cutover(&["--rewind-groups"]), 4, &["moved", "stop its members there"]);
+    let mistyped = cutover(&["--rewind-groups", "--keep-group", "movd"]);
+    rig.says(&mistyped, 2, &["no consumer group \"movd\"", "did you mean \"moved\"?"]);
     rig.says(&cutover(&["--keep-group", "moved"]), 0, &["2 of 2 consumer groups"]);
     assert_eq!(down.offset(&rig.topic, "held", 0), Some(4));
+}
+
+#[test]
+fn a_mistyped_name_or_pattern_in_include_is_refused_unless_forced() {
+    let mut rig = Rig::copied(&Pair::start(), 1, 10);
+    let (real, correct) = (add_topic(&rig), rig.config.clone());
+    let typo = TopicName::new(&real.stream, "othre");
+    rig.config = correct.clone().topic(&typo);
+    let phrases = ["refused: include names what up does not have", &format!("mean \"{real}\"?")];
+    rig.says(&CUTOVER, 1, &phrases);
+    assert_eq!(obstacles(&rig.json(&cutover(&["--dry-run"]), 1)), ["topics_missing"]);
+    rig.says(&cutover(&["--topic", &typo.to_string()]), 1, &phrases);
+    rig.says(&["verify", "--topic", &typo.to_string()], 2, &["cluster up has no topic"]);
+
+    let entry = format!("include = [\n{{ stream = {:?}, topic = \"oht*\" }},", real.stream);
+    let file = rig.home.path().join("pattern.toml");
+    std::fs::write(&file, correct.text(&rig.home).replace("include = [", &entry)).unwrap();
+    let (code, out, err) = rig.home.run(&cutover(&["--config", file.to_str().unwrap()]));
+    assert!(code == 1 && out.contains("no topic matches"), "{out}{err}");
+    assert!(markers(&rig).is_empty());
+    rig.says(&cutover(&["--force"]), 0, &["forced: include names", "mirror: cut over"]);
+}
+
+#[test]
+fn a_dry_run_fails_like_the_real_one_if_the_daemon_would_refuse_its_token() {
+    let mut rig = Rig::new(&Pair::start(), 1, 10);
+    rig.config = rig.config.clone().up("settle", "100ms");
+    let mut daemon = rig.mirror();
+    let file = rig.home.path().join("token");
+    std::fs::write(&file, "not the token").unwrap();
+    let wrong = ["--token-file", file.to_str().unwrap()];
+    let dry_run = [&wrong[..], &["--dry-run"]].concat();
+    rig.says(&cutover(&dry_run), 4, &["10 messages compared", "refuses the token", "not cut over"]);
+    // The refusal comes before the wait, which would outlast the test.
+    let patient = ["cutover", "mirror", "--quiet-period", "1h", wrong[0], wrong[1]];
+    assert!(!rig.says(&patient, 4, &["refuses the token"]).contains("paused"));
+    rig.write(&*rig.pair.up, 0, 10..20);
+    rig.catch_up(&mut daemon);
+
+    rig.says(&CUTOVER, 0, &[]);
+    for flags in [&dry_run[..], &wrong] {
+        let failback = [&["failback", "mirror", "--quiet-period", "0s"], flags].concat();
+        rig.says(&failback, 3, &["refuses the token", "not failed back"]);
+    }
 }
 
 #[test]
@@ -123,7 +169,7 @@ fn a_growing_upstream_is_refused_unless_forced() {
     let daemon = rig.mirror();
     let writer = Writer::start(rig.pair.up.clone(), &rig.topic, 1, 500, 1);
     let patient = ["cutover", "--source", "mirror", "--quiet-period", "1m"];
-    rig.says(&patient, 1, &["refused: upstream still grows", "stop its producers"]);
+    rig.says(&patient, 1, &["refused: up still gets messages", "stop its producers"]);
     assert!(markers(&rig).is_empty());
     let before = rig.pair.up.end(&rig.topic, 0);
     assert_eq!(rig.json(&cutover(&["--force"]), 0)["result"], "cut_over");
@@ -136,7 +182,7 @@ fn a_growing_upstream_is_refused_unless_forced() {
 fn without_a_daemon_only_a_complete_copy_is_cut_over() {
     let rig = Rig::copied(&Pair::start(), 1, 10);
     rig.write(&*rig.pair.up, 0, 10..15);
-    rig.says(&CUTOVER, 1, &["upstream offsets 10 to 14", "no daemon runs"]);
+    rig.says(&CUTOVER, 1, &["offsets 10 to 14 on up", "no daemon runs"]);
     assert_eq!(obstacles(&rig.json(&cutover(&["--dry-run"]), 1)), ["behind"]);
     rig.mirror().stop();
     assert_eq!(rig.json(&CUTOVER, 0)["missing"], json!([]));
@@ -195,8 +241,8 @@ fn without_upstream_a_stop_and_foreign_messages_are_named() {
     daemon.wait_for_reason(LIMIT, &rig.topic, 1, "diverged");
     brokers.up.stop();
     let stopped = format!("stopped: {} partition 1: diverged", rig.topic);
-    let foreign = "partition 1: different: destination offset 10: the messages up to offset 12";
-    let phrases = [stopped.as_str(), foreign, "tails: different: upstream was not read; 1 of 2"];
+    let foreign = "partition 1: different: offset 10 on down: the messages up to offset 12";
+    let phrases = [stopped.as_str(), foreign, "tails: different: up was not read; 1 of 2"];
     rig.says(&cutover(&["--dry-run"]), 4, &phrases);
     daemon.kill();
     rig.says(&["verify"], 4, &["partition 0 and 1 more: not compared"]);
@@ -225,7 +271,7 @@ fn a_way_back_leaves_skipped_copies_out() {
 fn a_forced_cutover_is_failed_back_with_the_old_state_or_a_named_offset() {
     let mut rig = Rig::copied(&Pair::start(), 1, 20);
     rig.write(&*rig.pair.up, 0, 20..50);
-    rig.says(&cutover(&["--force"]), 0, &["upstream offsets 20 to 49"]);
+    rig.says(&cutover(&["--force"]), 0, &["offsets 20 to 49 on up"]);
     rig.write(&*rig.pair.down, 0, 100..110);
     turn_around(&mut rig);
     let auto = [&REBUILD[..], &["--accept-tail", "auto"]].concat();

@@ -216,7 +216,7 @@ fn the_loss_report_survives_a_restart() {
     rig.config = no_upstream;
     let daemon = rig.start();
     await_reason(&daemon, "upstream_unreachable");
-    rig.says(&with(&CUTOVER, &["--dry-run"]), 4, &["upstream offsets 20 to 29"]);
+    rig.says(&with(&CUTOVER, &["--dry-run"]), 4, &["offsets 20 to 29 on up"]);
 }
 
 #[test]
@@ -256,6 +256,45 @@ fn a_failback_forgets_a_deleted_topic_and_refuses_to_leave_one_out() {
     rig.says(&FAILBACK, 0, &["its position is forgotten", &format!("only up has {deleted}")]);
     rig.says(&["status", "mirror", "--wait-caught-up"], 0, &[]);
     rig.says(&CUTOVER, 0, &[]);
+}
+
+#[test]
+fn a_listed_topic_that_only_the_old_primary_has_is_created_or_left_behind() {
+    for (was_copied, is_forced) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut rig = Rig::new(&Pair::start(), 1, 20);
+        let (late, Pair { up, down }) =
+            (TopicName::new(&rig.topic.stream, "late"), rig.pair.clone());
+        rig.config = rig.config.clone().up("settle", "100ms").topic(&late);
+        let create = || {
+            up.create_topic(&late, 1);
+            up.append(&late, 0, &Vec::from_iter((0..7).map(|number| Rig::message(0, number))));
+        };
+        was_copied.then(create);
+        let _daemon = rig.mirror();
+        rig.says(&with(&CUTOVER, &["--force"]), 0, &[]);
+        if was_copied {
+            down.delete_topic(&late)
+        } else {
+            create()
+        }
+
+        let stranded = format!("only up has {late} partition 0: offsets 0 to 6");
+        rig.says(&FAILBACK, 1, &["create it on down", &stranded, "down lacks 1 of the topics"]);
+        if is_forced {
+            rig.says(&with(&FAILBACK, &["--force"]), 1, &["counts as cut over", "from down to up"]);
+        } else {
+            down.create_topic(&late, 1);
+            rig.says(&FAILBACK, 0, &[&stranded, "from down to up"]);
+            down.append(&late, 0, &[Rig::message(0, 100)]);
+        }
+        let wait = ["status", "mirror", "--wait-caught-up", "--timeout", "1m"];
+        for words in [&wait[..], &["verify"], &CUTOVER, &FAILBACK] {
+            rig.says(words, 0, &[]);
+        }
+        let copied = if is_forced { 7 } else { 1 };
+        eventually(LIMIT, "the copy", || when(down.topic(&late)?.messages_count == copied));
+        assert_eq!(up.end(&late, 0), if is_forced { 7 } else { 8 });
+    }
 }
 
 #[test]

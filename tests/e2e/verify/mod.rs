@@ -91,7 +91,7 @@ fn another_message_is_named_by_offsets_and_field_and_never_printed() {
     let payload = Bytes::from_static(b"secret\x1b[2J");
     down.append(&rig.topic, 0, &[Message { payload, ..Rig::message(0, 25) }]);
     assert_eq!(difference(&rig), json!([0, 25, 25, "payload"]));
-    let words = "partition 0: different: upstream offset 25, destination offset 25: the payloads";
+    let words = "partition 0: different: offset 25 on up, offset 25 on down: the payloads";
     let text = rig.says(&["verify"], 1, &[words, "25 messages compared"]);
     assert!(!text.contains("secret"), "{text}");
 }
@@ -101,12 +101,12 @@ fn a_topic_that_was_deleted_or_recreated_is_not_equal() {
     let rig = Rig::copied(&Pair::start(), 1, 10);
     let Pair { up, down } = &rig.pair;
     down.delete_topic(&rig.topic);
-    rig.says(&["verify"], 1, &["the destination topic does not exist"]);
+    rig.says(&["verify"], 1, &["the topic on down does not exist"]);
     up.delete_topic(&rig.topic);
-    rig.says(&["verify"], 0, &["upstream has no such topic", "nothing to compare"]);
+    rig.says(&["verify"], 0, &["up has no such topic", "nothing to compare"]);
     up.create_topic(&rig.topic, 1);
     rig.write(&**up, 0, 0..10);
-    rig.says(&["verify"], 1, &["the upstream topic was created"]);
+    rig.says(&["verify"], 1, &["the topic on up was created"]);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn gaps_holes_and_retention_are_followed_through_the_offset_map() {
         rig.write(&*rig.pair.up, 0, numbers);
         rig.catch_up(&mut daemon);
     }
-    let phrases = ["gap: upstream offsets 20 to 29", "equal: 50 messages", "20 expired"];
+    let phrases = ["gap: offsets 20 to 29 on up", "equal: 50 messages", "20 expired"];
     rig.says(&["verify"], 0, &phrases);
     daemon.stop();
     brokers.down.retain_from(stream, topic, 0, u64::from(u16::MAX)).unwrap();

@@ -81,7 +81,7 @@ fn lagging_groups_return_exactly_and_unshared_messages_stay_where_they_are() {
     let source = daemon.status().expect("a status")["sources"][0].clone();
     assert!(source["totals"]["gaps"] == 0 && source["losses"][0].is_null(), "{source:#}");
     daemon.stop();
-    rig.says(&["verify"], 0, &["55 messages compared", "gap: upstream offsets 50 to 79"]);
+    rig.says(&["verify"], 0, &["55 messages compared", "gap: offsets 50 to 79 on up"]);
     rig.says(&CUTOVER, 0, &[]);
     assert_eq!(offset(&rig, "slow"), Some(19));
     assert_holds(&rig, &*rig.pair.down, 0, (10..50).chain(100..110).chain(200..205).collect());

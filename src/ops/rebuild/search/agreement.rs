@@ -96,6 +96,8 @@ pub(crate) fn agreed(
             let ends = (end, upstream_end);
             let position = match tail {
                 _ if seen.is_reversed => after_failover(own, tail == 0, upstream_end, seen),
+                // An unknown topic that has never had a message can only be copied from its start.
+                _ if saved.is_none() && upstream_end == 0 => Some(0),
                 0 => refill(identity, saved, end, seen).or(trimmed_position(own, ends, seen)),
                 _ if seen.has_changed => None,
                 _ => refill(identity, own, end, seen).or(known.filter(|known| *known <= first)),

@@ -1,13 +1,15 @@
 //! The reasons for which a rebuild finds no position, each with advice for the operator.
 
+use std::fmt;
+
 use super::matching::{Place, Stretch};
 use super::{COMPARE_LEAST, Side};
+use crate::ops::clusters::ClusterNames;
 
 /// Why a search found no position.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Refusal {
     /// The tail occurs nowhere upstream.
-    #[error("{}{}", nowhere(*.end, *.tail, *.first, *.upstream_end), near(.nearest, *.end, *.tail))]
     Nowhere {
         /// Where the destination ends.
         end: u64,
@@ -21,11 +23,6 @@ pub enum Refusal {
         nearest: Option<Stretch>,
     },
     /// Both sides agree up to an offset and hold different messages after it.
-    #[error(
-        "both sides agree up to upstream offset {}; the {surplus} messages that the destination \
-         has after that, up to its end at offset {end}, are not upstream",
-        .position - 1
-    )]
     Forked {
         /// Where the destination ends.
         end: u64,
@@ -35,11 +32,6 @@ pub enum Refusal {
         surplus: u64,
     },
     /// The copy continued among foreign messages.
-    #[error(
-        "from offset {at} to its end at offset {end} the destination holds {met} messages of the \
-         copy, those up to upstream offset {}, among {} others",
-        .position - 1, .end - .at - .met
-    )]
     Mingled {
         /// Where the destination ends.
         end: u64,
@@ -51,11 +43,6 @@ pub enum Refusal {
         met: u64,
     },
     /// The tail occurs at more than one place upstream.
-    #[error(
-        "the destination, which ends at offset {end}, matches two places upstream: after offset {} \
-         ({} equal messages) and after offset {} ({} equal messages)",
-        .first.offset, .first.compared, .second.offset, .second.compared
-    )]
     TwoPlaces {
         /// Where the destination ends.
         end: u64,
@@ -65,11 +52,6 @@ pub enum Refusal {
         second: Place,
     },
     /// One place, but with too few equal messages.
-    #[error(
-        "only {} messages can be compared, and at least {COMPARE_LEAST} are required; they match \
-         the destination, which ends at offset {end}, up to upstream offset {}",
-        .place.compared, .place.offset
-    )]
     TooFew {
         /// Where the destination ends.
         end: u64,
@@ -77,7 +59,6 @@ pub enum Refusal {
         place: Place,
     },
     /// The operator's offset is past the upstream end.
-    #[error("upstream offset {position} is beyond the end of the upstream log, {upstream_end}")]
     BehindEnd {
         /// Named by the operator.
         position: u64,
@@ -85,7 +66,6 @@ pub enum Refusal {
         upstream_end: u64,
     },
     /// A side never gave a usable answer.
-    #[error("{}: {why}", side_name(*.side))]
     NoAnswer {
         /// Which side.
         side: Side,
@@ -94,30 +74,84 @@ pub enum Refusal {
     },
 }
 
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(&role_names()))
+    }
+}
+
+impl std::error::Error for Refusal {}
+
 impl Refusal {
+    /// What the search has seen.
+    pub(crate) fn describe(&self, clusters: &ClusterNames) -> String {
+        let ClusterNames { from, to } = clusters;
+        match *self {
+            Refusal::Nowhere { end, tail: 0, upstream_end, .. } => format!(
+                "retention has emptied the partition on {to}, which ends at offset {end}, so no \
+                 message can be compared; the log of {from} ends at {upstream_end}"
+            ),
+            Refusal::Nowhere { end, tail, first, upstream_end, ref nearest } => format!(
+                "the last {tail} messages of {to}, which ends at offset {end}, were not found in \
+                 the log of {from}, which begins at {first} and ends at {upstream_end}{}",
+                near(nearest.as_ref(), end.saturating_sub(tail), clusters)
+            ),
+            Refusal::Forked { end, position, surplus } => format!(
+                "both sides agree up to offset {} of {from}; the {surplus} messages that {to} has \
+                 after that, up to its end at offset {end}, are not in the log of {from}",
+                position - 1
+            ),
+            Refusal::Mingled { end, at, position, met } => format!(
+                "from offset {at} to its end at offset {end}, {to} holds {met} messages of the \
+                 copy, those up to offset {} of {from}, among {} others",
+                position - 1,
+                end - at - met
+            ),
+            Refusal::TwoPlaces { end, first, second } => format!(
+                "{to}, which ends at offset {end}, matches two places in the log of {from}: after \
+                 offset {} ({} equal messages) and after offset {} ({} equal messages)",
+                first.offset, first.compared, second.offset, second.compared
+            ),
+            Refusal::TooFew { end, place } => format!(
+                "only {} messages can be compared, and at least {COMPARE_LEAST} are required; \
+                 they match {to}, which ends at offset {end}, up to offset {} of {from}",
+                place.compared, place.offset
+            ),
+            Refusal::BehindEnd { position, upstream_end } => {
+                format!("offset {position} is beyond the end of the log of {from}, {upstream_end}")
+            }
+            Refusal::NoAnswer { side: Side::Upstream, ref why } => format!("{from}: {why}"),
+            Refusal::NoAnswer { side: Side::Destination, ref why } => format!("{to}: {why}"),
+        }
+    }
+
     /// What the operator can do.
     pub fn advice(&self) -> String {
+        self.advise(&role_names())
+    }
+
+    /// Like [`Refusal::advice`], with the names of the clusters.
+    pub(crate) fn advise(&self, ClusterNames { from, to }: &ClusterNames) -> String {
         match self {
             Refusal::Nowhere { nearest: Some(near), .. } => format!(
-                "compare both sides there; if the copy should continue after upstream offset {}, \
+                "compare both sides there; if the copy should continue after offset {} of {from}, \
                  confirm that with --accept-tail {}",
                 near.offset,
                 near.offset + 1
             ),
             Refusal::Nowhere { tail: 0, end, .. } => format!(
-                "name the next upstream offset to copy with --accept-tail; it is {end} if the copy \
-                 began at offset 0 on both sides and has no gap"
+                "name the next offset of {from} to copy with --accept-tail; it is {end} if the \
+                 copy began at offset 0 on both sides and has no gap"
             ),
-            Refusal::Nowhere { nearest: None, .. } => {
-                "compare both sides and name the next upstream offset to copy with --accept-tail; \
-                 after a failover, that is the first message that clients wrote to the new \
-                 upstream, which the old mirror's source name and state_dir let `auto` find"
-                    .to_owned()
-            }
+            Refusal::Nowhere { nearest: None, .. } => format!(
+                "compare both sides and name the next offset of {from} to copy with \
+                 --accept-tail; after a failover, that is the first message that clients wrote to \
+                 {from}, which the old mirror's source name and state_dir let `auto` find"
+            ),
             Refusal::Forked { position, .. } => format!(
-                "if upstream lost its last messages in a crash, or others wrote to the \
-                 destination, continue with --accept-tail {position}: upstream's messages from \
-                 that offset on are appended to the destination, and nothing is copied twice"
+                "if {from} lost its last messages in a crash, or others wrote to {to}, continue \
+                 with --accept-tail {position}: the messages of {from} from that offset on are \
+                 appended to {to}, and nothing is copied twice"
             ),
             Refusal::Mingled { position, .. } => format!(
                 "stop the other producer, and continue after the copied messages with \
@@ -147,33 +181,17 @@ impl Refusal {
     }
 }
 
-fn side_name(side: Side) -> &'static str {
-    match side {
-        Side::Upstream => "upstream",
-        Side::Destination => "the destination",
-    }
+/// The library's callers have no configuration, so they get the roles in place of the names.
+fn role_names() -> ClusterNames {
+    ClusterNames { from: "upstream".into(), to: "the destination".into() }
 }
 
-fn nowhere(end: u64, tail: u64, first: u64, upstream_end: u64) -> String {
-    if tail == 0 {
-        return format!(
-            "retention has emptied the destination, which ends at offset {end}, so no message can \
-             be compared; the upstream log ends at {upstream_end}"
-        );
-    }
-    format!(
-        "the last {tail} messages of the destination, which ends at offset {end}, were not found \
-         in the upstream log, which begins at {first} and ends at {upstream_end}"
-    )
-}
-
-/// Describes the closest partial match for an error message.
-fn near(nearest: &Option<Stretch>, end: u64, tail: u64) -> String {
+/// Describes the closest partial match of a tail that begins at the offset `tail_start`.
+fn near(nearest: Option<&Stretch>, tail_start: u64, clusters: &ClusterNames) -> String {
     let Some(near) = nearest else { return String::new() };
-    let there = end - tail + near.index as u64;
+    let (ClusterNames { from, to }, there) = (clusters, tail_start + near.index as u64);
     format!(
-        "; nearest: {} messages up to destination offset {there} equal those up to upstream \
-         offset {}",
+        "; nearest: {} messages up to offset {there} of {to} equal those up to offset {} of {from}",
         near.len, near.offset
     )
 }

@@ -214,7 +214,7 @@ fn one_foreign_message_is_no_match_and_the_nearest_place_is_named() {
     let refused = refusal(search(&up, &behind));
     let Refusal::Nowhere { nearest: Some(near), .. } = &refused else { panic!("{refused}") };
     assert_eq!(*near, Stretch { index: 14, offset: 99, len: 15 });
-    assert!(refused.to_string().contains("15 messages up to destination offset 99"), "{refused}");
+    assert!(refused.to_string().contains("15 messages up to offset 99 of the"), "{refused}");
     assert!(refused.advice().contains("--accept-tail 100"));
 
     // A foreign message in the middle: the copied messages after it take precedence, however few.

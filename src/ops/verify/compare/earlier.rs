@@ -62,8 +62,8 @@ impl EarlierMessages {
             let covers = |repeat: &Repeat| (repeat.first..=repeat.last).contains(&original);
             (!entry.repeats.iter().any(covers)).then(|| {
                 let detail = format!(
-                    "the destination also holds this message at offset {earlier}, before the \
-                     start of the copy: messages were copied twice"
+                    "this message is also stored at offset {earlier}, before the start of the \
+                     copy: messages were copied twice"
                 );
                 MessageDifference::at(original, copy.offset, DifferingField::Duplicate, detail)
             })
