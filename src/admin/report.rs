@@ -25,8 +25,8 @@ use crate::config::LagUnit;
 use crate::shard::snapshot::SourceFinding;
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::failover::LossReport;
-use crate::status::fix::{TO_DO, split_detail};
 use crate::status::group::GroupStatus;
+use crate::status::problem::TO_DO;
 use crate::status::reason::{Reason, SHARD_STUCK};
 use crate::status::reload::ReloadReport;
 use crate::status::{Condition, Status};
@@ -100,6 +100,8 @@ pub(super) struct ConditionReport {
     reason: &'static str,
     since: String,
     detail: String,
+    /// The detail for people, or empty if it is the same.
+    seen: String,
     advice: String,
     cause: String,
     remedies: Vec<String>,
@@ -438,14 +440,16 @@ impl From<&SourceOverview> for ConditionReport {
 
 impl ConditionReport {
     pub(super) fn new(condition: &Condition, advice: Advice) -> ConditionReport {
-        let detail = match split_detail(condition) {
-            (seen, Some(_)) => format!("{seen}{TO_DO}{advice}"),
-            (seen, None) => seen.to_owned(),
+        let detail = match advice.is_for_case {
+            true => format!("{}{TO_DO}{advice}", condition.detail),
+            false => condition.detail.clone(),
         };
+        let seen = advice.seen(&condition.detail);
         ConditionReport {
             status: condition.status.as_str(),
             reason: condition.reason,
             since: rfc3339(condition.since),
+            seen: if seen == detail { String::new() } else { seen },
             detail,
             advice: advice.to_string(),
             cause: advice.cause,

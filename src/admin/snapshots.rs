@@ -9,10 +9,10 @@ use serde::Serialize;
 use super::metric_writer::MetricWriter;
 use super::report::tenths;
 use crate::shard::snapshot::RoutedSnapshot;
-use crate::status::fix::{TO_DO, with_fix};
+use crate::status::problem::Problem;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
-use crate::status::{Condition, Status, condition, reason};
+use crate::status::{Condition, Status, condition};
 use crate::time::Now;
 
 /// The tables that `/status` lists. The totals count all.
@@ -91,7 +91,7 @@ impl TableReport {
             table: snapshot.table.to_string(),
             condition: snapshot.condition.clone(),
             stage: STAGES[rank(&snapshot.stage)],
-            detail: obstacle(snapshot).unwrap_or_default().to_owned(),
+            detail: obstacle(snapshot).map(Problem::to_string).unwrap_or_default(),
             progress: RowProgressReport {
                 rows_done: snapshot.rows_done,
                 rows_estimate: estimate(snapshot),
@@ -120,9 +120,9 @@ fn estimate(snapshot: &SnapshotStatus) -> Option<u64> {
     }
 }
 
-fn obstacle(snapshot: &SnapshotStatus) -> Option<&str> {
-    let SnapshotStage::Blocked(text) = &snapshot.stage else { return None };
-    Some(text)
+fn obstacle(snapshot: &SnapshotStatus) -> Option<&Problem> {
+    let SnapshotStage::Blocked(problem) = &snapshot.stage else { return None };
+    Some(problem)
 }
 
 /// Since when a capture has had a blocked table, in Unix microseconds.
@@ -134,18 +134,16 @@ impl BlockedSince {
     pub(super) fn apply(&mut self, now: Now, feed: &mut RoutedSnapshot) {
         let all = feed.status.slot.iter().flat_map(|slot| &slot.snapshots);
         let mut blocked = all.filter_map(|it| Some((&it.table, obstacle(it)?)));
-        let Some((table, text)) = blocked.next() else { return self.0 = None };
+        let Some((table, problem)) = blocked.next() else { return self.0 = None };
         let since = *self.0.get_or_insert(now.wall.0);
         let tables = match blocked.count() {
             0 => table.to_string(),
             more => format!("{table} and {more} more"),
         };
-        let (seen, fix) =
-            text.rsplit_once(TO_DO).unwrap_or((text, reason::SNAPSHOT_BLOCKED.advice));
-        let (reason, detail) =
-            with_fix(reason::SNAPSHOT_BLOCKED, &format!("{tables}: {seen}"), fix);
+        let detail = format!("{tables}: {}", problem.detail);
         if feed.condition.status == Status::Running {
-            feed.condition = Condition { since, ..condition(reason, detail, now) };
+            feed.condition = Condition { since, ..condition(problem.reason, detail, now) };
+            feed.advised_problem = Some(problem.clone());
         }
     }
 }
@@ -216,10 +214,15 @@ mod tests {
         assert_eq!(first, ["public.t3001", "public.t3000", "public.t2999"]);
         assert_eq!(tables.len(), TABLES_SHOWN);
 
-        all[3000].stage = SnapshotStage::Blocked("no key".into());
+        all[3000].stage = blocked();
         assert_eq!(report(&all)["eta_seconds"], json!(null));
         all[3000].rows_estimate = None;
         assert_eq!(report(&all)["rows_estimate"], json!(null));
+    }
+
+    fn blocked() -> SnapshotStage {
+        let (reason, advice) = (crate::status::reason::SNAPSHOT_BLOCKED, Some("add one".into()));
+        SnapshotStage::Blocked(Problem { reason, detail: "no key".to_owned(), advice })
     }
 
     #[test]
@@ -232,10 +235,9 @@ mod tests {
             memory.apply(at(second), &mut feed);
             feed.condition
         };
-        let blocked = || SnapshotStage::Blocked("no key; to do: add one".into());
         let first = shown(1, Status::Running, blocked());
         assert_eq!((first.status, first.reason), (Status::Degraded, "snapshot_blocked"));
-        assert_eq!(first.detail, "public.t1 and 1 more: no key; to do: add one");
+        assert_eq!(first.detail, "public.t1 and 1 more: no key");
         assert_eq!(shown(2, Status::Stopped, blocked()).reason, "other");
         assert_eq!(shown(3, Status::Running, blocked()), first);
         assert_eq!(shown(4, Status::Running, SnapshotStage::Queued).status, Status::Running);

@@ -173,12 +173,7 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
             true => source.start(&mut cx).map(|()| true),
             false => step(&mut source, &mut reader, &mut cx),
         };
-        let has_work = step.map_err(|error| {
-            let (SourceError::Retry(_, detail)
-            | SourceError::Fatal(_, detail)
-            | SourceError::BadMessage(_, detail)) = error;
-            refused(detail)
-        })?;
+        let has_work = step.map_err(|error| refused(error.into_problem().detail))?;
         if producer.is_full() || !has_work {
             let messages = producer.open_messages();
             source.sealed(producer.close(Millis(0)), messages);

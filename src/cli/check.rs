@@ -6,10 +6,10 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::Exit;
-use super::report::{self, Finding, exit_of};
+use super::report;
 use crate::config::iggy_connectors::unmarked;
 use crate::ops::check::{CheckResult, check};
-use crate::ops::finding::Class;
+use crate::ops::finding::{Class, Finding, exit_of};
 
 /// Arguments of `tidegate check`.
 #[derive(Debug, Args)]

@@ -6,9 +6,12 @@ use std::io::Write as _;
 use serde_json::{Value, json};
 
 use super::Exit;
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::finding::*;
 use crate::config::{ConfigError, ConfigErrors};
 use crate::ops::exit::CommandError;
-pub use crate::ops::finding::{Class, Finding, exit_of};
+pub use crate::ops::finding::Class;
 use crate::ops::text::printable;
 pub use crate::ops::text::{complain, table, utc};
 

@@ -3,6 +3,7 @@
 
 use super::commands::RunArgs;
 use super::config::Plan;
+use super::finding::Finding;
 use crate::bench::null_sink::{NullSink, NullSinkArgs};
 use crate::cli::run::{DaemonArgs, EVERY_CAPTURE, serve};
 use crate::config::Config;
@@ -10,7 +11,6 @@ use crate::daemon::announce::Announcer;
 use crate::ops::check::check_assertions;
 use crate::ops::check::online;
 use crate::ops::exit::Exit;
-use crate::ops::finding::Finding;
 use crate::shard::snapshot::{ShardSnapshot, SourceFinding};
 use crate::statefile::inspect::FoundFile;
 
@@ -24,12 +24,13 @@ pub fn run(plan: &Plan, args: &RunArgs) -> Exit {
 
 /// What the clusters and databases of the plan say. `running`: a daemon holds the state `files`.
 pub fn findings(plan: &Plan, files: &[FoundFile], running: bool) -> Vec<Finding> {
-    online::check(&plan.into(), &files.to_vec().into(), running)
+    let found = online::check(&plan.into(), &files.to_vec().into(), running);
+    found.into_iter().map(Finding::from).collect()
 }
 
 /// Runs the configuration's routing tests.
 pub fn test_findings(plan: &Plan) -> Vec<Finding> {
-    check_assertions(&plan.into())
+    check_assertions(&plan.into()).into_iter().map(Finding::from).collect()
 }
 
 impl NullSink {

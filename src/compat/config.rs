@@ -85,6 +85,7 @@ impl From<&Plan> for Config {
         let (mirrors, refused) = (sources, Vec::new());
         Config {
             file: None,
+            service: None,
             daemon,
             has_auto_buffers: false,
             admin,

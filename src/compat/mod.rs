@@ -15,6 +15,7 @@ mod config;
 mod conn_error;
 mod control;
 mod events;
+pub mod finding;
 pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;

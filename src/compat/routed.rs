@@ -17,6 +17,7 @@ use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::snapshot::{CaptureSnapshot, RoutedSnapshot, SourceStatus};
 use crate::statefile::CaptureCounters;
 use crate::statefile::routed::{DeliveryCounters, RoutedState};
+use crate::status::problem::TO_DO;
 use crate::status::slot::SlotStatus;
 use crate::time::Now;
 
@@ -94,7 +95,11 @@ macro_rules! convert_snapshots {
     (feed: $($feed:ident)*; slot: $($slot:ident)*;) => {
         impl RoutedSnapshot {
             /// The released form, if the source reads a slot.
-            pub(crate) fn into_capture(self) -> Option<CaptureSnapshot> {
+            pub(crate) fn into_capture(mut self) -> Option<CaptureSnapshot> {
+                if let Some(advice) = self.own_advice().map(ToString::to_string) {
+                    self.condition.detail += &format!("{TO_DO}{advice}");
+                    self.condition.advice = "see the end of the detail";
+                }
                 let slot = self.status.slot?;
                 let DeliveryCounters { messages, bytes, errors, resets } = self.counters;
                 let (transactions, gaps) = (slot.transactions, slot.gap_count);
@@ -123,6 +128,7 @@ macro_rules! convert_snapshots {
                 let counters = DeliveryCounters { messages, bytes, errors, resets };
                 let (outcomes, topics_acking_from_memory) = Default::default();
                 RoutedSnapshot {
+                    advised_problem: None,
                     status, counters, outcomes, topics_acking_from_memory, $($feed: old.$feed,)*
                 }
             }

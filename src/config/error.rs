@@ -40,16 +40,23 @@ pub struct ConfigError {
     pub advice: String,
 }
 
+impl ConfigError {
+    /// The place, and what was seen there.
+    fn heading(&self) -> String {
+        let at = self.at.map_or_else(String::new, |at| format!(":{}:{}", at.line, at.column));
+        let key = if self.key.is_empty() { String::new() } else { format!(": {}", self.key) };
+        format!("{}{at}{key}: {}", self.file, self.seen)
+    }
+
+    /// The form for a field of status.
+    pub(crate) fn in_one_line(&self) -> String {
+        format!("{}; expected: {}; fix: {}", self.heading(), self.expected, self.advice)
+    }
+}
+
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.file)?;
-        if let Some(at) = self.at {
-            write!(f, ":{}:{}", at.line, at.column)?;
-        }
-        if !self.key.is_empty() {
-            write!(f, ": {}", self.key)?;
-        }
-        write!(f, ": {}", self.seen)?;
+        f.write_str(&self.heading())?;
         write!(f, "\n  expected: {}", self.expected)?;
         write!(f, "\n  to do:    {}", self.advice)
     }

@@ -1,6 +1,6 @@
 //! Reads the configuration file from disk, and resolves its references to environment variables and
-//! files. The only other code in `config` that accesses files is in `iggy_connectors::load` and
-//! `direction`.
+//! files. The only other code in `config` that accesses files is in `iggy_connectors::load`,
+//! `direction` and `service`.
 #![allow(clippy::disallowed_methods)] // start-up reads, before any shard exists
 
 use std::fs::File;
@@ -18,6 +18,7 @@ use super::iggy_connectors::{self, unmarked};
 use super::plan::Config;
 use super::reader::Document;
 use super::secret::{SecretError, Secrets};
+use super::service::Service;
 use crate::secret::Secret;
 
 /// References resolved from this process's environment and files.
@@ -58,13 +59,14 @@ impl Config {
         credentials: bool,
         directions: Directions<'_>,
     ) -> Result<Config, ConfigErrors> {
+        let service = Service::of_this_process();
         if let Some(file) = unmarked(path) {
-            return Ok(iggy_connectors::load(file, credentials)?.config);
+            return Ok(Config { service, ..iggy_connectors::load(file, credentials)?.config });
         }
         let (text, name) = (read_config(path)?, path.display().to_string());
         let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
         let document = document.with_directions(directions);
-        Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document)? })
+        Ok(Config { file: std::path::absolute(path).ok(), service, ..super::read(&document)? })
     }
 }
 

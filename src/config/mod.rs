@@ -45,6 +45,7 @@ pub mod routing_plan;
 mod row_condition;
 mod secret;
 pub(crate) mod selection;
+pub(crate) mod service;
 pub(crate) mod sources;
 mod transforms;
 pub(crate) mod value;
@@ -155,6 +156,7 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     }
     Ok(Config {
         file: None,
+        service: None,
         daemon,
         has_auto_buffers,
         admin,

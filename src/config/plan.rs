@@ -25,6 +25,8 @@ use crate::secret::Secret;
 pub(crate) struct Config {
     /// The absolute path of the file, if the configuration was read from one.
     pub file: Option<PathBuf>,
+    /// The systemd service that runs this process, if there is one.
+    pub service: Option<super::service::Service>,
     pub daemon: DaemonPlan,
     /// `max_buffered_bytes` is `"auto"`, so `control::sizing` replaces the value in `daemon`.
     pub has_auto_buffers: bool,

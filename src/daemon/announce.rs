@@ -12,7 +12,6 @@ use crate::batch::{FeedId, SourceKey};
 use crate::pg_wire::Lsn;
 use crate::shard::snapshot::{FeedMaps, FeedSnapshot, RoutedSnapshot, ShardStatus, SourceFinding};
 use crate::status::advice::Advisor;
-use crate::status::fix::split_detail;
 use crate::status::slot::SlotStatus;
 use crate::status::{Condition, Status};
 
@@ -51,6 +50,16 @@ impl Announcer {
     pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardStatus]) {
         (self.started_at, self.advisor) = (now, advisor);
         self.forget_absent(shards);
+        // A finding that leaves with its source has not recovered.
+        let is_removed = |key: &(SourceKey, String)| !self.advisor.has_source(&key.0);
+        for ((source, topic), _) in self.findings.extract_if(.., |key, _| is_removed(key)) {
+            self.outages.handle_end(&AffectedPart::Finding(source, topic), Status::Stopped);
+        }
+    }
+
+    /// The daemon stops. Its findings then disappear, although their causes remain.
+    pub(super) fn handle_drain(&mut self) {
+        self.outages.handle_drain();
     }
 
     /// Forgets the feeds that `shards` no longer show, and ends their outages.
@@ -88,7 +97,7 @@ impl Announcer {
             self.announce_routed(feed);
         }
         self.announce_findings(findings);
-        self.outages.log_recoveries(Instant::now());
+        self.outages.log_recoveries(Instant::now(), &self.advisor);
     }
 
     fn announce_findings(&mut self, findings: &[SourceFinding]) {
@@ -116,7 +125,7 @@ impl Announcer {
     }
 
     fn log_condition(&mut self, part: AffectedPart, at: OutagePlace<'_>, condition: &Condition) {
-        let (Condition { status, reason, .. }, (detail, _)) = (condition, split_detail(condition));
+        let Condition { status, reason, detail, .. } = condition;
         if *status == Status::Degraded {
             return self.outages.handle_degraded(Instant::now(), part, at, condition);
         }
@@ -278,7 +287,9 @@ mod tests {
         assert_eq!(lines(Status::Starting, "setting_up"), "");
         assert_eq!(lines(Status::Degraded, "upstream_unreachable"), "");
         let end = lines(Status::Running, "");
-        assert!(end.contains("recovered: upstream is reachable again") && end.contains("after="));
+        assert!(
+            end.contains("recovered: the upstream cluster is reachable") && end.contains("after=")
+        );
         assert_eq!(end.lines().count(), 1, "{end}");
         assert!(lines(Status::Degraded, "stalled").contains("WARN"));
         assert_eq!(lines(Status::Stopped, "drained"), "", "a stop is no recovery");

@@ -70,6 +70,9 @@ impl Observer {
         if self.cache.overview().group.is_some() {
             self.announcer.forget_absent(&shards);
         }
+        if self.draining.get() {
+            self.announcer.handle_drain();
+        }
         self.announcer.log_changes(&shards, &findings);
         self.cache.update(shards, findings);
         self.recorder.update(&self.cache.overview(), self.cache.now(), self.draining.get());
@@ -145,8 +148,7 @@ fn warn(warnings: &[ConfigError]) {
 /// What status shows of the refused sources, from `since` on.
 fn refusal_findings(config: &Config, since: u64) -> Vec<SourceFinding> {
     let finding = |RefusedSource { key, errors, .. }: &RefusedSource| {
-        let lines = errors.iter().map(|error| error.to_string().replace("\n  ", "; "));
-        let detail = lines.collect::<Vec<_>>().join(" | ").replace("to do:    ", "fix: ");
+        let detail = errors.iter().map(ConfigError::in_one_line).collect::<Vec<_>>().join(" | ");
         let reason::Reason { code, status, advice } = reason::SOURCE_REFUSED;
         let condition = Condition { status, reason: code, detail, advice, since };
         SourceFinding { source: key.clone(), topic: None, condition }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::batch::{FeedId, SourceKey};
-use crate::status::fix::split_detail;
+use crate::status::advice::{AdviceNames, Advisor};
 use crate::status::{Condition, Status, reason};
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.
@@ -76,7 +76,7 @@ impl Outages {
         let (OutagePlace { source, topic, partition, advice }, source_key) =
             (at, at.source.clone());
         let (source, status) = (&**source, seen.status.as_str());
-        let (reason, (detail, _)) = (&seen.reason, split_detail(seen));
+        let Condition { reason, detail, .. } = seen;
         let is_same = |outage: &Outage| {
             let is_near = outage.topic == topic || SHARED.contains(reason);
             outage.source == source_key && outage.reasons[0] == *reason && is_near
@@ -119,11 +119,16 @@ impl Outages {
         true
     }
 
+    /// The daemon stops, so no open outage will be seen to end.
+    pub fn handle_drain(&mut self) {
+        self.open.values_mut().for_each(|outage| outage.has_stop = true);
+    }
+
     /// Logs the outages whose parts all run again.
-    pub fn log_recoveries(&mut self, now: Instant) {
+    pub fn log_recoveries(&mut self, now: Instant, advisor: &Advisor) {
         self.open.retain(|_, outage| {
             if outage.remaining == 0 && !outage.has_stop {
-                outage.log_recovery(now - outage.began);
+                outage.log_recovery(now - outage.began, advisor);
             }
             outage.remaining > 0
         });
@@ -131,7 +136,7 @@ impl Outages {
 }
 
 impl Outage {
-    fn log_recovery(&self, took: Duration) {
+    fn log_recovery(&self, took: Duration, advisor: &Advisor) {
         let (source, reason) = (&*self.source, self.reasons[0]);
         let topic = (!SHARED.contains(&reason)).then_some(&*self.topic).filter(|it| !it.is_empty());
         let feeds =
@@ -139,11 +144,12 @@ impl Outage {
         let after = format!("{:.1} s", took.as_secs_f64());
         let has = |cause: reason::Reason| self.reasons.contains(&cause.code);
         let what = match (has(reason::UPSTREAM_UNREACHABLE), has(reason::DESTINATION_UNREACHABLE)) {
-            (true, true) => "upstream and the destination are reachable again",
-            (true, false) => "upstream is reachable again",
-            (false, true) => "the destination is reachable again",
+            (true, true) => "<from> and <to> are reachable again",
+            (true, false) => "<from> is reachable again",
+            (false, true) => "<to> is reachable again",
             (false, false) => "running again",
         };
+        let what = advisor.fill(what, &AdviceNames::of(source));
         tracing::info!(
             target: LOG_TARGET,
             source, topic, reason, feeds, after, "recovered: {what}"

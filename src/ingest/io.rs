@@ -8,6 +8,7 @@ use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
 use crate::fanout::writer::BatchWriter;
 use crate::status::outcomes::MessageOutcome;
+use crate::status::problem::Problem;
 use crate::status::reason::Reason;
 use crate::time::{Millis, Now};
 
@@ -55,6 +56,8 @@ pub(crate) enum Action {
     Wake(Millis),
     /// Show this reason and detail in status.
     Report(Reason, String),
+    /// As `Report`, for a problem that may have advice of its own.
+    ReportProblem(Problem),
     /// Write a line to the log.
     Log { is_warning: bool, text: String },
     /// Count an error that does not stop the source, and show it as the last one.

@@ -20,9 +20,11 @@ use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
 use crate::status::files::FileStatus;
+use crate::status::problem::Problem;
 use crate::status::reason::Reason;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::SnapshotRequest;
+use crate::status::template::AdviceTemplate;
 use crate::time::Millis;
 
 /// The largest input that a source may request at once: one message that fills an Iggy frame.
@@ -154,6 +156,35 @@ pub(crate) enum SourceError {
     Fatal(Reason, String),
     /// As `Fatal`, because of one message. The batches before that message are delivered first.
     BadMessage(Reason, String),
+    /// One of the above, with advice that replaces that of its reason.
+    Advised(Box<SourceError>, AdviceTemplate),
+}
+
+impl SourceError {
+    /// The error for `problem`. `kind` is one of the first three variants.
+    pub fn of(kind: fn(Reason, String) -> SourceError, problem: Problem) -> SourceError {
+        let error = kind(problem.reason, problem.detail);
+        match problem.advice {
+            Some(advice) => SourceError::Advised(Box::new(error), advice),
+            None => error,
+        }
+    }
+
+    /// The error without its advice, which says how the feed reacts.
+    pub fn kind(&self) -> &SourceError {
+        if let SourceError::Advised(error, _) = self { error.kind() } else { self }
+    }
+
+    pub fn into_problem(self) -> Problem {
+        match self {
+            SourceError::Retry(reason, detail)
+            | SourceError::Fatal(reason, detail)
+            | SourceError::BadMessage(reason, detail) => (reason, detail).into(),
+            SourceError::Advised(error, advice) => {
+                Problem { advice: Some(advice), ..error.into_problem() }
+            }
+        }
+    }
 }
 
 /// The batch under construction, as the source sees it.

@@ -73,7 +73,8 @@ pub(crate) fn check(mut plan: Config, is_offline: bool) -> CheckResult {
     }
     let advisor = Advisor::new(&plan).running(holder.is_some() || saved.has_members);
     for finding in &mut findings {
-        finding.advice = advisor.fill(&finding.advice, &names_of(finding));
+        let template = std::mem::take(&mut finding.advice);
+        finding.advice = advisor.advise(template, &names_of(finding)).into();
     }
     findings.sort_by_key(|finding| finding.class);
     CheckResult { findings, sizing: sizing.ok() }
@@ -159,7 +160,7 @@ fn warning(plan: &Config, warning: &ConfigError) -> Finding {
     Finding {
         class: Class::Warning,
         expected: warning.expected.clone(),
-        advice: warning.advice.clone(),
+        advice: warning.advice.clone().into(),
         ..Finding::note(subject.trim_start(), warning.seen.clone())
     }
 }
@@ -229,7 +230,7 @@ fn file_finding(plan: &Config, file: &FoundFile) -> Option<Finding> {
             let mirror = plan.mirrors.iter().find(|mirror| mirror.key == file.source);
             if let Some(mirror) = mirror.filter(|_| !error.is_newer()) {
                 let names = AdviceNames::of(&file.source).with("to", &mirror.to.key);
-                note.advice = names.fill(reason::STATE_UNREADABLE.advice);
+                note.advice = names.fill_all(reason::STATE_UNREADABLE.advice);
             }
             return Some(Finding { class: Class::State, ..note });
         }
@@ -282,7 +283,7 @@ pub(crate) fn check_assertions(plan: &Config) -> Vec<Finding> {
             Some(Finding {
                 class: Class::Other,
                 expected: "what the test expects of the message".to_owned(),
-                advice: "correct the routing or the test".to_owned(),
+                advice: "correct the routing or the test".into(),
                 ..Finding::note(subject, assertion_failure(source, test)?)
             })
         }));
@@ -323,7 +324,7 @@ fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
                 subject: format!("sources.{key}.listen"),
                 seen: format!("cannot listen on {}: {error}", listener.address),
                 expected: "a free port on an address of this machine".to_owned(),
-                advice: "free that address or set another listen".to_owned(),
+                advice: "free that address or set another listen".into(),
             });
         }
         findings.extend(sources.iter().filter_map(|plan| exposure(plan)));
@@ -337,7 +338,7 @@ fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
         subject: format!("{table}.tls"),
         seen: tls::load(files).err()?,
         expected: "a certificate chain and its private key, in PEM files".to_owned(),
-        advice: "correct cert_file and key_file, and let this user read them".to_owned(),
+        advice: "correct cert_file and key_file, and let this user read them".into(),
     })
 }
 
@@ -353,7 +354,7 @@ fn admin(config: &Config) -> Option<Finding> {
         subject: "admin.listen".to_owned(),
         seen: format!("without TLS on {listen}, the token crosses the network in clear text"),
         expected: "TLS on an address other than loopback".to_owned(),
-        advice: format!("set cert_file and key_file in {table}, or listen on loopback"),
+        advice: format!("set cert_file and key_file in {table}, or listen on loopback").into(),
     })
 }
 

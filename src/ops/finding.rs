@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::exit::Exit;
-use crate::status::fix::alternatives;
+use crate::status::template::AdviceTemplate;
 
 /// A problem or note that a command reports to the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// The category, which decides the exit code.
     pub class: Class,
     /// File, key, cluster or topic, and where it matters line and column.
@@ -20,7 +20,7 @@ pub struct Finding {
     /// What would have been right; empty for a note.
     pub expected: String,
     /// What to do; empty when nothing.
-    pub advice: String,
+    pub advice: AdviceTemplate,
 }
 
 /// The category of a finding.
@@ -67,7 +67,7 @@ impl Finding {
             subject: subject.into(),
             seen: seen.into(),
             expected: String::new(),
-            advice: String::new(),
+            advice: AdviceTemplate::default(),
         }
     }
 
@@ -75,7 +75,7 @@ impl Finding {
     pub fn text(&self) -> String {
         let mut text = format!("{}: {}: {}", self.class.as_str(), self.subject, self.seen);
         let labels = ["expected:", "to do:"].into_iter().chain(std::iter::repeat("   or:"));
-        let parts = std::iter::once(self.expected.as_str()).chain(alternatives(&self.advice));
+        let parts = std::iter::once(self.expected.clone()).chain(self.advice.lines());
         for (label, part) in labels.zip(parts) {
             if !part.is_empty() {
                 // Writing to a String cannot fail.
@@ -92,15 +92,15 @@ impl Finding {
             "subject": self.subject,
             "seen": self.seen,
             "expected": self.expected,
-            "advice": self.advice,
-            "remedies": Vec::from_iter(alternatives(&self.advice)),
+            "advice": self.advice.to_string(),
+            "remedies": self.advice.lines(),
         })
     }
 }
 
 /// The exit code for a list of findings. Configuration takes precedence over state, and state over
 /// clusters. Other problems give 1.
-pub fn exit_of(findings: &[Finding]) -> Exit {
+pub(crate) fn exit_of(findings: &[Finding]) -> Exit {
     match findings.iter().map(|finding| finding.class).min() {
         Some(Class::Config) => Exit::Usage,
         Some(Class::State) => Exit::State,
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn each_remedy_has_a_line_of_its_own() {
-        let advice = "add a key; or leave the table out".to_owned();
+        let advice = ["add a key", "leave the table out"].into_iter().map(String::from).collect();
         let finding = Finding { advice, ..Finding::note("t", "no key") };
         let lines = "note: t: no key\n  to do:    add a key\n     or:    leave the table out";
         assert_eq!(finding.text(), lines);

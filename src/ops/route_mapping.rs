@@ -23,7 +23,6 @@ pub(crate) fn finding(source: &str, cause: String) -> Finding {
         expected: "status 200 and a JSON object that maps values to destinations, such as \
                    {\"user.created\": {\"stream\": \"app\", \"topic\": \"users\"}}"
             .to_owned(),
-        advice: "correct the URL or the service; the source never runs without its mapping"
-            .to_owned(),
+        advice: "correct the URL or the service; the source never runs without its mapping".into(),
     }
 }

@@ -24,15 +24,16 @@ use crate::statefile::{CaptureCounters, Counters};
 use crate::status::advice::{Advice, AdviceNames, Advisor};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::failover::FailoverLoss;
-use crate::status::fix;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::losses::LossLedger;
 use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
+use crate::status::problem::Problem;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
 pub use crate::status::slot::StreamCounters;
 pub use crate::status::slot::Watch;
+use crate::status::template::AdviceTemplate;
 use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
 use crate::time::{Millis, UnixMicros};
@@ -185,6 +186,8 @@ pub(crate) struct RoutedSnapshot {
     pub id: FeedId,
     pub source: SourceKey,
     pub condition: Condition,
+    /// The source's problem with advice of its own. A condition with another reason hides it.
+    pub advised_problem: Option<Problem>,
     pub status: SourceStatus,
     pub held_by: Option<TopicName>,
     pub pending_batches: usize,
@@ -356,18 +359,28 @@ impl FeedSnapshot {
 }
 
 impl RoutedSnapshot {
+    /// The advice that the source has written for the condition that is shown.
+    pub fn own_advice(&self) -> Option<&AdviceTemplate> {
+        let problem = self.advised_problem.as_ref()?;
+        problem.advice.as_ref().filter(|_| problem.reason.code == self.condition.reason)
+    }
+
     /// The completed advice. A capture can also give up the rows that it cannot deliver.
     pub fn advice(&self, advisor: &Advisor) -> Advice {
-        let mut template = fix::template(&self.condition);
+        let own = self.own_advice();
+        let mut template = own.map_or_else(|| self.condition.advice.into(), AdviceTemplate::clone);
         let slot = self.status.slot.as_ref();
         let oldest = slot.and_then(|it| it.oldest_pending).map(Lsn);
         let is_held = [reason::DESTINATION_REFUSED, reason::NO_DESTINATION, reason::UNREADABLE];
         if oldest.is_some() && is_held.iter().any(|it| it.code == self.condition.reason) {
             let abandon = "lose the oldest batch for good with `tidegate abandon-batch --config \
                            <config> <source> --oldest <oldest>`<needs-admin>";
-            template.remedies.push(abandon.to_owned());
+            template.remedies.push(abandon.to_owned().into());
         }
-        advisor.advise(template, &AdviceNames::of(&self.source).with_some("oldest", oldest))
+        let names = AdviceNames::of(&self.source).with_some("oldest", oldest);
+        let mut advice = advisor.advise(template, &names);
+        advice.is_for_case = own.is_some();
+        advice
     }
 }
 

@@ -10,15 +10,18 @@
 //!
 //! An [`AdviceTemplate`] names values as `<source>`. [`AdviceNames`] supplies those of one feed.
 //! The [`Advisor`] adds `<config>`, the [`remedies`] that suit the source, and the [`STEPS`] that
-//! suit the daemon. It leaves out a remedy whose guard, such as `<if-mirror>`, does not hold. A
-//! quoted value contains no backtick, line break or `<`, so a name can never become a step, a
-//! remedy or a placeholder. A command that destroys data has no `--yes`.
+//! suit the daemon, and leaves out the remedies for another audience. A quoted value contains no
+//! backtick, line break or `<`, so a name can never become a step or a placeholder. A command that
+//! destroys data has no `--yes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 
+use super::cluster_names::ClusterNames;
 use super::remedies::{self, SourceRemedies};
+use super::template::AdviceTemplate;
 use crate::config::iggy_connectors::unmarked;
+use crate::config::service::Service;
 use crate::config::{Config, RoutedPlan};
 
 const RESTART_DAEMON: &str = "restart the daemon with `tidegate run --config <config>`";
@@ -28,41 +31,36 @@ const RESTART_SOURCE: &str =
 const START: &str =
     " while the daemon is stopped, then start it with `tidegate run --config <config>`";
 const ACCEPT_AT_START: &str = "`tidegate run --config <config> --accept-gap=<source>`";
-/// Each placeholder with its text for a daemon that takes commands, and for any other.
-const STEPS: [(&str, &str, &str); 7] = [
+const RESTART_SERVICE: &str = "restart the daemon with `<systemctl> restart <unit>`";
+const START_SERVICE: &str = " between `<systemctl> stop <unit>` and `<systemctl> start <unit>`";
+/// Each placeholder with its text for a daemon that takes commands, for one that systemd runs, and
+/// for any other.
+const STEPS: [(&str, [&str; 3]); 7] = [
     // Only a reload applies a changed file, and only a restart ends an error without one.
-    ("<apply>", "<reload> and <restart>", RESTART_DAEMON),
-    ("<restart>", RESTART_SOURCE, RESTART_DAEMON),
-    ("<reload>", RELOAD, RESTART_DAEMON),
-    (ACCEPT_GAP, "`tidegate restart --config <config> <source> --accept-gap`", ACCEPT_AT_START),
+    ("<apply>", ["<reload> and <restart>", RESTART_SERVICE, RESTART_DAEMON]),
+    ("<restart>", [RESTART_SOURCE, RESTART_SERVICE, RESTART_DAEMON]),
+    ("<reload>", [RELOAD, "reload with `<systemctl> reload <unit>`", RESTART_DAEMON]),
+    (
+        ACCEPT_GAP,
+        [
+            "`tidegate restart --config <config> <source> --accept-gap`",
+            "`<systemctl> stop <unit>` and, once and as the service's user, `tidegate run --config \
+             <config> --accept-gap=<source>`",
+            ACCEPT_AT_START,
+        ],
+    ),
     // After `tidegate state` for a source in `Error`; around it for one that runs.
-    ("<start>", "", START),
-    ("<pause>", "pause the source with `tidegate pause --config <config> <source>`, ", ""),
-    ("<resume>", ", and resume it with `tidegate resume --config <config> <source>`", START),
+    ("<start>", ["", START_SERVICE, START]),
+    ("<pause>", ["pause the source with `tidegate pause --config <config> <source>`, ", "", ""]),
+    ("<resume>", [RESUME, START_SERVICE, START]),
 ];
+const RESUME: &str = ", and resume it with `tidegate resume --config <config> <source>`";
 const ACCEPT_GAP: &str = "<restart --accept-gap>";
 const NEEDS_ADMIN: &str = " (that command needs listen and token in [admin])";
 
 /// Whether a template has a placeholder for a reload or a restart.
-pub(super) fn has_step(template: &str) -> bool {
+pub(crate) fn has_step(template: &str) -> bool {
     STEPS.iter().any(|(placeholder, ..)| template.contains(placeholder))
-}
-
-/// A cause and its remedies, with placeholders.
-#[derive(Clone, Debug)]
-pub(crate) struct AdviceTemplate {
-    pub cause: String,
-    pub remedies: Vec<String>,
-}
-
-/// The released `Reason` can hold only one string. That has a remedy on each line, and may begin
-/// with the cause and an empty line.
-impl From<&str> for AdviceTemplate {
-    fn from(lines: &str) -> AdviceTemplate {
-        let (cause, remedies) = lines.split_once("\n\n").unwrap_or(("", lines));
-        let remedies = remedies.lines().map(str::to_owned).collect();
-        AdviceTemplate { cause: cause.to_owned(), remedies }
-    }
 }
 
 /// Completed advice. It displays as one line, for the log and for the field `advice`.
@@ -72,6 +70,23 @@ pub(crate) struct Advice {
     pub cause: String,
     /// The best comes first.
     pub remedies: Vec<String>,
+    /// Whether the source has written this advice for the case at hand. The released field
+    /// `detail` then ends with it.
+    pub is_for_case: bool,
+    clusters: Option<ClusterNames>,
+}
+
+impl Advice {
+    /// The detail of the condition as people read it, with the names of a mirror's clusters.
+    pub fn seen(&self, detail: &str) -> String {
+        self.clusters.as_ref().map_or_else(|| detail.to_owned(), |it| it.insert_into(detail))
+    }
+}
+
+impl From<Advice> for AdviceTemplate {
+    fn from(advice: Advice) -> AdviceTemplate {
+        AdviceTemplate { cause: advice.cause, ..AdviceTemplate::from_iter(advice.remedies) }
+    }
 }
 
 impl fmt::Display for Advice {
@@ -106,6 +121,11 @@ impl AdviceNames {
         self.0.iter().find(|(known, _)| *known == name).map(|(_, text)| text.as_str())
     }
 
+    /// Fills in the cause and each remedy.
+    pub fn fill_all(&self, template: impl Into<AdviceTemplate>) -> AdviceTemplate {
+        template.into().map(|text| self.fill(text))
+    }
+
     /// Replaces the placeholders that have a value, and keeps the others.
     pub fn fill(&self, template: &str) -> String {
         let mut pieces = template.split('<');
@@ -127,6 +147,7 @@ pub(crate) struct Advisor {
     is_translated: bool,
     /// Whether the admin interface accepts commands.
     has_admin: bool,
+    service: Option<Service>,
     /// The daemon's `[coordination] group`.
     group: Option<String>,
     /// The daemon does not run, so a start applies every change.
@@ -151,6 +172,7 @@ impl Advisor {
             is_translated: config.is_translated(),
             has_admin: config.admin.as_ref().is_some_and(|admin| admin.token.is_some()),
             group: config.coordination.as_ref().map(|plan| plan.group.clone()),
+            service: config.service.clone(),
             is_stopped: false,
             shared: config
                 .sources()
@@ -165,6 +187,10 @@ impl Advisor {
     /// For a command that may be used without a daemon.
     pub fn running(self, is_running: bool) -> Advisor {
         Advisor { is_stopped: !is_running, ..self }
+    }
+
+    pub fn has_source(&self, key: &str) -> bool {
+        self.sources.contains_key(key)
     }
 
     /// Replaces the steps.
@@ -187,31 +213,37 @@ impl Advisor {
                 .fold(text, |text, it| text.replace(it, ""));
         }
         let takes_commands = self.has_admin && !self.is_stopped;
-        STEPS.iter().fold(text, |text, (placeholder, live, other)| {
-            text.replace(placeholder, if takes_commands { live } else { other })
-        })
+        text = STEPS.iter().fold(text, |text, (placeholder, [live, of_service, other])| {
+            let without_commands = if self.service.is_some() { of_service } else { other };
+            text.replace(placeholder, if takes_commands { live } else { without_commands })
+        });
+        let Some(Service { unit, is_of_user }) = &self.service else {
+            return text.replace("<restart-daemon>", "restart the daemon");
+        };
+        text.replace("<restart-daemon>", RESTART_SERVICE)
+            .replace("<systemctl>", if *is_of_user { "systemctl --user" } else { "systemctl" })
+            .replace("<unit>", &shell_word(unit))
     }
 
     /// The advice as an operator reads it.
     pub fn advise(&self, template: impl Into<AdviceTemplate>, names: &AdviceNames) -> Advice {
         let AdviceTemplate { cause, remedies } = template.into();
-        if remedies.is_empty() {
-            return Advice::default();
-        }
         let source = names.get("source").unwrap_or_default();
+        let clusters = self.sources.get(source).and_then(|(_, it)| it.clusters.clone());
+        if remedies.is_empty() {
+            return Advice { clusters, ..Advice::default() };
+        }
         let unknown = (AdviceNames::default(), remedies::generic());
         let (configured, suited) = self.sources.get(source).unwrap_or(&unknown);
         let mut all_names = (names.clone().with_some("config", self.config.as_ref()))
             .with("state-dir", self.state_dir.as_deref().unwrap_or("state_dir"));
         all_names.0.extend(configured.0.iter().cloned());
-        let complete = |line: &String| {
-            let text = self.expand_steps(suited.expand(line)?, source);
-            Some(all_names.fill(&self.translate(text))).filter(|text| !text.is_empty())
+        let complete = |text: &str| {
+            all_names.fill(&self.translate(self.expand_steps(suited.expand(text), source)))
         };
-        Advice {
-            cause: complete(&cause).unwrap_or_default(),
-            remedies: remedies.iter().filter_map(complete).collect(),
-        }
+        let offered = remedies.iter().filter(|remedy| suited.is_in(remedy.audience));
+        let remedies = offered.map(|it| complete(&it.text)).filter(|it| !it.is_empty()).collect();
+        Advice { cause: complete(&cause), remedies, is_for_case: false, clusters }
     }
 
     /// The advice in one line.
@@ -355,6 +387,26 @@ mod tests {
         let resume = super::super::reason::PAUSED.advice;
         assert!(advice(true, resume).ends_with("resume --config '/etc/a b.toml' shop`"));
         assert!(advice(false, resume).ends_with("needs listen and token in [admin])"));
+    }
+
+    #[test]
+    fn under_systemd_no_advice_starts_the_daemon_by_hand() {
+        use crate::status::reason::{NAMED, STATE_SHARED, VARIANTS};
+
+        let advice = |has_admin, is_of_user, template| {
+            let service = Some(Service { unit: "tidegate@1".into(), is_of_user });
+            Advisor { has_admin, service, ..Advisor::default() }
+                .fill(template, &AdviceNames::of("shop"))
+        };
+        assert_eq!(advice(false, false, "<reload>"), "reload with `systemctl reload tidegate@1`");
+        let restart = "restart the daemon with `systemctl --user restart tidegate@1`";
+        assert_eq!(advice(false, true, "<restart>"), restart);
+        assert!(advice(true, true, STATE_SHARED.advice).contains(restart));
+        for (name, reason) in NAMED.iter().chain(VARIANTS) {
+            let text = advice(false, false, reason.advice);
+            assert!(!text.contains("tidegate run --config <config>`"), "{name}: {text}");
+            assert!(!text.replace("the daemon with `systemctl", "").contains("restart the daemon"));
+        }
     }
 
     #[test]

@@ -17,7 +17,8 @@ use crate::time::UnixMicros;
 
 /// The longest time that a report is assumed to take from one member to another.
 const TRANSIT: Duration = Duration::from_secs(1);
-const CONDITION: [&str; 7] = ["status", "reason", "since", "detail", "advice", "cause", "remedies"];
+const CONDITION: [&str; 8] =
+    ["status", "reason", "since", "detail", "seen", "advice", "cause", "remedies"];
 /// From the best to the worst.
 const SEVERITY: [Status; 6] = [
     Status::Running,
@@ -213,7 +214,7 @@ impl<'a> Members<'a> {
         let reason::Reason { code, status, advice } = reason::JOINING;
         Some(json!({
             "status": status.as_str(), "reason": code, "since": now.to_string(), "detail": detail,
-            "advice": advice, "cause": "", "remedies": [], "subject": "",
+            "seen": "", "advice": advice, "cause": "", "remedies": [], "subject": "",
         }))
     }
 

@@ -6,21 +6,23 @@
 
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
+mod cluster_names;
 pub(crate) mod failover;
 pub(crate) mod files;
-pub(crate) mod fix;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod losses;
 pub(crate) mod member_report;
 pub(crate) mod offsets;
 pub(crate) mod outcomes;
+pub(crate) mod problem;
 pub(crate) mod readiness;
 pub(crate) mod reason;
 pub(crate) mod reload;
 mod remedies;
 pub(crate) mod slot;
 pub(crate) mod snapshots;
+pub(crate) mod template;
 pub(crate) mod traffic;
 
 use self::reason::Reason;

@@ -87,7 +87,7 @@ impl OutcomeCount {
             }
             (_, "http_401") => "give the sender the credential that [sources.<source>] expects",
             (_, "http_413") => {
-                "send smaller requests\nraise max_body_bytes in [sources.<source>] and <reload>"
+                "send smaller requests, or raise max_body_bytes in [sources.<source>] and <reload>"
             }
             _ => "",
         }

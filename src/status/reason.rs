@@ -1,7 +1,8 @@
 //! The reason codes that status reports, each with its [`Status`] and its advice for the operator.
 //!
 //! After its code, a reason has its cause, `=>`, and its remedies. The best remedy comes first, and
-//! one that loses data says so and comes last. [`super::advice`] explains the placeholders.
+//! one that loses data says so and comes last. A remedy after `if Mirror` is offered only to that
+//! [`Audience`]. [`super::advice`] explains the placeholders.
 //!
 //! The tables of `docs/reference/reasons.md` are generated from the comments, so a link in a
 //! comment starts at that page. `docs/internals/findings.md` is generated from the other texts.
@@ -12,6 +13,7 @@ mod variants;
 
 pub(crate) use self::variants::*;
 use super::Status;
+use super::template::{Audience, Definition};
 use crate::batch::TopicName;
 
 /// One reason code.
@@ -35,16 +37,16 @@ reasons! {
     /// The upstream server does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
         "the daemon cannot reach <from>" =>
-        "<if-from-gateway>start the gateway at <from-gateway> if it has stopped; the daemon \
+        if FromGateway "start the gateway at <from-gateway> if it has stopped; the daemon \
          retries",
         "start <from>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>",
-        "<if-standby>if <from> will not return soon, see which messages a failover to <to> \
-         would lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
+        if Standby "if <from> will not return soon, see which messages a failover to <to> would \
+         lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
     /// The destination cluster does not answer.
     DESTINATION_UNREACHABLE = Degraded "destination_unreachable",
         "the daemon cannot reach <to>" =>
-        "<if-to-gateway>start the gateway at <to-gateway> if it has stopped; the daemon retries",
+        if ToGateway "start the gateway at <to-gateway> if it has stopped; the daemon retries",
         "start <to>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>";
     /// Only one end of the connection uses TLS, or a node's certificate does not match `ca_file` or
@@ -52,9 +54,9 @@ reasons! {
     /// [gateway](gateway.md#tls), either hop may have failed.
     CLUSTER_TLS_FAILED = Degraded "cluster_tls_failed",
         "the TLS handshake with a cluster fails" =>
-        "<if-from-gateway>if the error names an option of the gateway at <from-gateway>, correct \
+        if FromGateway "if the error names an option of the gateway at <from-gateway>, correct \
          it and restart that gateway",
-        "<if-to-gateway>if the error names an option of the gateway at <to-gateway>, correct it \
+        if ToGateway "if the error names an option of the gateway at <to-gateway>, correct it \
          and restart that gateway",
         "correct the server's certificate or the CA file; the daemon retries",
         "correct the cluster's tls table, and <reload>";
@@ -94,7 +96,7 @@ reasons! {
         "if it waits for <to> or for state_dir, check the load and the log of that machine; the \
          daemon retries",
         "if it waits for memory, repair the source that holds the memory, or raise \
-         max_buffered_bytes and restart the daemon";
+         max_buffered_bytes and <restart-daemon>";
     /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) which messages
     /// the destination had, so they were sent again.
     POSSIBLE_REPEATS = Running "possible_repeats",
@@ -142,12 +144,12 @@ reasons! {
     /// A state file or checkpoint is [unreadable](../guides/recovery.md#lost-or-damaged-state).
     STATE_UNREADABLE = Error "state_unreadable",
         "the saved position cannot be read" =>
-        "<if-mirror>read the positions back from <to>: run `tidegate state rebuild --config \
+        if Mirror "read the positions back from <to>: run `tidegate state rebuild --config \
          <config> --source <source> --yes`<start>",
-        "<if-mirror>if partitions are balanced, start again at initial_offset, which may repeat \
+        if Mirror "if partitions are balanced, start again at initial_offset, which may repeat \
          or lose messages: run `tidegate state reset --config <config> --source \
          <source>`<start>",
-        "<if-routed>to discard the state, run `tidegate state reset --config <config> --source \
+        if Routed "to discard the state, run `tidegate state reset --config <config> --source \
          <source>`<start>; <after-reset>";
     /// With `--iggy-connectors`: a connector file has an error, or asks for [what is not
     /// available](iggy-connectors.md#what-is-refused).
@@ -164,7 +166,7 @@ reasons! {
     /// In `/readyz` only: a shard's event loop is stuck.
     SHARD_STUCK = Error "shard_stuck",
         "a thread of the daemon is stuck" =>
-        "restart the daemon and report the stuck shard with the log";
+        "<restart-daemon> and report the stuck shard with the log";
     /// An orderly stop is in progress.
     DRAINING = Stopping "draining";
     /// An orderly stop has finished.
@@ -220,7 +222,7 @@ reasons! {
     COORDINATION_LOST = Degraded "coordination_lost",
         "this member has lost its lease in etcd, so the members that reach etcd take over" =>
         "restore etcd, or the network to it; the daemon retries",
-        "correct [coordination], and restart the daemon";
+        "correct [coordination], and <restart-daemon>";
     /// Another member, which has had this source for longer, has [another
     /// configuration](../guides/coordination.md#stops-upgrades-and-changes) of it.
     CONFIG_DISAGREES = Degraded "config_disagrees",
@@ -238,14 +240,14 @@ reasons! {
     /// it.
     SHARED_STATE_MISSING = Error "shared_state_missing",
         "the source has run in a group, but etcd has no state of it" =>
-        "correct etcd and group in [coordination], and restart the daemon",
+        "correct etcd and group in [coordination], and <restart-daemon>",
         "if the state was exported, remove the source from this member's configuration",
         "if etcd has lost its data, restore it as docs/reference/groups.md describes";
     /// The source's state is in etcd, and the daemon has [no
     /// `[coordination]`](../guides/coordination.md#leave-the-group).
     STATE_SHARED = Error "state_shared",
         "the source's state is in etcd, but the configuration has no [coordination]" =>
-        "restore [coordination], and restart the daemon",
+        "restore [coordination], and <restart-daemon>",
         "to run without a group, first export the state with the former configuration";
 
     [mirrors]
@@ -374,9 +376,8 @@ reasons! {
     /// or `from` and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
         "the topic on <from> is not the one that was copied" =>
-        "<if-mirror>if it holds the same messages, \
-         as after a failover, continue where both sides agree: \
-         run `tidegate state rebuild --config <config> --source <source> --accept-tail \
+        if Mirror "if it holds the same messages, as after a failover, continue where both sides \
+         agree: run `tidegate state rebuild --config <config> --source <source> --accept-tail \
          auto`<start>",
         "if the topic was recreated and all its messages are new, copy them after the old ones: \
          set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
@@ -489,20 +490,20 @@ reasons! {
         "a message is held, because the source may not write to its topic" =>
         "admit the topic in [sources.<source>.routing.admission], or correct the routing, and \
          <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>";
     /// A message is held, because routing gives it no topic.
     NO_DESTINATION = Degraded "no_destination",
         "a message is held, because the routing gives it no topic" =>
         "send such messages to a default topic: <set-default>, and <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "drop them, which loses them: set `on_missing_destination = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
     /// A transform [refuses a payload](transforms.md#unreadable-payloads), and the message is held.
     UNREADABLE = Degraded "unreadable",
         "a message is held, because a transform cannot read or encode its payload" =>
         "if encode refuses it, correct the Avro schema, and <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "if a field transform refuses it, send such messages with all their fields: set \
          on_unreadable to \"pass\" in that transform, and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
@@ -582,7 +583,7 @@ reasons! {
     REPLY_TOO_LARGE = Error "reply_too_large",
         "the reply for one row is larger than max_reply_bytes" =>
         "set `max_reply_bytes = \"60MiB\"` in [sources.<source>] and <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "exclude the row in the query, so that it is never sent, and <reload>";
 
     [mqtt]
@@ -707,7 +708,7 @@ reasons! {
          and <reload>",
         "if rows lack the column, correct payload_column, or remove it until they have passed, \
          and <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>";
+        if Polled "correct the row where it is stored, and <restart>";
     /// Rows of a captured table arrive under a [new
     /// name](../guides/recover-capture.md#rename-a-table), and are held.
     TABLE_RENAMED = Error "table_renamed",

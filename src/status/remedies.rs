@@ -1,77 +1,79 @@
 //! The parts of advice that depend on the kind and the configuration of a source.
 
 use super::advice::{shell_word, toml_text};
+use super::cluster_names::ClusterNames;
+use super::template::Audience;
 use crate::batch::TopicName;
 use crate::config::{
     AdmissionMode, Config, DeliveryPlan, LagUnit, MirrorPlan, Partitions, RoutedPlan, SourcePlan,
 };
 
 const ADMISSION: &str = "[sources.<source>.routing.admission]";
-/// A remedy that begins with one of these is offered only to the sources for which it holds.
-const GUARDS: [&str; 6] = [
-    "<if-mirror>",
-    "<if-routed>",
-    "<if-standby>",
-    "<if-polled>",
-    "<if-from-gateway>",
-    "<if-to-gateway>",
-];
 
-/// Placeholders with their templates. A guard that holds has an empty template.
-#[derive(Clone, Debug)]
-pub(super) struct SourceRemedies(Vec<(&'static str, String)>);
+/// What the advice for one source may offer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SourceRemedies {
+    /// Placeholders with their templates. The first entry for a placeholder counts.
+    templates: Vec<(&'static str, String)>,
+    audiences: Vec<Audience>,
+    /// Set for a mirror.
+    pub clusters: Option<ClusterNames>,
+}
 
 impl SourceRemedies {
-    /// Replaces the placeholders of one line. `None` if its guard does not hold.
-    pub fn expand(&self, line: &str) -> Option<String> {
+    pub fn is_in(&self, audience: Audience) -> bool {
+        audience == Audience::Every || self.audiences.contains(&audience)
+    }
+
+    /// Replaces the placeholders of one text.
+    pub fn expand(&self, text: &str) -> String {
         let replace = |text: String, (name, value): &(&str, String)| text.replace(name, value);
-        let text = self.0.iter().fold(line.to_owned(), replace);
-        (!GUARDS.iter().any(|guard| text.starts_with(guard))).then_some(text)
+        self.templates.iter().fold(text.to_owned(), replace)
     }
 
     fn add(&mut self, placeholder: &'static str, template: impl Into<String>) {
-        self.0.push((placeholder, template.into()));
+        self.templates.push((placeholder, template.into()));
     }
 
-    fn allow(&mut self, guard: &'static str, holds: bool) {
-        self.0.extend(holds.then(|| (guard, String::new())));
+    fn allow(&mut self, audience: Audience, holds: bool) {
+        self.audiences.extend(holds.then_some(audience));
     }
 
-    /// `placeholders` are those of the cluster's name, its gateways, and the guard for having any.
-    fn add_cluster(&mut self, config: &Config, key: &str, placeholders: [&'static str; 3]) {
-        let [name, gateway, guard] = placeholders;
+    fn add_cluster(&mut self, config: &Config, key: &str, (name, gateway, audience): ClusterRole) {
         let gateways = config.access.get(key).into_iter().flat_map(|access| &access.gateways);
         let gateways: Vec<String> = gateways.map(|address| shell_word(address)).collect();
         self.add(name, shell_word(key));
         self.add(gateway, gateways.join(" or "));
-        self.allow(guard, !gateways.is_empty());
+        self.allow(audience, !gateways.is_empty());
     }
 }
 
-const FROM: [&str; 3] = ["<from>", "<from-gateway>", "<if-from-gateway>"];
-const TO: [&str; 3] = ["<to>", "<to-gateway>", "<if-to-gateway>"];
+/// The placeholders for a cluster's name and its gateways, and the audience that has gateways.
+type ClusterRole = (&'static str, &'static str, Audience);
+const FROM: ClusterRole = ("<from>", "<from-gateway>", Audience::FromGateway);
+const TO: ClusterRole = ("<to>", "<to-gateway>", Audience::ToGateway);
 
 pub(super) fn of_mirror(config: &Config, plan: &MirrorPlan) -> SourceRemedies {
-    let mut all = SourceRemedies(Vec::new());
+    let mut all = SourceRemedies::default();
     all.add_cluster(config, &plan.from.key, FROM);
     all.add_cluster(config, &plan.to.key, TO);
-    // Only a copy that keeps its partitions can be cut over.
-    all.allow("<if-standby>", matches!(plan.partitions, Partitions::Preserve));
-    all.0.extend(generic().0);
+    all.allow(Audience::Mirror, true);
+    all.allow(Audience::Standby, matches!(plan.partitions, Partitions::Preserve));
+    all.templates.extend(generic().templates);
+    all.clusters = Some(ClusterNames { from: plan.from.key.clone(), to: plan.to.key.clone() });
     all
 }
 
 pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
-    let mut all = SourceRemedies(Vec::new());
+    let mut all = SourceRemedies::default();
     match (plan.mirror(), plan.postgres()) {
         (Some(mirror), _) => all.add_cluster(config, &mirror.from.key, FROM),
         (_, Some(_)) => all.add("<from>", "the database"),
         _ => all.add("<from>", "the source's server"),
     }
     all.add_cluster(config, &plan.delivery.to.key, TO);
-    all.allow("<if-routed>", true);
-    // A poller reads the present rows at a restart, whereas a log keeps what was written to it.
-    all.allow("<if-polled>", plan.source.capabilities().lag_unit == Some(LagUnit::Rows));
+    all.allow(Audience::Routed, true);
+    all.allow(Audience::Polled, plan.source.capabilities().lag_unit == Some(LagUnit::Rows));
     let after_reset = match (plan.capture(), plan.http()) {
         (Some(_), _) => "the capture continues at its slot, and repeats some rows",
         (_, Some(_)) => "the source forgets its imported and revoked endpoints",
@@ -104,14 +106,14 @@ pub(super) fn generic() -> SourceRemedies {
     let all = [
         ("<from>", "the upstream cluster"),
         ("<to>", "the destination cluster"),
-        ("<if-mirror>", ""),
         ("<while-paused>", ""),
         ("<set-default>", "give the source a default destination"),
         ("<set-dead-letter>", "give the source a dead-letter topic"),
         ("<after-reset>", "the source may repeat or skip messages"),
         ("<raise-size-limit>", ""),
     ];
-    SourceRemedies(all.map(|(placeholder, template)| (placeholder, template.to_owned())).into())
+    let templates = all.map(|(placeholder, template)| (placeholder, template.to_owned())).into();
+    SourceRemedies { templates, audiences: vec![Audience::Mirror], clusters: None }
 }
 
 fn set_default(plan: &DeliveryPlan) -> String {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::problem::Problem;
 use crate::config::TableName;
 
 /// `tidegate snapshot`: send the existing rows of a table again.
@@ -34,7 +35,7 @@ pub(crate) enum SnapshotStage {
     /// Another table is being read.
     Queued,
     Reading,
-    /// The table cannot be read now, and is tried again. The text has the cause and the remedy.
-    Blocked(String),
+    /// The table cannot be read now, and is tried again.
+    Blocked(Problem),
     Done,
 }

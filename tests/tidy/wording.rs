@@ -11,10 +11,22 @@ use super::source::{Source, is_word};
 use super::{assert_none, sources};
 
 /// The names of variables and fields that hold text for people.
-const PROSE: [&str; 8] =
-    ["advice", "detail", "why", "fix", "seen", "found", "wanted", "last_error"];
+const PROSE: [&str; 10] = [
+    "advice",
+    "remedy",
+    "remedy.text",
+    "detail",
+    "why",
+    "fix",
+    "seen",
+    "found",
+    "wanted",
+    "last_error",
+];
 /// These names also hold collections and numbers, so only a search for a literal counts.
 const AMBIGUOUS: [&str; 3] = ["seen", "found", "wanted"];
+/// These hold remedies, which are a list and are therefore never split.
+const ADVICE: [&str; 4] = ["advice", "remedy", "remedy.text", "fix"];
 const SEARCHES: [&str; 9] = [
     "contains",
     "starts_with",
@@ -28,13 +40,12 @@ const SEARCHES: [&str; 9] = [
 ];
 
 /// The files that may read such text, each with the reason why rewording cannot affect it.
-const ALLOWED: [(&str, &str); 6] = [
+const ALLOWED: [(&str, &str); 5] = [
     ("src/cli/check.rs", "it avoids printing the same advice twice"),
     ("src/compat/conn_error.rs", "its prefixes are part of a released type that cannot grow"),
     ("src/fuzz/gateway.rs", "it asserts what a message says, as a test does"),
     ("src/statefile/markers.rs", "its phrases are part of the file formats"),
-    ("src/status/fix.rs", "it takes a fix out of a detail, and decides nothing else"),
-    ("/remote/problems.rs", "it avoids printing the same advice twice"),
+    ("src/ingest/postgres/released_fix.rs", "it reads a released type that cannot grow"),
 ];
 
 #[test]
@@ -61,6 +72,8 @@ fn the_rule_finds_searches_and_comparisons_of_messages() {
         "error.to_string().contains(\"refused\")",
         "finding.seen.contains(\"lost\")",
         "why.split_once(\"the user lacks \")",
+        "advice.split(\"; or\")",
+        "remedy.text.contains(\"[sources.\")",
         "if why == UNDER_WAY {}",
         "condition.detail != \"paused\"",
         "template == reason::DIVERGED.advice",
@@ -110,7 +123,8 @@ fn is_searched(name: &str, after: &str) -> bool {
     else {
         return false;
     };
-    SEARCHES.contains(&method) && (!AMBIGUOUS.contains(&name) || argument.starts_with('"'))
+    let is_search = SEARCHES.contains(&method) || (method == "split" && ADVICE.contains(&name));
+    is_search && (!AMBIGUOUS.contains(&name) || argument.starts_with('"'))
 }
 
 /// Advice is never compared. Other text may be compared with its earlier value, to notice a change.

@@ -87,7 +87,7 @@ export function findings(status) {
       it.member && [" on member ", brief(it.member)],
       it.others > 0 && ` and ${count(it.others)} more`, " ", muted(`for ${age(it.since)}`)),
     it.cause && html("p", {}, prose(it.cause)),
-    it.detail && html("p", { class: it.cause ? "muted" : "" }, prose(it.detail.replace(`; to do: ${it.advice}`, ""))),
+    it.detail && html("p", { class: it.cause ? "muted" : "" }, prose(it.seen || it.detail)),
     whatToDo(it));
   const outcome = (it) => html("article", { class: OUTCOMES[it.outcome] ?? "warn" },
     html("p", {},

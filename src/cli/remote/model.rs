@@ -103,6 +103,8 @@ pub(super) struct Condition {
     pub reason: Text,
     pub since: Text,
     pub detail: Text,
+    /// The detail for people, or empty if it is the same.
+    pub seen: Text,
     pub advice: Text,
     /// An older daemon sends neither this nor `remedies`.
     pub cause: Text,

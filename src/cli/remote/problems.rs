@@ -7,7 +7,6 @@ use super::model::{Condition, Outcome, Report, Source, Text};
 use super::tables::span;
 use crate::cli::report::without_default_config;
 use crate::status::Status;
-use crate::status::fix::TO_DO;
 use crate::status::reason::{self, Reason};
 
 #[cfg(test)]
@@ -222,14 +221,14 @@ impl Affected<'_> {
             title.extend((!subject.is_empty()).then(|| format!(", {subject}")));
             title.extend((*count > 1).then(|| format!(" and {} more", count - 1)));
         }
-        let without_fix = condition.detail.strip_suffix(&format!("{TO_DO}{}", condition.advice));
+        let seen = if condition.seen.is_empty() { &condition.detail } else { &condition.seen };
         let is_from = has_reason(condition, reason::UPSTREAM_UNREACHABLE);
         let is_to = has_reason(condition, reason::DESTINATION_UNREACHABLE);
         let server = is_from.then_some(&source.from).or(is_to.then_some(&source.to));
         ShownProblem {
             title,
             cause: condition.cause.to_string(),
-            seen: without_fix.unwrap_or(&condition.detail).to_owned(),
+            seen: seen.to_string(),
             remedies: remedies(&condition.remedies, &condition.advice),
             unreachable: server.filter(|name| !name.is_empty()).cloned(),
         }

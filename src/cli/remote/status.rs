@@ -201,6 +201,7 @@ mod tests {
         orders["findings"] = json!([{"topic": {"stream": "a", "topic": "b\n\u{1b}[2J"}}]);
         set(&mut orders["findings"][0], "Degraded", "waiting_upstream");
         orders["findings"][0]["detail"] = "gone; to do: fix waiting_upstream".into();
+        orders["findings"][0]["seen"] = "gone".into();
         let status = report([orders, capture(16, 16, Some(2))]);
         let expected = r"SOURCE  KIND          STATE    RATE         LAG         MESSAGES  GAPS
 orders  iggy          Error    1,235 msg/s  12 msg             0     0

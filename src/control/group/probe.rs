@@ -11,7 +11,6 @@ use crate::control::Control;
 use crate::control::sources::StartFailure;
 use crate::iggy_wire::Request;
 use crate::ingest::postgres::errors::disconnected;
-use crate::ingest::source::SourceError;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::pg::link::PgLink;
 use crate::shard::event::CallError;
@@ -102,10 +101,8 @@ impl LoginProbe {
         match PgLink::connect(database.clone(), false, control.resolver.clone()).await {
             Ok(mut link) => link.close().await,
             Err(cause) => {
-                let (SourceError::Retry(reason, why)
-                | SourceError::Fatal(reason, why)
-                | SourceError::BadMessage(reason, why)) = disconnected(&cause);
-                return Err((reason, why));
+                let problem = disconnected(&cause).into_problem();
+                return Err((problem.reason, problem.detail));
             }
         }
         Ok(())

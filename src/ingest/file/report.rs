@@ -11,9 +11,9 @@ use super::registry::Registry;
 use crate::config::{FilePlan, MAX_LINE_BYTES};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::status::files::FileStatus;
-use crate::status::fix::with_fix;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::reason::{self, Reason};
+use crate::status::problem::Problem;
+use crate::status::reason;
 use crate::time::Millis;
 
 /// The files that a position names, and the bytes of each path. A state file takes 1 KiB of it.
@@ -136,16 +136,16 @@ impl Reporter {
 
     /// Reports the condition, and logs a new fault.
     pub fn report_condition(&mut self, cx: &mut SourceCtx<'_>, files: &Registry) {
-        let (reason, detail) = self.condition(files, cx.now.mono);
-        if detail != self.detail && reason != reason::RUNNING {
-            cx.request(Action::CountError(detail.clone()));
-            cx.warn(detail.clone());
+        let problem = self.condition(files, cx.now.mono);
+        if problem.detail != self.detail && problem.reason != reason::RUNNING {
+            cx.request(Action::CountError(problem.detail.clone()));
+            cx.warn(problem.detail.clone());
         }
-        self.detail.clone_from(&detail);
-        cx.request(Action::Report(reason, detail));
+        self.detail.clone_from(&problem.detail);
+        cx.request(Action::ReportProblem(problem));
     }
 
-    fn condition(&self, files: &Registry, now: Millis) -> (Reason, String) {
+    fn condition(&self, files: &Registry, now: Millis) -> Problem {
         let entries = || files.followed();
         if let Some((entry, size)) = entries().find_map(|it| Some((it, it.cursor.held?))) {
             let (offset, path) = (entry.cursor.next.offset, shown(&entry.path));
@@ -156,23 +156,21 @@ impl Reporter {
             );
             let skip = "set `on_admission_failure = \"drop\"` in \
                         [sources.<source>.routing.admission], which loses every such line \
-                        (\"dead_letter\" keeps its place)";
-            let fix = match size <= MAX_LINE_BYTES {
-                true => {
-                    format!("set `max_line_bytes = \"{size}B\"` in [sources.<source>]; or {skip}")
-                }
-                false => skip.to_owned(),
-            };
-            return with_fix(reason::LINE_TOO_LONG, &detail, &fix);
+                        (\"dead_letter\" keeps its place), then <reload>";
+            let raise = (size <= MAX_LINE_BYTES).then(|| {
+                format!("set `max_line_bytes = \"{size}B\"` in [sources.<source>], then <reload>")
+            });
+            let advice = Some(raise.into_iter().chain([skip.to_owned()]).collect());
+            return Problem { reason: reason::LINE_TOO_LONG, detail, advice };
         }
         if let Some((entry, error)) = entries().find_map(|it| Some((it, it.error.as_ref()?))) {
             let detail = format!("{} cannot be read: {error}", shown(&entry.path));
-            return (reason::FILE_UNREADABLE, detail);
+            return (reason::FILE_UNREADABLE, detail).into();
         }
         let mut errors = self.skipped.iter().filter(|it| it.why.is_error());
         if let Some(Skipped { path, why, .. }) = errors.next() {
             let detail = format!("{} {why}{}", shown(path), and_more(errors.count()));
-            return (reason::FILE_UNREADABLE, detail);
+            return (reason::FILE_UNREADABLE, detail).into();
         }
         let is_quiet = |entry: &&Entry| now.since(entry.changed_at) >= UNFINISHED_AFTER;
         let mut unfinished = entries().filter(is_quiet).filter(|entry| entry.ends_within_line());
@@ -185,7 +183,7 @@ impl Reporter {
             None if entries().next().is_none() => "no file matches paths".to_owned(),
             None => String::new(),
         };
-        (reason::RUNNING, detail)
+        (reason::RUNNING, detail).into()
     }
 
     pub fn figures(&self, files: &Registry) -> FileStatus {

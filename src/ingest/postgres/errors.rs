@@ -1,24 +1,22 @@
 //! Decides whether a Postgres source retries or stops after a finding or a connection error.
 
 use super::finding::{Finding, Level};
+use super::released_fix;
 use crate::config::TableName;
 use crate::fanout::route::RouteError;
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::status::advice::toml_text;
-use crate::status::fix::with_fix;
 use crate::status::reason::{self, Reason};
 
 /// A finding that prevents streaming. One that needs an operator becomes a reason of its own.
 pub(crate) fn refused(finding: Finding) -> SourceError {
     if finding.level == Level::Wait {
-        let (reason, detail) = finding.condition(reason::CAPTURE_WAITING);
-        return SourceError::Retry(reason, detail);
+        return SourceError::of(SourceError::Retry, finding.problem(reason::CAPTURE_WAITING));
     }
-    let (reason, detail) =
-        finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
-    SourceError::Fatal(reason, detail)
+    let reason = Reason { code: finding.code, ..reason::CAPTURE_REFUSED };
+    SourceError::of(SourceError::Fatal, finding.problem(reason))
 }
 
 /// A table has lost a column that routing reads.
@@ -28,8 +26,8 @@ pub(crate) fn unroutable(schema: &str, name: &str, error: &RouteError) -> Source
         "rows that were written without the column stay without it: give them a destination with \
          `{table} = <default>` in [sources.<source>.routing.by_table]; or change the routing"
     );
-    let (reason, detail) = with_fix(reason::ROUTING_COLUMN_MISSING, &error.to_string(), &fix);
-    SourceError::BadMessage(reason, detail)
+    let problem = released_fix::problem(reason::ROUTING_COLUMN_MISSING, error.to_string(), &fix);
+    SourceError::of(SourceError::BadMessage, problem)
 }
 
 /// A session could not be opened, or has ended without a replication error.

@@ -4,10 +4,11 @@
 
 use std::fmt;
 
+use super::released_fix;
 use crate::config::TableName;
 use crate::pg_wire::ServerError;
 use crate::status::advice::sql_name;
-use crate::status::fix::{TO_DO, with_fix};
+use crate::status::problem::{Problem, TO_DO};
 use crate::status::reason::Reason;
 
 /// The severity of a finding.
@@ -88,11 +89,10 @@ impl Finding {
         Finding::new(Level::Refusal, code, found, wanted, fix)
     }
 
-    /// The reason and the detail of a condition that advises this finding's fix.
-    pub(crate) fn condition(&self, reason: Reason) -> (Reason, String) {
+    /// The problem that status shows for this finding.
+    pub(crate) fn problem(&self, reason: Reason) -> Problem {
         let seen = Finding { fix: String::new(), ..self.clone() };
-        let fix = if self.fix.is_empty() { reason.advice } else { &self.fix };
-        with_fix(reason, &format!("{}: {seen}", self.code), fix)
+        released_fix::problem(reason, format!("{}: {seen}", self.code), &self.fix)
     }
 
     /// Adjusts the finding for a standby, where a problem may clear through the primary's WAL or a

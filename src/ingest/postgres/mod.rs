@@ -12,4 +12,5 @@ pub(crate) mod errors;
 pub(crate) mod finding;
 pub(crate) mod naming;
 pub mod relation;
+pub(crate) mod released_fix;
 pub mod row;

@@ -65,7 +65,8 @@ use crate::pg_wire::query::Rows;
 use crate::pg_wire::{ServerError, data_row};
 use crate::statefile::routed::Checkpoint;
 use crate::status::Status;
-use crate::status::reason::{self, Reason};
+use crate::status::problem::Problem;
+use crate::status::reason;
 use crate::time::Millis;
 
 /// Bytes of the position text, as the state file limits it.
@@ -102,7 +103,7 @@ pub(crate) struct PostgresPoll {
     is_started: bool,
     is_closed: bool,
     /// The condition that status shows.
-    reported: Option<(Reason, String)>,
+    reported: Option<Problem>,
     /// The last finding about routing columns, which is logged when it changes.
     misrouting: Option<Finding>,
     /// The same for header columns.
@@ -357,11 +358,11 @@ impl PostgresPoll {
             return;
         }
         let conditions = self.tables.iter().filter_map(|table| table.condition(cx.now.mono));
-        let worst = conditions.min_by_key(|(reason, _)| reason.status == Status::Running);
-        let condition = worst.unwrap_or((reason::RUNNING, String::new()));
+        let worst = conditions.min_by_key(|problem| problem.reason.status == Status::Running);
+        let condition = worst.unwrap_or_else(|| (reason::RUNNING, String::new()).into());
         if self.reported.as_ref() != Some(&condition) {
             self.reported = Some(condition.clone());
-            cx.request(Action::Report(condition.0, condition.1));
+            cx.request(Action::ReportProblem(condition));
         }
     }
 

@@ -32,7 +32,8 @@ use crate::ingest::source::{BatchId, SourceError};
 use crate::pg_wire::ServerError;
 use crate::pg_wire::data_row::{self, Values};
 use crate::pg_wire::query::Rows;
-use crate::status::reason::{self, Reason};
+use crate::status::problem::Problem;
+use crate::status::reason;
 use crate::time::{Millis, Now};
 
 /// The first wait for a transaction that blocks delivery. It doubles up to `poll_interval`.
@@ -87,7 +88,7 @@ pub(super) struct PolledTableState {
     /// The last description, which a commit may use while a new one is requested.
     pub layout: Option<PolledLayout>,
     /// Why the table cannot be read.
-    pub error: Option<(Reason, String)>,
+    pub error: Option<Problem>,
     /// No request is made before this time.
     pub due_at: Millis,
     /// The columns of its messages, once they are known.
@@ -259,12 +260,13 @@ impl PolledTableState {
     }
 
     pub fn handle_finding(&mut self, cx: &mut SourceCtx<'_>, finding: &Finding) {
-        self.handle_error(cx, finding.condition(reason::TABLE_UNREADABLE));
+        self.handle_error(cx, finding.problem(reason::TABLE_UNREADABLE));
     }
 
     /// A request has failed. The table is described and tried again later.
-    fn handle_error(&mut self, cx: &mut SourceCtx<'_>, error: (Reason, String)) {
-        cx.request(Action::CountError(error.1.clone()));
+    fn handle_error(&mut self, cx: &mut SourceCtx<'_>, error: impl Into<Problem>) {
+        let error: Problem = error.into();
+        cx.request(Action::CountError(error.detail.clone()));
         self.restart();
         (self.error, self.due_at) = (Some(error), cx.now.mono + self.plan.retry_interval);
     }
@@ -633,7 +635,7 @@ impl PolledTableState {
     }
 
     /// What status has to say about this table.
-    pub fn condition(&self, now: Millis) -> Option<(Reason, String)> {
+    pub fn condition(&self, now: Millis) -> Option<Problem> {
         if let Some(error) = &self.error {
             return Some(error.clone());
         }
@@ -643,10 +645,10 @@ impl PolledTableState {
         let all = [self.audit.condition(&self.name, now), self.standby.condition(), wait];
         if let Some(condition) = all.into_iter().flatten().min_by_key(|it| it.0 == reason::RUNNING)
         {
-            return Some(condition);
+            return Some(condition.into());
         }
         let finding = catalog::null_keys(self.layout.as_ref().filter(|_| self.has_null_keys)?);
-        Some((reason::RUNNING, format!("{}: {finding}", finding.code)))
+        Some((reason::RUNNING, format!("{}: {finding}", finding.code)).into())
     }
 }
 

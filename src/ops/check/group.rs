@@ -19,7 +19,7 @@ pub(super) fn findings(config: &Config, offline: bool) -> Vec<Finding> {
             subject: "coordination.tls".to_owned(),
             seen,
             expected: "certificates and an unencrypted key, in PEM files".to_owned(),
-            advice: "correct the paths, and let this user read the files".to_owned(),
+            advice: "correct the paths, and let this user read the files".into(),
         }];
     }
     if offline {
@@ -76,7 +76,7 @@ fn disagreements(config: &Config, view: &View) -> Vec<Finding> {
             expected: "the same configuration on every member".to_owned(),
             advice: "compare `tidegate config show` on both; a change applies once every member \
                      has it"
-                .to_owned(),
+                .into(),
             ..Finding::note(format!("sources.{source}"), seen)
         })
     };

@@ -68,7 +68,7 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
                 subject: "connections".to_owned(),
                 seen: error.to_string(),
                 expected: "a socket and a thread to resolve names".to_owned(),
-                advice: "check the limits of this user: ulimit -n, ulimit -u".to_owned(),
+                advice: "check the limits of this user: ulimit -n, ulimit -u".into(),
             }];
         }
     };
@@ -265,7 +265,7 @@ fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan, running: bool) -> Opti
         subject: format!("sources.{}", delivery.key),
         seen: format!("{}: {}", failure.reason.code, failure.detail),
         expected: format!("a broker that accepts the client {:?}", plan.client_id),
-        advice: "start the broker, or correct broker_url, protocol, tls or the login".to_owned(),
+        advice: "start the broker, or correct broker_url, protocol, tls or the login".into(),
     };
     if !(failure.may_be_client_id && running) {
         return Some(finding);
@@ -276,7 +276,7 @@ fn mqtt_finding(delivery: &DeliveryPlan, plan: &MqttPlan, running: bool) -> Opti
         advice: "if the login is bound to the source's client_id, this is no fault; that id was \
                  not tried, because it would disconnect the running daemon, so see the source's \
                  status"
-            .to_owned(),
+            .into(),
         ..finding
     })
 }
@@ -294,8 +294,10 @@ fn poller_finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Fin
             let advice = "start the server, or correct url, ca_file, the credentials or the query";
             (Class::Peer, format!("{}: {detail}", reason.code), advice)
         }
-        Err(SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail)) => {
-            (Class::Other, format!("{}: {detail}", reason.code), "change the key that is named")
+        Err(error) => {
+            let problem = error.into_problem();
+            let seen = format!("{}: {}", problem.reason.code, problem.detail);
+            (Class::Other, seen, "change the key that is named")
         }
     };
     Some(Finding {
@@ -303,7 +305,7 @@ fn poller_finding(delivery: &DeliveryPlan, plan: &Arc<PollerPlan>) -> Option<Fin
         subject: format!("sources.{}", delivery.key),
         seen,
         expected: "a reply with the first row".to_owned(),
-        advice: advice.to_owned(),
+        advice: advice.into(),
     })
 }
 

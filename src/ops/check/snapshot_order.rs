@@ -3,6 +3,7 @@
 //! warns if it leaves out UPDATE, without which a snapshot can miss a row.
 
 use crate::config::{PartitionBy, RoutedPlan};
+use crate::ingest::postgres::released_fix;
 use crate::ingest::postgres_cdc::snapshot::catalog::missed_moves;
 use crate::ops::finding::{Class, Finding};
 
@@ -27,7 +28,7 @@ pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
         subject: format!("sources.{}: {}", source.delivery.key, finding.code),
         seen: finding.found,
         expected: finding.wanted,
-        advice: finding.fix,
+        advice: released_fix::remedies(&finding.fix),
     })
 }
 
@@ -44,6 +45,6 @@ fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Findi
              read a snapshot row after a newer change of its key"
         ),
         expected: "one partition or a partition key, for order per key".to_owned(),
-        advice: format!("set `partition_by = \"identity\"` in [sources.{key}.routing]"),
+        advice: format!("set `partition_by = \"identity\"` in [sources.{key}.routing]").into(),
     })
 }

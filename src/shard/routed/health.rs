@@ -8,7 +8,6 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::Producer;
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnFailure;
-use crate::status::fix::{TO_DO, split_detail};
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
@@ -140,10 +139,9 @@ impl RoutedHealth<'_> {
 pub(super) fn with_loss(condition: Condition, loss: Option<&str>) -> Condition {
     let is_held_up = !matches!(condition.status, Status::Running | Status::Starting);
     let Some(loss) = loss.filter(|_| is_held_up) else { return condition };
-    let (seen, fix) = split_detail(&condition);
+    let seen = &condition.detail;
     let separator = if seen.is_empty() { "" } else { "; " };
-    let mut detail = format!("{seen}{separator}while the source does not read, {loss}");
-    detail.extend(fix.map(|fix| format!("{TO_DO}{fix}")));
+    let detail = format!("{seen}{separator}while the source does not read, {loss}");
     Condition { detail, ..condition }
 }
 

@@ -40,7 +40,7 @@ use crate::ingest::source::{Source, SourceError, Stop};
 use crate::statefile::routed::{Checkpoint, DeliveryState, RoutedState};
 use crate::status::losses::Loss;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::{Status, condition, reason};
+use crate::status::{Status, reason};
 use crate::time::{Millis, Now};
 
 /// A source with a backlog asks to keep each batch open for some extra time. The interval between
@@ -390,6 +390,7 @@ impl RoutedFeed {
             id: self.id,
             source: plan.key.clone(),
             condition: health::with_loss(condition, status.loss_meanwhile),
+            advised_problem: self.runner.advised_problem.clone(),
             status,
             held_by: producer.pinned_by().cloned(),
             pending_batches: barrier.unacked_batches(),
@@ -513,21 +514,22 @@ impl RoutedFeed {
         let has_ended_or_closes =
             self.has_stopped_polling() || matches!(self.stage, RoutedStage::Closing { .. });
         let runner = &mut self.runner;
-        let is_bad_message = matches!(error, SourceError::BadMessage(..));
-        match error {
+        let is_bad_message = matches!(error.kind(), SourceError::BadMessage(..));
+        let is_retried = matches!(error.kind(), SourceError::Retry(..));
+        match error.into_problem() {
             // Ignore the error of a source that has stopped or is about to close, because a retry
             // would start it again.
             _ if has_ended_or_closes => {}
-            SourceError::Retry(reason, detail) => {
-                runner.delivery.count_stalling_error(detail.clone());
-                runner.set_condition(reason, detail, ctx.now);
+            problem if is_retried => {
+                runner.delivery.count_stalling_error(problem.detail.clone());
+                runner.set_problem(problem, ctx.now);
                 runner.stop_source(ctx, Stop::Suspend);
                 let until = ctx.now.mono + runner.restart_backoff.failed(ctx.rng);
                 self.enter_stage(RoutedStage::Backoff { until });
             }
-            SourceError::Fatal(reason, detail) | SourceError::BadMessage(reason, detail) => {
-                runner.delivery.count_error(detail.clone());
-                runner.condition = condition(reason, detail, ctx.now);
+            problem => {
+                runner.delivery.count_error(problem.detail.clone());
+                runner.set_problem(problem, ctx.now);
                 runner.stop_source(ctx, Stop::Fail);
                 if !is_bad_message {
                     return self.end_after_error(ctx);

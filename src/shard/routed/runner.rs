@@ -18,6 +18,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::Stages;
 use crate::status::outcomes::MessageOutcome;
+use crate::status::problem::Problem;
 use crate::status::reason::{self, Reason};
 use crate::status::snapshots::SnapshotRequest;
 use crate::status::{Condition, condition};
@@ -43,6 +44,8 @@ pub(super) struct SourceRunner {
     /// progress.
     pub restart_backoff: Backoff,
     pub condition: Condition,
+    /// The problem behind `condition`, if it has advice of its own.
+    pub advised_problem: Option<Problem>,
     pub stage_latencies: Stages,
     /// Whether the feed is paused or has ended. The source sees it as [`SourceCtx::is_idle`].
     pub is_paused_or_ended: bool,
@@ -89,6 +92,7 @@ impl SourceRunner {
             memory: MemoryAccount::new(id, now.mono),
             restart_backoff: backoff,
             condition: condition(reason::CONNECTING, String::new(), now),
+            advised_problem: None,
             stage_latencies: Stages::default(),
             is_paused_or_ended: false,
             commit_result: None,
@@ -143,7 +147,13 @@ impl SourceRunner {
     /// Sets the condition that status shows. The condition's start time changes only if the reason
     /// does.
     pub fn set_condition(&mut self, reason: Reason, detail: String, now: Now) {
-        self.condition.update(reason, detail, now);
+        self.set_problem((reason, detail).into(), now);
+    }
+
+    /// As [`SourceRunner::set_condition`], and keeps the advice of the problem.
+    pub fn set_problem(&mut self, problem: Problem, now: Now) {
+        self.advised_problem = problem.advice.is_some().then(|| problem.clone());
+        self.condition.update(problem.reason, problem.detail, now);
     }
 
     /// Polls the source until it is idle or the buffers are full.
@@ -403,6 +413,7 @@ impl SourceRunner {
             Action::Worker(request) => ctx.outputs.push(Output::Worker(self.id, request)),
             Action::Wake(at) => ctx.request_turn_at(Some(at)),
             Action::Report(reason, detail) => self.set_condition(reason, detail, ctx.now),
+            Action::ReportProblem(problem) => self.set_problem(problem, ctx.now),
             Action::Log { is_warning, text } => delivery.log(ctx, is_warning, text),
             Action::CountError(detail) => delivery.count_error(detail),
             Action::Save => delivery.request_save(ctx),

@@ -87,32 +87,32 @@ variants! {
     /// This and the next four are for a message that no change of the allowlist would release.
     EMPTY_NAME = DESTINATION_REFUSED,
         "a message is held, because the name of its stream or topic is empty" =>
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
     INVALID_NAME = DESTINATION_REFUSED,
         "a message is held, because the name of its stream or topic is blank, is longer than \
          255 bytes, or is not printable text" =>
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
     TOO_MANY_DESTINATIONS = DESTINATION_REFUSED,
         "a message is held, because its topic would exceed max_destinations" =>
         "raise max_destinations in [sources.<source>.routing.admission], and <reload>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>";
     NO_SUCH_PARTITION = DESTINATION_REFUSED,
         "a message is held, because its topic has no partition with that number" =>
         "add partitions to the topic on <to>, and <restart>",
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "keep such messages as dead letters: <set-dead-letter>, and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
     HELD_TOO_LARGE = DESTINATION_REFUSED,
         "a message is held, because it is larger than Iggy allows" =>
-        "<if-polled>correct the row where it is stored, and <restart>",
+        if Polled "correct the row where it is stored, and <restart>",
         "record such messages as dead letters, which loses their payloads: <set-dead-letter>, \
          and <reload>",
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \

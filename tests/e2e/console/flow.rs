@@ -98,7 +98,7 @@ pub fn lists_remedies_one_by_one(browser: &Browser) {
             const now = "2030-01-01T00:00:00Z";
             const source = {
                 key: "a", status: "Error", reason: "diverged", since: now, findings: [], feeds: [],
-                detail: "it differs; to do: run `<b>`", advice: "run `<b>`",
+                detail: "it differs; to do: run `<b>`", seen: "it differs", advice: "run `<b>`",
             };
             return [source, { ...source, remedies: ["wait", "run `<b>`"] }].map((shown) => {
                 const [[article]] = findings({ daemon: { now }, sources: [shown] });

@@ -46,7 +46,7 @@ fn advise(source: &str, reason: Reason) -> Advice {
 }
 
 fn printed(source: &str, reason: Reason) -> String {
-    let Advice { cause, remedies } = advise(source, reason);
+    let Advice { cause, remedies, .. } = advise(source, reason);
     let status = report([json!({
         "key": source, "status": reason.status.as_str(), "reason": reason.code,
         "cause": cause, "remedies": remedies,

@@ -179,6 +179,5 @@ fn lost_labels(
 
 fn changed(table: &TableColumns, was: &str, now: &str) -> SourceError {
     let finding = history::renamed((was, &table.name), "may now be", (now, &table.name));
-    let (reason, detail) = finding.condition(reason::COLUMNS_CHANGED);
-    SourceError::BadMessage(reason, detail)
+    SourceError::of(SourceError::BadMessage, finding.problem(reason::COLUMNS_CHANGED))
 }

@@ -13,6 +13,7 @@ use super::catalog::SnapshotLayout;
 use crate::config::{TableName, row_condition};
 use crate::ingest::source::BatchId;
 use crate::statefile::snapshots::{Cursor, MAX_REREADS, MAX_SNAPSHOTS, Snapshots, TableSnapshot};
+use crate::status::problem::Problem;
 use crate::status::snapshots::{SnapshotRequest, SnapshotStage, SnapshotStatus};
 use crate::time::Millis;
 
@@ -37,7 +38,7 @@ pub struct Entry {
     /// The cursor at the end of each batch that moved it and is not acked.
     sealed: VecDeque<(BatchId, Cursor)>,
     /// Why the table cannot be read.
-    pub obstacle: Option<String>,
+    pub obstacle: Option<Problem>,
     pub retry_at: Millis,
     pub estimate: Option<u64>,
     /// The acked rows at two earlier times.

@@ -16,9 +16,8 @@ use crate::status::reason::{self, Reason};
 /// it. The feed delivers the earlier transactions before it stops, because advancing the
 /// replication slot would skip them too.
 fn unreadable_transaction_error(finding: &Finding) -> SourceError {
-    let (reason, detail) =
-        finding.condition(Reason { code: finding.code, ..reason::CAPTURE_REFUSED });
-    SourceError::BadMessage(reason, detail)
+    let reason = Reason { code: finding.code, ..reason::CAPTURE_REFUSED };
+    SourceError::of(SourceError::BadMessage, finding.problem(reason))
 }
 
 /// Classifies the errors of the replication stream. An error that keeps recurring at the same

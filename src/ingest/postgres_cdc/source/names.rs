@@ -78,8 +78,8 @@ impl TableNameCheck {
                         format!("rows of {now}, which was {was}"),
                     );
                 }
-                let (reason, detail) = slot.mark_renamed_out_of_config(oid, &now, &detail);
-                Err(SourceError::Fatal(reason, detail))
+                let problem = slot.mark_renamed_out_of_config(oid, &now, &detail);
+                Err(SourceError::of(SourceError::Fatal, problem))
             }
             None => slot.check_unresolved_renames(),
         }

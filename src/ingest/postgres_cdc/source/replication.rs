@@ -215,12 +215,12 @@ impl CaptureStream {
                     }
                     let (schema, name) = table.split_once('.').unwrap_or_default();
                     let now = TableName { schema: schema.into(), name: name.into() };
-                    let (reason, detail) = self.saved_slot_state.mark_renamed_out_of_config(
+                    let problem = self.saved_slot_state.mark_renamed_out_of_config(
                         *oid,
                         &now,
                         &error.to_string(),
                     );
-                    return SourceError::BadMessage(reason, detail);
+                    return SourceError::of(SourceError::BadMessage, problem);
                 }
                 let skip = SkipTarget::narrowest(
                     self.reader.stream_decoder.lsn_after_open_transaction(),

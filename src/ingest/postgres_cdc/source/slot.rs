@@ -15,6 +15,7 @@ use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres::errors::{disconnected, refused};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::released_fix;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::postgres_cdc::schemas::{SchemaRoster, SchemaSelection};
@@ -26,9 +27,9 @@ use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::statefile::markers::is_publication_gap;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
-use crate::status::fix::with_fix;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::reason::{self, Reason};
+use crate::status::problem::Problem;
+use crate::status::reason;
 
 /// The capture's saved state for its replication slot. It is updated as batches are acked, and
 /// copied into each checkpoint.
@@ -429,12 +430,12 @@ impl SavedReplicationSlot {
         // dropped tables may still be in the replication stream.
         let is_early =
             !std::mem::replace(&mut self.was_publication_empty, is_empty) && *tables != Tables::All;
-        let (reason, detail) = match of_schemas.or(review.finding.filter(|_| !is_early)) {
-            Some(finding) if finding.code == empty.code => finding.condition(empty),
-            Some(finding) => finding.condition(reason::TABLE_UNPUBLISHED),
+        let problem = match of_schemas.or(review.finding.filter(|_| !is_early)) {
+            Some(finding) if finding.code == empty.code => finding.problem(empty),
+            Some(finding) => finding.problem(reason::TABLE_UNPUBLISHED),
             None => self.streaming_condition(),
         };
-        cx.request(Action::Report(reason, detail));
+        cx.request(Action::ReportProblem(problem));
         if let Some((first, last, why)) = review.gap {
             self.record_gap_and_count_loss(cx, first, last, why);
         }
@@ -449,15 +450,14 @@ impl SavedReplicationSlot {
     pub fn update_awaited_standby(&mut self, cx: &mut SourceCtx<'_>, awaited: Option<Finding>) {
         if self.awaited_standby != awaited {
             self.awaited_standby = awaited;
-            let (reason, detail) = self.streaming_condition();
-            cx.request(Action::Report(reason, detail));
+            cx.request(Action::ReportProblem(self.streaming_condition()));
         }
     }
 
-    fn streaming_condition(&self) -> (Reason, String) {
+    fn streaming_condition(&self) -> Problem {
         match &self.awaited_standby {
-            Some(finding) => finding.condition(reason::STANDBY_AWAITED),
-            None => (reason::RUNNING, String::new()),
+            Some(finding) => finding.problem(reason::STANDBY_AWAITED),
+            None => (reason::RUNNING, String::new()).into(),
         }
     }
 
@@ -634,12 +634,7 @@ impl SavedReplicationSlot {
     /// Marks a table as `Disputed`: it was renamed to a name that the setting `tables` does not
     /// include, so an operator must decide whether it is still captured. Returns the reason and the
     /// advice with which the source stops.
-    pub fn mark_renamed_out_of_config(
-        &mut self,
-        oid: u32,
-        now: &TableName,
-        seen: &str,
-    ) -> (Reason, String) {
+    pub fn mark_renamed_out_of_config(&mut self, oid: u32, now: &TableName, seen: &str) -> Problem {
         for table in &mut self.capture_state.tables {
             if table.oid == oid && table.custody == CaptureStatus::Captured {
                 table.custody = CaptureStatus::Disputed;
@@ -647,12 +642,12 @@ impl SavedReplicationSlot {
         }
         let known = &self.capture_state.tables;
         let Some(at) = known.iter().rposition(|table| table.oid == oid) else {
-            return (reason::TABLE_RENAMED, seen.to_owned());
+            return (reason::TABLE_RENAMED, seen.to_owned()).into();
         };
         let was = TableName { schema: known[at].schema.clone(), name: known[at].name.clone() };
         let is_name_reused = known[at + 1..].iter().any(|table| was.is(&table.schema, &table.name));
         let fix = fixes::renamed(&self.plan.tables, &was, now, is_name_reused);
-        with_fix(reason::TABLE_RENAMED, seen, &fix)
+        released_fix::problem(reason::TABLE_RENAMED, seen.to_owned(), &fix)
     }
 
     pub fn table_name_query(&self) -> Names<'_> {
@@ -687,8 +682,8 @@ impl SavedReplicationSlot {
             Ok(()),
             |KnownTable { schema, name, .. }| {
                 let detail = format!("{schema}.{name} was renamed, and has since been dropped");
-                let (reason, detail) = with_fix(reason::TABLE_RENAMED, &detail, fixes::ACCEPT);
-                Err(SourceError::Fatal(reason, detail))
+                let problem = released_fix::problem(reason::TABLE_RENAMED, detail, fixes::ACCEPT);
+                Err(SourceError::of(SourceError::Fatal, problem))
             },
         )
     }

@@ -271,7 +271,7 @@ impl TableSnapshots {
                 let is_unexpected = !self.session.is_closed();
                 self.session.handle_down();
                 if is_unexpected {
-                    self.interrupt(cx, ScanEnd::Failed(format!("session: {cause}")));
+                    self.interrupt(cx, ScanEnd::failed(format!("session: {cause}")));
                 }
             }
             _ if self.session.is_closed() => {}
@@ -401,8 +401,10 @@ impl TableSnapshots {
                 cx.info(format!("the snapshot of {table} has read {} rows", entry.cursor().rows));
             }
             ScanEnd::Cut => entry.retry_at = cx.now.mono + RESUME,
-            ScanEnd::Refused(why) | ScanEnd::Failed(why) => {
-                let why = AdviceNames::of(&self.plan.key).fill(&why);
+            ScanEnd::Refused(mut why) | ScanEnd::Failed(mut why) => {
+                let names = AdviceNames::of(&self.plan.key);
+                why.detail = names.fill(&why.detail);
+                why.advice = why.advice.map(|advice| names.fill_all(advice));
                 // A first failure is often a passing one.
                 let wait = if entry.obstacle.is_some() { RETRY * (groups + 1) } else { RETRY / 10 };
                 entry.retry_at = cx.now.mono + wait;

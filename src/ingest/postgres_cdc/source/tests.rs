@@ -532,7 +532,7 @@ fn a_table_that_leaves_the_publication_stops_the_capture_with_the_statement_that
     let published = std::mem::take(&mut world.db.published);
     world.pass(10_000);
     assert_eq!(world.reason(0), "table_not_published");
-    let detail = &world.capture(0).reported().detail;
+    let detail = world.snapshot(0, Now::default()).condition.detail;
     assert!(detail.contains("ALTER PUBLICATION \"slot\" ADD TABLE"), "{detail}");
     assert!(detail.contains("by hand"), "{detail}");
     world.db.published = published;

@@ -64,8 +64,7 @@ pub(super) fn findings(plan: &Config, inventory: &Inventory) -> Vec<Finding> {
             subject: format!("sources.{}", edge.source),
             seen,
             expected: "one writer for every destination topic, and no replication loop".to_owned(),
-            advice: "correct the clusters' addresses, or rename with to_stream or to_topic"
-                .to_owned(),
+            advice: "correct the clusters' addresses, or rename with to_stream or to_topic".into(),
         });
     }
     findings

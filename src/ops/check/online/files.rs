@@ -19,7 +19,7 @@ pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Fin
         subject: subject.clone(),
         seen,
         expected,
-        advice: advice.to_owned(),
+        advice: advice.into(),
     };
     let (mut findings, mut followed) = (Vec::new(), Vec::new());
     for glob in &plan.paths {

@@ -50,7 +50,7 @@ fn suggestion(cluster: &ClusterPlan, round_trip: Duration) -> Option<Finding> {
     );
     let advice = "run `tidegate gateway` beside the cluster, and set gateway to its address";
     let note = Finding::note(format!("clusters.{}", cluster.key), seen);
-    (round_trip >= LONG_PATH).then(|| Finding { advice: advice.to_owned(), ..note })
+    (round_trip >= LONG_PATH).then(|| Finding { advice: advice.into(), ..note })
 }
 
 async fn test_all(cluster: &Arc<ClusterPlan>, access: &AccessPlan) -> io::Result<Vec<Finding>> {
@@ -83,7 +83,7 @@ async fn test_all(cluster: &Arc<ClusterPlan>, access: &AccessPlan) -> io::Result
                 subject: subject(cluster),
                 seen: Vec::from_iter(errors.iter().map(ConnFailure::to_string)).join("; "),
                 expected: format!("a login at every node through {gateway}"),
-                advice: advice.to_owned(),
+                advice: advice.into(),
             }
         });
     }
@@ -134,6 +134,8 @@ mod tests {
         assert_eq!(findings(&config, "east", Duration::from_micros(300)), []);
         let [note] = &findings(&config, "east", Duration::from_millis(80))[..] else { panic!() };
         assert_eq!((note.class, note.subject.as_str()), (Class::Note, "clusters.east"));
-        assert!(note.seen.contains("80 ms") && note.advice.contains("tidegate gateway"));
+        assert!(
+            note.seen.contains("80 ms") && note.advice.to_string().contains("tidegate gateway")
+        );
     }
 }

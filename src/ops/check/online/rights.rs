@@ -131,7 +131,7 @@ impl<'a> Needs<'a> {
             Some(TopicLookup::Missing) if !plan.auto_create => self.findings.push(Finding {
                 class: Class::Other,
                 expected: "a topic for dead letters, since auto_create = false".to_owned(),
-                advice: "create it, or set auto_create = true".to_owned(),
+                advice: "create it, or set auto_create = true".into(),
                 ..Finding::note(subject, format!("does not exist on cluster {to}"))
             }),
             _ => self.destination(to, topic, plan.auto_create),
@@ -218,7 +218,7 @@ impl<'a> Needs<'a> {
                 subject,
                 seen: format!("{user} lacks {grant}"),
                 expected: format!("a user that may {action}"),
-                advice: format!("grant {grant}{instead}"),
+                advice: format!("grant {grant}{instead}").into(),
             },
         });
     }

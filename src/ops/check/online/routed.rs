@@ -13,6 +13,7 @@ use crate::config::{
 use crate::fanout::ensure::{durability_problem, topic_options_with};
 use crate::iggy_wire::TopicInfo;
 use crate::ingest::postgres::finding::{Finding as Found, Level};
+use crate::ingest::postgres::released_fix;
 use crate::ops::check::snapshot_order;
 use crate::ops::finding::{Class, Finding};
 use crate::shard::event::{PgConnError, TlsFault};
@@ -38,7 +39,7 @@ pub(super) fn findings(
             subject: format!("sources.{}.connection", plan.key),
             seen: format!("{} accepted the login, then failed: {why}", postgres.redacted()),
             expected: "a reply to every query".to_owned(),
-            advice: "check again; if the error persists, see the server's log and load".to_owned(),
+            advice: "check again; if the error persists, see the server's log and load".into(),
         }],
     };
     if let Some(answers) = inventory.reached(&plan.to.key) {
@@ -78,16 +79,8 @@ fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Fi
         subject,
         seen: found.found.clone(),
         expected: found.wanted.clone(),
-        advice: bare_statement(&found.fix),
+        advice: released_fix::remedies_for_scripts(&found.fix),
     })
-}
-
-/// A fix that ends with its only step, a statement, has no backticks: scripts pass it to psql.
-fn bare_statement(fix: &str) -> String {
-    match fix.split('`').collect::<Vec<_>>()[..] {
-        [prose, sql, ""] if sql.contains(" PUBLICATION ") => format!("{prose}{sql}"),
-        _ => fix.to_owned(),
-    }
 }
 
 fn unusable(plan: &DeliveryPlan, cause: &PgConnError) -> Finding {
@@ -117,7 +110,7 @@ fn unusable(plan: &DeliveryPlan, cause: &PgConnError) -> Finding {
         subject: format!("sources.{}.connection", plan.key),
         seen: cause.to_string(),
         expected: expected.to_owned(),
-        advice: advice.to_owned(),
+        advice: advice.into(),
     }
 }
 
@@ -194,7 +187,7 @@ impl NamedDestinations<'_> {
             subject: self.subject(topic),
             seen: durability_problem(info)?,
             expected: "a topic whose acks mean that the message is on disk".to_owned(),
-            advice: advice.to_owned(),
+            advice: advice.into(),
         })
     }
 
@@ -210,7 +203,7 @@ impl NamedDestinations<'_> {
             subject: self.subject(topic),
             seen,
             expected: "a topic to write to, since auto_create = false".to_owned(),
-            advice: "create it, or set auto_create = true; until then its messages wait".to_owned(),
+            advice: "create it, or set auto_create = true; until then its messages wait".into(),
         }
     }
 
@@ -231,7 +224,7 @@ impl NamedDestinations<'_> {
             expected: "a cluster that knows these options".to_owned(),
             advice:
                 "nothing if topics may be created without them; otherwise create the topics by hand"
-                    .to_owned(),
+                    .into(),
         })
     }
 
@@ -285,7 +278,7 @@ pub(super) fn upstream_cluster_findings(
                 _ => return None,
             },
         };
-        let (expected, advice) = (expected.to_owned(), advice.to_owned());
+        let (expected, advice) = (expected.to_owned(), advice.into());
         Some(Finding { class, subject, seen, expected, advice })
     };
     plan.topics.iter().filter_map(|topic| validator(&topic.upstream)).collect()

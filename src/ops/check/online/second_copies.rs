@@ -144,7 +144,8 @@ fn warning(
             "if the other copy is kept up to date, set `exclude = [{}]` in [sources.{}]",
             entries.collect::<Vec<_>>().join(", "),
             source.key
-        ),
+        )
+        .into(),
     })
 }
 

@@ -129,7 +129,7 @@ impl Selected {
             return vec![Finding {
                 class: Class::Peer,
                 expected,
-                advice,
+                advice: advice.into(),
                 ..Finding::note(source, error.to_string())
             }];
         }
@@ -142,7 +142,7 @@ impl Selected {
         findings.extend(self.refused.iter().map(|it| Finding {
             class: Class::Other,
             expected: expected(it).to_owned(),
-            advice: AdviceNames::default().with("topic", &it.upstream).fill(it.reason.advice),
+            advice: AdviceNames::default().with("topic", &it.upstream).fill_all(it.reason.advice),
             ..about(&it.upstream, &format!("is not copied: {}", it.why))
         }));
         findings.extend(self.second_copies.clone());

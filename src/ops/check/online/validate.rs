@@ -22,6 +22,7 @@ use crate::statefile::control::{ControlState, StopCause};
 use crate::status::advice::AdviceNames;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
+use crate::status::template::AdviceTemplate;
 use crate::time::UnixMicros;
 
 /// The advice for a failure of TLS on either hop of a gateway.
@@ -58,8 +59,7 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
                 subject,
                 seen: format!("accepted the login, then failed: {why}"),
                 expected: "a reply to every request".to_owned(),
-                advice: "check again; if the error persists, see the server's log and load"
-                    .to_owned(),
+                advice: "check again; if the error persists, see the server's log and load".into(),
             });
         }
     }
@@ -125,7 +125,7 @@ fn unusable(subject: &str, answers: &ClusterAnswers, error: &ConnFailure) -> Fin
         subject: subject.to_owned(),
         seen: error.to_string(),
         expected: expected.to_owned(),
-        advice: advice.to_owned(),
+        advice: advice.into(),
     }
 }
 
@@ -276,8 +276,8 @@ impl<'a> TopicValidator<'a> {
                 format!("partition {partition} stopped with {}: {}", stop.reason, stop.detail);
             let names = AdviceNames::default().with("position", stop.position);
             let advice =
-                names.with("position+1", stop.position.saturating_add(1)).fill(reason.advice);
-            self.wrong(&self.topic.upstream, seen, "no saved stop", &about(partition, &advice));
+                names.with("position+1", stop.position.saturating_add(1)).fill_all(reason.advice);
+            self.wrong(&self.topic.upstream, seen, "no saved stop", about(partition, advice));
         }
     }
 
@@ -340,7 +340,7 @@ impl<'a> TopicValidator<'a> {
             let seen =
                 format!("has no partition {partition} any more, for which a position is saved");
             let advice = about(partition, reason::PARTITION_REMOVED.advice);
-            self.wrong(&self.topic.upstream, seen, "every partition that was copied", &advice);
+            self.wrong(&self.topic.upstream, seen, "every partition that was copied", advice);
         }
         if self.running {
             // A running daemon moves the positions during the check.
@@ -364,7 +364,7 @@ impl<'a> TopicValidator<'a> {
                  it was purged, or lost messages, or its server is starting"
             );
             let advice = about(partition, self.lost_history());
-            self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
         }
         let other = logs.iter().find_map(|(feed, log)| {
             let last = feed.last?;
@@ -378,7 +378,7 @@ impl<'a> TopicValidator<'a> {
                  was copied from: it lost messages that were copied, in a crash or a purge"
             );
             let advice = about(partition, self.lost_history());
-            self.wrong(&self.topic.upstream, seen, "the log that was copied", &advice);
+            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
         }
     }
 
@@ -557,7 +557,13 @@ impl<'a> TopicValidator<'a> {
         self.findings.push(Finding::note(subject, seen));
     }
 
-    fn wrong(&mut self, topic: &TopicName, seen: String, expected: &str, advice: &str) {
+    fn wrong(
+        &mut self,
+        topic: &TopicName,
+        seen: String,
+        expected: &str,
+        advice: impl Into<AdviceTemplate>,
+    ) {
         self.findings.push(Finding {
             class: Class::Other,
             subject: self.subject(topic),
@@ -565,7 +571,7 @@ impl<'a> TopicValidator<'a> {
             expected: expected.to_owned(),
             advice: AdviceNames::of(&self.source.key)
                 .with("topic", &self.topic.upstream)
-                .fill(advice),
+                .fill_all(advice),
         });
     }
 }
@@ -590,13 +596,13 @@ fn second_writer(subject: String, mark: &str) -> Finding {
             "if that mirror still runs, choose another topic, or first make it a routed mirror \
                  with exactly_once (see docs/guides/topologies.md); once it has ended, delete that \
                  consumer group"
-                .to_owned(),
+                .into(),
     }
 }
 
 /// The advice for one partition.
-fn about(partition: u32, advice: &str) -> String {
-    AdviceNames::default().with("partition", partition).fill(advice)
+fn about(partition: u32, advice: impl Into<AdviceTemplate>) -> AdviceTemplate {
+    AdviceNames::default().with("partition", partition).fill_all(advice)
 }
 
 /// Reports that the cluster refused the topic lookup. `sends`: the source writes to it.
@@ -619,7 +625,7 @@ pub(super) fn refused(
         subject,
         seen: format!("cluster {cluster} refuses to describe it: {error}"),
         expected: "a user that may read it".to_owned(),
-        advice,
+        advice: advice.into(),
     }
 }
 

@@ -195,7 +195,7 @@ impl SnapshotChunk {
             Some(ChunkEnd::LongKey) => {
                 let why = "snapshot_row: a row above 64 MiB has a key of more than 1000 bytes; \
                            shorten one of them";
-                return Err(ScanEnd::Failed(why.to_owned()));
+                return Err(ScanEnd::failed(why));
             }
             // A chunk of keys counts only as a whole.
             None if self.count > 0 && self.keys == 0 && held == 0 => {

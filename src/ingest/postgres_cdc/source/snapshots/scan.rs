@@ -29,6 +29,8 @@ use crate::ingest::postgres_cdc::source::sessions::{CaptureQueryPurpose, Capture
 use crate::ingest::source::{Input, SourceError};
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::{Lsn, ServerError};
+use crate::status::problem::Problem;
+use crate::status::reason::SNAPSHOT_BLOCKED;
 use crate::time::Millis;
 
 /// The rows of the first chunk, and the most of any.
@@ -60,12 +62,16 @@ pub(super) enum ScanEnd {
     /// Another scan can continue at once. The session may be inside a transaction.
     Cut,
     /// The table cannot be read now, and the session is idle.
-    Refused(String),
+    Refused(Problem),
     /// The same, and the session is of no further use.
-    Failed(String),
+    Failed(Problem),
 }
 
 impl ScanEnd {
+    pub fn failed(why: impl Into<String>) -> ScanEnd {
+        ScanEnd::Failed(blocked(why))
+    }
+
     pub fn of_error(error: &ServerError) -> ScanEnd {
         let advice = match error.code.get(..2) {
             _ if error.code == "55P03" => "; the snapshot continues when the table is unlocked",
@@ -75,18 +81,22 @@ impl ScanEnd {
             }
             _ => "",
         };
-        ScanEnd::Failed(format!("query_failed: {error}{advice}"))
+        ScanEnd::failed(format!("query_failed: {error}{advice}"))
     }
 }
 
 impl From<Finding> for ScanEnd {
     fn from(finding: Finding) -> ScanEnd {
-        ScanEnd::Failed(format!("{}: {finding}", finding.code))
+        ScanEnd::Failed(finding.problem(SNAPSHOT_BLOCKED))
     }
 }
 
+fn blocked(why: impl Into<String>) -> Problem {
+    Problem { reason: SNAPSHOT_BLOCKED, detail: why.into(), advice: None }
+}
+
 /// Shows why a table is blocked, and logs each cause once.
-pub(super) fn report(cx: &mut SourceCtx<'_>, entry: &mut Entry, why: String) {
+pub(super) fn report(cx: &mut SourceCtx<'_>, entry: &mut Entry, why: Problem) {
     if entry.obstacle.as_ref() != Some(&why) {
         cx.warn(format!("the snapshot of {} is blocked: {why}", entry.table()));
         entry.obstacle = Some(why);
@@ -133,7 +143,7 @@ pub(super) struct SnapshotScan {
 /// The only row of the last statement.
 fn only_row(answer: &[Rows]) -> Result<Record<'_>, ScanEnd> {
     let row = records("a chunk of a snapshot", answer).next();
-    row.ok_or_else(|| ScanEnd::Failed("unexpected_answer: no row".to_owned()))
+    row.ok_or_else(|| ScanEnd::failed("unexpected_answer: no row"))
 }
 
 impl SnapshotScan {
@@ -208,10 +218,10 @@ impl SnapshotScan {
         answer: &[Rows],
     ) -> Result<(), ScanEnd> {
         let layout = catalog::validate(&entry.table(), &self.filter, answer)
-            .map_err(|finding| ScanEnd::Refused(format!("{}: {finding}", finding.code)))?;
+            .map_err(|finding| ScanEnd::Refused(finding.problem(SNAPSHOT_BLOCKED)))?;
         if entry.saved.oid != layout.oid && entry.saved.oid != 0 && !entry.saved.is_requested {
             let why = "snapshot_table: another table has this name now";
-            return Err(ScanEnd::Refused(why.to_owned()));
+            return Err(ScanEnd::Refused(blocked(why)));
         }
         if entry.adopt(&layout) {
             let what = if layout.files.is_some() { "its data files have" } else { "its key has" };
@@ -219,7 +229,7 @@ impl SnapshotScan {
         }
         *chunks = chunks.wrapping_add(1);
         let rows = RowBuilder::new(&layout, self.snake_case, *chunks)
-            .map_err(|error| ScanEnd::Refused(error.to_string()))?;
+            .map_err(|error| ScanEnd::Refused(blocked(error.to_string())))?;
         session.query(cx, SnapshotQuery::Writers, sql::writers(&layout));
         self.table = Some(ScannedTable { key: layout.matched_names(), layout, rows });
         Ok(())
@@ -305,9 +315,9 @@ impl SnapshotScan {
             return Ok(());
         }
         if has_rival {
-            return Err(ScanEnd::Refused(why));
+            return Err(ScanEnd::Refused(blocked(why)));
         }
-        report(cx, entry, why);
+        report(cx, entry, blocked(why));
         Ok(())
     }
 
@@ -317,7 +327,7 @@ impl SnapshotScan {
         if self.chunk.as_mut().is_some_and(|chunk| !chunk.set_watermark(&server, lsn)) {
             let why = "snapshot_server: the snapshot's session has reached another server than the \
                        capture's; set target_session_attrs=primary in `connection`";
-            return Err(ScanEnd::Failed(why.to_owned()));
+            return Err(ScanEnd::failed(why));
         }
         Ok(lsn)
     }
