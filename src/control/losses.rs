@@ -21,7 +21,7 @@ use crate::shard::admin_command::{Answer, Refused};
 use crate::shard::driver::clock::wall;
 use crate::shard::mailbox::{ShardCommand, SharedSave};
 use crate::statefile::store::SaveError;
-use crate::status::losses::{LedgerChange, Loss, LossKind, LossLedger};
+use crate::status::losses::{LedgerChange, Loss, LossLedger};
 
 /// The most bytes that are read of a ledger's file. A full ledger has less than half of that.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -44,8 +44,7 @@ pub(crate) fn read(dir: &Path, source: &str) -> LossLedger {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
             let cause = format!("{} lists losses, and cannot be read: {error}", path.display());
-            let loss = Loss::new("losses_unreadable", "", 0, &cause, wall());
-            ledger.record(Loss { kind: LossKind::Suspected, ..loss });
+            ledger.record(Loss::suspected("losses_unreadable", &cause, wall()));
         }
     }
     ledger

@@ -41,6 +41,7 @@ use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
 use crate::coordination::{Key, Unit};
 use crate::shard::driver::clock::wall;
+use crate::shard::pipeline::gap_reporter::loss_of_last_gap;
 use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};
 use crate::statefile::{FeedState, SourceState, StateFiles};
 
@@ -406,6 +407,9 @@ fn conclude(
     operator.confirm(&question, &lines)?;
     check_ends(plan, source, outcomes)?;
     direction.map_or(Ok(()), |it| store.set_direction(&source.key, it))?;
+    let skips = outcomes.iter().filter_map(|it| it.entry.as_ref().zip(it.gap));
+    let losses = skips.map(|(entry, gap)| loss_of_last_gap(entry, gap.len(), wall()));
+    store.record_losses(&source.key, &Vec::from_iter(losses))?;
     let (written, aside) = decided.save(plan, source, &mut store)?;
     let reversed = outcomes.iter().filter_map(|outcome| outcome.replaced.as_ref());
     let reversed: BTreeSet<_> = reversed.map(|old| &old.upstream).collect();

@@ -34,7 +34,7 @@ impl LossKind {
     fn of(code: &str) -> LossKind {
         if code == reason::DESTINATION_LOST_TAIL.code {
             LossKind::Destination
-        } else if [reason::ROWS_MISSED.code, reason::POSSIBLE_DROPS.code].contains(&code) {
+        } else if code == reason::ROWS_MISSED.code {
             LossKind::Suspected
         } else {
             LossKind::Skipped
@@ -80,6 +80,11 @@ impl Loss {
             last_at: now.0,
             last_cause: printable(cause),
         }
+    }
+
+    /// A risk that messages are missing, of which the source can count none.
+    pub fn suspected(reason: &str, cause: &str, now: UnixMicros) -> Loss {
+        Loss { kind: LossKind::Suspected, ..Loss::new(reason, "", 0, cause, now) }
     }
 
     fn has_place_of(&self, other: &Loss) -> bool {

@@ -138,7 +138,7 @@ impl Outcomes {
 
     /// Notes that an unknown number of messages, perhaps none, may have been lost.
     pub fn suspect_loss(&mut self, reason: &'static str, cause: &str) {
-        self.new_losses.record(Loss::new(reason, "", 0, cause, self.now));
+        self.new_losses.record(Loss::suspected(reason, cause, self.now));
     }
 
     /// The losses since the last call.

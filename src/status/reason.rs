@@ -520,8 +520,8 @@ reasons! {
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated. They are not resent.
-    /// This reason lasts for the time `degraded_after`. Status counts the loss under `outcomes`
-    /// until the source restarts; after that, only the log records it.
+    /// This reason lasts for the time `degraded_after`. The loss is reported until you
+    /// acknowledge it.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "<to> has lost acked messages, and the daemon does not send them again" =>
         "send the missing messages again from their origin, and give the topic durability = \

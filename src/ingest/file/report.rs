@@ -30,7 +30,8 @@ pub(super) struct Changes {
     /// The checkpoint has changed.
     pub needs_save: bool,
     pub notes: Vec<String>,
-    pub warnings: Vec<String>,
+    /// The files that have vanished while the source did not run, and may have grown before.
+    pub vanished: Vec<String>,
     /// Bytes that were written and can no longer be read, each with its cause. The number is 0 if
     /// no scan has seen them.
     pub losses: Vec<(u64, String)>,
@@ -75,7 +76,7 @@ impl Changes {
         } else if entry.is_listed || entry.record.head_len == 0 {
             self.notes.push(format!("{path} is gone, and was read to offset {offset}"));
         } else {
-            self.warnings.push(format!("{path} is gone; {rest}"));
+            self.vanished.push(format!("{path} is gone; {rest}"));
         }
     }
 
@@ -117,7 +118,10 @@ impl Reporter {
     /// Logs and counts the outcome of a scan.
     pub fn handle_changes(&mut self, cx: &mut SourceCtx<'_>, changes: Changes) {
         changes.notes.into_iter().for_each(|text| cx.info(text));
-        changes.warnings.into_iter().for_each(|text| cx.warn(text));
+        for text in changes.vanished {
+            cx.batch.producer().outcomes.suspect_loss("file_gone", &text);
+            cx.warn(text);
+        }
         for (bytes, text) in changes.losses {
             self.lost_bytes += bytes;
             cx.record((MessageOutcome::Lost, "unread_lines"), 1, &text);

@@ -40,7 +40,8 @@ pub(crate) struct RebuildOutcome {
     pub unshared: Option<Range<u64>>,
     /// The number of messages compared, and the number requested.
     compared: Option<(u64, u64)>,
-    gap: Option<Gap>,
+    /// The offsets that `--accept-tail` skips.
+    pub gap: Option<Gap>,
     repeats: Option<Repeat>,
     /// An explanation for the operator, or nothing.
     detail: String,
@@ -184,13 +185,9 @@ impl RebuildOutcome {
             self.kind = RebuildResult::Found;
             self.entry = Some(searched.identity.next_epoch(Some(&turned)));
         }
-        if let Some(FeedState { gaps, counters, position, .. }) = &mut self.entry {
+        if let Some(FeedState { gaps, position, .. }) = &mut self.entry {
             // A refill copies the messages that the old direction has left out, too.
-            let is_refilled = |gap: &mut Gap| gap.first >= *position && turned.gaps.contains(gap);
-            for gap in gaps.extract_if(.., is_refilled) {
-                counters.gaps = counters.gaps.saturating_sub(1);
-                counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
-            }
+            gaps.retain(|gap| gap.first < *position || !turned.gaps.contains(gap));
         }
         self.replaced = self.entry.as_ref().map(|_| old);
     }

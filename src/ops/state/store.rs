@@ -10,11 +10,12 @@ use crate::batch::{Direction, TopicName};
 use crate::config::{Config, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
-use crate::control::held_topics;
+use crate::control::{held_topics, losses};
 use crate::coordination::{Header, Hold};
 use crate::ops::exit::{CommandError, CommandFailure, Exit};
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
+use crate::status::losses::{Loss, LossLedger};
 
 /// The command holds the source's lock there.
 pub(crate) enum StateStore<'a> {
@@ -130,6 +131,24 @@ impl StateStore<'_> {
             }
             StateStore::Etcd(source) => {
                 source.set_header(|it| Some(Header { topics: held.clone(), ..it }))
+            }
+        }
+    }
+
+    /// Adds to the source's unacknowledged losses, before the positions that pass them are saved.
+    pub fn record_losses(&mut self, key: &str, new: &[Loss]) -> Result<(), CommandFailure> {
+        let with_new = |mut ledger: LossLedger| {
+            new.iter().for_each(|loss| ledger.record(loss.clone()));
+            ledger
+        };
+        match self {
+            _ if new.is_empty() => Ok(()),
+            StateStore::Directory(source) => {
+                let ledger = with_new(losses::read(source.dir, key));
+                losses::write(source.dir, key, &ledger).map_err(|it| (Exit::State, it.to_string()))
+            }
+            StateStore::Etcd(source) => {
+                source.set_header(|it| Some(Header { losses: with_new(it.losses), ..it }))
             }
         }
     }

@@ -26,16 +26,21 @@ impl GapReporter {
         if before == *self {
             return None;
         }
-        let subject = format!("{} partition {}", entry.upstream, entry.partition);
         let count = self.messages.abs_diff(before.messages);
-        if self.messages < before.messages || self.gaps < before.gaps {
-            return Some(LedgerChange::Retract(Loss::new("gap", &subject, count, "", now)));
-        }
-        let range = entry.gaps.last().map(|gap| format!("offsets {} to {}", gap.first, gap.last));
-        let range = range.as_deref().unwrap_or("some messages");
-        let cause = format!("{range} of the upstream partition are not in {}", entry.downstream);
-        Some(LedgerChange::Record(Loss::new("gap", &subject, count.max(1), &cause, now)))
+        Some(match self.messages < before.messages || self.gaps < before.gaps {
+            true => LedgerChange::Retract(loss_of_last_gap(entry, count, now)),
+            false => LedgerChange::Record(loss_of_last_gap(entry, count.max(1), now)),
+        })
     }
+}
+
+/// The loss of `count` messages in the latest gap of `entry`.
+pub(crate) fn loss_of_last_gap(entry: &FeedState, count: u64, now: UnixMicros) -> Loss {
+    let subject = format!("{} partition {}", entry.upstream, entry.partition);
+    let range = entry.gaps.last().map(|gap| format!("offsets {} to {}", gap.first, gap.last));
+    let range = range.as_deref().unwrap_or("some messages");
+    let cause = format!("{range} of the upstream partition are not in {}", entry.downstream);
+    Loss::new("gap", &subject, count, &cause, now)
 }
 
 #[cfg(test)]

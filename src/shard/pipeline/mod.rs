@@ -15,7 +15,7 @@ pub mod conns;
 pub(crate) mod context;
 mod fair_queue;
 pub(crate) mod feeds;
-mod gap_reporter;
+pub(crate) mod gap_reporter;
 pub(crate) mod leaving;
 pub(crate) mod paths;
 pub mod reserve;

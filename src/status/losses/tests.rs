@@ -16,7 +16,7 @@ fn the_format_is_frozen() {
     ledger.record(gap(0, 5, 10));
     ledger.record(Loss::new("destination_lost_tail", "", 100, "a crash", UnixMicros(20)));
     ledger.record(gap(0, 2, 30));
-    ledger.record(Loss::new("possible_drops", "", 0, "a full queue", UnixMicros(40)));
+    ledger.record(Loss::suspected("possible_drops", "a full queue", UnixMicros(40)));
     assert_eq!(serde_json::to_string(&ledger).unwrap(), GOLDEN);
     assert_eq!(serde_json::from_str::<LossLedger>(GOLDEN).unwrap(), ledger);
     let newer = GOLDEN.replace(r#""suspected""#, r#""novel","more":1"#);

@@ -94,6 +94,16 @@ fn no_position_is_saved_beyond_a_loss_that_cannot_be_saved() {
 }
 
 #[test]
+fn what_an_operator_skips_with_a_rebuild_is_a_loss_too() {
+    let rig = behind_retention();
+    let topic = rig.topic.to_string();
+    rig.state(&["rebuild", "--topic", &topic, "--partition", "0", "--accept-tail", "22"]);
+    let mut daemon = rig.start();
+    rig.ends_at(&mut daemon, 0, 13);
+    assert_eq!(losses(&daemon, 1)[0]["count"], 12);
+}
+
+#[test]
 fn a_damaged_list_of_losses_is_a_suspected_loss_and_stops_nothing() {
     let rig = Rig::new(&Pair::start(), 1);
     let file = rig.home.state_dir().join("mirror.losses");

@@ -294,6 +294,7 @@ fn a_pause_warns_of_the_brokers_queue_in_its_answer_and_in_status() {
     );
     daemon.order("/sources/m/resume").expect("an answer");
     wait_for_reason(&daemon, "possible_drops");
+    source(&daemon, "a suspected loss", |it| it["losses"][0]["kind"] == "suspected");
     daemon.says("may be missing");
     rig.payloads_until("t", "x");
     assert_eq!(rig.got("t")[0].text("mqtt.user.k"), "v");
