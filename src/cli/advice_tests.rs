@@ -14,7 +14,8 @@ use super::command::command_line;
 use crate::config::describe::{self, keys};
 use crate::config::{Config, SystemSecrets};
 use crate::status::advice::{AdviceNames, Advisor};
-use crate::status::reason::{NAMED, VARIANTS};
+use crate::status::reason::{NAMED, SECTIONS, VARIANTS};
+use crate::status::template::AdviceTemplate;
 
 const MIRROR_CODE: &str = "shard/mirror control/provision \
     control/discovery control/offsets control/bandwidth.rs control/foreign_nodes.rs";
@@ -31,15 +32,17 @@ const FULL: &str = "routing.admission = { mode = 'allowlist', max_destinations =
                     [{ stream = 's', topic = '*' }], on_missing_destination = 'error' }";
 const BY_TABLE: &str = "routing.by_table.'public.t' = { stream = 's', topic = 'a' }";
 
+/// The text of a file, or of the files in a directory, apart from those named `tests` within it.
+fn text(path: &Path) -> String {
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return std::fs::read_to_string(path).unwrap_or_default();
+    };
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths.filter(|it| it.file_stem().is_none_or(|it| it != "tests")).map(|it| text(&it)).collect()
+}
+
 /// The names of the reasons in these files and directories of `src`.
 fn named_in(paths: &str) -> BTreeSet<String> {
-    fn text(path: &Path) -> String {
-        match std::fs::read_dir(path) {
-            _ if path.file_stem().is_some_and(|it| it == "tests") => String::new(),
-            Ok(entries) => entries.map(|entry| text(&entry.unwrap().path())).collect(),
-            Err(_) => std::fs::read_to_string(path).unwrap_or_default(),
-        }
-    }
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let code: String = paths.split_whitespace().map(|path| text(&src.join(path))).collect();
     assert!(!code.is_empty(), "no code in {paths}");
@@ -191,4 +194,28 @@ fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
     }
     assert!(wrong.is_empty(), "{}", Vec::from_iter(wrong).join("\n"));
     assert_eq!(seen.len(), NAMED.len() + VARIANTS.len());
+}
+
+#[test]
+fn a_test_carries_out_the_first_remedy_of_every_reason_of_a_mirror() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let tests = ["tests/e2e", "src/control/provision/tests.rs"].map(|it| text(&root.join(it)));
+    let (tests, claim) = (tests.concat(), Regex::new(r"first remedy of ([^.]+)\.").unwrap());
+    let claims = claim.find_iter(&tests).flat_map(|it| it.as_str().split([' ', ',', '.', '\n']));
+    let tested: BTreeSet<&str> = claims.collect();
+    let (_, section) = SECTIONS.iter().find(|it| it.0 == "mirrors").unwrap();
+    let own = own_reasons("iggy");
+    let mut untested = Vec::new();
+    for &(name, reason) in NAMED.iter().chain(VARIANTS) {
+        let is_of_mirror = own.contains(name)
+            || EVERY.split(' ').any(|it| it == name)
+            || section.iter().any(|it| it.0 == reason);
+        let remedies = AdviceTemplate::from(reason.advice).remedies;
+        let has_action = remedies.first().is_some_and(|it| !it.text.starts_with("no action"));
+        // Only a bug in the program can cause OUT_OF_ORDER.
+        if is_of_mirror && has_action && name != "OUT_OF_ORDER" && !tested.contains(name) {
+            untested.push(name);
+        }
+    }
+    assert!(untested.is_empty(), "add tests to tests/e2e/mirror/remedies.rs for {untested:?}");
 }

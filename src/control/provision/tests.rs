@@ -458,6 +458,7 @@ fn an_unreachable_cluster_is_one_finding_and_one_try_at_a_time() {
     assert_eq!(world.machine.findings(), []);
 }
 
+/// Carries out the first remedy of CREATE_REFUSED.
 #[test]
 fn a_refused_creation_names_the_servers_words_and_blocks_no_other_topic() {
     let mut world = World::new(plan(&["a", "b"]), &[]);
@@ -474,6 +475,9 @@ fn a_refused_creation_names_the_servers_words_and_blocks_no_other_topic() {
     assert_eq!(refused.reason, "create_refused");
     assert!(refused.detail.contains("4042") && refused.detail.contains("copy/a"));
     assert_eq!(world.added(), [(1, 0, false)]);
+    world.fault = Box::new(|_, _| None);
+    world.run(Duration::from_secs(61));
+    assert_eq!((world.added().len(), world.machine.findings().len()), (2, 0));
 }
 
 #[test]

@@ -243,6 +243,7 @@ fn a_source_that_rests_makes_and_grows_no_topic() {
     daemon.stop();
 }
 
+/// Carries out the first remedy of PAUSE_UNKNOWN.
 #[test]
 fn a_pause_that_cannot_be_seen_or_written_is_a_pause_or_a_refusal() {
     let pair = Pair::start();

@@ -147,6 +147,7 @@ fn follow_in_each(cases: &[&str]) {
     });
 }
 
+/// Carries out the first remedy of OFFSET_EXPIRED, HISTORY_LOST and BAD_RECORD.
 #[test]
 fn advice_recovers_from_what_happened_upstream() {
     follow_in_each(&[
@@ -158,16 +159,19 @@ fn advice_recovers_from_what_happened_upstream() {
     ]);
 }
 
+/// Carries out the first remedy of DIVERGED and DESTINATION_LOST.
 #[test]
 fn advice_recovers_from_what_happened_to_the_destination() {
     follow_in_each(&["foreign writer", "foreign writer and retention", "destination deleted"]);
 }
 
+/// Carries out the first remedy of ACKED_LOST.
 #[test]
 fn advice_copies_again_what_the_destination_acked_and_lost() {
     follow_in_each(&["destination purged and written", "destination cut and written"]);
 }
 
+/// Carries out the first remedy of NONEMPTY_DESTINATION and STATE_UNREADABLE.
 #[test]
 fn advice_recovers_from_lost_state() {
     follow_in_each(&[
@@ -193,6 +197,7 @@ fn advice_repeats_no_batch_that_landed_behind_another_writer() {
     daemon.stop();
 }
 
+/// Carries out the first remedy of MISSING_UPSTREAM.
 #[test]
 fn advice_starts_a_mirror_whose_upstream_was_missing() {
     let rig = Rig::without_topic(&Pair::start(), 1).with(|config| {
@@ -209,6 +214,7 @@ fn advice_starts_a_mirror_whose_upstream_was_missing() {
     assert_eq!(rig.saved("stops"), None);
 }
 
+/// Carries out the first remedy of PARTITION_REMOVED.
 #[test]
 fn advice_forgets_a_partition_that_was_removed_upstream() {
     let pair = Pair::start();
@@ -287,6 +293,7 @@ fn advice_ends_a_copy_onto_itself() {
     assert_eq!(rig.up_end(0), 10);
 }
 
+/// Carries out the first remedy of REVERSED.
 #[test]
 fn a_failback_stops_under_every_policy_and_its_advice_repeats_nothing() {
     each(

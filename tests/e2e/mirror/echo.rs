@@ -33,6 +33,7 @@ fn start_pattern(home: &Home, pair: &Pair, stream: &str, prefix: &str) -> Daemon
     start_with_text(home, &config.text(home).replace("include = [", &include))
 }
 
+/// Carries out the first remedy of ECHO.
 #[test]
 fn the_way_back_is_refused_until_a_rebuild_turns_the_mirror_around() {
     let there = Rig::new(&Pair::start(), 1);

@@ -28,6 +28,7 @@ mod policies;
 mod read_ahead;
 mod read_back;
 mod refusals;
+mod remedies;
 mod remote;
 mod retention;
 mod saved_stops;

@@ -119,6 +119,7 @@ fn an_offset_in_a_gap_continues_with_the_first_message_after_it() {
     daemon.stop();
 }
 
+/// Carries out the first remedy of OFFSETS_NOT_SYNCED.
 #[test]
 fn a_missing_grant_is_named_and_the_sync_continues_once_it_is_given() {
     let Some(both) = loopbacks("offsets without a grant") else { return };

@@ -10,6 +10,7 @@ use crate::support::{
     Config, Daemon, Pair, Proxy, Switches, Toward, Writer, eventually, seed, soak, throughout, when,
 };
 
+/// Carries out the first remedy of UPSTREAM_UNREACHABLE and DESTINATION_UNREACHABLE.
 #[test]
 fn either_side_down_at_start_is_waited_for() {
     let brokers = Switches::start();

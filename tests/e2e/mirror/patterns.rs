@@ -140,6 +140,7 @@ fn exclude_prefixes_and_the_limit_decide_what_is_copied() {
     assert!([&excluded, &extra].iter().all(|name| it.rig.pair.down.topic(&copy(name)).is_none()));
 }
 
+/// Carries out the first remedy of UPSTREAM_DELETED.
 #[test]
 fn a_deletion_is_reported_and_neither_propagated_nor_undone() {
     let mut it = Patterns::new(&["a"]);

@@ -139,6 +139,7 @@ fn messages_above_the_frame_limit_are_described_in_the_dead_letter_topic() {
     }
 }
 
+/// Carries out the first remedy of DEAD_LETTER_UNAVAILABLE.
 #[test]
 fn a_refused_message_waits_for_the_dead_letter_topic_and_holds_its_partition_alone() {
     let brokers = Switches::start();

@@ -33,6 +33,7 @@ fn after_failover(counts: &[u64]) -> Option<Rig> {
     Some(rig)
 }
 
+/// Carries out the first remedy of HISTORY_CHANGED.
 #[test]
 fn the_first_advice_continues_at_a_new_primary() {
     // What the standby has copied, and which of those messages the new primary has.

@@ -110,6 +110,7 @@ fn a_routed_source_sends_without_a_check_of_the_certificate_only_under_a_warning
     assert!(!daemon.lines().concat().contains("iggy:iggy"));
 }
 
+/// Carries out the first remedy of CLUSTER_TLS_FAILED.
 #[test]
 fn a_new_password_and_a_new_authority_need_no_restart() {
     let Some(brokers) = loopbacks("tls") else { return };

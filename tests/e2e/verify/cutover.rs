@@ -380,6 +380,7 @@ fn one_topic_is_cut_over_while_the_others_are_copied() {
     assert!(!rig.home.state_dir().join("mirror.topics").exists());
 }
 
+/// Carries out the first remedy of CUTTING_OVER.
 #[test]
 fn an_interrupted_or_unreadable_cutover_of_a_topic_copies_nothing() {
     let rig = Rig::copied(&Pair::start(), 1, 10);
