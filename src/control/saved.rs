@@ -382,6 +382,7 @@ mod tests {
         let sources = vec![std::sync::Arc::new(other), source(&["b", "a"])];
         let plan = Config {
             file: None,
+            service: None,
             daemon,
             has_auto_buffers: false,
             admin: None,

@@ -10,7 +10,6 @@ use crate::fanout::Failure;
 use crate::fanout::producer::{Producer, ProducerRequest, Token};
 use crate::fanout::writer::BatchWriter;
 use crate::iggy_wire::Reply;
-use crate::ingest::source::SourceError::{BadMessage, Fatal, Retry};
 use crate::pg_wire::frame::Messages;
 use crate::time::Millis;
 
@@ -43,9 +42,7 @@ impl RoutingBenchmark {
                 }
                 Ok(_) => {}
                 Err(StreamReadError::Stream(error)) => return Err(error.to_string()),
-                Err(StreamReadError::Row(Retry(_, why) | Fatal(_, why) | BadMessage(_, why))) => {
-                    return Err(why);
-                }
+                Err(StreamReadError::Row(error)) => return Err(error.into_problem().detail),
             }
             if self.producer.is_full() {
                 self.close(now);
