@@ -45,7 +45,7 @@ pub(crate) struct TransferReport {
     pub(super) drained_latency: Option<(u32, f64)>,
     /// The most requests among which the shard has divided its share.
     pub(super) request_slots: u64,
-    /// Whether half of the shard's share or more was in flight when one of these requests began.
+    /// Whether the shard was using up its share when one of these requests began.
     pub(super) was_limited_by_budget: bool,
     /// The number of the latest permit that the shard has finished with.
     pub(super) finished_permit: u32,

@@ -32,7 +32,6 @@ struct RequestInFlight {
     /// The window's `delivered_bytes` when the request began.
     delivered_before: u64,
     drain_number: Option<u32>,
-    /// Whether half of the shard's share or more was in flight, this request included.
     was_limited_by_budget: bool,
 }
 
@@ -43,6 +42,8 @@ pub(crate) struct InFlightWindow {
     /// The requests in flight, keyed by a number that rises with each, so the first is the oldest.
     requests: BTreeMap<u64, RequestInFlight>,
     bytes_in_flight: u64,
+    /// The part of them that belongs to bulk requests.
+    bulk_bytes_in_flight: u64,
     /// The bytes of all requests that have been answered.
     delivered_bytes: u64,
     /// How many of the requests are bulk requests.
@@ -79,6 +80,7 @@ impl InFlightWindow {
             grant,
             requests: BTreeMap::new(),
             bytes_in_flight: 0,
+            bulk_bytes_in_flight: 0,
             delivered_bytes: 0,
             bulk_request_count: 0,
             recent_bulk_feeds: VecDeque::new(),
@@ -165,6 +167,7 @@ impl InFlightWindow {
         }
         if is_bulk(bytes) {
             self.bulk_request_count += 1;
+            self.bulk_bytes_in_flight += bytes;
             self.record_bulk_feed(feed);
             // Requests that begin together also end together, and then leave the link idle for a
             // round trip. So the next one waits in proportion to this one's part of the grant.
@@ -172,12 +175,15 @@ impl InFlightWindow {
             let at = now.mono + self.grant.stagger_period.mul_f64(part);
             self.next_request_allowed_at = Some(at).filter(|at| *at > now.mono);
         }
+        // A backlog that uses half of the share could use more. Small requests count only when they
+        // fill it, so that the bursts of a mirror that has caught up cause no drains.
+        let demand = self.bytes_in_flight + self.bulk_bytes_in_flight.max(bytes);
         let request = RequestInFlight {
             bytes,
             began_at: now,
             delivered_before: self.delivered_bytes,
             drain_number: self.grant.drain_number,
-            was_limited_by_budget: self.bytes_in_flight >= self.grant.max_bytes_in_flight / 2,
+            was_limited_by_budget: demand >= self.grant.max_bytes_in_flight,
         };
         self.requests.insert(number, request);
     }
@@ -197,7 +203,10 @@ impl InFlightWindow {
     pub fn end_request(&mut self, now: Now, number: u64, delivery: Option<Delivery>) {
         let Some(request) = self.requests.remove(&number) else { return };
         self.bytes_in_flight -= request.bytes;
-        self.bulk_request_count -= usize::from(is_bulk(request.bytes));
+        if is_bulk(request.bytes) {
+            self.bulk_request_count -= 1;
+            self.bulk_bytes_in_flight -= request.bytes;
+        }
         let Some(delivery) = delivery else { return };
         let bytes = delivery.reply_bytes.unwrap_or(request.bytes).max(1);
         self.delivered_bytes += bytes;
@@ -332,6 +341,17 @@ mod tests {
         assert!(!window.admit_or_enqueue(FeedId(0), 5_000_000), "others have waited longer");
         let order: Vec<_> = std::iter::from_fn(|| window.pop_admitted_feed(at(20))).collect();
         assert_eq!(order, [FeedId(2), FeedId(1), FeedId(0)]);
+    }
+
+    #[test]
+    fn small_requests_count_as_limited_only_when_they_fill_the_share() {
+        for (count, bytes, is_limited) in [(90, 1_000, false), (99, 1_000, true), (5, 10_000, true)]
+        {
+            let mut window = window_of(100_000);
+            (0..count).for_each(|number| begin(&mut window, number, bytes));
+            (0..count).for_each(|it| window.end_request(at(1), it, Some(Delivery::default())));
+            assert_eq!(window.report.was_limited_by_budget, is_limited, "{count} of {bytes}");
+        }
     }
 
     #[test]
