@@ -12,6 +12,7 @@
 
 mod earlier;
 mod logs;
+mod record_grid;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ use serde::Serialize;
 use self::earlier::EarlierMessages;
 use self::logs::{CheckedReply, LogReader, ReplyPair};
 pub(super) use self::logs::{ComparedLogs, ReplyMemory};
+use self::record_grid::RecordGrid;
 use super::difference::{Aligned, DifferingField, MessageDifference};
 use super::spans::{OffsetSpan, Sampler};
 use crate::admin_client::AdminError;
@@ -117,6 +119,7 @@ pub(super) struct PartitionComparison<'a, L> {
     block_end: u64,
     /// The expected size of the next messages, or 0 if it is not known.
     message_bytes: u64,
+    record_grid: RecordGrid,
     /// The offset of a missing message. It is polled a second time before it is reported.
     missed: Option<u64>,
     /// The end of each log when the comparison began.
@@ -150,6 +153,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             cursor: span.from,
             block_end: span.from,
             message_bytes: options.message_bytes,
+            record_grid: RecordGrid::default(),
             missed: None,
             upstream_end: 0,
             destination_end: 0,
@@ -238,7 +242,8 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             while polls.len() < depth && requested < self.block_end {
                 let (poll_bytes, message_bytes) = (logs.poll_bytes(), self.message_bytes);
                 let fitting = poll_bytes.checked_div(message_bytes).unwrap_or(1);
-                let count = fitting.clamp(1, COUNT_MOST.into()).min(self.block_end - requested);
+                let count = self.record_grid.round(requested, fitting.max(1));
+                let count = count.min(COUNT_MOST.into()).min(self.block_end - requested);
                 let from = [requested, self.span.downstream(requested)].map(PollFrom::Offset);
                 polls.push_back(async move {
                     let bytes = count.saturating_mul(message_bytes);
@@ -290,6 +295,7 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             }
             return Ok(Some(Lacking { original: up == 0, copy: down == 0 }));
         }
+        self.record_grid.handle_reply(&originals.records);
         // A few small messages must not make the next poll very large.
         let seen = originals.message_bytes.max(copies.message_bytes);
         self.message_bytes = seen.max(self.message_bytes / 2);
