@@ -45,7 +45,7 @@ impl IdlePace {
         self.interval / 4
     }
 
-    /// The limit up to which [`IdlePace::watch_pause`] grows for many topics or a slow link.
+    /// The limit up to which [`IdlePace::watch_pause`] grows for a stream of many topics.
     pub fn longest_watch_pause(self) -> Duration {
         self.interval * 3
     }

@@ -52,8 +52,6 @@ struct Round {
     /// Whether the round was requested because of a change that it may be too early to find.
     was_requested: bool,
     has_found_change: bool,
-    /// Whether its listing has caused lookups, which delay the new messages by a round trip.
-    has_caused_lookups: bool,
     has_failed: bool,
 }
 
@@ -169,7 +167,6 @@ impl WatchedStream {
             is_full: is_full || lists,
             was_requested: std::mem::take(&mut self.is_full_round_requested),
             has_found_change: false,
-            has_caused_lookups: false,
             has_failed: false,
         });
         !self.topics.is_empty()
@@ -198,7 +195,6 @@ impl WatchedStream {
                     let entry = by_name.get(&**name).copied();
                     round.has_found_change |=
                         topic.handle_listed(round.began_at..now, entry, outputs);
-                    round.has_caused_lookups |= !topic.is_reported();
                 }
                 return;
             }
@@ -254,7 +250,7 @@ impl WatchedStream {
     /// Schedules the next round if the current one has all its replies.
     pub fn end_round_if_answered(&mut self, now: Millis, has_summary: bool) {
         let Some(round) = self.round.take_if(|round| round.awaited_replies == 0) else { return };
-        self.paused_until = now + self.pause_after(now, &round);
+        self.paused_until = now + self.pause_after(&round);
         self.has_active_topics = self.topics.values().any(|topic| topic.is_active(now));
         if round.is_full {
             self.busy_rounds = match round.has_found_change {
@@ -269,21 +265,19 @@ impl WatchedStream {
         }
     }
 
-    /// The pause after a round.
-    ///
-    /// On a long path it is a round trip, because a message needs one and a half of them anyway and
-    /// more rounds would mostly add traffic. It is a quarter shorter if lookups add to that delay.
-    /// It is also at least twice the time for which the replies have occupied the link and the
-    /// server, so that the rounds take no more than a third of either.
-    fn pause_after(&self, now: Millis, round: &Round) -> Duration {
+    /// The pause after a round. On a long path it is a round trip, because a message needs one and
+    /// a half of them anyway, and more rounds would mostly add traffic. If lookups add a further
+    /// round trip to that delay, the shortest pause makes up for a part of it.
+    fn pause_after(&self, round: &Round) -> Duration {
         if round.has_failed {
             return self.pace.interval();
         }
-        let (least, took) = (self.pace.watch_pause(), now.since(round.began_at));
-        let round_trip = self.round_trip.min(took);
-        let usual = if round.has_caused_lookups { round_trip * 3 / 4 } else { round_trip };
+        let least = self.pace.watch_pause();
+        let usual = match self.topics.values().any(WatchedTopic::has_many_partitions) {
+            true => least,
+            false => self.round_trip.clamp(least, 2 * least),
+        };
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
-        let pause = (usual.clamp(least, 2 * least) * pauses).max(2 * (took - round_trip));
-        pause.min(self.pace.longest_watch_pause())
+        (usual * pauses).min(self.pace.longest_watch_pause())
     }
 }

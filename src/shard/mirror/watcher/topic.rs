@@ -17,7 +17,7 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
 const HOT_CHANGE_STREAK: u8 = 3;
 /// If a listing shows a change in a topic with at most this many partitions, all of them are
 /// polled. The polls that find nothing cost as much as a lookup, and save its round trip.
-const MAX_PARTITIONS_WITHOUT_LOOKUP: u32 = 3;
+const MAX_PARTITIONS_WITHOUT_LOOKUP: usize = 3;
 /// A server's partition counts may trail its topic counts. A topic whose counts do not add up is
 /// looked up again for at most this long.
 const MAX_COUNT_DELAY: Duration = Duration::from_secs(1);
@@ -142,6 +142,11 @@ impl WatchedTopic {
         now < self.active_until || is_settling || self.reported.is_none()
     }
 
+    /// Whether a change that a listing shows needs a lookup to find its partitions.
+    pub fn has_many_partitions(&self) -> bool {
+        self.partitions.len() > MAX_PARTITIONS_WITHOUT_LOOKUP
+    }
+
     pub fn is_hot(&self) -> bool {
         self.change_streak >= HOT_CHANGE_STREAK && self.partitions.len() > 1
     }
@@ -180,8 +185,7 @@ impl WatchedTopic {
         self.count_check(period.end, has_changed);
         let is_known = self.reported.is_some_and(|reported| reported.is_same_topic(totals));
         let is_settling = self.inconsistent_since.is_some() && self.is_active(period.end);
-        let has_many_partitions = totals.partitions > MAX_PARTITIONS_WITHOUT_LOOKUP;
-        if !is_known || is_settling || (has_changed && has_many_partitions) {
+        if !is_known || is_settling || (has_changed && self.has_many_partitions()) {
             self.look_up(period.end, outputs);
         } else {
             if has_changed {
