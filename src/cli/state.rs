@@ -199,6 +199,7 @@ fn source_text(shown: &ShownSource, files: &StateFiles) -> String {
                 utc(saved_at.unwrap_or_default()),
                 content(file, {
                     let entries = files.opaque(&source.source, file.shard).iter();
+                    let entries = entries.filter(|entry| !entry.checkpoint.is_mirror_acks());
                     entries.filter(|entry| entry.checkpoint.kind != TAILS_KIND).count()
                 }),
             ),

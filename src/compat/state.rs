@@ -24,10 +24,11 @@ pub fn decode(bytes: &[u8], file: &str) -> Result<SourceState, FormatError> {
     }
 }
 
-/// The last acks of a capture need a later version of the file. They are no position, so a program
+/// The last acks of a source need a later version of the file. They are no position, so a program
 /// that reads a [`SourceState`] misses nothing without them.
 fn has_only_last_acks(entries: &[OpaqueState]) -> bool {
-    matches!(entries, [only] if only.checkpoint.kind == TAILS_KIND)
+    let [OpaqueState { checkpoint, .. }] = entries else { return false };
+    checkpoint.kind == TAILS_KIND || checkpoint.is_mirror_acks()
 }
 
 /// Every state file of the directory, in order of name; an unusable one is listed with its error.

@@ -13,6 +13,7 @@ use crate::config::{Config, RoutedPlan};
 use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::set_aside;
 use crate::shard::mailbox::ShardCommand;
+use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::StateFiles;
 use crate::status::condition;
@@ -99,6 +100,7 @@ impl SourceStartInputs {
             mirror_start_with(plan, selection, first, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;
         set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
+        source.saved_acks.replace(SavedAcks::read(&self.files, &plan.key));
         let file = self.files.control(&plan.key);
         monoio::spawn(provision::task::run(control.clone(), source.clone(), saved, file));
         Ok(())

@@ -144,6 +144,8 @@ impl Assignments {
             awaited.extend(is_urgent.then(|| unit.clone()));
             self.mark(unit, is_urgent);
         }
+        // These acks belong to the shard's partitions, so the source's record cannot hold them.
+        file.opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
         if !file.state.captures.is_empty() || !file.opaque_entries.is_empty() {
             let (unit, new) =
                 (Unit::of_source(&source), Record { file: Some(file), ..Record::default() });

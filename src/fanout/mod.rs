@@ -10,9 +10,9 @@
 //! 2. [`group`] writes it into the open batch, and [`linger`] decides when that batch closes.
 //! 3. `queues` sends the closed batches, in order per partition, and tracks the acks.
 //!
-//! [`ensure`] creates missing topics, [`failure`] classifies failed requests, and [`breaker`]
-//! suspends a failing destination. [`explain`] is a dry run of routing for one row. For both
-//! engines, `send_size` sizes the sends, and `send_limit` finds a destination's frame limit.
+//! [`ensure`] creates missing topics, [`failure`] classifies failed requests, [`breaker`] suspends
+//! a failing destination, and [`explain`] is a dry run of routing. For both engines, `send_size`
+//! sizes the sends, `send_limit` finds a frame limit, and `verdict` decides what is lost.
 
 pub mod admission;
 pub mod breaker;
@@ -35,6 +35,7 @@ pub(crate) mod send_limit;
 pub(crate) mod send_size;
 pub(crate) mod stamp;
 pub(crate) mod transform;
+pub(crate) mod verdict;
 pub(crate) mod writer;
 
 pub use failure::Failure;

@@ -172,13 +172,15 @@ impl StateFiles {
     /// For each kind of source that encodes its own checkpoint, the newest entry in the files of
     /// `source`, with the file that holds it.
     pub fn newest_opaque(&self, source: &str) -> Vec<(&SourceState, &OpaqueState)> {
-        newest(
+        let mut entries = newest(
             self.usable().filter(|file| *file.source == *source),
             |file| self.opaque(source, file.shard),
             |OpaqueState { delivery, checkpoint }| {
                 (&checkpoint.kind, (delivery.epoch, delivery.sequence), delivery.clean_stop)
             },
-        )
+        );
+        entries.retain(|(_, entry)| !entry.checkpoint.is_mirror_acks());
+        entries
     }
 
     /// Encodes the file of `state`'s source and shard with `state` as its new content. The existing

@@ -11,6 +11,9 @@ use crate::batch::TopicName;
 pub(crate) const OFFSETS_KIND: &str = "exactly_once";
 /// The kind of the entry that a reset leaves of a position. No source has it either.
 pub(crate) const RESET_KIND: &str = "reset";
+/// An entry of kind [`RESET_KIND`] with this version holds the acks of a balanced mirror. They have
+/// no kind of their own, because release 0.4.0 refuses any other kind in a mirror's file.
+pub(crate) const MIRROR_ACKS_VERSION: u16 = 1001;
 /// The number in the name of the file in which a reset leaves that entry. No shard has it, so the
 /// file can be written before the others are set aside.
 pub(crate) const RESET_SHARD: u16 = u16::MAX;
@@ -80,6 +83,10 @@ pub(crate) struct OpaqueCheckpoint {
 }
 
 impl OpaqueCheckpoint {
+    pub fn is_mirror_acks(&self) -> bool {
+        self.kind == RESET_KIND && self.version == MIRROR_ACKS_VERSION
+    }
+
     /// Whether this is a source's position, and not an entry that the feed saves beside it.
     pub fn is_of_source(&self) -> bool {
         ![OFFSETS_KIND, RESET_KIND, TAILS_KIND].contains(&&*self.kind)

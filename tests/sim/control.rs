@@ -19,6 +19,7 @@ use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
+use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::{SourceState, StateFiles, format};
@@ -57,6 +58,7 @@ struct Source {
     /// Files of feeds that moved, to be written before anything else.
     moved: Vec<SourceState>,
     saved: SavedSource,
+    saved_acks: Option<SavedAcks>,
     machine: Option<Provisioner>,
     lines: [Line; 2],
     /// The last node refused to change anything: the next one is the leader.
@@ -169,6 +171,7 @@ impl Control {
                 first_topic,
                 moved: saved.moved.clone(),
                 saved,
+                saved_acks: SavedAcks::read(&found, &mirror.key),
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
@@ -462,7 +465,10 @@ impl Control {
         source.feeds.insert((feed.topic, feed.partition), shard, id);
         let machine = source.machine.as_mut().expect("it added the feed");
         let spec = machine.spec(feed, id, source.saved.generation);
-        if let Some(event) = machine.records().recall(&spec.plan.topics[0], spec.partition) {
+        let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
+        for event in
+            recalled.into_iter().chain(source.saved_acks.clone().map(MirrorEvent::SavedAcks))
+        {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
         tell(world, shard, Input::AddFeed(Box::new(spec)));

@@ -288,7 +288,7 @@ impl Daemon {
         let is_it = |name: &TopicName| name.stream == *stream && name.topic == *topic;
         let mut mirrors = self.plan.mirrors.iter();
         let mirror = mirrors.find(|plan| plan.topics.iter().any(|t| is_it(&t.downstream)));
-        if let Some(mirror) = mirror {
+        if let Some(mirror) = mirror.filter(|_| !world.has_balanced_mirror) {
             let to = (&**stream, &**topic, *partition);
             invariants::check_send(world, (&mirror.key, shard), to, record.first_offset());
         }

@@ -24,6 +24,7 @@ mod faults;
 mod file;
 mod file_system;
 mod invariants;
+mod losses;
 mod memory;
 mod newer;
 mod offsets;

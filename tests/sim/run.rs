@@ -156,6 +156,26 @@ impl Sim {
         }
     }
 
+    /// A world with nothing but this scenario, for a test that strikes its own faults. The
+    /// variable `STORY` prints what happens.
+    pub fn with_scenario(seed: u64, scenario: Scenario) -> Sim {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let clusters = scenario.clusters(&mut rng, seed);
+        Sim {
+            world: World::new(rng.u64(..), clusters, std::env::var_os("STORY").is_some()),
+            topics: scenario.topics.clone(),
+            lines: lines(&scenario.topics),
+            plan: scenario.plan(scenario.policy),
+            scenario,
+            captures: Captures::default(),
+            births: None,
+            generator: None,
+            senders: None,
+            logs: None,
+            ..Sim::new(seed, false)
+        }
+    }
+
     /// Starts the daemon with any number of shards.
     pub fn start(&mut self) {
         let shards = self.rng.u16(1..4);

@@ -53,6 +53,7 @@ pub struct Scenario {
     pub is_far: bool,
     /// The mirror discovers its topics.
     pub has_patterns: bool,
+    is_balanced: bool,
     nodes: usize,
     /// Those that the configuration names.
     named: &'static [usize],
@@ -98,9 +99,26 @@ impl Scenario {
             is_tight: kind == 0,
             is_far: false,
             has_patterns: false,
+            is_balanced: false,
             nodes,
             named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
             state_interval: [0, 50, 500][rng.usize(0..3)],
+            sources,
+        }
+    }
+
+    /// One topic of two partitions, between single servers.
+    pub fn plain(policy: Policy, is_balanced: bool, sources: String) -> Scenario {
+        Scenario {
+            topics: vec![Topic { name: TopicName::new(STREAM, "t0"), partitions: 2 }],
+            policy,
+            is_tight: false,
+            is_far: false,
+            has_patterns: false,
+            is_balanced,
+            nodes: 1,
+            named: &[0],
+            state_interval: 50,
             sources,
         }
     }
@@ -175,6 +193,7 @@ impl Scenario {
             self.state_interval
         );
         text.extend(self.is_far.then_some("max_batch_bytes = \"4KiB\"\n"));
+        text.extend(self.is_balanced.then_some("partitions = \"balanced\"\n"));
         text.extend(self.has_patterns.then_some(births::KEYS));
         for topic in self.topics.iter().filter(|_| !self.has_patterns) {
             let TopicName { stream, topic } = &topic.name;

@@ -142,7 +142,8 @@ impl Wires {
             return world.agenda.later(0, Agendum::News(owner, lost));
         };
         let sending = Sending::of(request);
-        if let Some(to) = sending.as_ref().map(|sending| &sending.to).filter(|to| to.is_some()) {
+        let to = sending.as_ref().map(|sending| &sending.to);
+        if let Some(to) = to.filter(|to| to.is_some() && !world.has_balanced_mirror) {
             let mut others = self.links.values().flat_map(|link| link.sends.values());
             assert!(others.all(|other| other.to != *to), "I2: two sends to {to:?} at once");
         }

@@ -47,6 +47,8 @@ pub struct World {
     pub replaced: BTreeMap<TopicName, u64>,
     /// Destination partitions that somebody else wrote to.
     pub shared: BTreeSet<(TopicName, u32)>,
+    /// The mirror's feeds share the destination's partitions, each with sends of its own.
+    pub has_balanced_mirror: bool,
     /// The topics whose failures justify an open breaker.
     pub blame: Blame,
     /// The results of admin commands to captures, by number.
@@ -77,6 +79,7 @@ impl World {
             story: Story::new(is_told),
             replaced: BTreeMap::new(),
             shared: BTreeSet::new(),
+            has_balanced_mirror: false,
             blame: Blame::default(),
             answers: Vec::new(),
             struck: Vec::new(),

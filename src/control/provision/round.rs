@@ -338,7 +338,10 @@ impl ProvisionRounds {
             let event =
                 |id| ((topic.index, id), MirrorEvent::DestinationEmpty(info.partitions_count));
             self.events.extend(empty.into_iter().map(event));
-            // Nor would it notice what a former owner has appended late.
+            let count = MirrorEvent::DestinationPartitions(info.partitions_count);
+            let feeds = topic.added.iter().filter(|_| is_balanced);
+            self.events.extend(feeds.map(|id| ((topic.index, *id), count.clone())));
+            // An idle feed would not notice either what a former owner has appended late.
             let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);
             let rows = rows.filter(|row| !topic.remote.contains(&row.id));
             let ends =

@@ -35,6 +35,7 @@ use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
+use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::mirror::watcher::TopicChange;
@@ -60,6 +61,8 @@ pub(crate) struct MirrorTask {
     /// That of the configuration which started the source. A reload does not move it.
     pub(crate) placement: crate::control::placement::Placement,
     pub(crate) first_topic: usize,
+    /// The acks of a balanced mirror that its state files held at its start.
+    pub(in crate::control) saved_acks: RefCell<Option<SavedAcks>>,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.
     findings: RefCell<Vec<SourceFinding>>,
@@ -103,6 +106,7 @@ impl MirrorTask {
             options,
             placement,
             first_topic,
+            saved_acks: RefCell::default(),
             machine: RefCell::default(),
             findings: RefCell::default(),
             save_problem: RefCell::default(),
@@ -358,7 +362,8 @@ impl MirrorTask {
         let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
         let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
         let spec = machine.spec(feed, id, generation);
-        for event in recalled.into_iter().chain(lasting).chain(hold) {
+        let acks = self.saved_acks.borrow().clone().map(MirrorEvent::SavedAcks);
+        for event in recalled.into_iter().chain(acks).chain(lasting).chain(hold) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
         self.policies.introduce(control, shard, id);

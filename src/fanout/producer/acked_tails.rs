@@ -3,7 +3,9 @@
 //!
 //! A partition is checked whenever its server may have crashed: after a lost connection, and after
 //! a start of the daemon. Its next ack is then read back too, because a damaged server can ack
-//! messages that it does not return. The checks run one at a time, and never hold up a send.
+//! messages that it does not return. A partition is also checked when a lookup shows that it has
+//! shrunk, because a purge can be told from a crash only until the next lost connection. The checks
+//! run one at a time, and never hold up a send.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -13,13 +15,14 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::notices::{MessageLoss, NoticeLog};
-use super::tail_check::{LostTailCheck, LostTailVerdict};
+use super::tail_check::{LostTailCheck, LostTailVerdict, describe_other_cause};
 use super::{DestinationError, Notice, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::fanout::Failure;
 use crate::fanout::destinations::DestId;
 use crate::fanout::queues::QueueId;
-use crate::iggy_wire::Reply;
+use crate::fanout::verdict::{Circumstances, Evidence, judge};
+use crate::iggy_wire::{Reply, TopicInfo};
 use crate::time::{Millis, Now};
 
 /// The token of a check's requests. No destination has this id. A check needs none, because after
@@ -29,6 +32,8 @@ pub(crate) const TAIL_CHECK_TOKEN: Token = Token::Ensure(DestId(u32::MAX));
 const MAX_SAVED_TAILS: usize = 2048;
 /// The most checks that may wait (I5).
 const MAX_WAITING_CHECKS: usize = 1 << 16;
+/// A lookup may not count an ack that is younger than this.
+const LOOKUP_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TopicPartition {
@@ -60,6 +65,8 @@ pub(super) struct AckedTail {
     pub acks_from_memory: bool,
     /// [`AckedTails::interruptions`] at the time of the ack.
     pub interruptions: u64,
+    /// The same when a poll last returned the message, or else at the time of the ack.
+    pub interruptions_when_seen: u64,
 }
 
 impl AckedTail {
@@ -90,8 +97,17 @@ pub(crate) struct SavedTail {
 struct TrackedPartition {
     tail: AckedTail,
     has_pending_check: bool,
-    /// Whether the loss of this tail has been reported.
-    is_reported_lost: bool,
+    /// Whether this tail has been reported as lost or removed.
+    is_gone: bool,
+    /// Whether lookups have shown an end before this tail since they last caused a check. In a
+    /// cluster, a node without a replica always does.
+    has_looked_short: bool,
+}
+
+impl TrackedPartition {
+    fn new(tail: AckedTail) -> TrackedPartition {
+        TrackedPartition { tail, has_pending_check: false, is_gone: false, has_looked_short: false }
+    }
 }
 
 /// The last acks of one feed, and the checks that wait or run.
@@ -107,6 +123,8 @@ pub(super) struct AckedTails {
     running_check: Option<LostTailCheck>,
     /// Whether the running check has become needless, so that its reply must be ignored.
     is_running_check_cancelled: bool,
+    /// Whether the state file has an ack whose messages an operator has since removed.
+    pub needs_save: bool,
 }
 
 impl AckedTails {
@@ -129,11 +147,10 @@ impl AckedTails {
                 // An ack that was worth saving stays saved until the next one.
                 acks_from_memory: true,
                 interruptions: self.interruptions,
+                interruptions_when_seen: self.interruptions,
             };
             let place = TopicPartition { topic: topic.clone(), partition: saved.partition };
-            let tracked =
-                TrackedPartition { tail, has_pending_check: false, is_reported_lost: false };
-            self.partitions.insert(place, tracked);
+            self.partitions.insert(place, TrackedPartition::new(tail));
         }
         self.handle_interruption();
     }
@@ -141,7 +158,7 @@ impl AckedTails {
     /// The acks to save. An ack whose check is unfinished takes the place of later ones, so that
     /// another restart cannot hide its loss.
     pub fn to_saved(&self, now: Now, includes_durable_topics: bool) -> Vec<SavedTail> {
-        let intact = self.partitions.iter().filter(|(_, tracked)| !tracked.is_reported_lost);
+        let intact = self.partitions.iter().filter(|(_, tracked)| !tracked.is_gone);
         let mut tails: BTreeMap<_, _> =
             intact.map(|(place, tracked)| (place, &tracked.tail)).collect();
         for check in self.checks() {
@@ -176,9 +193,30 @@ impl AckedTails {
         waiting.chain(&mut self.running_check).for_each(|check| check.missing_since = None);
         for (place, tracked) in &mut self.partitions {
             let has_room = self.due_checks.len() + self.postponed_checks.len() < MAX_WAITING_CHECKS;
-            if has_room && !tracked.has_pending_check && !tracked.is_reported_lost {
+            if has_room && !tracked.has_pending_check && !tracked.is_gone {
                 tracked.has_pending_check = true;
                 self.postponed_checks.push(LostTailCheck::new(place.clone(), tracked.tail));
+            }
+        }
+    }
+
+    /// Schedules a check of the partitions that end before their last ack according to a lookup.
+    pub fn handle_lookup(&mut self, now: Millis, topic: &TopicName, info: &TopicInfo) {
+        let place = |partition| TopicPartition { topic: topic.clone(), partition };
+        for (place, tracked) in self.partitions.range_mut(place(0)..=place(u32::MAX)) {
+            let tail = tracked.tail;
+            let is_short = tail.topic_created_at == info.created_at
+                && tail.age(now) >= LOOKUP_DELAY
+                && info.partition(place.partition).is_some_and(|row| row.end() <= tail.last_offset);
+            let has_room = self.due_checks.len() + self.postponed_checks.len() < MAX_WAITING_CHECKS;
+            if tracked.has_pending_check || tracked.is_gone || !has_room {
+                continue;
+            }
+            if !std::mem::replace(&mut tracked.has_looked_short, is_short) && is_short {
+                tracked.has_pending_check = true;
+                let mut check = LostTailCheck::new(place.clone(), tail);
+                check.missing_since = Some(now);
+                self.due_checks.push_back(check);
             }
         }
     }
@@ -190,8 +228,9 @@ impl AckedTails {
         place: TopicPartition,
         tail: AckedTail,
         expected_offset: Option<u64>,
+        notice_log: &mut NoticeLog,
     ) -> Option<MessageLoss> {
-        let new = TrackedPartition { tail, has_pending_check: false, is_reported_lost: false };
+        let new = TrackedPartition::new(tail);
         let before = match self.partitions.get_mut(&place) {
             Some(tracked) => Some(std::mem::replace(tracked, new)),
             None => self.partitions.insert(place.clone(), new),
@@ -201,13 +240,19 @@ impl AckedTails {
             before.as_ref().map_or(0, |before| before.tail.interruptions) < tail.interruptions;
         if !follows_interruption
             && expected_offset.is_none()
-            && before.as_ref().is_none_or(|before| !before.is_reported_lost)
+            && before.as_ref().is_none_or(|before| !before.is_gone)
         {
             return None;
         }
         let loss = match &before {
-            Some(before) if before.is_reported_lost => None,
-            _ => self.compare_acks(&place, before.map(|old| old.tail), &tail, expected_offset),
+            Some(before) if before.is_gone => None,
+            _ => self.compare_acks(
+                &place,
+                before.map(|old| old.tail),
+                &tail,
+                expected_offset,
+                notice_log,
+            ),
         };
         // A damaged partition takes a minute to judge, and one check at a time is enough for it.
         let is_being_read_back = |check: &LostTailCheck| {
@@ -219,8 +264,8 @@ impl AckedTails {
         loss
     }
 
-    /// Returns the loss if `tail` has reused offsets, and schedules a check of the previous ack if
-    /// it has skipped some.
+    /// Judges the previous ack if `tail` has reused its offsets, and schedules a check of it if
+    /// `tail` has skipped some.
     #[cold]
     fn compare_acks(
         &mut self,
@@ -228,15 +273,29 @@ impl AckedTails {
         before: Option<AckedTail>,
         tail: &AckedTail,
         expected_offset: Option<u64>,
+        notice_log: &mut NoticeLog,
     ) -> Option<MessageLoss> {
         let confirmed = tail.first_offset;
         let end = |before: &AckedTail| before.last_offset.saturating_add(1);
         let saved_end = before.as_ref().filter(|before| before.queue.is_none()).map(end);
         if let Some(expected) = expected_offset.or(saved_end.filter(|end| confirmed < *end)) {
             self.cancel_checks(|check| check.place == *place);
+            let evidence =
+                if confirmed == 0 { Evidence::Unwritten } else { Evidence::OffsetReused };
+            let circumstances = Circumstances {
+                may_have_crashed: before.is_none_or(|before| self.may_have_crashed_since(&before)),
+                is_durable: !tail.acks_from_memory,
+                ..Circumstances::NO_EXCUSE
+            };
+            let verdict = judge(evidence, circumstances);
+            if !verdict.is_loss() {
+                notice_log.log_removal(&place.topic);
+                return None;
+            }
             let text = format!(
                 "{place} gave out offset {confirmed}, at least {expected} was expected: it lost \
-                 its tail"
+                 its tail{}",
+                describe_other_cause(verdict)
             );
             let messages = expected.saturating_sub(confirmed).max(1);
             return Some(MessageLoss { topic: place.topic.clone(), messages, text });
@@ -248,6 +307,10 @@ impl AckedTails {
         check.offset_after_jump = Some(confirmed);
         self.due_checks.push_back(check);
         None
+    }
+
+    fn may_have_crashed_since(&self, tail: &AckedTail) -> bool {
+        tail.interruptions_when_seen != self.interruptions
     }
 
     /// Makes the postponed checks due. The caller does this every few seconds.
@@ -274,7 +337,7 @@ impl AckedTails {
     /// polls can reach a follower, for example after a restart, when no leader is known yet.
     pub fn allow_for_followers(&mut self, has_followers: impl FnOnce() -> bool) {
         if let Some(check) = &mut self.running_check
-            && check.missing_since.is_some()
+            && check.has_missed_message()
         {
             check.may_poll_follower = has_followers();
         }
@@ -291,7 +354,8 @@ impl AckedTails {
         if std::mem::take(&mut self.is_running_check_cancelled) {
             return None;
         }
-        let verdict = check.handle_reply(now, reply);
+        let may_have_crashed = self.may_have_crashed_since(&check.tail);
+        let verdict = check.handle_reply(now, reply, may_have_crashed);
         match (&verdict, check.describe_offset_jump()) {
             (LostTailVerdict::Next, _) => {
                 self.due_checks.push_front(check);
@@ -302,6 +366,7 @@ impl AckedTails {
                 return None;
             }
             (LostTailVerdict::Lost, _) => return Some(self.handle_loss(&check)),
+            (LostTailVerdict::Removed, _) => notice_log.log_removal(&check.place.topic),
             (LostTailVerdict::Unknown(why) | LostTailVerdict::GivenUp(why), Some(jump)) => {
                 let text = format!("{jump}, and acked messages could not be found again: {why}");
                 notice_log.push(Notice::Remark(text));
@@ -311,9 +376,16 @@ impl AckedTails {
         let tracked = self.partitions.get_mut(&check.place)?;
         if tracked.tail.is_same_ack(&check.tail) {
             tracked.has_pending_check = false;
-            // A request that times out closes its connection, which would schedule it again.
-            if matches!(verdict, LostTailVerdict::GivenUp(_) | LostTailVerdict::Obsolete) {
-                self.partitions.remove(&check.place);
+            match verdict {
+                LostTailVerdict::Intact => {
+                    tracked.tail.interruptions_when_seen = self.interruptions
+                }
+                LostTailVerdict::Removed => (tracked.is_gone, self.needs_save) = (true, true),
+                // A request that times out closes its connection, which would schedule it again.
+                LostTailVerdict::GivenUp(_) | LostTailVerdict::Obsolete => {
+                    self.partitions.remove(&check.place);
+                }
+                _ => {}
             }
         }
         None
@@ -327,7 +399,7 @@ impl AckedTails {
             |tail: &AckedTail| tail.interruptions < latest || check.tail.interruptions == latest;
         self.cancel_checks(|other| other.place == check.place && is_explained(&other.tail));
         if let Some(tracked) = self.partitions.get_mut(&check.place) {
-            tracked.is_reported_lost |= is_explained(&tracked.tail);
+            tracked.is_gone |= is_explained(&tracked.tail);
         }
         let topic = check.place.topic.clone();
         MessageLoss { topic, messages: check.lost_messages(), text: check.describe_loss() }

@@ -271,6 +271,7 @@ impl Producer {
     /// crashed.
     pub(crate) fn handle_disconnect(&mut self) {
         self.acked_tails.handle_interruption();
+        self.topic_lookups.seen_since_disconnect.clear();
         self.exactly_once.iter_mut().for_each(|exactly_once| exactly_once.handle_disconnect());
     }
 
@@ -386,6 +387,9 @@ impl Producer {
         }
         match token {
             Token::Ensure(dest) => {
+                if let Ok(Reply::Topic(Some(info))) = &answer {
+                    self.acked_tails.handle_lookup(now, &self.destinations.at(dest).topic, info);
+                }
                 let (lookups, mut cx) = self.topic_lookups(now);
                 if lookups.handle_reply(&mut cx, dest, answer, rng) {
                     self.open_batch.split(dest);
@@ -551,14 +555,16 @@ impl Producer {
 
     /// Detects topics that were recreated while the daemon was stopped. It calls `saved` with the
     /// creation time of each topic that was newly found or recreated, and `saved` returns the time
-    /// in the state file. Returns whether any pair differed, so that a save is needed.
+    /// in the state file. Returns whether a save is needed, because a pair differed or because a
+    /// saved ack has been purged.
     pub fn compare_topics(
         &mut self,
         now: Millis,
         saved: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
         let (lookups, mut cx) = self.topic_lookups(now);
-        lookups.detect_recreated_topics(&mut cx, saved)
+        let has_differed = lookups.detect_recreated_topics(&mut cx, saved);
+        std::mem::take(&mut self.acked_tails.needs_save) || has_differed
     }
 
     /// Whether the latest request for this destination creates its stream.
@@ -653,9 +659,11 @@ impl Producer {
             earlier_age: Duration::ZERO,
             acks_from_memory: entry.acks_from_memory(),
             interruptions: self.acked_tails.interruptions,
+            interruptions_when_seen: self.acked_tails.interruptions,
         };
         let expected_offset = acked.lost_tail.map(|(expected, _)| expected);
-        if let Some(loss) = self.acked_tails.handle_ack(place, tail, expected_offset) {
+        let loss = self.acked_tails.handle_ack(place, tail, expected_offset, &mut self.notice_log);
+        if let Some(loss) = loss {
             self.notice_log.record_message_loss(now, &mut self.destinations, loss);
         }
         if acked.closed {

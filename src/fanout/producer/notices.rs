@@ -64,6 +64,11 @@ impl NoticeLog {
         }
     }
 
+    /// Logs that an operator has removed acked messages, which is no loss.
+    pub fn log_removal(&mut self, topic: &TopicName) {
+        self.log_remark_once(format!("topic {topic} was purged, or its segments were deleted"));
+    }
+
     pub fn log_breaker_opened(
         &mut self,
         topic: &TopicName,

@@ -15,6 +15,7 @@ use std::time::Duration;
 use super::acked_tails::{AckedTail, TopicPartition};
 use crate::fanout::Failure;
 use crate::fanout::ensure::durability_problem;
+use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
 use crate::iggy_wire::{PollFrom, Polled, Reply, Request, TopicInfo, Verify, record};
 use crate::time::Millis;
 
@@ -35,7 +36,10 @@ pub(super) struct LostTailCheck {
     /// The time since which the partition has answered polls without the message or a later one.
     pub missing_since: Option<Millis>,
     /// Whether the latest poll may have gone to a follower, which can lag for any length of time.
+    /// This is assumed until the cluster's nodes are known.
     pub may_poll_follower: bool,
+    /// The verdict that the latest evidence gets if it lasts.
+    verdict_if_lasting: Verdict,
     /// The partition's last offset according to the latest poll.
     polled_last_offset: Option<u64>,
     step: LostTailCheckStep,
@@ -53,11 +57,10 @@ enum LostTailCheckStep {
 /// What the polls have shown about the last acked message.
 #[derive(Clone, Debug)]
 enum PollEvidence {
-    /// It is gone while an older message exists, or another message has its offset. Retention
-    /// removes the oldest messages first, so it explains neither.
-    Lost,
-    /// The partition has only later messages.
-    OnlyLaterMessages,
+    /// Another message has its offset.
+    OffsetReused,
+    /// A later message is returned in its place, and the partition begins at this offset.
+    LaterMessage { oldest: u64 },
     /// The partition returns neither it nor a later message.
     NothingReturned,
     /// The partition cannot be polled, for this reason.
@@ -73,6 +76,8 @@ pub(super) enum LostTailVerdict {
     Retry,
     Intact,
     Lost,
+    /// An operator has removed the messages.
+    Removed,
     /// The check cannot tell whether messages were lost, for this reason.
     Unknown(String),
     /// The requests keep failing, for this reason.
@@ -88,7 +93,8 @@ impl LostTailCheck {
             tail,
             offset_after_jump: None,
             missing_since: None,
-            may_poll_follower: false,
+            may_poll_follower: true,
+            verdict_if_lasting: Verdict::Unknown,
             polled_last_offset: None,
             step: LostTailCheckStep::PollLastAcked,
             failed_requests: 0,
@@ -112,10 +118,20 @@ impl LostTailCheck {
         self.failed_requests > 0 || matches!(self.step, LostTailCheckStep::PollOldest)
     }
 
-    pub fn handle_reply(&mut self, now: Millis, reply: Result<Reply, Failure>) -> LostTailVerdict {
+    /// Whether the verdict may depend on the number of the cluster's nodes.
+    pub fn has_missed_message(&self) -> bool {
+        self.missing_since.is_some() || matches!(self.step, LostTailCheckStep::LookUpTopic(_))
+    }
+
+    pub fn handle_reply(
+        &mut self,
+        now: Millis,
+        reply: Result<Reply, Failure>,
+        may_have_crashed: bool,
+    ) -> LostTailVerdict {
         match (self.step.clone(), reply) {
             (LostTailCheckStep::LookUpTopic(evidence), Ok(Reply::Topic(Some(info)))) => {
-                self.handle_topic(now, evidence, &info)
+                self.handle_topic(now, evidence, &info, may_have_crashed)
             }
             (LostTailCheckStep::LookUpTopic(_), Err(failure)) => {
                 self.retry_or_give_up(failure.to_string())
@@ -142,7 +158,7 @@ impl LostTailCheck {
         self.step = match (&self.step, first_offset_and_id(polled)) {
             // The server replaces the id 0 by one of its own.
             (_, Some((offset, id))) if offset == first_offset && ![0, id].contains(&first_id) => {
-                LookUpTopic(PollEvidence::Lost)
+                LookUpTopic(PollEvidence::OffsetReused)
             }
             (CompareId, _) => return LostTailVerdict::Intact,
             (_, Some((offset, _))) if offset == last_offset && offset == first_offset => {
@@ -151,8 +167,7 @@ impl LostTailCheck {
             (_, Some((offset, _))) if offset == last_offset => CompareId,
             (PollLastAcked, Some((offset, _))) if offset > last_offset => PollOldest,
             (PollLastAcked, _) | (_, None) => LookUpTopic(PollEvidence::NothingReturned),
-            (_, Some((offset, _))) if offset < last_offset => LookUpTopic(PollEvidence::Lost),
-            _ => LookUpTopic(PollEvidence::OnlyLaterMessages),
+            (_, Some((oldest, _))) => LookUpTopic(PollEvidence::LaterMessage { oldest }),
         };
         LostTailVerdict::Next
     }
@@ -160,42 +175,58 @@ impl LostTailCheck {
     fn handle_topic(
         &mut self,
         now: Millis,
-        evidence: PollEvidence,
+        polled: PollEvidence,
         info: &TopicInfo,
+        may_have_crashed: bool,
     ) -> LostTailVerdict {
         let partition = self.place.partition;
         if info.created_at != self.tail.topic_created_at || partition >= info.partitions_count {
             return LostTailVerdict::Obsolete;
         }
-        let row = info.partition(partition);
-        let reaches_tail = row.is_some_and(|row| row.current_offset >= self.tail.last_offset);
+        let (row, offset) = (info.partition(partition), self.tail.last_offset);
         let may_have_expired = info.may_have_removed(self.tail.age(now));
-        // An operator can delete all segments of a partition. A crash can look the same, but only
-        // in a topic that acks from memory.
-        let is_trimmed = (may_have_expired || durability_problem(info).is_none())
-            && row.is_some_and(|row| row.messages_count == 0)
-            && reaches_tail;
-        // In a cluster of version 0.10, a node without a replica may answer the lookup. It counts
-        // nothing, so only the poll shows how far the log reaches.
-        let has_expired = may_have_expired
-            && row.is_none_or(|row| row.messages_count == 0)
-            && self.polled_last_offset >= Some(self.tail.last_offset);
-        let removed = || LostTailVerdict::Unknown("retention may have removed them".to_owned());
-        match evidence {
-            PollEvidence::OnlyLaterMessages if may_have_expired => removed(),
-            PollEvidence::Lost | PollEvidence::OnlyLaterMessages => LostTailVerdict::Lost,
-            PollEvidence::NothingReturned if is_trimmed || has_expired => removed(),
-            PollEvidence::CannotPoll(why) if reaches_tail => LostTailVerdict::Unknown(why),
-            PollEvidence::NothingReturned | PollEvidence::CannotPoll(_) => {
-                self.step = LostTailCheckStep::PollLastAcked;
-                match now.since(*self.missing_since.get_or_insert(now)) < LOST_IF_MISSING_FOR {
-                    true => LostTailVerdict::Retry,
-                    false if self.may_poll_follower => {
-                        LostTailVerdict::Unknown("a lagging node may have answered".to_owned())
+        let evidence = match polled {
+            PollEvidence::OffsetReused => Evidence::OffsetReused,
+            PollEvidence::LaterMessage { oldest } => {
+                match Evidence::of_later_message(offset, oldest, row) {
+                    // The server has skipped these offsets, however few they are.
+                    Evidence::BeginsLater if self.offset_after_jump == Some(oldest) => {
+                        Evidence::BeginsAfterSkip
                     }
-                    false => LostTailVerdict::Lost,
+                    evidence => evidence,
                 }
             }
+            PollEvidence::CannotPoll(why)
+                if row.is_some_and(|row| row.current_offset >= offset) =>
+            {
+                return LostTailVerdict::Unknown(why);
+            }
+            PollEvidence::NothingReturned | PollEvidence::CannotPoll(_) => {
+                let end = self.polled_last_offset.filter(|last| *last > 0);
+                let end = end.map_or(0, |last| last.saturating_add(1));
+                Evidence::of_empty_poll(offset, end, row, may_have_expired)
+            }
+        };
+        let lasting = Circumstances {
+            may_have_crashed,
+            may_have_expired,
+            is_durable: durability_problem(info).is_none(),
+            may_lag: self.may_poll_follower,
+            has_lasted: true,
+        };
+        self.verdict_if_lasting = judge(evidence, lasting);
+        let has_lasted = now.since(*self.missing_since.get_or_insert(now)) >= LOST_IF_MISSING_FOR;
+        let unknown = |why: &str| LostTailVerdict::Unknown(why.to_owned());
+        match judge(evidence, Circumstances { has_lasted, ..lasting }) {
+            Verdict::Intact => LostTailVerdict::Intact,
+            Verdict::Pending => {
+                self.step = LostTailCheckStep::PollLastAcked;
+                LostTailVerdict::Retry
+            }
+            Verdict::Unknown => unknown("a lagging node may have answered"),
+            Verdict::Expired => unknown("retention may have removed them"),
+            Verdict::Removed => LostTailVerdict::Removed,
+            Verdict::Lost | Verdict::LostOrRemoved => LostTailVerdict::Lost,
         }
     }
 
@@ -217,24 +248,26 @@ impl LostTailCheck {
             Some(jump) => format!("{jump}, and the last acked message is gone"),
             None => format!("{place} does not return the message that it acked at offset {last}"),
         };
-        match self.lost_messages() {
-            1 => format!("{seen}: it lost its tail, which may be longer than this one message"),
-            count => format!(
-                "{seen}: it lost its tail, at least the offsets {} to {last}",
-                last - (count - 1)
-            ),
-        }
+        let extent = match self.lost_messages() {
+            1 => "which may be longer than this one message".to_owned(),
+            count => format!("at least the offsets {} to {last}", last - (count - 1)),
+        };
+        format!(
+            "{seen}: it lost its tail, {extent}{}",
+            describe_other_cause(self.verdict_if_lasting)
+        )
     }
 
     /// Describes a message that has been missing for a while, but does not count as lost yet.
     pub fn describe_missing_message(&self, now: Millis) -> Option<String> {
-        let since = self.missing_since.filter(|_| !self.may_poll_follower);
+        let since = self.missing_since.filter(|_| self.verdict_if_lasting.is_loss());
         since.filter(|since| now.since(*since) >= SHOW_MISSING_AFTER)?;
         let (place, last) = (&self.place, self.tail.last_offset);
         Some(format!(
             "{place} does not return the message that it acked at offset {last}; it is lost \
-             unless the server is still starting, so wait {} s before you send it again",
-            LOST_IF_MISSING_FOR.as_secs()
+             unless the server is still starting, so wait {} s before you send it again{}",
+            LOST_IF_MISSING_FOR.as_secs(),
+            describe_other_cause(self.verdict_if_lasting)
         ))
     }
 
@@ -245,6 +278,17 @@ impl LostTailCheck {
             true => LostTailVerdict::Retry,
             false => LostTailVerdict::GivenUp(why),
         }
+    }
+}
+
+/// The end of a loss's description, if an operator may have removed the messages instead.
+pub(super) fn describe_other_cause(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::LostOrRemoved => {
+            "; if an operator has purged the topic or deleted its segments, which looks the same \
+             as a crash, nothing needs to be sent again"
+        }
+        _ => "",
     }
 }
 

@@ -293,35 +293,46 @@ fn a_topic_that_cannot_be_made_waits_with_its_cause() {
 }
 
 #[test]
-fn a_topic_that_vanishes_is_made_again_and_that_is_told() {
-    let mut world = World::new(&routed(""));
-    world.batch(&[(1, "a")]);
-    world.run();
-    world.topics.clear();
-    world.created_at = 6;
-    world.batch(&[(2, "a")]);
-    world.run();
-    world.later(1);
-    assert_eq!(world.ids("s/a"), [2]);
-    assert_eq!(world.reasons(), [("destination_lost_tail", "s/a".to_owned())]);
-    assert_eq!(world.producer.counters().lost_tails, 1);
-    assert!(world.told().contains("was recreated"));
-    world.now = world.now + Duration::from_secs(60);
-    assert_eq!(world.reasons(), []);
+fn a_topic_that_vanishes_is_made_again_and_is_a_loss_only_after_a_lost_connection() {
+    for is_cut in [false, true] {
+        let mut world = World::new(&routed(""));
+        world.batch(&[(1, "a")]);
+        world.run();
+        world.topics.clear();
+        world.created_at = 6;
+        if is_cut {
+            world.producer.handle_disconnect();
+        }
+        world.batch(&[(2, "a")]);
+        world.run();
+        world.later(1);
+        assert_eq!(world.ids("s/a"), [2]);
+        let reason = ("destination_lost_tail", "s/a".to_owned());
+        assert_eq!(world.reasons(), Vec::from_iter(is_cut.then_some(reason)));
+        assert_eq!(world.producer.counters().lost_tails, u64::from(is_cut));
+        assert!(world.told().contains("was recreated"));
+    }
 }
 
 #[test]
-fn a_lost_tail_is_counted_and_shown() {
-    let mut world = World::new(&routed(""));
-    world.batch(&[(1, "a"), (2, "a")]);
-    world.run();
-    world.topics.get_mut("s/a").unwrap()[0].pop();
-    world.batch(&[(3, "a")]);
-    world.run();
-    assert_eq!(world.producer.counters().lost_tails, 1);
-    let trouble = world.producer.troubles(world.now).remove(0);
-    assert_eq!(trouble.reason, "destination_lost_tail");
-    assert!(trouble.detail.contains("gave out offset 1, at least 2 was expected"));
+fn a_reused_offset_is_a_loss_only_if_a_crash_can_explain_it() {
+    // The topic is durable, so no crash can have emptied it.
+    for (is_cut, kept, lost) in [(true, 1, 1), (true, 0, 0), (false, 1, 0), (false, 0, 0)] {
+        let mut world = World::new(&routed(""));
+        world.batch(&[(1, "a"), (2, "a")]);
+        world.run();
+        world.topics.get_mut("s/a").unwrap()[0].truncate(kept);
+        if is_cut {
+            world.producer.handle_disconnect();
+        }
+        world.batch(&[(3, "a")]);
+        world.run();
+        assert_eq!(world.producer.counters().lost_tails, lost);
+        assert_eq!(world.reasons().len() as u64, lost);
+        let told = world.told();
+        assert_eq!(told.contains("gave out offset 1, at least 2 was expected"), lost == 1);
+        assert!(told.contains("purged"), "{told}");
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::ensure::{Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
+use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::Reply;
 use crate::time::Millis;
 
@@ -37,6 +38,9 @@ pub(super) struct TopicLookups {
     /// The topics whose creation time has not been compared with the state file yet, each with
     /// whether this is its first lookup.
     unchecked_creation_times: Vec<(DestId, bool)>,
+    /// The topics that a lookup has shown since the latest lost connection. If such a topic
+    /// disappears, no crash can be the cause.
+    pub seen_since_disconnect: BTreeSet<DestId>,
     pub periodic_refresh: TopicRefresh,
 }
 
@@ -67,6 +71,7 @@ impl TopicLookups {
             startup_lookups_until,
             topic_creation_latency: creation_latency,
             unchecked_creation_times: uncompared_topics,
+            seen_since_disconnect: BTreeSet::new(),
             periodic_refresh: refresh,
         }
     }
@@ -170,6 +175,11 @@ impl TopicLookups {
         rng: &mut fastrand::Rng,
     ) -> bool {
         if self.periodic_refresh.has_outstanding_request(dest) {
+            if let Ok(Reply::Topic(Some(info))) = &reply
+                && cx.destinations.at(dest).created_at == Some(info.created_at)
+            {
+                self.seen_since_disconnect.insert(dest);
+            }
             self.periodic_refresh.handle_reply(cx, dest, reply);
             return false;
         }
@@ -244,7 +254,7 @@ impl TopicLookups {
             let before = saved(&entry.topic, created_at);
             has_changed |= before != Some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
-                handle_recreated_topic(cx, dest);
+                handle_recreated_topic(cx, dest, true);
             }
         }
         has_changed
@@ -281,10 +291,11 @@ impl TopicLookups {
         facts: TopicFacts,
     ) -> bool {
         let before = cx.destinations.at_mut(dest).created_at.replace(facts.created_at);
+        let may_have_crashed = self.seen_since_disconnect.insert(dest);
         if before != Some(facts.created_at) {
             self.unchecked_creation_times.push((dest, before.is_none()));
             if before.is_some() {
-                handle_recreated_topic(cx, dest);
+                handle_recreated_topic(cx, dest, may_have_crashed);
             }
         }
         let (entry, require) = (cx.destinations.at_mut(dest), self.plan.require_durable);
@@ -314,11 +325,17 @@ impl TopicLookups {
     }
 }
 
-fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId) {
+fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId, may_have_crashed: bool) {
     let topic = cx.destinations.at(dest).topic.clone();
     let text = format!("topic {topic} was recreated: the messages it had acked are gone");
-    let loss = MessageLoss { topic, messages: 1, text };
-    cx.notice_log.record_message_loss(cx.now, cx.destinations, loss);
+    let circumstances = Circumstances { may_have_crashed, ..Circumstances::NO_EXCUSE };
+    if judge(Evidence::TopicReplaced, circumstances).is_loss() {
+        let text = format!("{text}, because an operator deleted it or the server lost its data");
+        let loss = MessageLoss { topic, messages: 1, text };
+        cx.notice_log.record_message_loss(cx.now, cx.destinations, loss);
+    } else {
+        cx.notice_log.push(Notice::Remark(format!("{text}, because an operator deleted it")));
+    }
     cx.queues.forget_offsets(dest);
 }
 

@@ -16,6 +16,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::Batch;
@@ -40,6 +41,8 @@ pub(super) struct MirrorCheckpoint {
     /// Whether each upstream offset has a known destination offset. This is false with balanced
     /// partitions.
     maps_offsets: bool,
+    /// With balanced partitions, where the destination has stored the copies.
+    pub balanced_acks: BalancedAcks,
     /// Whether the entry has a position, either loaded from a state file or found by the first
     /// resume.
     has_position: bool,
@@ -78,6 +81,7 @@ impl MirrorCheckpoint {
             map: entry.map(),
             state_entry: entry,
             maps_offsets,
+            balanced_acks: BalancedAcks::default(),
             has_position: is_started,
             needs_urgent_save: true,
             required_generation: None,
@@ -234,6 +238,7 @@ impl MirrorCheckpoint {
             self.new_epoch();
         }
         self.map = OffsetMap::starting(start, end);
+        self.balanced_acks = BalancedAcks::default();
         self.has_position = true;
         self.needs_urgent_save = true;
         self.state_entry.position = start;
@@ -308,6 +313,79 @@ impl MirrorCheckpoint {
         self.state_entry.counters.bytes += batch.len() as u64;
         self.has_stopped_cleanly = false;
         self.mark_changed(ctx);
+    }
+
+    /// With balanced partitions, records that the batch which the position has just passed ends at
+    /// `last_offset` of this destination partition.
+    pub fn record_balanced_ack(
+        &mut self,
+        ctx: &Ctx<'_>,
+        first_upstream_offset: u64,
+        partition: u32,
+        last_offset: u64,
+    ) {
+        let Some(last) = self.previous_fingerprint().filter(|_| !self.maps_offsets) else { return };
+        let span = AckedSpan {
+            first_upstream_offset,
+            last_offset,
+            len: last.payload_len.saturating_add(last.headers_len),
+            fingerprint: short_fingerprint(&last),
+            acked_at: ctx.now.wall.0 / 1_000_000,
+        };
+        self.balanced_acks.record(partition, span);
+    }
+
+    /// Moves the position of a balanced copy back to upstream offset `first`, in a new epoch. The
+    /// destination may have kept some of the later messages, so they get a repeat record.
+    pub fn resend_balanced_from(&mut self, ctx: &Ctx<'_>, first: u64, cause: &str) {
+        let Some(last) = self.position().checked_sub(1).filter(|last| *last >= first) else {
+            return;
+        };
+        self.record_epoch_cause(format!(
+            "{cause}: messages from upstream offset {first} to {last} are sent again"
+        ));
+        let copied = self.expected_destination_end().unwrap_or(0);
+        let kept = copied.saturating_sub(last - first + 1);
+        self.count_lost(copied - kept);
+        self.map = OffsetMap::starting(first, kept);
+        self.balanced_acks.retain(|_, span| span.first_upstream_offset < first);
+        self.state_entry.record_repeat(Repeat { first, last, found_at: ctx.now.wall.0 });
+        self.state_entry.position = first;
+        self.state_entry.last = None;
+        self.new_epoch();
+        self.needs_urgent_save = true;
+    }
+
+    /// Records the offsets from the position up to `end` as a gap, because upstream no longer has
+    /// the partition. The position stays, in case the partition was only hidden for a while.
+    pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64) {
+        let first = self.position();
+        if !self.has_position || end <= first || self.state_entry.has_gap_at(first) {
+            return;
+        }
+        self.record_error(format!("offsets {first} to {} were deleted upstream uncopied", end - 1));
+        let gap = Gap { first, last: end - 1, found_at: ctx.now.wall.0 };
+        self.state_entry.record_gap(gap, gap.len());
+        self.save_before_send(ctx);
+    }
+
+    /// The gap of [`MirrorCheckpoint::record_deleted_backlog`], if the current upstream topic has
+    /// one. Unlike any other gap, it begins at the position, and the offset map does not skip it.
+    pub fn deleted_backlog(&self) -> Option<Gap> {
+        self.state_entry.gaps.last().copied().filter(|gap| {
+            gap.first == self.position()
+                && gap.found_at >= self.state_entry.upstream_created_at
+                && self.expected_destination_end().is_some()
+        })
+    }
+
+    /// Withdraws that gap, because upstream shows the same topic again.
+    pub fn withdraw_deleted_backlog(&mut self) {
+        let Some(gap) = self.deleted_backlog() else { return };
+        let FeedState { gaps, counters, .. } = &mut self.state_entry;
+        gaps.pop();
+        counters.gaps = counters.gaps.saturating_sub(1);
+        counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
     }
 
     /// Takes over the result of a comparison: the destination ends at `end`, which corresponds to

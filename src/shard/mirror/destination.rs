@@ -5,8 +5,11 @@
 //! later send can follow it (I2). It also notices when the destination resets the connection
 //! because a send is too large; see [`crate::fanout::send_limit`].
 
+use std::collections::BTreeMap;
+
 use super::leader::DestinationLeader;
-use super::parts::FeedTransition;
+use super::parts::{FeedConfig, FeedTransition};
+use super::read_back::AckedSample;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::fanout::dispatch::Writer;
@@ -31,6 +34,7 @@ pub(super) struct UnansweredSend {
 
 #[derive(Default)]
 struct LatestSend {
+    partition: u32,
     frame_len: usize,
     message_count: u32,
     /// When the destination had last acked any feed of the source, at the time of this send.
@@ -41,6 +45,10 @@ pub(super) struct Destination {
     leader: DestinationLeader,
     writer: Writer,
     latest_send: LatestSend,
+    /// The topic's number of partitions at the latest lookup.
+    pub partition_count: u32,
+    /// The newest acked message of each partition that no read-back has taken as a sample yet.
+    pub next_samples: BTreeMap<u32, AckedSample>,
     /// The batch of a send whose outcome is unknown.
     unknown_outcome_batch: Option<BatchOffsetsAndCount>,
     /// Whether the destination had the chance to answer the send whose outcome is unknown. If the
@@ -66,7 +74,9 @@ impl Destination {
         Destination {
             leader: DestinationLeader::new(dialer, ctx),
             writer: Writer::default(),
-            latest_send: LatestSend::default(),
+            latest_send: LatestSend { partition: spec.partition, ..LatestSend::default() },
+            partition_count: 0,
+            next_samples: BTreeMap::new(),
             unknown_outcome_batch: None,
             was_send_left_unanswered: false,
             awaits_disconnect_cause: false,
@@ -102,10 +112,27 @@ impl Destination {
         ctx.conns.close_slot(self.conn(), ctx.outputs);
     }
 
-    /// Records a send that is about to go out, in case it gets no reply.
-    pub fn begin_send(&mut self, frame_len: usize, messages: u32, acked_before: Option<Millis>) {
+    /// Records a send that is about to go out, in case it gets no reply, and returns its partition.
+    /// A balanced feed takes the partitions in turn. It does not leave that to the server, because
+    /// it must know where to look for its messages after a crash.
+    pub fn begin_send(
+        &mut self,
+        config: &FeedConfig,
+        frame_len: usize,
+        message_count: u32,
+        previous_source_ack_at: Option<Millis>,
+    ) -> u32 {
+        let partition = match config.is_balanced() {
+            true => self.latest_send.partition.wrapping_add(1) % self.partition_count.max(1),
+            false => config.partition,
+        };
         self.latest_send =
-            LatestSend { frame_len, message_count: messages, previous_source_ack_at: acked_before };
+            LatestSend { partition, frame_len, message_count, previous_source_ack_at };
+        partition
+    }
+
+    pub fn latest_partition(&self) -> u32 {
+        self.latest_send.partition
     }
 
     pub fn latest_frame_len(&self) -> usize {

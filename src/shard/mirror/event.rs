@@ -1,5 +1,6 @@
 //! The messages that the control thread sends to a mirror feed.
 
+use super::balanced_acks::SavedAcks;
 use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
@@ -10,6 +11,9 @@ pub(crate) enum MirrorEvent {
     /// starts, and the cause and detail of a stop that is not resolved yet. The event is sent
     /// before the feed is added.
     Recalled { start: Option<SavedStartOffset>, stop: Option<(StopCause, String)> },
+    /// Where the destination has stored the copies of a balanced mirror, according to its state
+    /// files. The event is sent before the feed is added.
+    SavedAcks(SavedAcks),
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.
     LoopDetected(String),
@@ -22,8 +26,9 @@ pub(crate) enum MirrorEvent {
     /// A topic lookup shows this end offset at the destination. If it is higher than the feed
     /// expects, someone else has written there, such as the partition's former owner in a group.
     DestinationEnd(u64),
-    /// Whether upstream has deleted the topic, which a pattern had matched. This changes only the
-    /// feed's status.
+    /// A topic lookup shows this number of partitions at the destination of a balanced mirror.
+    DestinationPartitions(u32),
+    /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
     /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.
     Hold(Option<TopicHold>),

@@ -11,6 +11,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use super::balanced_acks::BalancedAcks;
 use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
@@ -78,7 +79,10 @@ pub(crate) struct Feed {
 impl Feed {
     pub fn new(spec: FeedSpec, ctx: &mut Ctx<'_>) -> Feed {
         let resume = Resume::new(spec.downstream_created_at);
-        let parts = MirrorFeedComponents::new(spec, ctx);
+        let mut parts = MirrorFeedComponents::new(spec, ctx);
+        if let Some(gap) = parts.checkpoint.deleted_backlog() {
+            parts.upstream.reader_mut().saw_end(gap.last + 1);
+        }
         let durable_position = parts.checkpoint.position();
         Feed {
             stage: FeedStage::Waiting,
@@ -95,6 +99,10 @@ impl Feed {
     /// The feed's entry for the state file, or `None` until it has a position.
     pub fn entry(&self) -> Option<&FeedState> {
         self.parts.checkpoint.entry_with_position()
+    }
+
+    pub fn balanced_acks(&self) -> &BalancedAcks {
+        &self.parts.checkpoint.balanced_acks
     }
 
     pub fn is_ended(&self) -> bool {
@@ -134,6 +142,7 @@ impl Feed {
         if let Some(rate) = self.parts.upstream.throttle_mut().new_rate.take() {
             ctx.rate_limit_bucket.set_rate(ctx.now.mono, rate);
         }
+        self.record_deleted_backlog(ctx);
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
@@ -147,6 +156,22 @@ impl Feed {
             || matches!(self.stage, FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended)
         {
             self.parts.destination.leader_mut().release_other_node_conns(ctx);
+        }
+    }
+
+    /// Records the uncopied messages of a deleted partition as a gap, once the feed has no more of
+    /// them to send. What a cutover leaves behind is reported by that command.
+    fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>) {
+        let MirrorFeedComponents { upstream, checkpoint, .. } = &mut self.parts;
+        if upstream.history().is_partition_deleted(ctx.now.mono)
+            && !matches!(
+                self.stage,
+                FeedStage::Resuming | FeedStage::Saving(_) | FeedStage::Copying
+            )
+            && !ctx.draining
+            && self.cutover_pause.is_none()
+        {
+            checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end());
         }
     }
 
@@ -179,7 +204,7 @@ impl Feed {
                 if self.as_idle_feed_view().can_change_conn() && !self.poller.is_at_gap() {
                     self.parts.upstream.change_conn_if_wanted(self.parts.config.id, ctx);
                 }
-                self.read_back.turn(&mut self.parts, ctx);
+                self.read_back.turn(&mut self.parts, ctx)?;
                 send::turn(&mut self.parts, ctx)?;
                 self.poller.turn(&mut self.parts, ctx)?;
             }
@@ -279,6 +304,10 @@ impl Feed {
                 self.stage = FeedStage::Saving(parts.checkpoint.save_before_send(ctx))
             }
             FeedTransition::ResumeAgain => self.leave_stage_for(ctx, FeedStage::Waiting),
+            FeedTransition::ReadBackOversize(sample) => {
+                self.resume.oversize_sample = Some(sample);
+                self.leave_stage_for(ctx, FeedStage::Waiting);
+            }
             FeedTransition::MoveToNode(node) => {
                 self.leave_stage_for(ctx, FeedStage::Waiting);
                 self.parts.destination.leader_mut().use_node(ctx, Some(&node));
@@ -321,18 +350,27 @@ impl Feed {
                 let feed = self.parts.config.id;
                 ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
             }
-            FeedTransition::Fail { reason, detail, cause } => {
-                if let Some(cause) = cause {
-                    self.resume.unresolved_stop = Some(UnresolvedStop::new(cause, detail.clone()));
-                }
-                self.leave_with_error(ctx, FeedStage::Ended, reason, detail);
-                self.parts.health.set_stop_cause(cause);
-                if self.entry().is_some() {
-                    // Save the checkpoint, so that the error count survives a restart of the
-                    // daemon.
-                    self.parts.checkpoint.mark_changed(ctx);
-                }
-            }
+            FeedTransition::Fail { reason, detail, cause } => self.stop(ctx, reason, detail, cause),
+        }
+    }
+
+    /// Stops the feed with an error.
+    fn stop(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        reason: Reason,
+        detail: String,
+        cause: Option<StopCause>,
+    ) {
+        if let Some(cause) = cause {
+            self.resume.unresolved_stop = Some(UnresolvedStop::new(cause, detail.clone()));
+        }
+        self.leave_with_error(ctx, FeedStage::Ended, reason, detail);
+        self.parts.health.set_stop_cause(cause);
+        if self.entry().is_some() {
+            // Save the checkpoint, so that the error count survives a restart of the
+            // daemon.
+            self.parts.checkpoint.mark_changed(ctx);
         }
     }
 
@@ -346,7 +384,7 @@ impl Feed {
         parts.buffers.return_query_memory(ctx);
         parts.buffers.release_permit(ctx);
         self.poller.start(parts.checkpoint.position());
-        self.read_back = ReadBack::starting_at(end);
+        self.read_back.handle_resumed(parts);
         self.stage =
             parts.checkpoint.handle_resumed(ctx).map_or(FeedStage::Copying, FeedStage::Saving);
     }
@@ -505,7 +543,8 @@ impl Feed {
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, cause: &ConnFailure) {
         self.parts.release_abandoned_memory(ctx);
         if conn == self.parts.destination.conn() {
-            self.resume.purge_detector.handle_conn_down(cause.is_unintended_close());
+            self.resume.handle_conn_down(cause.is_unintended_close());
+            self.read_back.has_caused_resume = false;
         }
         if self.is_ended() {
             return;
@@ -564,6 +603,12 @@ impl Feed {
                 self.parts.upstream.history_mut().fixed_start = start;
                 self.resume.unresolved_stop =
                     stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
+            }
+            MirrorEvent::SavedAcks(saved) => {
+                self.parts.checkpoint.balanced_acks = saved.of(self.parts.checkpoint.state_entry())
+            }
+            MirrorEvent::DestinationPartitions(count) => {
+                self.parts.destination.partition_count = count
             }
             MirrorEvent::LoopDetected(detail) => {
                 self.control_findings.mirror_loop_detail = Some(detail)

@@ -2,8 +2,8 @@
 //!
 //! An idle feed sends nothing, so it would not notice by itself that its destination was purged or
 //! that another producer writes to it. Where a lookup alone cannot be trusted, the feed checks with
-//! a small poll whether the destination is really empty. A *balanced* copy is one for which the
-//! server chooses the destination partition of each batch.
+//! a small poll whether the destination is really empty. A *balanced* copy is one whose batches go
+//! to the destination's partitions in turn.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
@@ -12,8 +12,7 @@ use super::compare::{MAX_COMPARED_BYTES, last_message_len};
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail};
 use super::send;
 use super::stop::UnresolvedStop;
-use crate::batch::TopicName;
-use crate::iggy_wire::{PollFrom, Reply, Request};
+use crate::iggy_wire::{PollFrom, Reply};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -158,7 +157,7 @@ impl TopicLookupFindings {
         partitions: u32,
     ) -> Flow {
         if !ctx.conns.may_topic_counts_lag(parts.destination.conn()) {
-            if parts.config.server_picks_partition() {
+            if parts.config.is_balanced() {
                 self.record_empty_destination(parts, ctx.now.mono);
             }
             return Break(FeedTransition::ResumeAgain);
@@ -168,7 +167,7 @@ impl TopicLookupFindings {
         }
         // With balanced partitions the feed writes to all of them, so it checks one after the
         // other.
-        if parts.config.server_picks_partition() {
+        if parts.config.is_balanced() {
             if !parts.buffers.is_checking_destination() {
                 self.unchecked_partitions = 0..partitions;
                 self.check_next_partition(parts, ctx);
@@ -210,10 +209,9 @@ impl TopicLookupFindings {
         if let Some(partition) = self.unchecked_partitions.next()
             && parts.buffers.begin_destination_check(ctx, EMPTINESS_CHECK_REPLY_BYTES)
         {
-            let TopicName { stream, topic } = parts.config.topic.downstream.clone();
-            let from = PollFrom::Offset(OFFSET_BEYOND_ANY_END);
-            let poll = Request::Poll { stream, topic, partition, from, count: 1 };
-            parts.request(ctx, poll, RequestPurpose::Tail, EMPTINESS_CHECK_REPLY_BYTES);
+            let (from, limit) =
+                (PollFrom::Offset(OFFSET_BEYOND_ANY_END), EMPTINESS_CHECK_REPLY_BYTES);
+            parts.poll_destination(ctx, RequestPurpose::Tail, partition, from, limit);
         }
     }
 
@@ -234,7 +232,7 @@ impl TopicLookupFindings {
         };
         match has_end || !parts.destination.writer().is_empty() {
             true => self.empty_destination_period = None,
-            false if !parts.config.server_picks_partition() => {
+            false if !parts.config.is_balanced() => {
                 return Break(FeedTransition::ResumeAgain);
             }
             false if reply.is_err() => {}

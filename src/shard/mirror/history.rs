@@ -43,9 +43,10 @@ pub(super) struct UpstreamHistory {
     pub fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
     pub tried_message_before_start: bool,
-    /// Whether the topic, which a pattern had matched, was deleted upstream. This changes only the
-    /// feed's status.
+    /// Whether the topic, which a pattern had matched, was deleted upstream.
     pub is_topic_deleted: bool,
+    /// Since when the lookups of a resume have not shown the partition.
+    partition_missing_since: Option<Millis>,
     /// The topic's creation time at the latest lookup, in microseconds.
     topic_created_at: u64,
     /// The partition's message count at the latest lookup.
@@ -68,6 +69,7 @@ impl UpstreamHistory {
             fixed_start: None,
             tried_message_before_start: false,
             is_topic_deleted: false,
+            partition_missing_since: None,
             topic_created_at: spec.upstream_created_at,
             message_count: 0,
             retention_may_have_removed: true,
@@ -86,6 +88,12 @@ impl UpstreamHistory {
 
     pub fn message_count(&self) -> u64 {
         self.message_count
+    }
+
+    /// Whether upstream has lacked the partition for `reset_grace`.
+    pub fn is_partition_deleted(&self, now: Millis) -> bool {
+        let has_lasted = |since| now.since(since) >= self.plan.reset_grace;
+        self.is_topic_deleted || self.partition_missing_since.is_some_and(has_lasted)
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
@@ -124,6 +132,7 @@ impl UpstreamHistory {
     pub fn restart_grace_periods(&mut self) {
         self.log_too_short_since = None;
         self.older_topic_seen_since = None;
+        self.partition_missing_since = None;
     }
 
     /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
@@ -250,8 +259,14 @@ pub(super) fn check_upstream(
     ctx: &Ctx<'_>,
     info: Option<&TopicInfo>,
 ) -> Flow {
-    let other =
-        parts.upstream.history_mut().check_topic_creation_time(ctx, &parts.checkpoint, info)?;
+    let history = parts.upstream.history_mut();
+    let is_missing = info.and_then(|info| info.partition(parts.config.partition)).is_none();
+    history.partition_missing_since =
+        is_missing.then(|| history.partition_missing_since.unwrap_or(ctx.now.mono));
+    let other = history.check_topic_creation_time(ctx, &parts.checkpoint, info)?;
+    if other.is_none() && !is_missing {
+        parts.checkpoint.withdraw_deleted_backlog();
+    }
     if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
         let detail = format!(
             "upstream topic {} was created at {}, the saved position belongs to the one \

@@ -76,7 +76,7 @@ impl StartOffsetSearch {
     ) -> Flow<StartOffsetSearch> {
         let is_known =
             is_same_topic || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
-        let is_foreign = end > 0 && !config.server_picks_partition() && !is_known;
+        let is_foreign = end > 0 && !config.is_balanced() && !is_known;
         if is_foreign && config.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
                 "destination {} partition {} already ends at offset {end} and no saved position \

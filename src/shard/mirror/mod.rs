@@ -4,7 +4,8 @@
 //! Start with [`feed`], which holds the stage of a feed. A feed alternates between two phases:
 //!
 //! * [`resume`] reads the destination's log to find the position from which it is safe to send. Its
-//!   steps are [`leader_discovery`], [`tail`], and then [`locate`] or [`compare`].
+//!   steps are [`leader_discovery`], [`tail`], and then [`locate`] or [`compare`]. With balanced
+//!   partitions, [`ack_check`] takes their place.
 //! * The copy phase reads upstream in [`poll`] and writes to the destination in [`send`]. [`gap`]
 //!   explains missing offsets, [`bad_record`] skips a message that cannot be copied, and
 //!   [`throttle`] limits the rate. For a distant cluster, [`read_ahead`] and [`send_claims`] spread
@@ -13,7 +14,9 @@
 //! Both phases work on the same [`parts`], mainly the [`upstream`] side, the [`destination`] side
 //! and the [`checkpoint`]. Idle feeds rarely poll: [`watch`] wakes them when their topic changes.
 
+mod ack_check;
 mod bad_record;
+pub(crate) mod balanced_acks;
 pub(crate) mod bottleneck;
 mod buffers;
 pub(crate) mod checkpoint;
@@ -34,6 +37,7 @@ mod parts;
 mod poison;
 mod poll;
 mod purge;
+mod query_failure;
 mod read_ahead;
 mod read_back;
 pub(crate) mod read_pool;

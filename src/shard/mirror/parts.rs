@@ -11,6 +11,7 @@ use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
 use super::health::FeedHealth;
 use super::lookups::SharedTopicLookup;
+use super::read_back::AckedSample;
 use super::rtt::RttEstimator;
 use super::upstream::Upstream;
 use crate::batch::{FeedId, Fingerprint, TopicName};
@@ -44,6 +45,9 @@ pub(super) enum FeedTransition {
     SaveBeforeSend,
     /// Abandon what is in flight, and resume again at once.
     ResumeAgain,
+    /// Resume again with the oversize permit, and first check that the destination returns this
+    /// message.
+    ReadBackOversize(AckedSample),
     /// Resume again at this node of the destination.
     MoveToNode(Arc<str>),
     /// The destination acked a batch at a lower offset than expected. Resume again, and stop with
@@ -133,9 +137,9 @@ pub(super) struct FeedConfig {
 }
 
 impl FeedConfig {
-    /// Whether the server chooses the destination partition. The feed then has no end offset to
+    /// Whether the feed writes to all destination partitions in turn. It then has no end offset to
     /// read back, so it delivers at least once.
-    pub fn server_picks_partition(&self) -> bool {
+    pub fn is_balanced(&self) -> bool {
         self.plan.partitions == Partitions::Balanced
     }
 }
@@ -391,6 +395,21 @@ impl MirrorFeedComponents {
         let (stream, topic, partition) =
             (name.stream.clone(), name.topic.clone(), self.config.partition);
         self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
+    }
+
+    /// Polls one message of any destination partition. The caller has reserved `limit` bytes for
+    /// the reply.
+    pub fn poll_destination(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        purpose: RequestPurpose,
+        partition: u32,
+        from: PollFrom,
+        limit: u64,
+    ) {
+        let TopicName { stream, topic } = self.config.topic.downstream.clone();
+        let poll = Request::Poll { stream, topic, partition, from, count: 1 };
+        self.request(ctx, poll, purpose, limit);
     }
 
     /// Polls upstream for the messages that were appended at or after `time`.

@@ -7,6 +7,8 @@
 //! Retention also leaves a partition that ends at offset 0 when it removes the only message. No
 //! reply of the server can rule that out, so in a topic with retention this case counts as a purge.
 
+use crate::fanout::verdict::{Circumstances, Evidence, judge};
+
 /// The state of the connection on which the latest resume finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ConnStateSinceResume {
@@ -66,10 +68,15 @@ impl PurgeDetector {
         is_single: bool,
         has_retention: bool,
     ) -> bool {
-        let may_have_expired = expected_end == 1 && has_retention;
+        let evidence =
+            Evidence::of_empty_poll(expected_end.saturating_sub(1), 0, None, has_retention);
+        let circumstances = Circumstances {
+            may_have_crashed: !self.rules_out_server_crash(is_single),
+            may_have_expired: has_retention,
+            ..Circumstances::NO_EXCUSE
+        };
         let is_unwritten = self.empty_topic_partition_count.is_some();
-        may_have_expired
-            || (expected_end > 0 && (is_unwritten || self.rules_out_server_crash(is_single)))
+        expected_end > 0 && (is_unwritten || !judge(evidence, circumstances).is_loss())
     }
 
     /// Whether the destination topic counts as purged, after `copied` messages were sent to it with

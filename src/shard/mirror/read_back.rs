@@ -2,22 +2,25 @@
 //!
 //! A server whose disk was full can restart with a damaged segment. It goes on acking and counting
 //! messages, and returns the newest from memory. Once it has written them to that segment, which
-//! may be hours later, no poll finds them. The feed therefore keeps one acked message as a
-//! *sample*, polls it after a while, and then takes the newest one as the next sample. Whenever the
-//! server writes, it writes the current sample too.
+//! may be hours later, no poll finds them. The feed therefore keeps the newest acked message of
+//! each partition that it writes to as a *sample*, polls the samples after a while, and then takes
+//! new ones. Whenever the server writes, it writes the current sample too.
 //!
 //! If the poll misses the sample, a lookup of the topic tells whether retention has removed it. If
-//! the topic still counts it, the feed polls again, and finally stops.
+//! the topic still counts it, the feed polls again, and finally stops. A sample that needs the
+//! oversize permit is polled by a resume, because only then does the feed hold no other message.
 //!
-//! The pause between two samples is short after a resume, which follows every restart of the
+//! The pause between two rounds is short after a resume, which follows every restart of the
 //! destination, and then grows. An idle feed has no sample and sends nothing.
 
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::checkpoint::MirrorCheckpoint;
-use super::compare::{MAX_COMPARED_BYTES, last_message_len};
-use super::parts::{Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail_with_cause};
+use super::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail_with_cause,
+};
+use crate::config::budget::SHARD_RESERVE;
+use crate::fanout::verdict::{Circumstances, Evidence, is_counted, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, TopicInfo, Verify};
 use crate::ingest::history::end_of_empty_reply;
 use crate::shard::event::Failure;
@@ -29,57 +32,72 @@ use crate::statefile::markers::unreadable_copy;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// The age at which a sample is polled. It doubles from the first to the longest.
+/// The age at which the samples are polled. It doubles from the first to the longest.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The feed stops when a sample that the destination counts was missing this many times in a row.
 const MAX_MISSES: u32 = 3;
 /// The bytes of a poll's reply apart from the message's payload and headers.
 const REPLY_OVERHEAD_BYTES: u64 = 4096;
+/// The largest sample that is polled with memory from the shard's reserve.
+const MAX_BORROWED_BYTES: u64 = SHARD_RESERVE / 2;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadBack {
-    sample: Option<AckedSample>,
-    /// The destination offset from which messages are newer than every earlier sample.
-    next_offset: u64,
+    /// The samples of this round. The last one is polled first.
+    samples: Vec<AckedSample>,
+    /// When the next request is to be sent.
+    due: Millis,
+    /// Whether the latest poll has missed its sample, so that the next request is a lookup.
+    needs_lookup: bool,
     pause: Duration,
+    /// Whether the current resume only polls a sample, so that the round continues after it.
+    pub has_caused_resume: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct AckedSample {
+pub(super) struct AckedSample {
+    pub partition: u32,
     /// The message's offset at the destination.
-    offset: u64,
+    pub offset: u64,
     /// The bytes of its payload and headers.
-    len: u64,
-    /// When the next request about it is to be sent.
-    due: Millis,
-    /// Whether the latest poll has missed it, so that the next request is a lookup.
-    needs_lookup: bool,
-    misses: u32,
+    pub len: u64,
+    pub misses: u32,
 }
 
 impl ReadBack {
-    /// Starts afresh after a resume has found that the destination ends at `end`.
-    pub fn starting_at(end: u64) -> ReadBack {
-        ReadBack { sample: None, next_offset: end, pause: FIRST_PAUSE }
+    /// Starts afresh, unless the resume has only polled a sample.
+    pub fn handle_resumed(&mut self, parts: &mut MirrorFeedComponents) {
+        if !std::mem::take(&mut self.has_caused_resume) {
+            *self = ReadBack { pause: FIRST_PAUSE, ..ReadBack::default() };
+            parts.destination.next_samples.clear();
+        }
     }
 
-    /// Takes a sample, or sends the request that is due. With balanced partitions the offsets of
-    /// the copies are unknown, so nothing is read back.
-    pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+    /// Takes new samples, or sends the request that is due.
+    pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
         let now = ctx.now.mono;
-        if self.sample.is_none() && !parts.config.server_picks_partition() {
-            self.take_sample(&parts.checkpoint, now);
+        if self.samples.is_empty() && !parts.destination.next_samples.is_empty() {
+            self.samples.extend(std::mem::take(&mut parts.destination.next_samples).into_values());
+            self.due = now + self.pause;
+            self.pause = LONGEST_PAUSE.min(self.pause * 2);
         }
-        let Some(sample) = &self.sample else { return };
-        if now < sample.due {
-            return ctx.request_turn_at(Some(sample.due));
+        let Some(&sample) = self.samples.last() else { return Continue(()) };
+        if now < self.due {
+            ctx.request_turn_at(Some(self.due));
+            return Continue(());
         }
         // The reply to either request gives the feed its next turn.
         if parts.destination.writer().is_waiting() || parts.buffers.is_checking_destination() {
-            return;
+            return Continue(());
         }
-        let limit = match sample.needs_lookup {
+        if sample.len > MAX_BORROWED_BYTES {
+            self.samples.pop();
+            self.has_caused_resume = true;
+            ctx.request_turn_at(Some(now));
+            return Break(FeedTransition::ReadBackOversize(sample));
+        }
+        let limit = match self.needs_lookup {
             true => MAX_TOPIC_REPLY_BYTES,
             false => sample.len + REPLY_OVERHEAD_BYTES,
         };
@@ -87,33 +105,19 @@ impl ReadBack {
             || !parts.buffers.begin_destination_check(ctx, limit)
         {
             ctx.request_turn_at(Some(now + RESUME_RECHECK_DELAY));
-        } else if sample.needs_lookup {
+        } else if self.needs_lookup {
             let lookup = topic_lookup_request(&parts.config.topic.downstream);
             parts.request(ctx, lookup, RequestPurpose::ReadBack, limit);
         } else {
             let from = PollFrom::Offset(sample.offset);
-            parts.poll_with_limit(ctx, RequestPurpose::ReadBack, from, 1, limit);
+            parts.poll_destination(ctx, RequestPurpose::ReadBack, sample.partition, from, limit);
         }
+        Continue(())
     }
 
     /// Whether a sample was missing, and is about to be polled again.
     pub fn has_missed_sample(&self) -> bool {
-        self.sample.is_some_and(|sample| sample.misses > 0)
-    }
-
-    /// Takes the last acked message as the sample, if it is new and fits the memory for queries.
-    fn take_sample(&mut self, checkpoint: &MirrorCheckpoint, now: Millis) {
-        let last = checkpoint.state_entry().last;
-        let Some(offset) = last.and_then(|last| checkpoint.map().downstream(last.offset)) else {
-            return;
-        };
-        let len = last_message_len(checkpoint);
-        if offset >= self.next_offset && len <= MAX_COMPARED_BYTES {
-            let due = now + self.pause;
-            self.sample = Some(AckedSample { offset, len, due, needs_lookup: false, misses: 0 });
-            self.next_offset = offset + 1;
-            self.pause = LONGEST_PAUSE.min(self.pause * 2);
-        }
+        self.samples.last().is_some_and(|sample| sample.misses > 0)
     }
 
     /// Handles the reply to the poll or the lookup. A failure proves nothing, and ends the sample.
@@ -124,19 +128,18 @@ impl ReadBack {
         reply: &Result<Reply, Failure>,
     ) -> Flow {
         parts.buffers.end_destination_check(ctx);
-        let Some(sample) = self.sample.take() else { return Continue(()) };
+        self.needs_lookup = false;
+        let Some(sample) = self.samples.pop() else { return Continue(()) };
         match reply {
             Ok(Reply::Polled(polled)) if sample.is_missing_from(polled) => {
-                self.sample = Some(AckedSample { needs_lookup: true, ..sample });
+                self.needs_lookup = true;
+                self.samples.push(sample);
             }
-            Ok(Reply::Topic(Some(info))) if sample.is_counted_in(info, parts, ctx) => {
-                let misses = sample.misses + 1;
-                if misses == MAX_MISSES {
-                    let detail = sample.describe(info, parts);
-                    return fail_with_cause(StopCause::Diverged, reason::UNREADABLE_COPY, detail);
+            Ok(Reply::Topic(Some(info))) => {
+                if let Some(missed) = sample.judge_miss(info, parts, ctx)? {
+                    self.due = ctx.now.mono + RESUME_RECHECK_DELAY;
+                    self.samples.push(missed);
                 }
-                let due = ctx.now.mono + RESUME_RECHECK_DELAY;
-                self.sample = Some(AckedSample { due, needs_lookup: false, misses, ..sample });
             }
             _ => {}
         }
@@ -148,31 +151,42 @@ impl AckedSample {
     /// Whether the reply lacks the message although the log reaches that far. A shorter log has
     /// lost its tail or was purged, which the next ack or lookup shows. A reply that reports offset
     /// 0 proves nothing, because a server that is starting answers in the same way.
-    fn is_missing_from(&self, polled: &Polled) -> bool {
+    pub fn is_missing_from(&self, polled: &Polled) -> bool {
         let Ok(records) = polled.scan(Verify::FramingOnly) else { return false };
         end_of_empty_reply(polled) > self.offset
             && records.first().map(Record::first_offset).is_none_or(|first| first > self.offset)
     }
 
-    /// Whether the topic counts so many messages that this one must be among them. Retention
-    /// removes the oldest messages, and lowers the count.
-    fn is_counted_in(&self, info: &TopicInfo, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-        let Some(row) = info.partition(parts.config.partition) else { return false };
+    /// Judges a poll that has missed the sample. Stops the feed, or returns the sample if it is to
+    /// be polled again.
+    pub fn judge_miss(
+        self,
+        info: &TopicInfo,
+        parts: &MirrorFeedComponents,
+        ctx: &Ctx<'_>,
+    ) -> Flow<Option<AckedSample>> {
+        let AckedSample { partition, offset, .. } = self;
         let may_count_removed = ctx.conns.may_topic_counts_lag(parts.destination.conn())
             && info.may_have_removed_any(ctx.now.wall);
-        info.created_at == parts.checkpoint.state_entry().downstream_created_at
-            && !may_count_removed
-            && row.end() > self.offset
-            && row.messages_count >= row.end() - self.offset
-    }
-
-    fn describe(&self, info: &TopicInfo, parts: &MirrorFeedComponents) -> String {
-        let (name, partition) = (&parts.config.topic.downstream, parts.config.partition);
-        let count = info.partition(partition).map_or(0, |row| row.messages_count);
-        unreadable_copy(&format!(
-            "{name} partition {partition} counts {count} messages, but a poll does not find the \
-             one at offset {}",
-            self.offset
-        ))
+        let is_conclusive = !may_count_removed
+            && info.created_at == parts.checkpoint.state_entry().downstream_created_at;
+        let row = info.partition(partition).filter(|row| is_conclusive && is_counted(offset, row));
+        let Some(row) = row else { return Continue(None) };
+        let misses = self.misses + 1;
+        let has_lasted = misses == MAX_MISSES;
+        let circumstances = Circumstances { has_lasted, ..Circumstances::NO_EXCUSE };
+        if !judge(Evidence::Unreadable, circumstances).is_loss() {
+            return Continue(Some(AckedSample { misses, ..self }));
+        }
+        let detail = unreadable_copy(&format!(
+            "{} partition {partition} counts {} messages, but a poll does not find the one at \
+             offset {offset}",
+            parts.config.topic.downstream, row.messages_count
+        ));
+        let reason = match parts.config.is_balanced() {
+            true => reason::UNREADABLE_BALANCED_COPY,
+            false => reason::UNREADABLE_COPY,
+        };
+        fail_with_cause(StopCause::Diverged, reason, detail)
     }
 }

@@ -13,6 +13,8 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
+use super::ack_check::AckCheck;
+use super::balanced_acks::BalancedAcks;
 use super::checkpoint::MirrorCheckpoint;
 use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
 use super::history::{NewCopyCause, check_upstream, describe_older_topic};
@@ -20,20 +22,22 @@ use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
 use super::lookups::SharedTopicLookup;
 use super::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail_with_cause,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, fail_with_cause,
     report_and_recheck, retry_later,
 };
 use super::poison;
 use super::purge::PurgeDetector;
-use super::stop::{UnresolvedStop, divergence_reason, mark_if_acked_messages_lost};
+use super::query_failure::{handle_failed_query, is_lookup};
+use super::read_back::AckedSample;
+use super::stop::{
+    UnresolvedStop, apply_on_destination_lost, divergence_reason, mark_if_acked_messages_lost,
+};
 use super::tail::{DestinationLogTail, ExpectedTail, Hole, TailSearch, TailSearchStep};
-use crate::config::OnDestinationLost;
-use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError};
+use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
-use crate::shard::pipeline::conns::{MAX_PARTITIONS, MAX_TOPIC_REPLY_BYTES};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::statefile::control::StopCause;
@@ -49,6 +53,9 @@ enum ResumeStep {
     /// if it arrives first.
     Identifying(Option<Arc<SharedTopicLookup>>),
     IdentifyingDestination,
+    /// A message that is too large for the copy phase's read-back is being polled.
+    ReadingBack(TopicInfo),
+    CheckingAcks(TopicInfo),
     Searching(LeaderSearch),
     ReadingTail(TailSearch),
     Locating(StartOffsetSearch),
@@ -90,7 +97,10 @@ pub(super) struct Resume {
     /// An earlier stop of the feed, for example after a divergence. The feed copies again only once
     /// a resume has found evidence that its cause is gone.
     pub unresolved_stop: Option<UnresolvedStop>,
-    pub purge_detector: PurgeDetector,
+    /// An acked message that this resume must read back first.
+    pub oversize_sample: Option<AckedSample>,
+    ack_check: AckCheck,
+    purge_detector: PurgeDetector,
 }
 
 impl Resume {
@@ -103,7 +113,9 @@ impl Resume {
     }
 
     pub fn needs_permit(&self, parts: &MirrorFeedComponents) -> bool {
-        self.has_large_message || last_message_len(&parts.checkpoint) > MAX_COMPARED_BYTES
+        let checkpoint = &parts.checkpoint;
+        let largest = last_message_len(checkpoint).max(checkpoint.balanced_acks.largest_len());
+        self.has_large_message || self.oversize_sample.is_some() || largest > MAX_COMPARED_BYTES
     }
 
     pub fn awaits_roster(&self) -> bool {
@@ -126,6 +138,14 @@ impl Resume {
     pub fn restart_grace_periods(&mut self) {
         self.low_end_since_and_offset = None;
         self.topic_missing_since = None;
+        self.ack_check = AckCheck::default();
+    }
+
+    /// Handles the end of the destination's connection, after which the server may have crashed.
+    pub fn handle_conn_down(&mut self, is_fault: bool) {
+        self.purge_detector.handle_conn_down(is_fault);
+        self.oversize_sample = None;
+        self.ack_check = AckCheck::default();
     }
 
     /// Starts a resume by looking up both topics. It may use other feeds' lookups that were
@@ -225,6 +245,11 @@ impl Resume {
                 }
                 Continue(())
             }
+            (
+                _,
+                Ok(Reply::Polled(polled)),
+                ResumeStep::ReadingBack(_) | ResumeStep::CheckingAcks(_),
+            ) => self.handle_acked_message(parts, ctx, polled),
             (_, Ok(Reply::Polled(polled)), ResumeStep::Comparing(_))
                 if parts.is_truncated(polled)? =>
             {
@@ -245,6 +270,37 @@ impl Resume {
             (_, Err(failure), _) => self.handle_failure(parts, purpose, failure),
             (_, Ok(_), _) => self.handle_unexpected_reply(parts, purpose),
         }
+    }
+
+    /// Handles the reply to a poll for a message that the destination has acked.
+    fn handle_acked_message(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+    ) -> Flow {
+        match std::mem::take(&mut self.step) {
+            ResumeStep::ReadingBack(info) => {
+                let missed = self.oversize_sample.take().filter(|it| it.is_missing_from(polled));
+                if let Some(sample) = missed {
+                    self.oversize_sample = sample.judge_miss(&info, parts, ctx)?;
+                }
+                match self.oversize_sample {
+                    Some(_) => Break(FeedTransition::Recheck),
+                    None => self.handle_topics_verified(parts, ctx, &info),
+                }
+            }
+            ResumeStep::CheckingAcks(info) => {
+                let is_judged = self.ack_check.handle_reply(parts, ctx, &info, polled)?;
+                self.step = ResumeStep::CheckingAcks(info);
+                if is_judged { self.check_next_ack(parts, ctx) } else { Continue(()) }
+            }
+            _ => Continue(()),
+        }
+    }
+
+    fn check_next_ack(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
+        if self.ack_check.advance(parts, ctx) { self.finish(0) } else { Continue(()) }
     }
 
     /// Handles the reply to the question which node is the primary of the destination partition.
@@ -279,47 +335,14 @@ impl Resume {
         self.handle_failure(parts, purpose, &failure)
     }
 
-    /// Handles a failed request. A failure that also ends the connection needs no transition here,
-    /// because the lost connection restarts the resume.
     pub fn handle_failure(
         &mut self,
         parts: &mut MirrorFeedComponents,
         purpose: RequestPurpose,
         why: &Failure,
     ) -> Flow {
-        let (conn, detail) = (parts.conn_for(purpose), describe_failure(purpose, why));
-        let waiting = if conn == parts.upstream.conn() {
-            reason::WAITING_UPSTREAM
-        } else {
-            reason::WAITING_DESTINATION
-        };
-        match why {
-            Failure::TooLarge { size }
-                if matches!(
-                    purpose,
-                    RequestPurpose::UpstreamTopic | RequestPurpose::DownstreamTopic
-                ) =>
-            {
-                parts.checkpoint.record_error(format!(
-                    "the topic's description has {size} bytes, expected at most \
-                     {MAX_TOPIC_REPLY_BYTES}: a mirrored topic may have {MAX_PARTITIONS} partitions"
-                ));
-                Continue(())
-            }
-            Failure::TooLarge { .. } | Failure::Lost => {
-                self.has_large_message |= matches!(why, Failure::TooLarge { .. });
-                parts.checkpoint.record_error(detail);
-                Continue(())
-            }
-            Failure::Refused(ServerError::UNAUTHORIZED) => {
-                retry_later(reason::UNAUTHORIZED, parts.describe_denied_read(conn))
-            }
-            &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
-                Break(FeedTransition::Relogin(conn, waiting, detail))
-            }
-            Failure::Refused(_) => retry_later(waiting, detail),
-            Failure::TimedOut | Failure::Malformed(_) => retry_later(reason::RESUMING, detail),
-        }
+        self.has_large_message |= matches!(why, Failure::TooLarge { .. }) && !is_lookup(purpose);
+        handle_failed_query(parts, purpose, why)
     }
 
     /// Checks that a lookup shows the destination topic that the feed has copied to.
@@ -372,8 +395,7 @@ impl Resume {
         if let Some(detail) = self.destination_behind_detail.take().filter(|_| !is_refill(parts)) {
             return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
         }
-        if info.partitions_count <= parts.config.partition && !parts.config.server_picks_partition()
-        {
+        if info.partitions_count <= parts.config.partition && !parts.config.is_balanced() {
             let detail = format!(
                 "destination {name} has {} partitions, partition {} is missing",
                 info.partitions_count, parts.config.partition
@@ -391,7 +413,7 @@ impl Resume {
             parts.checkpoint.state_entry().last.map_or(0, |last| last.fingerprint.origin_timestamp);
         self.retention_may_have_removed =
             info.may_have_removed_since(UnixMicros(produced), ctx.now.wall);
-        self.handle_topics_verified(parts, ctx)
+        self.handle_topics_verified(parts, ctx, info)
     }
 
     /// Handles a missing destination topic. If the feed has copied to it, it counts as lost only
@@ -424,10 +446,19 @@ impl Resume {
         &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
+        info: &TopicInfo,
     ) -> Flow {
         self.step = ResumeStep::Idle;
         parts.upstream.mark_topic_verified();
-        if !parts.config.server_picks_partition() {
+        parts.destination.partition_count = info.partitions_count;
+        self.oversize_sample.take_if(|sample| sample.partition >= info.partitions_count);
+        if let Some(AckedSample { partition, offset, .. }) = self.oversize_sample {
+            let (from, limit) = (PollFrom::Offset(offset), parts.buffers.max_query_reply_bytes());
+            parts.poll_destination(ctx, RequestPurpose::CompareSaved, partition, from, limit);
+            self.step = ResumeStep::ReadingBack(info.clone());
+            return Continue(());
+        }
+        if !parts.config.is_balanced() {
             let search = leader_discovery::begin(parts, ctx)?;
             return self.continue_leader_search(parts, ctx, search);
         }
@@ -449,14 +480,23 @@ impl Resume {
         }
         // A balanced feed compares no messages, so only the operator's restart can end a stop for
         // lost messages.
-        match self
-            .unresolved_stop
-            .clone()
-            .filter(|stop| stop.cause != StopCause::Diverged && !stop.was_restarted_by_operator)
-        {
-            Some(stop) => self.apply_stop_policy(parts, ctx, stop, 0),
-            None => self.finish(0),
+        let stands = |stop: &UnresolvedStop| match stop.cause {
+            StopCause::Diverged => stop.needs_operator(0, 0),
+            _ => !stop.was_restarted_by_operator,
+        };
+        if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
+            return self.apply_stop_policy(parts, ctx, stop, 0);
         }
+        if self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some() {
+            // The operator has chosen to go on without the copies.
+            parts.checkpoint.balanced_acks = BalancedAcks::default();
+        }
+        if self.purge_detector.rules_out_server_crash(is_single_node(parts, ctx)) {
+            return self.finish(0);
+        }
+        parts.checkpoint.balanced_acks.retain(|partition, _| partition < info.partitions_count);
+        self.step = ResumeStep::CheckingAcks(info.clone());
+        self.check_next_ack(parts, ctx)
     }
 
     fn continue_leader_search(
@@ -609,6 +649,9 @@ impl Resume {
     ) -> Flow {
         let UnresolvedStop { cause, detail, .. } = self.unresolved_stop.insert(stop).clone();
         match cause {
+            StopCause::Diverged if parts.config.is_balanced() => {
+                return fail_with_cause(cause, reason::UNREADABLE_BALANCED_COPY, detail);
+            }
             StopCause::Diverged => return fail_diverged(&parts.checkpoint, detail, end),
             StopCause::DestinationLost => apply_on_destination_lost(parts, detail)?,
             StopCause::HistoryLost => {
@@ -830,6 +873,7 @@ impl Resume {
         self.unresolved_stop = None;
         self.low_end_since_and_offset = None;
         self.destination_ahead_detail = None;
+        self.ack_check = AckCheck::default();
         self.has_ever_finished = true;
         self.purge_detector.handle_resumed();
         Break(FeedTransition::Resumed(end))
@@ -849,19 +893,4 @@ fn fail_diverged(checkpoint: &MirrorCheckpoint, detail: String, end: u64) -> Flo
 
 fn is_single_node(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
     ctx.conns.nodes(parts.destination.conn()).is_some_and(|nodes| !nodes.are_several())
-}
-
-/// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
-/// upstream's first message.
-fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
-    match parts.config.plan.on_destination_lost {
-        OnDestinationLost::Fail => {
-            return fail_with_cause(StopCause::DestinationLost, reason::DESTINATION_LOST, detail);
-        }
-        OnDestinationLost::Refill => {
-            parts.upstream.history_mut().new_copy_cause = Some(NewCopyCause::Refill)
-        }
-    }
-    parts.checkpoint.record_epoch_cause(detail);
-    Continue(())
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::bad_record::{self, BadRecordCause};
 use super::checkpoint::MirrorCheckpoint;
+use super::compare::last_message_len;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail, retry_later};
+use super::read_back::AckedSample;
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
 use crate::iggy_wire::frame::MAX_REQUEST;
@@ -54,11 +56,7 @@ pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         return Continue(());
     }
     let allowance = ctx.conns.paced_paths.max_request_bytes(path, 1);
-    let is_balanced = parts.config.server_picks_partition();
-    let to = if is_balanced { SendTo::Balanced } else { SendTo::Partition(parts.config.partition) };
     let name = &parts.config.topic.downstream;
-    // Allow for a partition number in the frame, because on 0.10 the client adds one even to a
-    // balanced send.
     let overhead = send_frame_len(&name.stream, &name.topic, SendTo::Partition(0), 0);
     let now = ctx.now.mono;
     // A poll's reply may be slightly larger than the wanted size of a send. The margin avoids a
@@ -89,9 +87,10 @@ pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         Ok(Some(record)) => {
             parts.rtt.send_measures_delay = is_probe;
             let frame_len = overhead + record.len();
-            parts.destination.begin_send(frame_len, record.count(), *ctx.source_last_acked_at);
+            let (count, acked_at) = (record.count(), *ctx.source_last_acked_at);
+            let partition = parts.destination.begin_send(&parts.config, frame_len, count, acked_at);
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
-            let send = Request::Send { stream, topic, to, record };
+            let send = Request::Send { stream, topic, to: SendTo::Partition(partition), record };
             parts.request(ctx, send, RequestPurpose::Send, RESERVE_LEAST);
             parts.begin_paced_transfer(ctx, path, frame_len as u64, allowance);
         }
@@ -161,9 +160,7 @@ fn handle_ack(
     base_offset: Option<u64>,
 ) -> Flow {
     let ack = match base_offset {
-        _ if !parts.config.server_picks_partition() => {
-            parts.destination.writer_mut().confirmed(base_offset)
-        }
+        _ if !parts.config.is_balanced() => parts.destination.writer_mut().confirmed(base_offset),
         None => Ack::Unknown,
         Some(_) if !parts.destination.writer().is_waiting() => return Continue(()),
         Some(_) => {
@@ -171,7 +168,7 @@ fn handle_ack(
         }
     };
     match ack {
-        Ack::Done(batch) => record_acked_batch(parts, ctx, &batch),
+        Ack::Done(batch) => record_acked_batch(parts, ctx, &batch, base_offset.unwrap_or(0)),
         Ack::Unknown => handle_unknown_outcome(parts, ctx, "an empty confirmation"),
         Ack::Diverged { expected: 0, confirmed: 1 }
             if parts.checkpoint.missing_only_message().is_some() =>
@@ -198,10 +195,23 @@ fn handle_ack(
     }
 }
 
-/// Records that the destination has acked `batch`, and frees its memory.
-fn record_acked_batch(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, batch: &Batch) -> Flow {
+/// Records that the destination has acked `batch` at `base_offset`, and frees its memory.
+fn record_acked_batch(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    batch: &Batch,
+    base_offset: u64,
+) -> Flow {
     check_batch_at_position(&parts.checkpoint, batch.first_offset())?;
     parts.checkpoint.advance(ctx, batch);
+    let (partition, len) =
+        (parts.destination.latest_partition(), last_message_len(&parts.checkpoint));
+    let offset = base_offset.saturating_add(u64::from(batch.count()).saturating_sub(1));
+    parts
+        .destination
+        .next_samples
+        .insert(partition, AckedSample { partition, offset, len, misses: 0 });
+    parts.checkpoint.record_balanced_ack(ctx, batch.first_offset(), partition, offset);
     parts.rtt.handle_ack(batch.records(), batch.len() as u64);
     parts.destination.handle_ack(ctx, &parts.config.plan.key);
     parts.health.record_progress(ctx.now.mono);
@@ -317,9 +327,5 @@ fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> F
     if let Some(transition) = parts.destination.handle_not_accepted(ctx) {
         return Break(transition);
     }
-    if parts.config.server_picks_partition() {
-        Continue(())
-    } else {
-        Break(FeedTransition::Recheck)
-    }
+    if parts.config.is_balanced() { Continue(()) } else { Break(FeedTransition::Recheck) }
 }

@@ -5,7 +5,11 @@
 //! That would be wrong after the feed has seen a divergence or a loss, because retention may have
 //! removed only the evidence. Without proof, the feed therefore applies the stop's policy again.
 
-use super::parts::FeedConfig;
+use std::ops::ControlFlow::Continue;
+
+use super::history::NewCopyCause;
+use super::parts::{FeedConfig, Flow, MirrorFeedComponents, fail_with_cause};
+use crate::config::OnDestinationLost;
 use crate::statefile::control::StopCause;
 use crate::statefile::markers::{is_acked_loss, is_unreadable_copy, mark_acked_loss};
 use crate::status::reason::{self, Reason};
@@ -41,6 +45,21 @@ pub(crate) fn divergence_reason(detail: &str) -> Reason {
     } else {
         reason::DIVERGED
     }
+}
+
+/// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
+/// upstream's first message.
+pub(super) fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
+    match parts.config.plan.on_destination_lost {
+        OnDestinationLost::Fail => {
+            return fail_with_cause(StopCause::DestinationLost, reason::DESTINATION_LOST, detail);
+        }
+        OnDestinationLost::Refill => {
+            parts.upstream.history_mut().new_copy_cause = Some(NewCopyCause::Refill)
+        }
+    }
+    parts.checkpoint.record_epoch_cause(detail);
+    Continue(())
 }
 
 impl UnresolvedStop {

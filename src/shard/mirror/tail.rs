@@ -13,6 +13,7 @@ use std::ops::ControlFlow::Continue;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::parts::{Flow, PartitionQuery, records_of, retry_later};
+use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::ingest::holes::{LastBelow, is_first_after_crash};
@@ -139,13 +140,17 @@ impl TailSearch {
             retention_may_have_removed: has_retention,
             ..
         } = self.expected;
-        let lacks_copies = !has_retention && checkpoint.has_copied_messages();
+        let lacks_copies = |first| {
+            let is_skip = is_current || is_first_after_crash(first);
+            let evidence = if is_skip { Evidence::BeginsAfterSkip } else { Evidence::BeginsLater };
+            let circumstances =
+                Circumstances { may_have_expired: has_retention, ..Circumstances::NO_EXCUSE };
+            checkpoint.has_copied_messages() && judge(evidence, circumstances).is_loss()
+        };
         let hole =
             self.last_record_base_offset.and_then(|to| match self.last_message_search.end() {
                 Some(from) => (from < to).then_some(Hole::Between { from, to }),
-                None if lacks_copies && (is_current || is_first_after_crash(to)) => {
-                    Some(Hole::Lost { to })
-                }
+                None if lacks_copies(to) => Some(Hole::Lost { to }),
                 // This is no hole: offset 0 held the only earlier message, and retention has
                 // removed it.
                 None if to == 1 && checkpoint.missing_only_message().is_some() => None,

@@ -12,6 +12,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
+use crate::shard::mirror::balanced_acks::{BalancedAcks, SavedAcks};
 use crate::shard::mirror::bottleneck::{BottleneckDiagnosis, BottleneckSample, ShardResourceUsage};
 use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
@@ -41,6 +42,8 @@ pub(crate) struct ShardSource {
     /// The state file's entries for partitions that have no running feed. Every save writes them
     /// unchanged, so that a topic which returns to the configuration keeps its position.
     mirror_entries_without_feed: BTreeMap<(TopicName, TopicName, u32), FeedState>,
+    /// The acks that removed feeds of a balanced mirror have left with those entries.
+    acks_without_feed: BTreeMap<(TopicName, TopicName, u32), BalancedAcks>,
     /// The entries of a routed source that no running feed owns, such as that of a replication slot
     /// which the source used before. Every save writes them unchanged.
     pub routed_entries_without_feed: Vec<RoutedState>,
@@ -55,6 +58,7 @@ impl ShardSource {
             last_acked_at: None,
             send_limit: SendLimit::default(),
             mirror_entries_without_feed: BTreeMap::new(),
+            acks_without_feed: BTreeMap::new(),
             rate_limit_bucket: ByteTokenBucket::default(),
             topic_lookups: SharedTopicLookups::default(),
             read_pool: ReadPool::default(),
@@ -126,6 +130,12 @@ impl ShardSource {
         }
         mirrors.extend(self.mirror_entries_without_feed.values().cloned());
         routed.extend_from_slice(&self.routed_entries_without_feed);
+        let running = self.feeds.iter().filter_map(|id| feeds.mirror(*id));
+        let running = running.filter_map(|feed| Some((feed.entry()?, feed.balanced_acks())));
+        let removed = self.acks_without_feed.iter();
+        let removed = removed
+            .filter_map(|(key, acks)| Some((self.mirror_entries_without_feed.get(key)?, acks)));
+        routed.extend(SavedAcks::encode(running.chain(removed)));
         let source = key.clone();
         let saved_at = now.wall.0;
         let captures = Vec::new();
@@ -139,13 +149,14 @@ impl ShardSource {
         self.feeds.retain(|other| *other != id);
         let mut entries = Vec::new();
         feed.append_state_entry(&mut entries, &mut self.routed_entries_without_feed);
+        if let (AnyFeed::Mirror(feed), [entry]) = (&feed, &entries[..]) {
+            self.acks_without_feed.insert(partition_key(entry), feed.balanced_acks().clone());
+        }
         self.keep_entries_without_feed(entries);
     }
 
     pub fn keep_entries_without_feed(&mut self, entries: Vec<FeedState>) {
-        let keyed = |entry: FeedState| {
-            ((entry.upstream.clone(), entry.downstream.clone(), entry.partition), entry)
-        };
+        let keyed = |entry: FeedState| (partition_key(&entry), entry);
         self.mirror_entries_without_feed.extend(entries.into_iter().map(keyed));
     }
 
@@ -206,6 +217,10 @@ impl ShardSource {
         };
         Condition { since: own.since, ..save_failure_condition(save_error, now) }
     }
+}
+
+fn partition_key(entry: &FeedState) -> (TopicName, TopicName, u32) {
+    (entry.upstream.clone(), entry.downstream.clone(), entry.partition)
 }
 
 /// The condition of a source whose state file cannot be written.

@@ -40,6 +40,14 @@ variants! {
         "copy the topic again, which loses the messages that <from> no longer has unless you \
          save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
          [sources.<source>] and <reload>";
+    /// The same for a mirror with balanced partitions, whose state cannot be rebuilt.
+    UNREADABLE_BALANCED_COPY = DIVERGED,
+        "the files of <to> are damaged, as after a full disk, and later messages would be \
+         unreadable too" =>
+        "copy the topic again, which loses the messages that <from> no longer has unless you \
+         save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
+         [sources.<source>] and <reload>",
+        "restore <to> from a backup, and <restart>";
     /// [`NONEMPTY_DESTINATION`] of a topic that is marked as the copy of another one.
     OTHER_MIRROR = NONEMPTY_DESTINATION,
         "another mirror has written to the topic on <to>, and a second writer would stop both" =>

@@ -1,9 +1,41 @@
 //! A destination that acks and counts messages, and does not return them.
 
-use tidegate::loopback::{Fault, Scope, Times};
+use tidegate::loopback::{Fault, Message, Scope, Times};
 
-use super::{Rig, loopbacks, ready, text};
+use super::{Rig, THEN, loopbacks, ready, text};
 use crate::support::Advice;
+
+/// Carries out the first remedy of UNREADABLE_BALANCED_COPY.
+#[test]
+fn balanced_copies_and_large_messages_are_read_back_too() {
+    let cases =
+        [("balanced", 10), ("preserve", 1_200_000), ("preserve", 5 << 20), ("balanced", 5 << 20)];
+    for (partitions, size) in cases {
+        let Some(brokers) = loopbacks("unreadable copies of every kind") else { return };
+        let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("partitions", partitions));
+        let mut daemon = rig.start();
+        ready(&mut daemon);
+        brokers.down.fault(
+            Fault::WrongRange { from: 1 << 40 },
+            Scope::polls(),
+            Times::UntilCleared,
+        );
+        let (payload, user_headers) = (vec![b'x'; size].into(), Vec::new().into());
+        let message = Message { id: 1, origin_timestamp: THEN, payload, user_headers };
+        rig.pair.up.append(&rig.topic, 0, &[message.clone(), message]);
+        let feed = rig.reason(&mut daemon, 0, "diverged");
+        assert!(text(&feed["detail"]).contains("acks messages that it does not return"), "{feed}");
+        daemon.stop();
+        brokers.down.clear_all();
+        let mut daemon = rig.start();
+        let advice = Advice::of(&rig.source_reason(&mut daemon, "diverged"));
+        let advice = advice.choose("delete the topic on");
+        rig.pair.down.delete_topic(&rig.topic);
+        let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+        rig.reason(&mut daemon, 0, "");
+        rig.ends_at(&mut daemon, 0, 2);
+    }
+}
 
 #[test]
 fn a_copy_that_cannot_be_read_back_stops_until_it_is_refilled() {

@@ -90,3 +90,23 @@ fn a_gap_before_large_messages_is_crossed() {
     assert_eq!(w.feed(0).counters.gap_messages, 4);
     assert_eq!(w.read(false, 0).len(), 12);
 }
+
+#[test]
+fn the_backlog_of_a_deleted_topic_is_a_gap_and_stays_its_lag() {
+    let mut w = world(1);
+    copy(&mut w, 30);
+    w.cut(false, false);
+    w.write(true, 0, 30, 20);
+    w.until("the lag", |w| w.feed(0).lag_messages == 20);
+    assert!(w.up.core.forget_topic("orders", "events"));
+    w.cut(false, true);
+    w.until("the gap", |w| w.feed(0).counters.gaps == 1);
+    for _ in 0..2 {
+        w.run(200 * SECOND);
+        let feed = w.feed(0);
+        let gaps: Vec<_> = feed.gaps.iter().map(|gap| (gap.first, gap.last)).collect();
+        assert_eq!((gaps, feed.counters.gap_messages, feed.lag_messages), (vec![(30, 49)], 20, 20));
+        w.kill();
+        w.start(1);
+    }
+}

@@ -99,7 +99,6 @@ fn a_gap_that_left_messages_out_is_no_other_history() {
                 ..plan()
             };
             let mut w = world_with(latest, 1);
-            w.foreign = partitions == Partitions::Balanced;
             w.start_with(1, true);
             w.write(true, 0, 0, 100);
             w.until("copied", |w| copied(w, 0, 100));

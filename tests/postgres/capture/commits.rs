@@ -439,6 +439,7 @@ fn a_destination_that_gives_out_an_offset_twice_has_lost_its_tail_and_that_is_sa
     stage.wait_for(&mut daemon, "orders", 5);
     stage.wait_confirmed_of(&mut daemon, "shop");
     control.lose_tail(&stage.stream, "orders", 0, 3).expect("a partition");
+    control.disconnect_all();
     insert(&stage, 6..=6);
     let topic = stage.topic("orders").to_string();
     stage.degraded(&mut daemon, "shop", &["destination_lost_tail", &topic]);

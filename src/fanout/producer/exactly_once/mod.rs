@@ -404,7 +404,8 @@ impl ExactlyOnce {
         let topic = self.topics.entry(key).or_default();
         if let Ok(Reply::Sent { base_offset: Some(base) }) = *reply {
             if topic.partitions.get(&id).is_some_and(|partition| partition.is_reused(base)) {
-                topic.doubt(&mut self.shared, (id, cx.queues.batches()), "it has lost its tail");
+                let why = "it was purged or has lost its tail";
+                topic.doubt(&mut self.shared, (id, cx.queues.batches()), why);
             }
             let Some(partition) = topic.partitions.get_mut(&id) else { return };
             self.shared.counted += partition.handle_ack(base);

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use crate::fanout::queues::QueueId;
 use crate::fanout::stamp::MessageStamp;
+use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
 use crate::iggy_wire::{Polled, Record, Relay, Verify, record};
 use crate::sabotage::UnitSabotage;
 use crate::time::Millis;
@@ -207,14 +208,23 @@ impl ReadBackPartition {
         let is_first = read.until.is_none();
         if is_first {
             let known = known.map(|it| identity(it.id, it.user_headers));
-            match (known, messages.peek().map(|it| it.offset)) {
-                (Some(seen), _) if self.last.is_none_or(|last| last == seen) => {}
-                (None, None) if self.last.is_none() && end == before => {}
-                (None, None) => return ReadBackVerdict::Behind,
-                (None, Some(first)) if self.last.is_none() && first == before => {}
+            let evidence = match (known, messages.peek().map(|it| it.offset)) {
+                (Some(seen), _) if self.last.is_none_or(|last| last == seen) => Evidence::Returned,
+                (Some(_), _) => Evidence::OffsetReused,
+                // No own message is known to be there, so the log only has to continue at `before`.
+                (None, first) if self.last.is_none() && first.unwrap_or(end) == before => {
+                    Evidence::Returned
+                }
+                (None, Some(_)) => Evidence::BeginsLater,
+                (None, None) => Evidence::EndsEarlier,
+            };
+            // The topic limits the wait, and a removal leaves the same doubt as a loss.
+            match judge(evidence, Circumstances { has_lasted: false, ..Circumstances::NO_EXCUSE }) {
+                Verdict::Intact => {}
+                Verdict::Pending => return ReadBackVerdict::Behind,
                 _ => {
                     return ReadBackVerdict::Doubt(
-                        "retention or a crash has removed messages there",
+                        "retention, a purge or a crash has removed messages there",
                     );
                 }
             }

@@ -34,6 +34,7 @@ impl Crashed {
     /// Answers what is due. Returns the lost tails that were counted.
     fn run(&mut self) -> u64 {
         while let Some(ask) = self.world.producer.next(self.world.now) {
+            self.world.producer.allow_for_followers(|| false);
             let reply = match ask.request {
                 Request::Send { .. } => Reply::Sent { base_offset: Some(NEXT) },
                 Request::Poll { from, .. } => self.poll(from),

@@ -321,6 +321,9 @@ impl World {
     /// What is on disk must lead to the message about to be sent, whether the send is applied or
     /// not: this is what makes a kill at this instant harmless.
     pub(super) fn assert_resumable(&mut self, partition: u32, first: u64) {
+        if self.plan.partitions == tidegate::config::Partitions::Balanced {
+            return;
+        }
         let topic = self.plan.topics[0].downstream.clone();
         let log = self.down.core.log(&topic.stream, &topic.topic, partition);
         // As the server says it: without its only message a log looks like one that never had any.

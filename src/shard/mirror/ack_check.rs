@@ -1,0 +1,145 @@
+//! The step of resume in which a feed with balanced partitions finds the copies that a crash has
+//! taken.
+//!
+//! Such a feed shares the destination's partitions with other writers, so their ends prove nothing.
+//! It polls the last message of its newest span ([`super::balanced_acks`]) in each partition
+//! instead. If that message is lost, it tries the span before. Finally the feed's position goes
+//! back to the oldest lost span, which may repeat messages that other partitions have kept.
+
+use std::ops::ControlFlow::Continue;
+
+use super::balanced_acks::{AckedSpan, short_fingerprint};
+use super::parts::{Flow, MirrorFeedComponents, records_of, report_and_recheck};
+use crate::fanout::ensure::durability_problem;
+use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
+use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
+use crate::ingest::history::{end_of_empty_reply, fingerprint};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::reason;
+use crate::time::{Millis, UnixMicros};
+
+/// The progress of the check. It outlasts the attempts of a resume, but not their connection.
+#[derive(Debug, Default)]
+pub(super) struct AckCheck {
+    /// The partitions below this one are done, and so are its spans from this offset on.
+    done_until: Option<(u32, u64)>,
+    /// Whether the poll in flight asks for the partition's oldest message.
+    is_polling_oldest: bool,
+    /// Since when a message has been missing that a starting server may still return.
+    missing_since: Option<Millis>,
+    /// The lowest upstream offset in a lost span, with the verdict on that span.
+    oldest_loss: Option<(u64, Verdict)>,
+}
+
+impl AckCheck {
+    /// Polls the next span. If none is left, it moves the position back to the oldest loss and
+    /// returns true.
+    pub fn advance(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
+        if let Some((partition, span)) = self.next_span(parts) {
+            self.poll(parts, ctx, partition, PollFrom::Offset(span.last_offset));
+            return false;
+        }
+        if let Some((position, verdict)) = std::mem::take(self).oldest_loss {
+            let cause = match verdict {
+                Verdict::Lost => "the destination lost its tail",
+                _ => "the destination lost its tail, or an operator removed its messages",
+            };
+            parts.checkpoint.resend_balanced_from(ctx, position, cause);
+        }
+        true
+    }
+
+    /// Handles the reply to the latest poll. Returns true if [`AckCheck::advance`] must follow.
+    pub fn handle_reply(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        info: &TopicInfo,
+        polled: &Polled,
+    ) -> Flow<bool> {
+        let Some((partition, span)) = self.next_span(parts) else { return Continue(true) };
+        let (offset, row) = (span.last_offset, info.partition(partition));
+        let acked_at = UnixMicros(span.acked_at.saturating_mul(1_000_000));
+        let may_have_expired = info.may_have_removed_since(acked_at, ctx.now.wall);
+        let records = records_of(polled)?;
+        let evidence = match records.iter().flat_map(Record::messages).next() {
+            None => {
+                Evidence::of_empty_poll(offset, end_of_empty_reply(polled), row, may_have_expired)
+            }
+            Some(message) if message.offset == offset => {
+                let is_same = short_fingerprint(&fingerprint(&message)) == span.fingerprint;
+                if is_same { Evidence::Returned } else { Evidence::OffsetReused }
+            }
+            Some(oldest) if self.is_polling_oldest => {
+                Evidence::of_later_message(offset, oldest.offset, row)
+            }
+            Some(_) => {
+                self.poll(parts, ctx, partition, PollFrom::First);
+                return Continue(false);
+            }
+        };
+        let patience = match evidence {
+            Evidence::Unwritten => parts.config.plan.reset_grace,
+            _ => parts.settle_time(ctx),
+        };
+        // A follower that lags for longer than that causes duplicates, which are allowed here.
+        let circumstances = Circumstances {
+            may_have_expired,
+            is_durable: durability_problem(info).is_none(),
+            has_lasted: self.missing_since.is_some_and(|at| ctx.now.mono.since(at) >= patience),
+            ..Circumstances::NO_EXCUSE
+        };
+        self.apply(parts, ctx.now.mono, (partition, span), judge(evidence, circumstances))?;
+        Continue(true)
+    }
+
+    fn apply(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        now: Millis,
+        (partition, span): (u32, AckedSpan),
+        verdict: Verdict,
+    ) -> Flow {
+        let AckedSpan { first_upstream_offset: first, last_offset: offset, .. } = span;
+        match verdict {
+            Verdict::Intact => {}
+            Verdict::Pending | Verdict::Unknown => {
+                self.missing_since.get_or_insert(now);
+                let detail = format!(
+                    "partition {partition} of the destination does not return the message that it \
+                     acked at offset {offset}"
+                );
+                return report_and_recheck(reason::DESTINATION_NOT_READY, detail);
+            }
+            Verdict::Expired | Verdict::Removed => {
+                let acks = &mut parts.checkpoint.balanced_acks;
+                acks.retain(|id, span| id != partition || span.last_offset > offset);
+            }
+            Verdict::Lost | Verdict::LostOrRemoved => {
+                if self.oldest_loss.is_none_or(|(oldest, _)| first < oldest) {
+                    self.oldest_loss = Some((first, verdict));
+                }
+            }
+        }
+        self.done_until = Some((partition, if verdict.is_loss() { offset } else { 0 }));
+        Continue(())
+    }
+
+    fn next_span(&self, parts: &MirrorFeedComponents) -> Option<(u32, AckedSpan)> {
+        let (partition, offset) = self.done_until.unwrap_or((0, u64::MAX));
+        parts.checkpoint.balanced_acks.newest_below(partition, offset)
+    }
+
+    fn poll(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        partition: u32,
+        from: PollFrom,
+    ) {
+        self.is_polling_oldest = matches!(from, PollFrom::First);
+        let limit = parts.buffers.max_query_reply_bytes();
+        parts.poll_destination(ctx, RequestPurpose::CompareSaved, partition, from, limit);
+    }
+}

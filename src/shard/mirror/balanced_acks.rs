@@ -1,0 +1,228 @@
+//! Remembers where the destination has stored the messages of a feed with balanced partitions, so
+//! that [`super::ack_check`] can find out after a crash which of them must be sent again.
+//!
+//! The acks of each destination partition form a list of *spans*. A crash takes the newest messages
+//! of a partition, so a span is intact if its last message is. Older spans are merged, which keeps
+//! the list short: a span is at most [`SPAN_GROWTH`] times as long as its distance from the newest
+//! ack. The lists are saved with the positions, because the daemon may die with the server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use crate::batch::Fingerprint;
+use crate::ingest::source::CheckpointFormat;
+use crate::statefile::routed::{
+    Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, RESET_KIND, RoutedState,
+};
+use crate::statefile::{FeedState, StateFiles};
+
+/// Offsets have 64 bits, so this growth limits a partition to 66 spans (I5).
+const SPAN_GROWTH: u64 = 3;
+/// A state file has the acks of at most this many lists. Beyond this many spans, it has merged
+/// ones. That keeps the entry below its limit of 1 MiB (I5).
+const MAX_SAVED_SPANS: usize = 8192;
+const FORMAT: CheckpointFormat =
+    CheckpointFormat { kind: RESET_KIND, version: MIRROR_ACKS_VERSION };
+
+/// Consecutive acks of one destination partition. This layout is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct AckedSpan {
+    /// The upstream offset of the first message.
+    pub first_upstream_offset: u64,
+    /// The destination offset of the last message, which the other fields describe.
+    pub last_offset: u64,
+    /// The bytes of its payload and headers.
+    pub len: u32,
+    /// The result of [`short_fingerprint`].
+    pub fingerprint: u32,
+    /// In seconds since the Unix epoch.
+    pub acked_at: u64,
+}
+
+/// The spans of each destination partition, oldest first. This layout is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BalancedAcks(BTreeMap<u32, Vec<AckedSpan>>);
+
+impl BalancedAcks {
+    pub(super) fn record(&mut self, partition: u32, span: AckedSpan) {
+        let newest = span.last_offset;
+        // Every resume has ruled out a crash or dropped the lost spans, so only a purge can reuse
+        // an offset. It empties every partition of the topic.
+        let previous = self.0.get(&partition).and_then(|spans| spans.last());
+        if previous.is_some_and(|previous| previous.last_offset >= newest) {
+            self.0.clear();
+        }
+        let spans = self.0.entry(partition).or_default();
+        spans.push(span);
+        for index in (1..spans.len() - 1).rev() {
+            let (after, end) = (spans[index - 1].last_offset, spans[index + 1].last_offset);
+            if end.saturating_sub(after) <= newest.saturating_sub(end).saturating_mul(SPAN_GROWTH) {
+                let merged = spans.remove(index);
+                spans[index].first_upstream_offset = merged.first_upstream_offset;
+            }
+        }
+    }
+
+    /// The newest span of `partition` that ends below `offset`, or else the newest span of the next
+    /// partition that has one.
+    pub(super) fn newest_below(&self, partition: u32, offset: u64) -> Option<(u32, AckedSpan)> {
+        self.0.range(partition..).find_map(|(id, spans)| {
+            let span = spans.iter().rfind(|span| *id > partition || span.last_offset < offset)?;
+            Some((*id, *span))
+        })
+    }
+
+    /// The size of the largest message that a check may have to poll.
+    pub(super) fn largest_len(&self) -> u64 {
+        self.0.values().flatten().map(|span| u64::from(span.len)).max().unwrap_or(0)
+    }
+
+    /// Keeps only the spans for which `is_wanted` is true. Its first argument is the partition.
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(u32, &AckedSpan) -> bool) {
+        self.0.retain(|partition, spans| {
+            spans.retain(|span| is_wanted(*partition, span));
+            !spans.is_empty()
+        });
+    }
+
+    /// A copy in which every `step` spans are merged into one.
+    fn coarsened(&self, step: usize) -> BalancedAcks {
+        let merge = |spans: &[AckedSpan]| AckedSpan {
+            first_upstream_offset: spans[0].first_upstream_offset,
+            ..spans[spans.len() - 1]
+        };
+        let lists = self
+            .0
+            .iter()
+            .map(|(partition, spans)| (*partition, spans.rchunks(step).rev().map(merge).collect()));
+        BalancedAcks(lists.collect())
+    }
+}
+
+/// Tells a message from one that has taken its offset.
+pub(super) fn short_fingerprint(message: &Fingerprint) -> u32 {
+    let id = XxHash3_64::oneshot_with_seed(message.origin_timestamp, &message.id.to_le_bytes());
+    (id ^ message.hash) as u32
+}
+
+/// The acks in a source's state files, by [`entry_key`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct SavedAcks(Arc<BTreeMap<u64, BalancedAcks>>);
+
+impl SavedAcks {
+    /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have no
+    /// acks.
+    pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
+        let of_source = files.iter().filter(|file| *file.source == *source);
+        let entries = of_source.flat_map(|file| files.opaque(source, file.shard));
+        let lists = entries.filter_map(|entry| {
+            let checkpoint = Checkpoint::Opaque(entry.checkpoint.clone());
+            FORMAT.decode::<Vec<(u64, BalancedAcks)>>(&checkpoint).ok()
+        });
+        let all: BTreeMap<_, _> = lists.flatten().collect();
+        (!all.is_empty()).then(|| SavedAcks(Arc::new(all)))
+    }
+
+    /// The acks that were saved together with `entry`.
+    pub(super) fn of(&self, entry: &FeedState) -> BalancedAcks {
+        self.0.get(&entry_key(entry)).cloned().unwrap_or_default()
+    }
+
+    /// The entry of a state file that holds the acks of these feeds, unless they have none.
+    pub fn encode<'a>(
+        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>,
+    ) -> Option<RoutedState> {
+        let mut lists = 0;
+        let feeds = feeds.filter(|(_, acks)| !acks.0.is_empty()).take_while(|(_, acks)| {
+            lists += acks.0.len();
+            lists <= MAX_SAVED_SPANS
+        });
+        let feeds: Vec<_> = feeds.collect();
+        let spans: usize = feeds.iter().flat_map(|(_, acks)| acks.0.values()).map(Vec::len).sum();
+        let step = spans.div_ceil(MAX_SAVED_SPANS);
+        let saved: Vec<_> =
+            feeds.iter().map(|(entry, acks)| (entry_key(entry), acks.coarsened(step))).collect();
+        (!saved.is_empty()).then(|| RoutedState {
+            delivery: DeliveryState::default(),
+            checkpoint: FORMAT.encode(&saved, "the latest acks of a balanced mirror".to_owned()),
+        })
+    }
+}
+
+/// Identifies one save of one feed, so that acks never outlive a position that was reset or
+/// rebuilt.
+fn entry_key(entry: &FeedState) -> u64 {
+    let (up, down) = (&entry.upstream, &entry.downstream);
+    let names = [&up.stream, &up.topic, &down.stream, &down.topic].map(|name| name.as_bytes());
+    let numbers = [entry.partition.into(), entry.epoch, entry.sequence, entry.position];
+    let numbers = numbers.map(u64::to_le_bytes);
+    let parts = names.into_iter().chain([numbers.as_flattened()]);
+    parts.fold(entry.downstream_created_at, XxHash3_64::oneshot_with_seed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::TopicName;
+
+    const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.mirror_acks");
+
+    /// The acks of `count` single messages, whose offsets are the same on both sides.
+    fn acks_of(count: u64) -> BalancedAcks {
+        let mut acks = BalancedAcks::default();
+        for offset in 0..count {
+            let (first_upstream_offset, last_offset) = (offset, offset);
+            let span = AckedSpan {
+                first_upstream_offset,
+                last_offset,
+                len: 5,
+                fingerprint: 6,
+                acked_at: 7,
+            };
+            acks.record(2, span);
+        }
+        acks
+    }
+
+    fn entry() -> FeedState {
+        FeedState::fresh(TopicName::new("s", "t"), TopicName::new("s", "u"), 1)
+    }
+
+    fn bytes_of<'a>(feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>) -> Vec<u8> {
+        let Checkpoint::Opaque(saved) = SavedAcks::encode(feeds).unwrap().checkpoint else {
+            panic!("the acks are no slot")
+        };
+        assert!(saved.is_mirror_acks());
+        saved.bytes
+    }
+
+    #[test]
+    fn few_spans_cover_every_ack_and_repeat_at_most_four_times_the_loss() {
+        let count = 20_000;
+        let spans = &acks_of(count).0[&2];
+        assert!(spans.len() <= 20 && spans[0].first_upstream_offset == 0, "{spans:?}");
+        assert!(spans.is_sorted_by(|old, new| old.last_offset + 1 == new.first_upstream_offset));
+        for span in spans {
+            let (lost, resent) = (count - span.last_offset, count - span.first_upstream_offset);
+            assert!(resent <= 4 * lost, "{span:?}");
+        }
+    }
+
+    #[test]
+    fn the_acks_of_any_number_of_feeds_fit_a_state_file() {
+        let (entry, acks) = (entry(), acks_of(1000));
+        let bytes = bytes_of(std::iter::repeat_n((&entry, &acks), 3 * MAX_SAVED_SPANS));
+        let saved: Vec<(u64, BalancedAcks)> = postcard::from_bytes(&bytes).unwrap();
+        assert!(bytes.len() < 1 << 20 && saved.len() == MAX_SAVED_SPANS);
+        let spans = &saved[0].1.0[&2];
+        assert_eq!((spans[0].first_upstream_offset, spans[spans.len() - 1].last_offset), (0, 999));
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        assert_eq!(bytes_of([(&entry(), &acks_of(2))].into_iter()), GOLDEN);
+    }
+}

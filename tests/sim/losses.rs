@@ -1,0 +1,234 @@
+//! Makes acked messages disappear from the destination in each way that is known, and checks what
+//! every kind of writer does about it. No other fault strikes, so each false alarm fails a test.
+
+use std::collections::BTreeSet;
+
+use crate::iggy_wire::Request;
+use crate::loopback::Crash;
+use crate::loopback::log::Log;
+use crate::shard::snapshot::RoutedSnapshot;
+use crate::status::{Status, reason};
+
+use crate::sim::run::Sim;
+use crate::sim::scenario::{Policy, STREAM, Scenario, WEST};
+use crate::sim::shadow::Line;
+use crate::sim::workload::number;
+
+/// The destination topics of the mirror and of the routed source. Both ack from memory.
+const COPY: (&str, &str) = (STREAM, "t0");
+const ROUTED: (&str, &str) = ("generated", "routed");
+const PARTITIONS: u32 = 3;
+/// The messages of each upstream partition are numbered from another multiple of this.
+const NUMBERS: u64 = 1_000_000;
+/// Every writer has reached its verdict after this many milliseconds.
+const VERDICT: u64 = 70_000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Way {
+    CrashWithoutLoss,
+    CrashSkipsOffsets,
+    CrashReusesOffsets,
+    CrashTakesEverything,
+    Retention,
+    OldSegmentsDeleted,
+    Purge,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Outcome {
+    /// The writer reports no loss, and sends nothing again.
+    Quiet,
+    /// The destination has every message again.
+    Resent,
+    /// The mirror has applied `on_destination_lost`.
+    Stopped,
+    Reported,
+}
+
+/// Starts a mirror and a source of `count` random messages.
+fn start(seed: u64, policy: Policy, is_balanced: bool, exactly_once: bool, count: u64) -> Sim {
+    let routed = format!(
+        "[sources.routed]\nkind = \"random\"\nto = \"west\"\nstream = \"generated\"\n\
+         topic = \"routed\"\ninterval = \"100ms\"\nmessages_range = [5, 5]\nmax_count = {count}\n\
+         retry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\nexactly_once = {exactly_once}\n"
+    );
+    let mut sim = Sim::with_scenario(seed, Scenario::plain(policy, is_balanced, routed));
+    let create = |(stream, topic): (&str, &str)| Request::CreateTopic {
+        stream: stream.into(),
+        topic: topic.into(),
+        partitions: PARTITIONS,
+        options: Vec::new(),
+    };
+    let stream = |(stream, _): (&str, &str)| Request::CreateStream { stream: stream.into() };
+    let requests = [stream(COPY), create(COPY), stream(ROUTED), create(ROUTED)];
+    sim.world.clusters[WEST].administer(sim.world.agenda.wall(), &requests);
+    sim.world.has_balanced_mirror = is_balanced;
+    for line in &mut sim.lines {
+        line.next = NUMBERS * u64::from(line.partition);
+        line.destination_emptied();
+    }
+    sim.start();
+    sim
+}
+
+impl Sim {
+    fn change_logs(&mut self, topic: (&str, &str), mut change: impl FnMut(&mut Log)) {
+        for partition in 0..PARTITIONS {
+            self.world.clusters[WEST].log(topic, partition).into_iter().for_each(&mut change);
+        }
+    }
+
+    fn remove_messages(&mut self, way: Way, topic: (&str, &str)) {
+        let crash = |lose_tail| Crash { lose_tail, ..Crash::default() };
+        if way == Way::Retention {
+            self.world.clusters[WEST].core.set_message_expiry(topic.0, topic.1, 1);
+        }
+        self.change_logs(topic, |log| match way {
+            Way::CrashWithoutLoss => log.crash(crash(0)),
+            Way::CrashSkipsOffsets => log.crash(crash(7)),
+            Way::CrashReusesOffsets => log.lose_tail(7),
+            Way::CrashTakesEverything => log.crash(crash(u64::MAX)),
+            Way::Retention => log.retain_from(u64::MAX),
+            Way::OldSegmentsDeleted => log.retain_from(log.next().saturating_sub(1)),
+            Way::Purge => log.clear(),
+        });
+    }
+
+    /// The numbers of the messages in the mirror's destination, repeats included.
+    fn copies(&mut self) -> Vec<u64> {
+        let west = &mut self.world.clusters[WEST];
+        let all = (0..PARTITIONS).flat_map(|partition| west.read(COPY, partition));
+        all.map(|found| number(&found)).collect()
+    }
+
+    fn has_every_copy(&mut self) -> bool {
+        let written = |line: &Line| NUMBERS * u64::from(line.partition)..line.next;
+        let copies = BTreeSet::from_iter(self.copies());
+        copies.into_iter().eq(self.lines.iter().flat_map(written))
+    }
+
+    fn routed(&self) -> RoutedSnapshot {
+        let (shards, now) =
+            (&self.daemon.as_ref().expect("it runs").shards, self.world.agenda.clock());
+        shards.iter().flat_map(|it| it.pipeline.routed_status_reports(now)).next().expect("a feed")
+    }
+}
+
+/// Returns the outcomes for the mirror and for the routed source.
+fn outcomes(seed: u64, way: Way, is_daemon_down: bool, is_second_kind: bool) -> [Outcome; 2] {
+    let mut sim = start(seed, Policy::Stop, is_second_kind, is_second_kind, 150);
+    for _ in 0..20 {
+        (0..2).for_each(|line| sim.write(line, 5));
+        sim.run_for(300);
+    }
+    sim.run_for(4000);
+    assert!(sim.has_every_copy() && sim.routed().counters.messages == 150, "seed {seed}");
+    if is_daemon_down {
+        sim.kill();
+    }
+    [COPY, ROUTED].into_iter().for_each(|topic| sim.remove_messages(way, topic));
+    let left = sim.copies().len();
+    if is_daemon_down {
+        sim.start();
+    } else if way != Way::Purge {
+        sim.cut(WEST);
+    }
+    sim.run_for(VERDICT);
+    let feeds = sim.feeds();
+    let mirror = if feeds.iter().all(|it| it.condition.reason == reason::DESTINATION_LOST.code) {
+        Outcome::Stopped
+    } else {
+        assert!(feeds.iter().all(|it| it.condition.status == Status::Running), "{feeds:#?}");
+        let has_resent = sim.copies().len() > left;
+        assert!(!has_resent || sim.has_every_copy(), "{way:?}, seed {seed}: {feeds:#?}");
+        if has_resent { Outcome::Resent } else { Outcome::Quiet }
+    };
+    [mirror, if sim.routed().outlet.lost_tails > 0 { Outcome::Reported } else { Outcome::Quiet }]
+}
+
+#[test]
+fn every_kind_of_writer_tells_a_loss_from_a_removal() {
+    use Outcome::*;
+    // Each row has the outcomes while the daemon runs, and then those while it is down.
+    let table = [
+        (Way::CrashWithoutLoss, [[Quiet, Quiet], [Quiet, Quiet]]),
+        (Way::CrashSkipsOffsets, [[Resent, Reported], [Resent, Reported]]),
+        (Way::CrashReusesOffsets, [[Resent, Reported], [Resent, Reported]]),
+        (Way::CrashTakesEverything, [[Resent, Reported], [Stopped, Reported]]),
+        (Way::Retention, [[Quiet, Quiet], [Quiet, Quiet]]),
+        (Way::OldSegmentsDeleted, [[Quiet, Quiet], [Quiet, Quiet]]),
+        // A daemon that was down cannot tell a purge from a crash that took everything.
+        (Way::Purge, [[Stopped, Quiet], [Stopped, Reported]]),
+    ];
+    let mut wrong = Vec::new();
+    for (seed, (way, expected)) in (0..).zip(table) {
+        for (is_daemon_down, expected) in [false, true].into_iter().zip(expected) {
+            // The second kinds are a balanced mirror and a source with `exactly_once`.
+            for is_second_kind in [false, true] {
+                let seen = outcomes(seed, way, is_daemon_down, is_second_kind);
+                wrong.extend((seen != expected).then_some((
+                    way,
+                    is_daemon_down,
+                    is_second_kind,
+                    seen,
+                )));
+            }
+        }
+    }
+    assert_eq!(wrong, []);
+}
+
+/// Writes to the mirror's partitions for a while, and calls `strike` now and then.
+fn play(sim: &mut Sim, mut strike: impl FnMut(&mut Sim)) {
+    for _ in 0..60 {
+        let (line, count) = (sim.rng.usize(0..2), sim.rng.u64(1..20));
+        sim.write(line, count);
+        let pause = [0, 3, 50, 700][sim.rng.usize(0..4)];
+        sim.run_for(pause);
+        if sim.rng.u8(0..8) == 0 {
+            strike(sim);
+        }
+    }
+    sim.run_for(20_000);
+}
+
+#[test]
+fn a_balanced_mirror_loses_nothing_in_crashes_of_the_destination() {
+    for seed in 0..40 {
+        let mut sim = start(seed, Policy::GoOn, true, false, 5);
+        play(&mut sim, |sim| {
+            let is_daemon_down = sim.rng.u8(0..3) == 0;
+            if is_daemon_down {
+                sim.kill();
+            }
+            sim.forget_late(WEST);
+            sim.cut(WEST);
+            let mut rng = sim.rng.fork();
+            sim.change_logs(COPY, |log| match (seed % 5, rng.u64(0..30)) {
+                (0, lost) => log.lose_tail(lost.min(log.messages())),
+                (_, lose_tail) => {
+                    log.crash(Crash { lose_tail, skip: 65_536, keeps_current: rng.bool() })
+                }
+            });
+            if is_daemon_down {
+                sim.start();
+            }
+        });
+        assert!(sim.has_every_copy(), "seed {seed}: {:#?}", sim.feeds());
+    }
+}
+
+#[test]
+fn purges_of_a_routed_topic_are_no_loss_at_any_moment() {
+    for seed in 0..20 {
+        let mut sim = start(seed, Policy::Stop, false, seed % 3 == 0, 300);
+        play(&mut sim, |sim| sim.remove_messages(Way::Purge, ROUTED));
+        // The daemon has seen every purge, so a restart brings no doubt either.
+        sim.kill();
+        sim.start();
+        sim.run_for(10_000);
+        let routed = sim.routed();
+        let seen = (routed.outlet.lost_tails, routed.condition.status);
+        assert_eq!(seen, (0, Status::Running), "seed {seed}: {}", routed.condition.detail);
+    }
+}
