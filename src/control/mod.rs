@@ -189,9 +189,8 @@ pub(crate) fn run(
         let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
         let clock = Clock::start();
-        let (plan, observer) =
-            (config.coordination.as_ref(), (options.publish_group, options.make_report));
-        let group = plan.map(|plan| GroupTask::new(config, plan, observer));
+        let observer = (options.publish_group, options.make_report);
+        let group = config.coordination.as_ref().map(|it| GroupTask::new(config, it, observer));
         let (group, replies) = group.transpose()?.unzip();
         let control = Rc::new(Control {
             security: RefCell::new(SecurityFindings::new(config, clock.now())),

@@ -1,3 +1,5 @@
+//! Tests of the ledger of losses: its format, its bound, and what an acknowledgement covers.
+
 use super::*;
 
 const GOLDEN: &str = include_str!("../../../tests/golden/state/v1.losses");
