@@ -219,7 +219,8 @@ impl Arena {
 
     /// Restarts a broker. Upstream keeps its log. The destination may lose acked messages, but not
     /// while a late append is pending, because a batch after a hole can only be reported, not
-    /// repaired.
+    /// repaired. One partition always keeps a message, because a daemon that starts and finds the
+    /// whole topic empty must take that for a purge, and stops with `destination_lost`.
     fn restart_a_broker(&mut self, may_lose: bool) {
         let mut millis = |limit| Duration::from_millis(self.rng.u64(..limit));
         let mut restart =
@@ -231,7 +232,10 @@ impl Arena {
             return;
         }
         if may_lose && self.rng.bool() {
-            restart.lose_tail = self.rng.u64(1..200);
+            let down = &self.brokers.pair.down;
+            let ends = (0..PARTITIONS).map(|partition| down.end(&self.topic, partition));
+            let longest = ends.max().unwrap_or(0);
+            restart.lose_tail = self.rng.u64(1..200).min(longest.saturating_sub(1));
         }
         println!("  destination restarts: {restart:?}");
         self.brokers.down.restart(restart).expect("the broker's port");
