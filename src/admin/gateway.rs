@@ -15,7 +15,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::metric_writer::MetricWriter;
-use super::metrics::{TextFormat, encode_usage, render};
+use super::metrics::{TextFormat, encode_build, encode_usage, render};
 use super::routes::{answer, json};
 use super::server::start_routes;
 use super::{AdminServer, ProcessUsage, STUCK_AFTER};
@@ -94,6 +94,7 @@ impl Collector for GatewayView {
             .into_iter()
             .map(|cause| ([("cause", cause.as_str())], counters.sum(|shard| shard.resets(cause))));
         out.counter("tidegate_gateway_resets", "Connections that the gateway has reset", rows)?;
+        encode_build(env!("CARGO_PKG_VERSION"), &mut out)?;
         encode_usage(&ProcessUsage::read(), &mut out)
     }
 }
@@ -120,10 +121,19 @@ mod tests {
     }
 
     #[test]
+    fn a_gateway_exports_its_version() {
+        let scrape = render(view(Duration::ZERO), TextFormat::Prometheus).unwrap();
+        let version = env!("CARGO_PKG_VERSION");
+        let line = format!("tidegate_build_info{{version=\"{version}\"}} 1");
+        assert!(scrape.contains(&line), "{scrape}");
+    }
+
+    #[test]
     fn the_manual_names_every_metric_and_label_of_a_gateway() {
         let scrape = render(view(Duration::ZERO), TextFormat::Prometheus).unwrap();
         let page = manual::read("gateway.md");
-        let series = Vec::from_iter(scrape.lines().filter(|line| line.starts_with("tidegate_")));
+        let is_own = |line: &&str| line.starts_with("tidegate_gateway_");
+        let series = Vec::from_iter(scrape.lines().filter(is_own));
         assert!(series.len() > 10, "{scrape}");
         for line in series {
             let name = line.split(['{', ' ']).next();

@@ -239,11 +239,7 @@ impl Exposition {
     }
 
     fn encode_process(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        let build = Info::new([("version", self.view.info.version)]);
-        let help = "Always 1, with the version of the running program";
-        let metric =
-            out.encoder.encode_descriptor("tidegate_build", help, None, MetricType::Info)?;
-        build.encode(metric)?;
+        encode_build(self.view.info.version, out)?;
         let started = self.view.info.started_at as f64 / 1e6;
         out.plain_gauge(
             "process_start_time_seconds",
@@ -252,6 +248,14 @@ impl Exposition {
         )?;
         encode_usage(&self.process, out)
     }
+}
+
+/// Writes `tidegate_build_info`, by which the dashboard finds daemons and gateways.
+pub(super) fn encode_build(version: &'static str, out: &mut MetricWriter<'_>) -> fmt::Result {
+    let build = Info::new([("version", version)]);
+    let help = "Always 1, with the version of the running program";
+    let metric = out.encoder.encode_descriptor("tidegate_build", help, None, MetricType::Info)?;
+    build.encode(metric)
 }
 
 fn of_source(source: &SourceOverview) -> [(&'static str, &str); 1] {
