@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::FeedState;
 use super::format::{self, Fault, FormatError};
 use super::inspect::is_source_key;
+use super::markers::released_divergence;
 use crate::batch::TopicName;
 
 /// Any change to the types of this file is a new version.
@@ -65,10 +66,11 @@ impl TopicStart {
 
 /// A stop with the status `Error`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredStop", into = "StoredStop")]
 pub(crate) struct Stop {
     /// The reason code.
     pub reason: String,
-    /// What was seen. It may contain a [marker](super::markers).
+    /// What was seen.
     pub detail: String,
     /// Microseconds since the Unix epoch.
     pub since: u64,
@@ -83,11 +85,53 @@ pub(crate) struct Stop {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StopCause {
     /// The destination holds other messages than the copy.
-    Diverged,
+    Diverged(#[serde(skip)] Divergence),
     /// The destination was purged, deleted or replaced.
     DestinationLost,
     /// Upstream lost messages that were copied.
     HistoryLost,
+}
+
+/// How the destination differs from the copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Divergence {
+    /// It has other messages, or more.
+    #[default]
+    OtherMessages,
+    /// It lacks messages that it has acked.
+    AckedLost,
+    /// It counts acked messages, and does not return them.
+    Unreadable,
+}
+
+/// The fields of a [`Stop`] in their order. Released versions could not read a new cause, so a
+/// [`Divergence`] is stored as a reason code of its own, which they only display.
+type StoredStop = (String, String, u64, u64, u64, Option<StopCause>);
+
+const DIVERGED: &str = "diverged";
+const DIVERGENCE_CODES: [(Divergence, &str); 2] = [
+    (Divergence::AckedLost, "diverged_acked_lost"),
+    (Divergence::Unreadable, "diverged_unreadable"),
+];
+
+impl From<Stop> for StoredStop {
+    fn from(Stop { reason, detail, since, epoch, position, cause }: Stop) -> StoredStop {
+        let code = DIVERGENCE_CODES.iter().find(|it| cause == Some(StopCause::Diverged(it.0)));
+        (code.map_or(reason, |it| it.1.to_owned()), detail, since, epoch, position, cause)
+    }
+}
+
+impl From<StoredStop> for Stop {
+    fn from((mut reason, detail, since, epoch, position, mut cause): StoredStop) -> Stop {
+        if let Some(StopCause::Diverged(divergence)) = &mut cause {
+            match DIVERGENCE_CODES.iter().find(|it| it.1 == reason) {
+                Some(coded) => (*divergence, reason) = (coded.0, DIVERGED.to_owned()),
+                None if reason == DIVERGED => *divergence = released_divergence(&detail),
+                None => {}
+            }
+        }
+        Stop { reason, detail, since, epoch, position, cause }
+    }
 }
 
 type TopicPairNames = [String; 4];
@@ -274,8 +318,12 @@ mod tests {
             initial_offset: "latest".into(),
             offsets: [(0, 70), (1, 300)].into(),
         };
-        let causes =
-            [StopCause::Diverged, StopCause::DestinationLost, StopCause::HistoryLost].map(Some);
+        let causes = [
+            StopCause::Diverged(Divergence::OtherMessages),
+            StopCause::DestinationLost,
+            StopCause::HistoryLost,
+        ]
+        .map(Some);
         let stops =
             [Some(2), Some(3), Some(4), None].into_iter().zip(causes.into_iter().chain([None]));
         let stops = stops.map(|(partition, cause)| {
@@ -289,6 +337,45 @@ mod tests {
     fn version_1_files_stay_readable_and_writable() {
         assert!(sample().encode() == GOLDEN, "the bytes of version 1 changed: that needs a 2");
         assert_eq!(ControlState::decode(GOLDEN, "x").unwrap(), sample());
+    }
+
+    fn diverged(detail: &str, divergence: Divergence) -> ControlState {
+        let (reason, detail) = (DIVERGED.to_owned(), detail.to_owned());
+        let cause = Some(StopCause::Diverged(divergence));
+        let stop = Stop { reason, detail, since: 5, epoch: 1, position: 10, cause };
+        ControlState { starts: BTreeMap::new(), stops: [((topic(), Some(0)), stop)].into() }
+    }
+
+    #[test]
+    fn a_divergence_is_saved_as_a_code_whatever_its_detail_says() {
+        let codes = include_str!("../../tests/golden/state/divergence.codes").lines();
+        for (divergence, code) in [Divergence::AckedLost, Divergence::Unreadable].iter().zip(codes)
+        {
+            let state = diverged("any words", *divergence);
+            assert_eq!(ControlState::decode(&state.encode(), "x").unwrap(), state);
+            let stored: Vec<StoredStop> = state.stops.into_values().map(StoredStop::from).collect();
+            assert_eq!(stored[0].0, code);
+        }
+    }
+
+    /// Each file holds a detail with the phrase as released versions save it, then one without.
+    #[test]
+    fn a_divergence_that_a_release_saved_as_a_phrase_is_migrated() {
+        for (details, divergence) in [
+            (include_str!("../../tests/golden/state/acked_loss.marker"), Divergence::AckedLost),
+            (
+                include_str!("../../tests/golden/state/unreadable_copy.marker"),
+                Divergence::Unreadable,
+            ),
+        ] {
+            for (detail, expected) in details.lines().zip([divergence, Divergence::OtherMessages]) {
+                let released = diverged(detail, Divergence::OtherMessages).encode();
+                assert_eq!(
+                    ControlState::decode(&released, "x").unwrap(),
+                    diverged(detail, expected)
+                );
+            }
+        }
     }
 
     #[test]

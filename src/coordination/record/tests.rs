@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::batch::TopicName;
-use crate::statefile::control::{Stop, StopCause};
+use crate::statefile::control::{Divergence, Stop, StopCause};
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.record");
 /// It has partitions 7 and 8, slots with snapshots, and opaque checkpoints.
@@ -43,7 +43,10 @@ fn control() -> ControlState {
     };
     let absent = (TopicName::new("a/b", "absent"), TopicName::new("c", "100%"));
     let starts = [(topic(), start(Some((4, 9)), &[(0, 10), (1, 11)])), (absent, start(None, &[]))];
-    let stops = [stop(1, (0, 11), None), stop(7, (3, 1_000), Some(StopCause::Diverged))];
+    let stops = [
+        stop(1, (0, 11), None),
+        stop(7, (3, 1_000), Some(StopCause::Diverged(Divergence::OtherMessages))),
+    ];
     let mut control = ControlState { starts: starts.into(), stops: stops.into() };
     control.set_first_listing(3);
     control

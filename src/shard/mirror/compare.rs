@@ -14,7 +14,6 @@ use std::ops::ControlFlow::Continue;
 use super::checkpoint::MirrorCheckpoint;
 use super::history::UpstreamHistory;
 use super::parts::{Flow, PartitionQuery, records_of, report_and_recheck, retry_later};
-use super::stop::mark_if_acked_messages_lost;
 use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
@@ -95,12 +94,9 @@ impl LogTailComparison {
         let outcome = match tail.hole {
             None => comparison.compare_before_offset(checkpoint, end),
             Some(Hole::Between { from, to }) if from < expected_end => {
-                let detail = format!("the destination has messages from offset {to} on");
-                ComparisonOutcome::Diverged(mark_if_acked_messages_lost(
-                    format!("{detail}, after a hole"),
-                    from,
-                    expected_end,
-                ))
+                let detail =
+                    format!("the destination has messages from offset {to} on, after a hole");
+                ComparisonOutcome::Diverged(detail)
             }
             Some(Hole::Between { from, .. }) => comparison.compare_before_offset(checkpoint, from),
             Some(Hole::First { to } | Hole::Lost { to } | Hole::Possible { to }) => {

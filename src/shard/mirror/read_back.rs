@@ -16,9 +16,8 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail_with_cause,
-};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY};
+use super::stop::fail_diverged;
 use crate::config::budget::SHARD_RESERVE;
 use crate::fanout::verdict::{Circumstances, Evidence, is_counted, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, TopicInfo, Verify};
@@ -27,9 +26,7 @@ use crate::shard::event::Failure;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::statefile::control::StopCause;
-use crate::statefile::markers::unreadable_copy;
-use crate::status::reason;
+use crate::statefile::control::Divergence;
 use crate::time::Millis;
 
 /// The age at which the samples are polled. It doubles from the first to the longest.
@@ -178,15 +175,11 @@ impl AckedSample {
         if !judge(Evidence::Unreadable, circumstances).is_loss() {
             return Continue(Some(AckedSample { misses, ..self }));
         }
-        let detail = unreadable_copy(&format!(
-            "{} partition {partition} counts {} messages, but a poll does not find the one at \
-             offset {offset}",
+        let detail = format!(
+            "the destination acks messages that it does not return: {} partition {partition} \
+             counts {} messages, but a poll does not find the one at offset {offset}",
             parts.config.topic.downstream, row.messages_count
-        ));
-        let reason = match parts.config.is_balanced() {
-            true => reason::UNREADABLE_BALANCED_COPY,
-            false => reason::UNREADABLE_COPY,
-        };
-        fail_with_cause(StopCause::Diverged, reason, detail)
+        );
+        fail_diverged(&parts.config, Divergence::Unreadable, detail)
     }
 }

@@ -15,23 +15,19 @@ use std::sync::Arc;
 
 use super::ack_check::AckCheck;
 use super::balanced_acks::BalancedAcks;
-use super::checkpoint::MirrorCheckpoint;
 use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
 use super::history::{NewCopyCause, check_upstream, describe_older_topic};
 use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
 use super::lookups::SharedTopicLookup;
 use super::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, fail_with_cause,
-    report_and_recheck, retry_later,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, report_and_recheck, retry_later,
 };
 use super::poison;
 use super::purge::PurgeDetector;
 use super::query_failure::{handle_failed_query, is_lookup};
 use super::read_back::AckedSample;
-use super::stop::{
-    UnresolvedStop, apply_on_destination_lost, divergence_reason, mark_if_acked_messages_lost,
-};
+use super::stop::{UnresolvedStop, apply_on_destination_lost, fail_different_logs, fail_diverged};
 use super::tail::{DestinationLogTail, ExpectedTail, Hole, TailSearch, TailSearchStep};
 use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
 use crate::sabotage::{self, Sabotage};
@@ -40,7 +36,7 @@ use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::statefile::control::StopCause;
+use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
@@ -393,7 +389,7 @@ impl Resume {
         // An ack below the expected offset is harmless only if the destination topic was replaced.
         // A replaced upstream topic does not explain it.
         if let Some(detail) = self.destination_behind_detail.take().filter(|_| !is_refill(parts)) {
-            return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
+            return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
         }
         if info.partitions_count <= parts.config.partition && !parts.config.is_balanced() {
             let detail = format!(
@@ -481,7 +477,7 @@ impl Resume {
         // A balanced feed compares no messages, so only the operator's restart can end a stop for
         // lost messages.
         let stands = |stop: &UnresolvedStop| match stop.cause {
-            StopCause::Diverged => stop.needs_operator(0, 0),
+            StopCause::Diverged(_) => stop.needs_operator(0, 0),
             _ => !stop.was_restarted_by_operator,
         };
         if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
@@ -577,7 +573,7 @@ impl Resume {
             && tail.hole.is_none()
             && parts.upstream.history().new_copy_cause != Some(NewCopyCause::Refill);
         if let Some(detail) = self.destination_ahead_detail.take_if(|_| is_foreign) {
-            return fail_with_cause(StopCause::Diverged, reason::DIVERGED, detail);
+            return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
         }
         // The copy of a new upstream history is appended to the old copy. Expect the old copy's
         // end, so that a server that is starting is not taken for an empty one.
@@ -617,9 +613,8 @@ impl Resume {
             }
             return self.apply_stop_policy(parts, ctx, stop, end);
         }
-        if let Some(stop) = self
-            .unresolved_stop_with_cause(StopCause::Diverged)
-            .filter(|stop| stop.needs_operator(end, expected_end))
+        if let Some(stop) =
+            self.unresolved_stop.clone().filter(|stop| stop.needs_operator(end, expected_end))
         {
             return self.apply_stop_policy(parts, ctx, stop, end);
         }
@@ -649,10 +644,12 @@ impl Resume {
     ) -> Flow {
         let UnresolvedStop { cause, detail, .. } = self.unresolved_stop.insert(stop).clone();
         match cause {
-            StopCause::Diverged if parts.config.is_balanced() => {
-                return fail_with_cause(cause, reason::UNREADABLE_BALANCED_COPY, detail);
+            StopCause::Diverged(Divergence::OtherMessages) => {
+                return fail_different_logs(parts, detail, end);
             }
-            StopCause::Diverged => return fail_diverged(&parts.checkpoint, detail, end),
+            StopCause::Diverged(divergence) => {
+                return fail_diverged(&parts.config, divergence, detail);
+            }
             StopCause::DestinationLost => apply_on_destination_lost(parts, detail)?,
             StopCause::HistoryLost => {
                 parts.upstream.history_mut().apply_loss_policy(&mut parts.checkpoint, detail)?;
@@ -810,7 +807,11 @@ impl Resume {
                 Continue(())
             }
             ComparisonOutcome::Repeat => self.begin_comparison(parts, ctx, tail),
-            ComparisonOutcome::Diverged(detail) => self.handle_divergence(parts, ctx, detail, end),
+            ComparisonOutcome::Diverged(detail) => {
+                // The copies end where a hole begins.
+                let end = if let Some(Hole::Between { from, .. }) = tail.hole { from } else { end };
+                self.handle_divergence(parts, ctx, detail, end)
+            }
             ComparisonOutcome::OtherHistory(detail) => {
                 self.confirm_difference(parts, ctx, &detail)?;
                 parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
@@ -846,7 +847,7 @@ impl Resume {
         end: u64,
     ) -> Flow {
         self.confirm_difference(parts, ctx, &detail)?;
-        fail_diverged(&parts.checkpoint, detail, end)
+        fail_different_logs(parts, detail, end)
     }
 
     /// Continues only if the previous attempt saw a difference too. Otherwise it resumes again on
@@ -878,17 +879,6 @@ impl Resume {
         self.purge_detector.handle_resumed();
         Break(FeedTransition::Resumed(end))
     }
-}
-
-/// Stops the feed because the logs differ. The advice depends on whether the destination's `end` is
-/// below what it had acked.
-fn fail_diverged(checkpoint: &MirrorCheckpoint, detail: String, end: u64) -> Flow {
-    let detail = mark_if_acked_messages_lost(
-        detail,
-        end,
-        checkpoint.expected_destination_end().unwrap_or(0),
-    );
-    fail_with_cause(StopCause::Diverged, divergence_reason(&detail), detail)
 }
 
 fn is_single_node(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {

@@ -10,8 +10,7 @@ use std::ops::ControlFlow::Continue;
 use super::history::NewCopyCause;
 use super::parts::{FeedConfig, Flow, MirrorFeedComponents, fail_with_cause};
 use crate::config::OnDestinationLost;
-use crate::statefile::control::StopCause;
-use crate::statefile::markers::{is_acked_loss, is_unreadable_copy, mark_acked_loss};
+use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason::{self, Reason};
 
 #[derive(Clone, Debug)]
@@ -23,27 +22,37 @@ pub(super) struct UnresolvedStop {
     pub was_restarted_by_operator: bool,
 }
 
-/// Marks the detail of a divergence as a loss if the destination's `end` is below `expected_end`,
-/// the offset up to which it had acknowledged messages.
-pub(super) fn mark_if_acked_messages_lost(detail: String, end: u64, expected_end: u64) -> String {
-    if end >= expected_end {
-        return detail;
-    }
-    mark_acked_loss(
-        detail,
-        &format!("the destination ends at offset {end}, expected {expected_end}"),
-    )
+/// Stops the feed because its destination differs from the copy.
+pub(super) fn fail_diverged<T>(
+    config: &FeedConfig,
+    divergence: Divergence,
+    detail: String,
+) -> Flow<T> {
+    let reason = divergence_reason(divergence, config.is_balanced());
+    fail_with_cause(StopCause::Diverged(divergence), reason, detail)
 }
 
-/// Chooses the advice for a divergence, which differs if acknowledged messages were lost or cannot
-/// be read.
-pub(crate) fn divergence_reason(detail: &str) -> Reason {
-    if is_unreadable_copy(detail) {
-        reason::UNREADABLE_COPY
-    } else if is_acked_loss(detail) {
-        reason::ACKED_LOST
-    } else {
-        reason::DIVERGED
+/// Stops the feed because the logs differ. That is a loss if the destination's `end` is below the
+/// offset up to which it had acknowledged messages.
+pub(super) fn fail_different_logs(parts: &MirrorFeedComponents, detail: String, end: u64) -> Flow {
+    let expected_end = parts.checkpoint.expected_destination_end().unwrap_or(0);
+    if end >= expected_end {
+        return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
+    }
+    let extent = format!("the destination ends at offset {end}, expected {expected_end}");
+    fail_diverged(&parts.config, Divergence::AckedLost, with_lost_extent(&detail, &extent))
+}
+
+fn with_lost_extent(detail: &str, extent: &str) -> String {
+    format!("{detail}; acked messages are gone: {extent}")
+}
+
+pub(crate) fn divergence_reason(divergence: Divergence, is_balanced: bool) -> Reason {
+    match divergence {
+        Divergence::OtherMessages => reason::DIVERGED,
+        Divergence::AckedLost => reason::ACKED_LOST,
+        Divergence::Unreadable if is_balanced => reason::UNREADABLE_BALANCED_COPY,
+        Divergence::Unreadable => reason::UNREADABLE_COPY,
     }
 }
 
@@ -96,14 +105,16 @@ impl UnresolvedStop {
             "the copy of partition {partition} ended at offset {expected_end}, and no message is \
              below offset {first}"
         );
-        UnresolvedStop::new(StopCause::DestinationLost, mark_acked_loss(detail, &extent))
+        UnresolvedStop::new(StopCause::DestinationLost, with_lost_extent(&detail, &extent))
     }
 
-    /// Whether the last messages of a destination that ends at `end` cannot show that a divergence
-    /// is gone. A longer destination may hold another writer's messages before them. One that could
-    /// not return older copies still returns the newest from memory.
+    /// Whether this is a divergence that the last messages of a destination that ends at `end`
+    /// cannot show to be gone. A longer destination may hold another writer's messages before them.
+    /// One that could not return older copies still returns the newest from memory.
     pub fn needs_operator(&self, end: u64, expected_end: u64) -> bool {
-        !self.was_restarted_by_operator && (end > expected_end || is_unreadable_copy(&self.detail))
+        let StopCause::Diverged(divergence) = self.cause else { return false };
+        !self.was_restarted_by_operator
+            && (end > expected_end || divergence == Divergence::Unreadable)
     }
 
     /// Whether the feed may copy again after a comparison that found no difference. Retention may
@@ -118,7 +129,7 @@ impl UnresolvedStop {
             StopCause::HistoryLost => has_match,
             // The right end offset alone proves nothing, because another producer's message may
             // have taken the place of a lost copy.
-            StopCause::Diverged => {
+            StopCause::Diverged(_) => {
                 has_match || (is_at_end && (is_proven || self.was_restarted_by_operator))
             }
             StopCause::DestinationLost => has_match || is_at_end,

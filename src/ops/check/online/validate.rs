@@ -252,7 +252,9 @@ impl<'a> TopicValidator<'a> {
         let stops = control.stops.range((pair.clone(), Some(0))..=(pair, Some(u32::MAX)));
         for ((_, partition), stop) in stops {
             let reason = match stop.cause {
-                Some(StopCause::Diverged) => divergence_reason(&stop.detail),
+                Some(StopCause::Diverged(divergence)) => {
+                    divergence_reason(divergence, source.partitions == Partitions::Balanced)
+                }
                 Some(StopCause::DestinationLost)
                     if source.on_destination_lost == OnDestinationLost::Fail =>
                 {
