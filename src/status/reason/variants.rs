@@ -36,7 +36,8 @@ variants! {
         "the files of <to> are damaged, as after a full disk, and later messages would be \
          unreadable too" =>
         "restore <to> from a backup, and run `tidegate state rebuild --config <config> --source \
-         <source> --topic <topic> --yes`<start>",
+         <source> --topic <topic> --yes`<start>; if that changes no position, also run `tidegate \
+         restart --config <config> <source>`<needs-admin>",
         "copy the topic again, which loses the messages that <from> no longer has unless you \
          save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
          [sources.<source>] and <reload>";

@@ -195,7 +195,7 @@ fn a_topic_whose_name_is_too_long_is_copied_under_another() {
     rig.set(|config| config.topic_to(&long, &short));
     let mut daemon = reconfigure(&rig, &remedy, daemon);
     rig.ends_at(&mut daemon, 0, 10);
-    rig.source_reason(&mut daemon, "");
+    ready(&mut daemon);
     daemon.stop();
 }
 
@@ -347,16 +347,21 @@ fn a_corrected_address_of_a_node_is_used() {
 /// Carries out the first remedy of UNREADABLE_COPY.
 #[test]
 fn a_restored_destination_is_continued_after_a_rebuild() {
-    let Some(brokers) = loopbacks("a restored destination") else { return };
-    let rig = Rig::new(&brokers.pair, 1);
-    let mut daemon = rig.start();
-    ready(&mut daemon);
-    brokers.down.fault(Fault::WrongRange { from: 1 << 40 }, Scope::polls(), Times::UntilCleared);
-    rig.write(0, 0..20);
-    let remedy = first_remedy(&mut daemon, "diverged", "restore down from a backup");
-    brokers.down.clear_all();
-    rig.write(0, 20..30);
-    assert_healed(&rig, reconfigure(&rig, &remedy, daemon));
+    each(&[0, 10], |&missing_in_backup| {
+        let Some(brokers) = loopbacks("a restored destination") else { return };
+        let rig = Rig::new(&brokers.pair, 1);
+        let mut daemon = rig.start();
+        ready(&mut daemon);
+        let beyond_the_end = Fault::WrongRange { from: 1 << 40 };
+        brokers.down.fault(beyond_the_end, Scope::polls(), Times::UntilCleared);
+        rig.write(0, 0..20);
+        let remedy = first_remedy(&mut daemon, "diverged", "restore down from a backup");
+        brokers.down.clear_all();
+        let TopicName { stream, topic } = &rig.topic;
+        brokers.down.lose_tail(stream, topic, 0, missing_in_backup).expect("a partition");
+        rig.write(0, 20..30);
+        assert_healed(&rig, reconfigure(&rig, &remedy, daemon));
+    });
 }
 
 /// Carries out the first remedy of OTHER_MIRROR.

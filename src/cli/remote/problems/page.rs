@@ -84,7 +84,7 @@ fn only_a_cluster_behind_a_gateway_and_only_a_standby_get_those_remedies() {
     assert!(east.remedies[0].starts_with("start east"), "{east}");
     assert!(east.remedies.last().unwrap().ends_with("--dry-run`"), "{east}");
     let routed = advise("app", UPSTREAM_UNREACHABLE).remedies;
-    assert!(routed.iter().all(|remedy| !remedy.contains("cutover")));
+    assert!(routed.iter().all(|text| !text.contains("cutover")));
 }
 
 #[test]
@@ -101,5 +101,5 @@ fn the_dead_letter_of_an_oversized_message_is_not_said_to_keep_it() {
     let topic = crate::batch::TopicName::new("app", "events");
     let advice = advise("app", crate::status::reason::of_held_message("too_large", &topic));
     assert_eq!(advice.remedies.len(), 2, "{advice}");
-    assert!(advice.remedies.iter().all(|remedy| remedy.contains("which loses")), "{advice}");
+    assert!(advice.remedies.iter().all(|text| text.contains("which loses")), "{advice}");
 }
