@@ -156,6 +156,20 @@ groups:
             A failover now would lose these messages. `tidegate status {{ $labels.source }}` shows
             the partitions that are behind, and whether they catch up.
 
+      # Only a mirror with topic_lag_metrics has these series.
+      - alert: TidegateTopicLagOld
+        expr: |
+          tidegate_mirror_topic_lag_seconds > 300
+          unless ignoring (reason, stream, topic) tidegate_conditions{reason=~"paused|cut_over"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The copy of {{ $labels.stream }}/{{ $labels.topic }} is more than 5 minutes behind
+          description: >-
+            `tidegate status {{ $labels.source }}` shows the partitions that are behind, and whether
+            they catch up.
+
       # Set the limit to your recovery point objective. Unlike the lag, this time also grows while
       # upstream is unreachable. A mirror that has partitions but no such series cannot tell its loss.
       - alert: TidegateRpoExceeded
@@ -233,6 +247,53 @@ groups:
           description: >-
             Senders that do not retry lose these events. Check the destination with
             `tidegate status`. If the source is Running, raise max_connections or ack_timeout.
+
+  # Add each gateway's --admin address to the scrape job. TidegateDown then covers it too.
+  - name: tidegate-links
+    rules:
+      - alert: TidegateGatewayNearLimit
+        expr: |
+          tidegate_gateway_connections{state="logged_in"}
+            > ignoring (state) 0.9 * tidegate_gateway_max_connections
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The gateway at {{ $labels.instance }} has used 90% of its connections
+          description: It refuses connections at the limit. Raise --max-connections.
+
+      # A port scanner causes refusals for `protocol` and unfinished logins, so these are left out.
+      - alert: TidegateGatewayFailing
+        expr: |
+          increase(tidegate_gateway_refusals_total{cause!="protocol"}[5m]) > 0
+          or increase(
+            tidegate_gateway_resets_total{cause=~"stalled|node_failed|link_failed"}[5m]
+          ) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The gateway at {{ $labels.instance }} keeps ending connections ({{ $labels.cause }})
+          description: The gateway's log names the peer and the error of each refusal and reset.
+
+      # The cost of a link follows its bytes, which a refill or a lost gateway multiplies. The floor
+      # of 100 kB/s keeps a nearly idle link from firing.
+      - alert: TidegateLinkTrafficHigh
+        expr: |
+          rate(tidegate_cluster_sent_bytes_total[1h])
+            + rate(tidegate_cluster_received_bytes_total[1h])
+          > 3 * (
+            rate(tidegate_cluster_sent_bytes_total[1h] offset 1d)
+              + rate(tidegate_cluster_received_bytes_total[1h] offset 1d)
+          ) > 100000
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: The traffic with cluster {{ $labels.cluster }} is over three times that of yesterday
+          description: >-
+            `tidegate status` shows the traffic, its compression and any backlog. Limit a mirror
+            with max_bytes_per_second, or remove this alert if the link is not metered.
 
   # These alerts fire until an operator runs `tidegate acknowledge`.
   - name: tidegate-data-loss

@@ -619,3 +619,86 @@ tests:
         eval_time: 18m
         exp_samples:
           - { labels: '{source="unknown"}', value: 1 }
+
+  - name: one topic falls behind
+    interval: 1m
+    input_series:
+      - series: 'tidegate_mirror_topic_lag_seconds{job="tidegate", instance="a", source="runs", stream="s", topic="behind"}'
+        values: 400x10
+      - series: 'tidegate_mirror_topic_lag_seconds{job="tidegate", instance="a", source="runs", stream="s", topic="current"}'
+        values: 400 400 1x8
+      - series: 'tidegate_mirror_topic_lag_seconds{job="tidegate", instance="a", source="paused", stream="s", topic="waiting"}'
+        values: 400x10
+      - series: 'tidegate_conditions{job="tidegate", instance="a", source="paused", reason="paused"}'
+        values: 1x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateTopicLagOld, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (topic) (ALERTS{alertname="TidegateTopicLagOld", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{topic="behind"}', value: 1 }
+
+  - name: a gateway runs out of connections
+    interval: 1m
+    input_series:
+      - series: 'tidegate_gateway_connections{job="tidegate", instance="full", state="logged_in"}'
+        values: 95x10
+      - series: 'tidegate_gateway_max_connections{job="tidegate", instance="full"}'
+        values: 100x10
+      - series: 'tidegate_gateway_connections{job="tidegate", instance="scanned", state="logged_in"}'
+        values: 10x10
+      - series: 'tidegate_gateway_connections{job="tidegate", instance="scanned", state="opening"}'
+        values: 500x10
+      - series: 'tidegate_gateway_max_connections{job="tidegate", instance="scanned"}'
+        values: 100x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TidegateGatewayNearLimit, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateGatewayNearLimit", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{instance="full"}', value: 1 }
+
+  - name: a gateway keeps refusing or resetting connections
+    interval: 1m
+    input_series:
+      - series: 'tidegate_gateway_refusals_total{job="tidegate", instance="refusing", cause="node_unreachable"}'
+        values: 0+1x20
+      - series: 'tidegate_gateway_resets_total{job="tidegate", instance="stalling", cause="stalled"}'
+        values: 0+1x20
+      - series: 'tidegate_gateway_resets_total{job="tidegate", instance="once", cause="node_failed"}'
+        values: 0 1x19
+      - series: 'tidegate_gateway_refusals_total{job="tidegate", instance="scanned", cause="protocol"}'
+        values: 0+1x20
+    alert_rule_test:
+      - { eval_time: 9m, alertname: TidegateGatewayFailing, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (instance) (ALERTS{alertname="TidegateGatewayFailing", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{instance="refusing"}', value: 1 }
+          - { labels: '{instance="stalling"}', value: 1 }
+
+  - name: the traffic with a cluster grows tenfold after a day
+    interval: 10m
+    input_series:
+      - series: 'tidegate_cluster_sent_bytes_total{job="tidegate", instance="a", cluster="surging"}'
+        values: 0x171
+      - series: 'tidegate_cluster_received_bytes_total{job="tidegate", instance="a", cluster="surging"}'
+        values: 0+60000000x150 9600000000+600000000x20
+      - series: 'tidegate_cluster_sent_bytes_total{job="tidegate", instance="a", cluster="steady"}'
+        values: 0x171
+      - series: 'tidegate_cluster_received_bytes_total{job="tidegate", instance="a", cluster="steady"}'
+        values: 0+600000000x171
+      - series: 'tidegate_cluster_sent_bytes_total{job="tidegate", instance="a", cluster="quiet"}'
+        values: 0x171
+      - series: 'tidegate_cluster_received_bytes_total{job="tidegate", instance="a", cluster="quiet"}'
+        values: 0+600x150 96000+6000x20
+    alert_rule_test:
+      - { eval_time: 25h, alertname: TidegateLinkTrafficHigh, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (cluster) (ALERTS{alertname="TidegateLinkTrafficHigh", alertstate="firing"})
+        eval_time: 28h
+        exp_samples:
+          - { labels: '{cluster="surging"}', value: 1 }

@@ -1,4 +1,4 @@
-//! The alert rules and the dashboard in `packaging/`, against promtool and a running daemon.
+//! The alert rules and the dashboard in `packaging/`, against promtool, daemons and a gateway.
 
 mod promql;
 
@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 
 use self::promql::{Scanner, Selector};
 use crate::support::stage::{Stage, limit};
-use crate::support::{Config, Daemon, Home, Port, Postgres, Writer, eventually, unique_topic};
+use crate::support::{
+    Config, Daemon, Gateway, Home, Port, Postgres, Writer, eventually, unique_topic,
+};
 
 const RULES: &str = "prometheus/alerts.yml";
 const RULE_TESTS: &str = "prometheus/alerts_test.yml";
@@ -21,7 +23,8 @@ const RULE_TESTS: &str = "prometheus/alerts_test.yml";
 /// The labels that Prometheus adds to every series.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 /// The labels whose values are chosen by the configuration.
-const OPEN_LABELS: [&str; 4] = ["source", "connector_key", "shard", "version"];
+const OPEN_LABELS: [&str; 7] =
+    ["source", "connector_key", "shard", "version", "cluster", "stream", "topic"];
 
 fn packaged(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging").join(name)
@@ -159,7 +162,7 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     let (control, options) = (up.control().expect("a built-in broker"), [("message_expiry", "1h")]);
     control.create_topic_with(&expiring.stream, &expiring.topic, 1, &options).expect("a topic");
     stage.source += &format!(
-        "[sources.behind]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
+        "[sources.behind]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\ntopic_lag_metrics = 1\n\
          include = [{{ stream = {:?}, topic = \"events\" }}]\n",
         expiring.stream
     );
@@ -255,7 +258,9 @@ fn a_daemon_exports_every_name_in_the_alerts_and_the_dashboard() {
     let (_stage, daemon) = start_every_kind(&webhooks);
     let (home, closed) = (Home::new(), Port::hold());
     let member = start_member(&home, &closed);
+    let gateway = Gateway::to(&[closed.address().to_string()]);
     let (mut exported, begun) = (Exported::new(), Instant::now());
+    exported.add(&gateway.get("/metrics").1);
     let scrape = eventually(limit() * 2, "every name", || {
         let (_, scrape) = daemon.get("/metrics").ok()?;
         exported.add(&scrape);
