@@ -49,6 +49,10 @@ pub(super) fn run(args: &FailbackArgs) -> Exit {
         Ok(summary) => summary,
         Err(errors) => return report::fail_config(args.json, &errors),
     };
+    // Before the direction is known, there is nothing to report but the error.
+    if let (false, None, Some((exit, why))) = (args.json, &summary.direction, &summary.failure) {
+        return report::fail(false, *exit, why);
+    }
     report::out(&if args.json { summary.json().to_string() } else { summary.text() });
     summary.exit()
 }

@@ -253,6 +253,7 @@ fn topics_are_listed_and_a_mistyped_name_gets_the_nearest() {
         ("topics --stream shpo", "has no stream \"shpo\""),
         ("topics --stream shops", "did you mean \"shop\"?"),
         ("topics --stream=", "has no stream"),
+        ("failback none", "there is no source \"none\""),
     ] {
         let (out, err) = rig.run(words, 2);
         assert!(out.is_empty() && err.contains(said), "{words}: {out}{err}");

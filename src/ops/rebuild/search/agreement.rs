@@ -5,6 +5,8 @@
 //! A saved position counts only while upstream still has the saved message before it, or retention
 //! has removed that message.
 
+use std::ops::Range;
+
 use super::entry::{Identity, lost};
 use super::{Refusal, Verdict};
 use crate::statefile::FeedState;
@@ -93,15 +95,7 @@ pub(crate) fn agreed(
             (skips_none && !lacks_copies).then(|| matched(end, next)).or_else(|| at_last(end))
         }
         Refusal::Nowhere { end, tail, first, upstream_end, .. } => at_last(end).or_else(|| {
-            let ends = (end, upstream_end);
-            let position = match tail {
-                _ if seen.is_reversed => after_failover(own, tail == 0, upstream_end, seen),
-                // An unknown topic that has never had a message can only be copied from its start.
-                _ if saved.is_none() && upstream_end == 0 => Some(0),
-                0 => refill(identity, saved, end, seen).or(trimmed_position(own, ends, seen)),
-                _ if seen.has_changed => None,
-                _ => refill(identity, own, end, seen).or(known.filter(|known| *known <= first)),
-            };
+            let position = unmatched(identity, saved, (end, tail), first..upstream_end, seen);
             Some(unconfirmed(end, position?))
         }),
         Refusal::TooFew { end, place } => {
@@ -117,6 +111,30 @@ pub(crate) fn agreed(
         }
         Refusal::TwoPlaces { end, .. } => at_last(end),
         Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => None,
+    }
+}
+
+/// The position if none of the `tail` last messages of the destination, which ends at `end`, is
+/// among the `upstream` offsets.
+fn unmatched(
+    identity: &Identity,
+    saved: Option<&FeedState>,
+    (end, tail): (u64, u64),
+    upstream: Range<u64>,
+    seen: &PartitionEvidence,
+) -> Option<u64> {
+    let own = saved.filter(|saved| identity.is_of(saved));
+    let is_new = saved.is_none() || (seen.is_reversed && own.is_none());
+    let known = own.map(|own| own.position);
+    match tail {
+        // A new topic that has never had a message can only be copied from its start.
+        _ if is_new && upstream.end == 0 => Some(0),
+        _ if seen.is_reversed => after_failover(own, tail == 0, upstream.end, seen),
+        0 => {
+            refill(identity, saved, end, seen).or(trimmed_position(own, (end, upstream.end), seen))
+        }
+        _ if seen.has_changed => None,
+        _ => refill(identity, own, end, seen).or(known.filter(|known| *known <= upstream.start)),
     }
 }
 

@@ -143,10 +143,11 @@ impl Refusal {
                 "name the next offset of {from} to copy with --accept-tail; it is {end} if the \
                  copy began at offset 0 on both sides and has no gap"
             ),
-            Refusal::Nowhere { nearest: None, .. } => format!(
+            Refusal::Nowhere { nearest: None, first, .. } => format!(
                 "compare both sides and name the next offset of {from} to copy with \
                  --accept-tail; after a failover, that is the first message that clients wrote to \
-                 {from}, which the old mirror's source name and state_dir let `auto` find"
+                 {from}, which the old mirror's source name and state_dir let `auto` find; if the \
+                 topic was never copied, it is {first}"
             ),
             Refusal::Forked { position, .. } => format!(
                 "if {from} lost its last messages in a crash, or others wrote to {to}, continue \
