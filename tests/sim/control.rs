@@ -22,7 +22,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
-use crate::statefile::{SourceState, StateFiles, format};
+use crate::statefile::{SourceState, StateFiles};
 use crate::time::{Millis, Now};
 
 use crate::sim::agenda::{Due, NewSource, Owner};
@@ -212,7 +212,7 @@ impl Control {
         }
         if let Some(state) = source.moved.first() {
             let file = (state.source.clone(), state.shard, state.generation);
-            let image = format::encode(state);
+            let image = SavedAcks::encode_file(source.saved_acks.as_ref(), state);
             return world.disk.save(&mut world.agenda, Owner::Control(index), file, image);
         }
         for (shard, entries) in &source.saved.carried {

@@ -41,9 +41,9 @@ use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::mirror::watcher::TopicChange;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
+use crate::statefile::SourceState;
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
-use crate::statefile::{SourceState, format};
 use crate::status::failover::FailoverLoss;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -689,7 +689,7 @@ async fn write_moved(control: &Control, source: &MirrorTask, state: &SourceState
     let mut backoff = Backoff::new(source.plan.retry_interval, source.plan.max_retry_interval);
     let mut rng = fastrand::Rng::new();
     while !source.ending.is_set() {
-        let image = format::encode(state);
+        let image = SavedAcks::encode_file(source.saved_acks.borrow().as_ref(), state);
         let save = control.state_dir.begin(&source.plan.key, state.shard, image);
         let Err(error) = files::save(&control.state_dir, save, &control.faults).await else {
             return true;

@@ -17,12 +17,12 @@ use crate::ingest::source::CheckpointFormat;
 use crate::statefile::routed::{
     Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, RESET_KIND, RoutedState,
 };
-use crate::statefile::{FeedState, StateFiles};
+use crate::statefile::{FeedState, SourceState, StateFile, StateFiles};
 
 /// Offsets have 64 bits, so this growth limits a partition to 66 spans (I5).
 const SPAN_GROWTH: u64 = 3;
-/// A state file has the acks of at most this many lists. Beyond this many spans, it has merged
-/// ones. That keeps the entry below its limit of 1 MiB (I5).
+/// A state file holds at most this many lists, and merges their spans if there are more of those.
+/// That keeps the entry below its limit of 1 MiB (I5).
 const MAX_SAVED_SPANS: usize = 8192;
 const FORMAT: CheckpointFormat =
     CheckpointFormat { kind: RESET_KIND, version: MIRROR_ACKS_VERSION };
@@ -129,6 +129,13 @@ impl SavedAcks {
     /// The acks that were saved together with `entry`.
     pub(super) fn of(&self, entry: &FeedState) -> BalancedAcks {
         self.0.get(&entry_key(entry)).cloned().unwrap_or_default()
+    }
+
+    /// Encodes a state file that feeds have moved to, together with their acks.
+    pub fn encode_file(saved: Option<&SavedAcks>, state: &SourceState) -> Vec<u8> {
+        let with_acks = |entry| Some((entry, saved?.0.get(&entry_key(entry))?));
+        let acks = SavedAcks::encode(state.feeds.iter().filter_map(with_acks));
+        StateFile::new(state.clone(), acks).encode()
     }
 
     /// The entry of a state file that holds the acks of these feeds, unless they have none.

@@ -30,7 +30,7 @@ pub(super) fn handle_failed_query(
         Failure::TooLarge { size } if is_lookup(purpose) => {
             parts.checkpoint.record_error(format!(
                 "the topic's description has {size} bytes, expected at most \
-                     {MAX_TOPIC_REPLY_BYTES}: a mirrored topic may have {MAX_PARTITIONS} partitions"
+                 {MAX_TOPIC_REPLY_BYTES}: a mirrored topic may have {MAX_PARTITIONS} partitions"
             ));
             Continue(())
         }
