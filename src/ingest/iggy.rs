@@ -13,12 +13,16 @@
 //! too large is lost with its connection. Its header has given its size, so the next polls for
 //! those messages reserve enough.
 
-mod long_poll;
+mod continuity;
+mod hint;
+mod read_ahead;
 
-use std::ops::Range;
 use std::time::Duration;
 
-use self::long_poll::Continuity;
+use self::continuity::Continuity;
+pub(crate) use self::hint::ChangeHint;
+use self::hint::PendingHints;
+pub(crate) use self::read_ahead::ReadAheadReply;
 use super::history::{end_of_log_read, fingerprint, time_after_large_message};
 use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
@@ -28,7 +32,7 @@ use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
-use crate::sabotage::{self, Sabotage, UnitSabotage};
+use crate::sabotage::{self, Sabotage};
 use crate::time::{Millis, UnixMicros};
 
 /// Longest pause between two polls of an idle partition.
@@ -41,9 +45,6 @@ pub const STALL: Duration = Duration::from_secs(1);
 /// Replaces [`STALL`] for a partition that has become idle without an empty reply, as a distant one
 /// does. It is the pause of a watcher, so a partition that grows in every round counts as busy.
 const MAX_UNPROVEN_SLEEP: Duration = Duration::from_millis(100);
-/// A partition is polled at most this often for messages that a watcher has seen, because its node
-/// may lag behind the watcher's. The pauses double from [`IDLE_LONGEST`], and add up to 3 s.
-const MAX_POLLS_FOR_HINT: u32 = 7;
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the number of messages per poll grows after a reply that had as many
@@ -100,32 +101,6 @@ pub(crate) struct DroppedReply {
     pub bytes: u64,
 }
 
-/// A watcher's report that the partition may have changed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ChangeHint {
-    /// The partition's end offset, if the watcher has seen it.
-    pub end: Option<u64>,
-    /// How many messages and bytes the partition may have gained.
-    pub messages: u64,
-    pub bytes: u64,
-    /// The change has happened after this time, if it is known.
-    pub unseen_since: Option<Millis>,
-}
-
-/// The hints that no reply has answered yet.
-#[derive(Clone, Copy, Debug, Default)]
-struct PendingHint {
-    /// The end offset that the watcher has seen, or `u64::MAX` if it has only seen a change.
-    end: u64,
-    messages: u64,
-    bytes: u64,
-    unseen_since: Option<Millis>,
-    /// Whether a poll has been sent since the latest hint, so that its reply answers them all.
-    is_polled: bool,
-    /// How many polls have not found the messages up to `end`.
-    polls_in_vain: u32,
-}
-
 /// The reader of one partition.
 #[derive(Debug)]
 pub struct Reader {
@@ -147,7 +122,7 @@ pub struct Reader {
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
     is_polling_by_time: bool,
-    pending_hint: Option<PendingHint>,
+    pending_hints: Option<PendingHints>,
     /// Whether the server truncates a reply to the reserved bytes.
     server_caps_reply_bytes: bool,
     /// Whether a poll of an idle partition accepts the first part of a record, instead of reading
@@ -192,7 +167,7 @@ impl Reader {
             continuity: Continuity::Unknown,
             poll_in_flight: None,
             is_polling_by_time: false,
-            pending_hint: None,
+            pending_hints: None,
             server_caps_reply_bytes: false,
             keeps_partial_records: false,
             message_size_estimate: INITIAL_MESSAGE_BYTES_GUESS,
@@ -332,7 +307,7 @@ impl Reader {
     /// The time up to which the reported end includes every message that upstream had. `watched_at`
     /// is the time up to which a watcher has passed on every change as a hint.
     pub(crate) fn end_seen_at(&self, watched_at: Option<Millis>) -> Option<Millis> {
-        let watched_at = self.pending_hint.map_or(watched_at, |hint| hint.unseen_since);
+        let watched_at = self.pending_hints.map_or(watched_at, |hints| hints.unseen_since());
         let watched_at = watched_at.unwrap_or_default().max(self.silent_until);
         self.end_confirmed_at.map(|confirmed_at| confirmed_at.max(watched_at))
     }
@@ -345,35 +320,76 @@ impl Reader {
     /// Makes a poll due that is large enough for the messages of `hint`. The partition does not
     /// count as idle until a reply has answered the hint.
     pub(crate) fn handle_hint(&mut self, hint: ChangeHint) {
-        let ChangeHint { end, messages, bytes, unseen_since } = hint;
-        let end = end.filter(|end| *end > self.cursor).unwrap_or(u64::MAX);
-        let new = PendingHint { end, unseen_since, ..PendingHint::default() };
-        let pending = self.pending_hint.get_or_insert(new);
-        pending.end = pending.end.max(end);
-        pending.messages = pending.messages.saturating_add(messages);
-        pending.bytes = pending.bytes.saturating_add(bytes);
-        pending.is_polled = false;
+        self.pending_hints = Some(PendingHints::merge(self.pending_hints, hint, self.cursor));
         if self.not_ready_since.is_none() {
             self.timer.wake_after_back_off();
         }
     }
 
-    /// Records that a reply has shown the end of the log. Another poll follows if this one was sent
-    /// too early to answer the hints, or if its node does not have the hinted messages yet.
+    /// Records that a reply has shown the end of the log. Another poll follows if that has not
+    /// answered the hints.
     fn handle_confirming_reply(&mut self) {
         self.confirm_end(self.poll_sent_at);
         self.continuity = Continuity::SeenAt(self.replied_at);
-        self.pending_hint.take_if(|hint| hint.end <= self.cursor);
-        let Some(hint) = &mut self.pending_hint else { return };
-        let is_reported = hint.end == u64::MAX || hint.end <= self.reported_end_offset;
-        if !hint.is_polled {
-            self.nudge();
-        } else if is_reported || hint.polls_in_vain + 1 >= MAX_POLLS_FOR_HINT {
-            self.pending_hint = None;
-        } else if self.reported_end_offset <= self.cursor {
-            self.timer.next_poll_at = self.replied_at + IDLE_LONGEST * (1 << hint.polls_in_vain);
-            hint.polls_in_vain += 1;
+        let (cursor, end) = (self.cursor, self.reported_end_offset);
+        match self.pending_hints.as_mut().and_then(|hints| hints.handle_reply(cursor, end)) {
+            Some(pause) => self.sleep_until(self.replied_at + pause),
+            None => self.pending_hints = None,
         }
+    }
+
+    /// Whether a long poll that starts now would continue the log.
+    pub(crate) fn can_begin_long_poll(&self, now: Millis) -> bool {
+        self.continuity.is_unbroken_at(now)
+    }
+
+    /// Records that a long poll was sent, which [`Reader::can_begin_long_poll`] must have allowed.
+    pub(crate) fn begin_long_poll(&mut self, now: Millis) {
+        (self.continuity, self.poll_sent_at) = (Continuity::InLongPoll, now);
+        self.must_reread_last_message = true;
+    }
+
+    /// Whether a long poll is in flight, and the reader has not polled or moved since it began.
+    pub(crate) fn is_in_long_poll(&self) -> bool {
+        self.continuity == Continuity::InLongPoll
+    }
+
+    /// Records the reply to a long poll. Returns false if the reply does not apply to this reader.
+    pub(crate) fn end_long_poll(&mut self, now: Millis) -> bool {
+        let applies = self.is_in_long_poll();
+        if applies {
+            self.continuity = Continuity::SeenAt(now);
+        }
+        applies
+    }
+
+    /// Makes a poll due, which must show the log again before another long poll may begin.
+    pub(crate) fn leave_long_polls(&mut self) {
+        self.continuity = Continuity::Unknown;
+        self.nudge();
+    }
+
+    /// Moves the cursor past the messages that a long poll has just brought, and returns them. If
+    /// they are damaged or do not continue the log, returns `None` and changes nothing.
+    pub(crate) fn accept_long_poll_reply(&mut self, mut polled: Polled) -> Option<Run> {
+        let Continuity::SeenAt(now) = self.continuity else { return None };
+        let size = polled.records.len() as u64;
+        let run = polled.take_scanned(self.record_verification, None).ok()??;
+        if run.first_offset() != self.cursor {
+            return None;
+        }
+        self.replied_at = now;
+        self.move_cursor_past(&run);
+        self.saw_end(polled.current_offset.saturating_add(1).max(self.cursor));
+        self.update_size_estimate(polled.count, size);
+        self.must_reread_last_message = false;
+        self.remember_last_append(run.last_append_time_and_message_len());
+        self.sleep_until(now + IDLE_LONGEST);
+        if self.reported_end_offset > self.cursor {
+            self.timer.make_due();
+        }
+        self.handle_confirming_reply();
+        Some(run)
     }
 
     /// Takes the end offset from a topic lookup, which keeps the lag current while this reader does
@@ -396,7 +412,7 @@ impl Reader {
     /// Whether the partition is idle: the pause between polls has grown to its maximum, and nothing
     /// suggests that it has changed since.
     pub fn is_idle(&self) -> bool {
-        self.has_paused_longest() && self.pending_hint.is_none()
+        self.has_paused_longest() && self.pending_hints.is_none()
     }
 
     pub(crate) fn has_paused_longest(&self) -> bool {
@@ -455,7 +471,8 @@ impl Reader {
         // A dropped reply that would fill most of `target` is split by the larger estimate instead.
         let dropped = Some(self.dropped_reply().bytes).filter(|it| *it <= target / 2).unwrap_or(0);
         let fits = (target - dropped) / self.message_size_estimate.max(1);
-        let (hinted_count, hinted_bytes) = self.hinted_poll_size(target);
+        let hinted = self.pending_hints.and_then(|hints| hints.poll_size(target));
+        let (hinted_count, hinted_bytes) = hinted.unwrap_or_default();
         let wanted = self.wanted_message_count().max(hinted_count);
         let count = wanted.min(fits.clamp(1, u64::from(COUNT_MOST))) + lead;
         let from = PollFrom::Offset(self.cursor - lead);
@@ -464,13 +481,6 @@ impl Reader {
             return Some(PollRequest { from, count: COUNT_MOST, reserve: reserve.min(target) });
         }
         Some(PollRequest { from, count: u32::try_from(count).unwrap_or(u32::MAX), reserve })
-    }
-
-    /// The messages and bytes that the hints let a poll expect, or zeros if they exceed `target`.
-    /// Both are doubled, because more messages may have arrived since the watcher has seen them.
-    fn hinted_poll_size(&self, target: u64) -> (u64, u64) {
-        let hint = self.pending_hint.filter(|hint| hint.bytes <= target / 2);
-        hint.map_or((0, 0), |hint| (hint.messages.saturating_mul(2), 2 * hint.bytes))
     }
 
     /// For a poll of about `size` bytes, returns a message count that is likely to end with a whole
@@ -542,7 +552,7 @@ impl Reader {
     pub fn asked(&mut self, ask: PollRequest) {
         (self.poll_in_flight, self.is_polling_by_time) = (Some(ask), false);
         self.continuity = Continuity::Unknown;
-        self.pending_hint.iter_mut().for_each(|hint| hint.is_polled = true);
+        self.pending_hints.iter_mut().for_each(PendingHints::handle_poll_sent);
     }
 
     /// Like [`Reader::asked`], but also records when the poll was sent. The reply will show that
@@ -810,7 +820,7 @@ impl Reader {
         // record again whole, so that it can be sent on unchanged.
         let rereads = cut
             && self.timer.expects_no_messages()
-            && self.pending_hint.is_none()
+            && self.pending_hints.is_none()
             && !self.keeps_partial_records;
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
         let Some(run) = run else {
@@ -862,56 +872,10 @@ impl Reader {
     }
 }
 
-/// The reply to a read-ahead poll. Its records are checked, and it waits for the reader's cursor to
-/// reach it.
-#[derive(Debug)]
-pub(crate) struct ReadAheadReply {
-    run: Run,
-    /// The end offset of the log, as this reply reports it.
-    log_end_offset: u64,
-    /// The time from the request to the arrival of the reply.
-    request_period: Range<Millis>,
-    /// The number of messages in the reply, and their bytes.
-    message_count_and_bytes: (u32, u64),
-}
-
-impl ReadAheadReply {
-    /// Checks a reply in the same way as `reader` checks its own. Returns `None` if the reply has
-    /// no messages or a damaged record.
-    pub fn new(
-        reader: &Reader,
-        time: Range<Millis>,
-        mut polled: Polled,
-        scanned: Option<Box<Scanned>>,
-    ) -> Option<ReadAheadReply> {
-        let size = (polled.count, polled.records.len() as u64);
-        let run = polled.take_scanned(reader.record_verification, scanned).ok()??;
-        let end = polled.current_offset.saturating_add(1).max(run.next_offset());
-        Some(ReadAheadReply {
-            run,
-            log_end_offset: end,
-            request_period: time,
-            message_count_and_bytes: size,
-        })
-    }
-
-    /// The memory that the reply needs in addition to its bytes on the wire; see
-    /// [`Run::index_memory_bytes`].
-    pub fn memory_overhead_bytes(&self) -> u64 {
-        self.run.index_memory_bytes()
-    }
-
-    /// Returns the messages that follow `message` at `offset`. Returns `None` if the reply lacks
-    /// that message, or has none after it.
-    fn messages_after(self, offset: u64, message: Fingerprint) -> Option<Run> {
-        let run = self.run.from_offset(offset).filter(|run| run.first_offset() == offset)?;
-        (fingerprint(&run.first()?) == message).then_some(())?;
-        run.from_offset(offset + u64::from(!UnitSabotage::OverlapKept.is_on()))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
     use crate::iggy_wire::build::{Message, build_record};
 
