@@ -19,7 +19,7 @@ use std::sync::Arc;
 use super::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
-use crate::iggy_wire::Batch;
+use crate::iggy_wire::{Batch, PartitionInfo};
 use crate::ingest::history::fingerprint;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
@@ -379,9 +379,11 @@ impl MirrorCheckpoint {
         })
     }
 
-    /// Withdraws that gap, because upstream shows the same topic again.
-    pub fn withdraw_deleted_backlog(&mut self) {
-        let Some(gap) = self.deleted_backlog() else { return };
+    /// Withdraws that gap if `row`, which belongs to the same topic, has its messages. A partition
+    /// that was deleted and added again does not have them.
+    pub fn withdraw_deleted_backlog(&mut self, row: &PartitionInfo) {
+        let is_back = |gap: &Gap| row.end() > gap.last && row.created_at <= gap.found_at;
+        let Some(gap) = self.deleted_backlog().filter(is_back) else { return };
         let FeedState { gaps, counters, .. } = &mut self.state_entry;
         gaps.pop();
         counters.gaps = counters.gaps.saturating_sub(1);

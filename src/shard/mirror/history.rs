@@ -260,12 +260,12 @@ pub(super) fn check_upstream(
     info: Option<&TopicInfo>,
 ) -> Flow {
     let history = parts.upstream.history_mut();
-    let is_missing = info.and_then(|info| info.partition(parts.config.partition)).is_none();
+    let row = info.and_then(|info| info.partition(parts.config.partition));
     history.partition_missing_since =
-        is_missing.then(|| history.partition_missing_since.unwrap_or(ctx.now.mono));
+        row.is_none().then(|| history.partition_missing_since.unwrap_or(ctx.now.mono));
     let other = history.check_topic_creation_time(ctx, &parts.checkpoint, info)?;
-    if other.is_none() && !is_missing {
-        parts.checkpoint.withdraw_deleted_backlog();
+    if let Some(row) = row.filter(|_| other.is_none()) {
+        parts.checkpoint.withdraw_deleted_backlog(row);
     }
     if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
         let detail = format!(

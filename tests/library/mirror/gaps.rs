@@ -110,3 +110,24 @@ fn the_backlog_of_a_deleted_topic_is_a_gap_and_stays_its_lag() {
         w.start(1);
     }
 }
+
+#[test]
+fn a_deleted_backlog_is_withdrawn_only_if_its_messages_return() {
+    for (is_emptied, lost) in [(false, 0), (true, 20)] {
+        let mut w = world(1);
+        copy(&mut w, 30);
+        w.cut(false, false);
+        w.write(true, 0, 30, 20);
+        w.until("the lag", |w| w.feed(0).lag_messages == 20);
+        let topic = w.up.core.take_topic("orders", "events").unwrap();
+        w.cut(false, true);
+        w.until("the gap", |w| w.feed(0).counters.gaps == 1);
+        assert!(w.up.core.put_topic("orders", "events", topic));
+        if is_emptied {
+            w.up.core.log("orders", "events", 0).unwrap().clear();
+        }
+        w.run(200 * SECOND);
+        assert_eq!(w.feed(0).counters.gap_messages, lost);
+        assert_eq!(w.read(false, 0).len() as u64, 50 - lost);
+    }
+}
