@@ -34,6 +34,10 @@ pub(crate) fn drop_single_message_repeats(entry: &mut FeedState, end: u64) {
     while entry.repeats.pop_if(|repeat| end == 0 && repeat.len() == 1).is_some() {}
 }
 
+fn gaps_found_before(entry: &FeedState, time: u64) -> Vec<Gap> {
+    entry.gaps.iter().copied().filter(|gap| gap.found_at < time).collect()
+}
+
 pub(super) struct MirrorCheckpoint {
     state_entry: FeedState,
     /// Translates between upstream and destination offsets. It is saved as the entry's deltas.
@@ -43,6 +47,9 @@ pub(super) struct MirrorCheckpoint {
     maps_offsets: bool,
     /// With balanced partitions, where the destination has stored the copies.
     pub balanced_acks: BalancedAcks,
+    /// The gap records of an earlier upstream history, whose offsets named other messages. After a
+    /// restart, only those that are older than the upstream topic can be recognized.
+    outdated_gaps: Vec<Gap>,
     /// Whether the entry has a position, either loaded from a state file or found by the first
     /// resume.
     has_position: bool,
@@ -79,6 +86,7 @@ impl MirrorCheckpoint {
         let is_clean = std::mem::take(&mut entry.clean_stop);
         MirrorCheckpoint {
             map: entry.map(),
+            outdated_gaps: gaps_found_before(&entry, entry.upstream_created_at),
             state_entry: entry,
             maps_offsets,
             balanced_acks: BalancedAcks::default(),
@@ -225,6 +233,22 @@ impl MirrorCheckpoint {
         self.save_before_send(ctx)
     }
 
+    /// Prepares for a copy of the upstream topic that was created at `created_at`. If the entry has
+    /// a position, that copy is of another history, so all of its gap records are outdated.
+    pub fn mark_outdated_gaps(&mut self, created_at: u64) {
+        let history_began_at = if self.has_position { u64::MAX } else { created_at };
+        self.outdated_gaps = gaps_found_before(&self.state_entry, history_began_at);
+    }
+
+    /// The gap records of the upstream history that is being copied.
+    fn current_gaps(&self) -> impl Iterator<Item = &Gap> {
+        self.state_entry.gaps.iter().filter(|gap| !self.outdated_gaps.contains(gap))
+    }
+
+    fn has_current_gap_at(&self, offset: u64) -> bool {
+        self.current_gaps().any(|gap| (gap.first..=gap.last).contains(&offset))
+    }
+
     /// Starts a copy in which upstream offset `start` lands at destination offset `end`. If the
     /// entry had a position, a new epoch begins.
     pub fn start_copy(
@@ -360,7 +384,7 @@ impl MirrorCheckpoint {
     /// the partition. The position stays, in case the partition was only hidden for a while.
     pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let first = self.position();
-        if !self.has_position || end <= first || self.state_entry.has_gap_at(first) {
+        if !self.has_position || end <= first || self.has_current_gap_at(first) {
             return;
         }
         self.record_error(format!("offsets {first} to {} were deleted upstream uncopied", end - 1));
@@ -375,6 +399,7 @@ impl MirrorCheckpoint {
         self.state_entry.gaps.last().copied().filter(|gap| {
             gap.first == self.position()
                 && gap.found_at >= self.state_entry.upstream_created_at
+                && !self.outdated_gaps.contains(gap)
                 && self.expected_destination_end().is_some()
         })
     }
@@ -458,10 +483,9 @@ impl MirrorCheckpoint {
         self.continue_at(to, end);
     }
 
-    /// How many of these offsets are in no gap record.
+    /// How many of these offsets are in no gap record of the current history.
     fn count_offsets_outside_gaps(&self, offsets: Range<u64>) -> u64 {
-        let mut gaps: Vec<_> =
-            self.state_entry.gaps.iter().map(|gap| (gap.first, gap.last + 1)).collect();
+        let mut gaps: Vec<_> = self.current_gaps().map(|gap| (gap.first, gap.last + 1)).collect();
         gaps.sort_unstable();
         let (mut next, mut count) = (offsets.start, 0);
         for (first, end) in gaps.into_iter().chain([(offsets.end, offsets.end)]) {
@@ -485,8 +509,9 @@ impl MirrorCheckpoint {
             (self.state_entry.position, self.expected_destination_end().unwrap_or(0));
         // The same message is skipped again when the feed copies a lost tail again. It is counted
         // only once.
-        let is_recorded = self.state_entry.has_gap_at(offset);
-        match self.state_entry.gaps.last_mut().filter(|gap| gap.last + 1 == offset) {
+        let is_recorded = self.has_current_gap_at(offset);
+        let newest = self.state_entry.gaps.last_mut();
+        match newest.filter(|gap| gap.last + 1 == offset && !self.outdated_gaps.contains(&**gap)) {
             _ if is_recorded => {}
             Some(gap) => {
                 gap.last = offset;

@@ -741,6 +741,7 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
+            parts.checkpoint.mark_outdated_gaps(upstream);
             parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             parts.checkpoint.set_message_before_start(anchor);
             parts.checkpoint.record_gap_of_reset(ctx, forgotten_position);

@@ -131,3 +131,33 @@ fn a_deleted_backlog_is_withdrawn_only_if_its_messages_return() {
         assert_eq!(w.read(false, 0).len() as u64, 50 - lost);
     }
 }
+
+#[test]
+fn a_gap_of_an_earlier_history_does_not_hide_one_at_the_same_offsets() {
+    let lose_200 = |w: &mut World, first: u64| {
+        w.cut(true, false);
+        w.write(true, 0, first + 100, 200);
+        w.write(true, 0, first + 300, 10);
+        w.up.core.log("orders", "events", 0).unwrap().retain_from(300);
+        w.cut(true, true);
+        w.until("copied", |w| copied(w, 0, 310));
+    };
+    for is_recreated in [false, true] {
+        let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
+        let mut w = world_with(restart, 1);
+        copy(&mut w, 100);
+        lose_200(&mut w, 0);
+        if is_recreated {
+            w.up.core.forget_topic("orders", "events");
+            w.run(3 * SECOND);
+            w.create(true, "orders", "events", 1);
+        } else {
+            w.up.core.log("orders", "events", 0).unwrap().clear();
+            w.cut(true, true);
+        }
+        w.write(true, 0, 7000, 100);
+        w.until("restarted", |w| w.feed(0).epoch == 1 && copied(w, 0, 100));
+        lose_200(&mut w, 7000);
+        assert_eq!(w.feed(0).counters.gap_messages, 400, "recreated: {is_recreated}");
+    }
+}
