@@ -11,7 +11,7 @@ use crate::batch::SourceKey;
 use crate::config::{Config, CoordinationPlan, direction};
 use crate::control::cut_over::Pauses;
 use crate::control::group::home;
-use crate::control::held_topics;
+use crate::control::{held_topics, losses};
 use crate::coordination::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use crate::coordination::{Header, Hold, Key, View};
 use crate::ops::exit::{CommandFailure, Exit};
@@ -129,6 +129,7 @@ impl<'a> EtcdSource<'a> {
             topics,
             hold,
             direction,
+            losses: losses::read(dir, &self.key),
             ..Header::default()
         })
     }
