@@ -56,7 +56,7 @@ pub(crate) fn write(dir: &Path, source: &str, ledger: &LossLedger) -> Result<(),
     control_file::write_or_remove(&path(dir, source), (!ledger.is_unused()).then_some(&image[..]))
 }
 
-/// The ledgers of the sources whose state is in `state_dir`.
+/// The ledgers in `state_dir`. That of a shared source is a copy of the one in etcd.
 #[derive(Default)]
 pub(super) struct LocalLedgers(RefCell<BTreeMap<SourceKey, LocalLedger>>);
 
@@ -89,8 +89,8 @@ impl LocalLedgers {
         }
     }
 
-    /// Repeats the writes that have failed. The source's next save reports a further failure.
-    pub fn retry_writes(&self, dir: &Path) {
+    /// Writes the ledgers that their files lack. The source's next save reports a failure.
+    fn write_unsaved(&self, dir: &Path) {
         self.0.borrow_mut().iter_mut().for_each(|(source, it)| _ = it.save(dir, source));
     }
 
@@ -106,6 +106,21 @@ impl Control {
         let local = local.iter().filter(|(source, _)| self.group_of(source).is_none());
         let local = local.map(|(source, it)| (source.clone(), it.ledger.clone()));
         local.chain(self.group.iter().flat_map(|group| group.ledgers())).collect()
+    }
+
+    /// Brings the files up to date. A member copies the ledgers of its group, so that they outlast
+    /// the loss of etcd's data. The empty ledger of a new header does not replace such a copy.
+    pub(super) fn save_ledgers(&self) {
+        let dir = self.state_dir.path();
+        let shared = self.group.iter().flat_map(|group| group.stored_ledgers());
+        for (source, ledger) in shared.filter(|(_, ledger)| !ledger.is_unused()) {
+            self.local_ledgers.with(dir, &source, |local| {
+                if local.ledger != ledger {
+                    *local = LocalLedger { ledger, is_unsaved: true };
+                }
+            });
+        }
+        self.local_ledgers.write_unsaved(dir);
     }
 
     pub(super) fn handle_loss(&self, source: &SourceKey, change: LedgerChange) {

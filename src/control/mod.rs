@@ -374,7 +374,7 @@ impl Control {
     fn publish(&self) {
         let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
         self.commands.hide_ended_pauses(&mut statuses, now);
-        self.local_ledgers.retry_writes(self.state_dir.path());
+        self.save_ledgers();
         if let Some(first) = statuses.first_mut() {
             first.traffic = self.traffic.borrow().clone();
             first.ledgers = self.ledgers();

@@ -217,6 +217,13 @@ impl GroupTask {
         self.member.borrow().ledgers(&self.view.borrow())
     }
 
+    /// Like [`GroupTask::ledgers`], but without the changes that etcd does not have yet.
+    pub fn stored_ledgers(&self) -> Vec<(SourceKey, LossLedger)> {
+        let (sources, view) = (self.sources.borrow(), self.view.borrow());
+        let stored = |key: &SourceKey| Some((key.clone(), view.header(key)?.losses.clone()));
+        sources.keys().filter_map(stored).collect()
+    }
+
     pub fn change_ledger(&self, source: &str, change: LedgerChange) {
         self.update(|member| member.change_ledger(source, change));
     }

@@ -30,6 +30,19 @@ fn append(rig: &Rig, expire: bool) {
     }
 }
 
+/// Waits until the file of each member has this many entries.
+#[track_caller]
+fn until_copied(rig: &Rig, entries: usize) {
+    for member in [0, 1] {
+        let file = rig.fleet.homes[member].state_dir().join(format!("{SOURCE}.losses"));
+        eventually(limit(), "the copy of the ledger", || {
+            let ledger: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+            when(ledger["losses"].as_array()?.len() == entries)
+        });
+    }
+}
+
 #[test]
 fn losses_are_adopted_shared_acknowledged_anywhere_and_exported() {
     let mut rig = Rig::new(LONG_LEASE, 1);
@@ -53,8 +66,10 @@ fn losses_are_adopted_shared_acknowledged_anywhere_and_exported() {
     until_lost(&mut rig, &[0], 20);
     rig.fleet.start(1);
     until_lost(&mut rig, &[0, 1], 20);
+    until_copied(&rig, 1);
     rig.fleet.command(1, &["acknowledge", SOURCE]);
     until_lost(&mut rig, &[0, 1], 0);
+    until_copied(&rig, 0);
 
     rig.fleet.until("the copy", |_| rig.pair.down.end(&rig.topic, 0) == 30);
     rig.fleet.stop(0);
