@@ -101,11 +101,22 @@ impl LocalLedgers {
 
 impl Control {
     /// The ledger of each source. That of a shared source is missing until etcd has answered.
-    pub(super) fn ledgers(&self) -> BTreeMap<SourceKey, LossLedger> {
+    fn ledgers(&self) -> BTreeMap<SourceKey, LossLedger> {
         let local = self.local_ledgers.0.borrow();
         let local = local.iter().filter(|(source, _)| self.group_of(source).is_none());
         let local = local.map(|(source, it)| (source.clone(), it.ledger.clone()));
         local.chain(self.group.iter().flat_map(|group| group.ledgers())).collect()
+    }
+
+    /// The ledgers for status, which prints their numbers in the command that acknowledges them.
+    pub(super) fn published_ledgers(&self) -> BTreeMap<SourceKey, LossLedger> {
+        let mut ledgers = self.ledgers();
+        for (source, stored) in self.group.iter().flat_map(|group| group.stored_ledgers()) {
+            if let Some(ledger) = ledgers.get_mut(&source) {
+                ledger.hide_provisional_numbers(stored.last_number);
+            }
+        }
+        ledgers
     }
 
     /// Brings the files up to date. A member copies the ledgers of its group, so that they outlast

@@ -377,7 +377,7 @@ impl Control {
         self.save_ledgers();
         if let Some(first) = statuses.first_mut() {
             first.traffic = self.traffic.borrow().clone();
-            first.ledgers = self.ledgers();
+            first.ledgers = self.published_ledgers();
         }
         let mut findings = self.own_findings();
         self.group.iter().for_each(|group| group.weigh(self, &statuses, &findings));

@@ -151,6 +151,12 @@ impl LossLedger {
         }
     }
 
+    /// Lowers the numbers above `last_stored` to it. Another member may give them to its own losses
+    /// first, which an acknowledgement through such a number would then remove unseen.
+    pub fn hide_provisional_numbers(&mut self, last_stored: u64) {
+        self.losses.iter_mut().for_each(|loss| loss.number = loss.number.min(last_stored));
+    }
+
     /// Adds `loss` to the entry with its reason and subject. The higher number of the two applies.
     fn insert(&mut self, loss: Loss) {
         let known = self.losses.iter().position(|known| known.has_place_of(&loss));

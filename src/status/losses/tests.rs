@@ -64,3 +64,17 @@ fn a_ledger_stays_small_and_forgets_no_unacknowledged_message() {
         assert!(total(&ledger) >= counts[through..].iter().sum::<u64>(), "seed {seed}");
     }
 }
+
+#[test]
+fn the_number_shown_for_a_queued_loss_does_not_cover_that_of_another_member() {
+    let lost_in = |subject: &str| Loss::new("gap", subject, 1, "gone", UnixMicros(1));
+    let mut stored = LossLedger::default();
+    stored.record(lost_in("seen"));
+    let mut shown = stored.clone();
+    shown.record(lost_in("queued"));
+    shown.hide_provisional_numbers(stored.last_number);
+
+    stored.record(lost_in("of another member"));
+    stored.apply(&LedgerChange::Acknowledge(shown.losses[1].number));
+    assert_eq!(stored.losses, [Loss { number: 2, ..lost_in("of another member") }]);
+}
