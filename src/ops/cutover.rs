@@ -68,7 +68,11 @@ pub(crate) struct CutoverRequest<'a> {
 /// Copies the topics of the request again, after they were cut over singly.
 pub(crate) fn undo(config: &Config, args: &CutoverRequest<'_>) -> Result<(), CommandFailure> {
     verify::exact_mirror(config, &args.source).map_err(|why| (Exit::Usage, why))?;
-    topics::undo(args, &mut *open_mirror(config, args)?)
+    let mut mirror = open_mirror(config, args)?;
+    if !args.dry_run {
+        mirror.check_token()?;
+    }
+    topics::undo(args, &mut *mirror)
 }
 
 /// Ends the mirror. A failure after the first step is part of the summary, which also says how
@@ -103,7 +107,7 @@ pub(crate) fn cut_over(
     let mut failure = cutover.perform().err();
     // A dry run reports this last, because its findings are useful without the right to act.
     if args.dry_run && failure.is_none() {
-        failure = cutover.mirror.check_access().err();
+        failure = cutover.mirror.check_access().and_then(|()| cutover.mirror.check_token()).err();
     }
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
@@ -133,6 +137,9 @@ impl Cutover<'_> {
             self.take_inventory()?;
             self.summary.obstacles.clear();
             return self.finish();
+        }
+        if !self.args.dry_run {
+            self.mirror.check_token()?;
         }
         let first = self.wait()?;
         if self.args.dry_run {
@@ -445,7 +452,7 @@ fn peer(error: AdminError) -> CommandFailure {
 }
 
 /// Opens the source where its state is: in the etcd of its group, or on this machine. A real run
-/// that lacks a right fails here, before it waits for anything.
+/// that cannot write its state fails here, before it waits for anything.
 fn open_mirror<'a>(
     config: &'a Config,
     args: &'a CutoverRequest<'_>,

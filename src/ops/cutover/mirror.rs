@@ -27,8 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) trait Mirror {
     fn has_daemon(&self) -> bool;
 
-    /// Fails if this process lacks a right that it needs to stop the source. It changes nothing.
+    /// Fails if this process cannot save the cutover in `state_dir`. It changes nothing.
     fn check_access(&self) -> Result<(), CommandFailure>;
+
+    /// Fails if a daemon would refuse to stop the source. A group is stopped through etcd instead.
+    fn check_token(&self) -> Result<(), CommandFailure> {
+        Ok(())
+    }
 
     /// The source's object in the status of its daemon, or as the members of its group report it.
     fn status(&self) -> Result<Option<Value>, CommandFailure>;
@@ -107,7 +112,10 @@ impl Mirror for LocalMirror<'_> {
 
     fn check_access(&self) -> Result<(), CommandFailure> {
         let writable = statedir::probe_writable(&self.config.daemon.state_dir);
-        writable.map_err(|error| (Exit::State, error.to_string()))?;
+        writable.map_err(|error| (Exit::State, error.to_string()))
+    }
+
+    fn check_token(&self) -> Result<(), CommandFailure> {
         let Some(daemon) = &self.daemon else { return Ok(()) };
         daemon.check_token().map_err(|(exit, why)| {
             let other_way = "Or stop the daemon, because a cutover also works without one";

@@ -152,6 +152,10 @@ impl Mirror for TopicsMirror<'_> {
         self.source.check_access()
     }
 
+    fn check_token(&self) -> Result<(), CommandFailure> {
+        self.source.check_token()
+    }
+
     fn status(&self) -> Result<Option<Value>, CommandFailure> {
         let mut status = self.source.status()?;
         status.iter_mut().for_each(|it| keep_topics(it, |name| self.topics.contains(name)));

@@ -142,6 +142,7 @@ fn a_dry_run_fails_like_the_real_one_if_the_daemon_would_refuse_its_token() {
     // The refusal comes before the wait, which would outlast the test.
     let patient = ["cutover", "mirror", "--quiet-period", "1h", wrong[0], wrong[1]];
     assert!(!rig.says(&patient, 4, &["refuses the token"]).contains("paused"));
+    assert_eq!(rig.json(&patient, 4)["result"], "failed");
     rig.write(&*rig.pair.up, 0, 10..20);
     rig.catch_up(&mut daemon);
 
