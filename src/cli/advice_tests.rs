@@ -76,6 +76,11 @@ fn configurations() -> Vec<toml::Table> {
             describe::starter(kind, "/s").unwrap().replacen("# token = ", "token = 't' #", 1);
         let column = "payload_column = 'p'\npayload_format = 'json_direct'\ntables = ";
         let text = text.replacen("\ntables = ", &format!("\n{column}"), 1);
+        // Under templates no message lacks a destination, so the advice for that needs one topic.
+        let text = match text.split_once("[sources.capture.routing]") {
+            Some((source, _)) => format!("{source}stream = 's'\ntopic = 't'"),
+            None => text,
+        };
         let starter: toml::Table = text.parse().unwrap();
         let mut routings = vec![ROUTE.to_owned(), format!("{ROUTE}\n{FULL}")];
         routings

@@ -69,6 +69,7 @@ pub(crate) use mirror_options::{BadRecordPolicy, ConsumerId, MaxConnections, Mir
 pub(crate) use reader::Document;
 pub(crate) use route_assertions::{Assertion, Sample};
 pub(crate) use routed::{DeliveryPlan, Dialect, RoutedPlan, RowFormat};
+pub(crate) use routing::changes::ChangeOptions;
 pub(crate) use routing::moves::OnRowMoved;
 pub(crate) use row_condition::row_condition;
 pub(crate) use secret::credential_problem;

@@ -10,6 +10,7 @@ use super::capture_plan::{CapturePlan, EnvelopePlan, RequireDurable, Tables};
 use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
+use super::routing::template::TableTemplate;
 use super::routing_plan::RoutingPlan;
 use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
@@ -128,12 +129,15 @@ pub(crate) struct DeliveryPlan {
     /// The destination cluster.
     pub to: Arc<ClusterPlan>,
     pub routing: RoutingPlan,
+    /// `stream_template` and `topic_template`.
+    pub template: Option<TableTemplate>,
     /// `on_missing_destination = "dead_letter"`, which the released type in `routing` cannot say.
     /// That has `Error` then, so that a program that sees only it loses no message.
     pub dead_letters_unmatched: bool,
     /// `topic_defaults.segment_size`, in bytes. `None`: the server's default.
     pub segment_size: Option<u64>,
     pub on_row_moved: OnRowMoved,
+    pub changes: super::ChangeOptions,
     /// What becomes of the columns of tables.
     pub columns: Arc<ColumnRules>,
     /// In the order in which they apply.
@@ -179,6 +183,13 @@ impl DeliveryPlan {
     /// The bytes of `max_in_flight_batches` full batches.
     pub fn window_bytes(&self) -> u64 {
         u64::from(self.max_in_flight_batches) * u64::from(self.max_batch_bytes)
+    }
+
+    /// The destination of all rows of a table, unless it depends on the row or is missing.
+    pub fn destination_of_table(&self, schema: &str, name: &str) -> Option<TopicName> {
+        let own = self.routing.by_table.iter().find(|(table, _)| table.is(schema, name));
+        let literal = own.map(|(_, to)| to).or(self.routing.bound.as_ref()).cloned();
+        literal.or_else(|| Some(self.template.as_ref()?.destination(schema, name)))
     }
 
     /// The route transform.

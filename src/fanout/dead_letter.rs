@@ -112,7 +112,9 @@ pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Col
         None => false,
     };
     let partition = match route.wish(row) {
-        PartitionRequest::Balanced => "any".to_owned(),
+        PartitionRequest::Balanced | PartitionRequest::Id(partition::EVERY_PARTITION) => {
+            "any".to_owned()
+        }
         PartitionRequest::Hash(hash) => format!("hash {hash}"),
         PartitionRequest::Id(id) => format!("id {id}"),
     };
@@ -356,9 +358,9 @@ impl<'a> DeadLetterMessage<'a> {
 
     fn by_table(&self, plan: &DeliveryPlan) -> Option<TopicName> {
         let (routing, table) = (&plan.routing, self.table());
-        let own = routing.by_table.iter().find(|(it, _)| Some(it) == table.as_ref());
-        if let Some(to) = own.map(|(_, to)| to).or(routing.bound.as_ref()) {
-            return Some(to.clone());
+        let own = table.as_ref().and_then(|it| plan.destination_of_table(&it.schema, &it.name));
+        if let Some(to) = own.or_else(|| routing.bound.clone()) {
+            return Some(to);
         }
         if table.is_none() {
             return self.meant().or_else(|| default(routing).filter(|_| self.lacks_destination()));

@@ -220,6 +220,18 @@ impl Groups {
         self.current_record_index = current;
     }
 
+    /// Closes every open record, so that the messages which follow are queued behind all of them.
+    pub(super) fn split_all(&mut self) {
+        let current = self.current_record_index;
+        for at in 0..self.open_records.len() {
+            if !self.open_records[at].builder.is_empty() {
+                self.current_record_index = at;
+                self.close_current_record();
+            }
+        }
+        self.current_record_index = current;
+    }
+
     /// The number of messages in the batch.
     pub fn messages(&self) -> u64 {
         self.messages

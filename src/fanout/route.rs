@@ -5,6 +5,8 @@
 //! `by_table` takes precedence over the columns. A NULL or missing column selects the default
 //! stream or topic. If no rule applies, `on_missing_destination` decides.
 
+mod pinned;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -355,7 +357,8 @@ impl Router {
             Ok(index)
         };
         let by_table = routing.by_table.iter().find(|(table, _)| table.is(schema, name));
-        let fixed = by_table.map(|(_, to)| to).or(routing.bound.as_ref());
+        let fixed = plan.destination_of_table(schema, name);
+        let fixed = fixed.as_ref();
         let topic = find("topic_column", &routing.topic_column);
         let stream = find("stream_column", &routing.stream_column);
         let key_column = find("partition_key_column", &routing.partition_key_column);
@@ -665,7 +668,9 @@ fn find_or_admit_destination(
 /// partition that the round-robin `turn` selects, so that they keep their order.
 pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
     match (request, partitions) {
-        (_, None) => KeyChoice::Later(request),
+        (_, None) | (PartitionRequest::Id(partition::EVERY_PARTITION), _) => {
+            KeyChoice::Later(request)
+        }
         (PartitionRequest::Balanced, Some(count)) => {
             KeyChoice::Partition(partition::among(turn, count))
         }
@@ -693,13 +698,15 @@ enum PartitionKeyRule {
     /// The key that a transform chose, read at [`TRANSFORM_KEY_COLUMN_INDEX`]. The boxed key
     /// applies if it chose none.
     Chosen(Box<PartitionKeyRule>),
+    /// The partition was decided in advance, and so was the destination. No transform changes them.
+    Pinned(PartitionRequest),
 }
 
 impl PartitionKeyRule {
     /// The indexes of the row's columns that make up the key.
     fn key_column_indexes(&self) -> &[usize] {
         match self {
-            PartitionKeyRule::None => &[],
+            PartitionKeyRule::None | PartitionKeyRule::Pinned(_) => &[],
             PartitionKeyRule::Column { index, .. } => std::slice::from_ref(index),
             PartitionKeyRule::Identity(indexes) => indexes,
             PartitionKeyRule::Chosen(otherwise) => otherwise.key_column_indexes(),
@@ -709,6 +716,7 @@ impl PartitionKeyRule {
     fn partition_request(&self, row: &impl Columns) -> PartitionRequest {
         match self {
             PartitionKeyRule::None => PartitionRequest::Balanced,
+            PartitionKeyRule::Pinned(request) => *request,
             PartitionKeyRule::Column { index, encoding } => match row.text(*index) {
                 Some(text) => partition::wish(*encoding, text),
                 None => PartitionRequest::Balanced,

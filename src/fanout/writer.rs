@@ -17,7 +17,7 @@ use super::dead_letter::{
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
-use super::partition::PartitionRequest;
+use super::partition::{EVERY_PARTITION, PartitionRequest};
 use super::producer::refused::{
     RowDescriptionText, UnverifiedPartitionRow, first_refusal_log_line,
 };
@@ -274,20 +274,59 @@ impl<'a> BatchWriter<'a> {
             || queues.stuck(destinations, dest).is_some()
     }
 
-    /// Whether an update moves a row: `new` has another stream, topic or partition key than `old`.
-    /// It is false if admission refuses the old destination, because the old row never arrived
-    /// there.
+    /// Whether an update moves a row: `new` has another stream, topic or partition key than `old`,
+    /// or the row `has_new_key`. It is false if admission refuses the old destination, because the
+    /// old row never arrived there.
     pub fn update_moves_row<R: Columns + Copy>(
         &self,
-        route: &BoundRoute,
-        old: &R,
-        new: &R,
+        (old_route, old): (&BoundRoute, &R),
+        (new_route, new): (&BoundRoute, &R),
+        has_new_key: bool,
     ) -> bool {
-        let (old, new) = (Named::new(route, *old), Named::new(route, *new));
+        let (old, new) = (Named::new(old_route, *old), Named::new(new_route, *new));
         let Producer { router, destinations, .. } = &*self.producer;
-        (router.meant(route, &old) != router.meant(route, &new)
-            || route.wish(&old) != route.wish(&new))
-            && !router.is_row_undeliverable(destinations, route, &old)
+        (has_new_key
+            || router.meant(old_route, &old) != router.meant(new_route, &new)
+            || old_route.wish(&old) != new_route.wish(&new))
+            && !router.is_row_undeliverable(destinations, old_route, &old)
+    }
+
+    /// A route that sends any message to the place that `route` and its transforms choose for
+    /// `model`, which is not appended. It is `None` if `model` has no payload.
+    pub fn route_like(
+        &mut self,
+        route: &BoundRoute,
+        model: impl SourceMessage,
+    ) -> Option<BoundRoute> {
+        let buffers = &mut self.producer.transform_buffers;
+        let mut model = TransformedMessage::new(route, model, buffers, |_, _| {}).ok()?;
+        let place = model.route_after_transforms;
+        let pinned = route.pinned_to(place, place.wish(&&mut model));
+        model.recycle_buffers(buffers);
+        Some(pinned)
+    }
+
+    /// Appends `message` for every partition of each topic that can hold rows of the table of
+    /// `route`. In each partition it follows the earlier messages and precedes the later ones.
+    pub fn append_to_every_partition<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        message: M,
+    ) -> Result<(), M::Error> {
+        let Producer {
+            router, destinations, earlier_topics, transform_buffers, open_batch, ..
+        } = &mut *self.producer;
+        let mut message = TransformedMessage::new(route, message, transform_buffers, |_, _| {})?;
+        let chosen = message.decisions.chosen_route;
+        let routes = router.routes_to_every_partition(destinations, route, chosen, earlier_topics);
+        open_batch.split_all();
+        let result = routes.iter().try_for_each(|pinned| {
+            let pinned = pinned.base_route_and_transforms().map_or(pinned, |(base, _)| base);
+            self.append_transformed(pinned, &mut message)
+        });
+        self.producer.open_batch.split_all();
+        message.recycle_buffers(&mut self.producer.transform_buffers);
+        result
     }
 
     /// Routes a list of messages without writing them, and refuses the whole list if one would be
@@ -624,6 +663,9 @@ impl<'a> BatchWriter<'a> {
         MessagePlacement { dest, partition_choice: choice, .. }: MessagePlacement,
     ) -> bool {
         let KeyChoice::Later(PartitionRequest::Id(partition)) = choice else { return false };
+        if partition == EVERY_PARTITION {
+            return false;
+        }
         let routing = &self.producer.plan.routing;
         let is_likely = partition >= routing.topic_defaults.partitions_count;
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);

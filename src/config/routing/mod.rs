@@ -5,10 +5,12 @@
 //! warns about destinations that no message can reach.
 
 pub(super) mod admission;
+pub(super) mod changes;
 pub(super) mod moves;
 pub(super) mod prefixes;
 mod reachability;
 pub(super) mod segment_size;
+pub(super) mod template;
 
 use self::admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
 use super::capture_plan::{TableName, Tables};
@@ -36,6 +38,8 @@ const DERIVING_KEYS: &[&str] = &[
     "partition_by",
     "by_table",
     "by_prefix",
+    "stream_template",
+    "topic_template",
 ];
 /// Keys that name a stream or topic. They conflict with a source's own `stream` and `topic`.
 pub(super) const NAMING_KEYS: &[&str] = &[
@@ -46,6 +50,8 @@ pub(super) const NAMING_KEYS: &[&str] = &[
     "strip_routing_columns",
     "by_table",
     "by_prefix",
+    "stream_template",
+    "topic_template",
 ];
 const BOUND_EXAMPLE: &str = "write stream = \"…\" and topic = \"…\" in the source, or a table \
                              [sources.<name>.routing] with topic_column or by_table";
@@ -186,7 +192,8 @@ fn read_table(
         check_missing(routing, &plan, "the routing");
         check_admitted(section, routing, &plan);
         check_cap(routing, &plan, plan.literals().len());
-        reachability::warn(routing, &plan, &by_table, tables, has_prefixes);
+        let is_open_ended = has_prefixes || template::is_set(routing);
+        reachability::warn(routing, &plan, &by_table, tables, is_open_ended);
     }
     Some(plan)
 }

@@ -26,6 +26,9 @@ pub(in crate::config) fn read(
     let routing = section.table_or_empty("routing");
     if sees_updates {
         routing.record_default(KEY, "update_only");
+    } else if routing.has("on_truncate") {
+        let seen = "on_truncate for a source that never sees a TRUNCATE";
+        routing.fail("on_truncate", words(seen, "kind = \"postgres_cdc\"", "remove the key"));
     }
     let choices = [("update_only", OnRowMoved::UpdateOnly), ("delete_old", OnRowMoved::DeleteOld)];
     if routing.choice(KEY, &choices) != Some(OnRowMoved::DeleteOld) {
@@ -37,12 +40,16 @@ pub(in crate::config) fn read(
         let seen = "\"delete_old\" for a source that never sees the old row of an UPDATE";
         let advice = "remove the key, or capture the table with that kind";
         routing.fail(KEY, words(seen, "kind = \"postgres_cdc\"", advice));
-    } else if plan.route().is_some() {
-        let seen =
-            "\"delete_old\" next to transforms.route, which reads the payload of the new row";
-        let advice = "route with topic_column or stream_column instead, or remove the key";
-        routing.fail(KEY, words(seen, "routing by columns", advice));
-    } else if columns.iter().all(|it| it.is_none()) && rules.partition_by != PartitionBy::Identity {
+    } else if plan.route().is_some() && plan.splits() {
+        let seen = "\"delete_old\" next to transforms.route and split, which divides a row";
+        let advice = "remove split, or remove the key";
+        routing.fail(KEY, words(seen, "one place for each row", advice));
+    } else if columns.iter().all(|it| it.is_none())
+        && rules.partition_by != PartitionBy::Identity
+        && plan.route().is_none()
+        && plan.partition_key().is_none()
+        && !section.has("row_headers")
+    {
         let seen = "never applies: no column decides where a row goes";
         let expected = "a routing column, or partition_by = \"identity\"";
         routing.warn(KEY, words(seen, expected, "remove the key"));
@@ -57,7 +64,7 @@ pub(in crate::config) fn check_operations(
     operations: Operations,
 ) {
     if plan.on_row_moved == OnRowMoved::DeleteOld
-        && !(operations.update && operations.delete)
+        && !(operations.delete && (operations.update || plan.routes_deletes_by_old_row()))
         && let Some(routing) = section.peek_table("routing")
     {
         let seen = "never applies: capture_operations lacks UPDATE or DELETE";

@@ -30,13 +30,14 @@ const REQUIRE_DURABLE: [(&str, RequireDurable); 3] = [
 const REPLAYABLE: [&str; 6] =
     ["postgres_cdc", "postgres_poll", "file", super::iggy_routed::KIND, "plugin", "random"];
 /// The keys that decide how the rows of a transaction are numbered.
-const NUMBERING: [&str; 8] = [
+const NUMBERING: [&str; 9] = [
     "slot",
     "streaming",
     "binary",
     "publication",
     "decoder",
     "tables",
+    "exclude_tables",
     "capture_operations",
     "message_prefixes",
 ];
@@ -103,10 +104,12 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
             &section.table_or_empty("routing").table_or_empty("admission"),
         ),
         on_row_moved: OnRowMoved::UpdateOnly,
+        changes: Default::default(),
         columns: Arc::default(),
         transforms: Vec::new(),
         has_tables: false,
         has_forms: false,
+        template: None,
         is_keyed: false,
         copies: Vec::new(),
         by_prefix: Vec::new(),

@@ -10,7 +10,7 @@ use crate::config::describe::Used;
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
-use crate::config::routing::{moves, prefixes, read_routing};
+use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
     CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
     RoutingPlan, TableName, Tables,
@@ -24,7 +24,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let SourceTable { key, section, .. } = *table;
     let postgres = read_connection(section);
     let names = read_names(key, section);
-    let tables = read_tables(section);
+    let tables = read_tables(section).map(|tables| exclude_tables(section, tables));
     let (envelope, dialect) = read_envelope(section, true).unzip();
     let dialect = dialect.unwrap_or_default();
     let operations = read_operations(section, dialect != Dialect::Own);
@@ -34,9 +34,11 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     section.record("binary", Used::Value(binary.into()));
     let options = capture_options::read(section);
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
+    delivery.template = template::read(section, tables.as_ref()?);
     prefixes::route(section, &mut delivery, &options.message_prefixes);
     moves::check_operations(section, &delivery, operations?);
-    check_any_schema(section, tables.as_ref()?, decoder, &delivery.columns);
+    delivery.changes = changes::read(section, &delivery, envelope.as_ref()?, operations?);
+    let tables = resolve_any_schema(section, tables?, decoder, &delivery.columns);
     let (slot, publication) = names?;
     let capture = CapturePlan {
         key: key.into(),
@@ -44,7 +46,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         postgres: Arc::new(options.restrict_hosts(postgres?)),
         slot,
         publication,
-        tables: tables?,
+        tables,
         decoder,
         streaming,
         binary,
@@ -69,20 +71,52 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
 }
 
-/// Refuses an entry `*.name` next to what can only name tables in one schema.
-fn check_any_schema(section: &Section<'_>, tables: &Tables, by: Decoder, columns: &ColumnRules) {
-    let Tables::List(entries) = tables else { return };
-    for entry in entries.iter().filter(|entry| entry.is_in_any_schema()) {
-        let list = columns.lists.iter().find(|list| list.tables.name == entry.name);
-        let seen = match (by, list) {
-            (Decoder::PgOutput, _) => "pgoutput, whose publication cannot have it".to_owned(),
-            (_, Some(list)) => format!("{list}, which would not cover the other schemas"),
-            _ => continue,
-        };
-        let advice = "list each table with its schema";
-        section
-            .fail("tables", words(format!("{entry} next to {seen}"), "\"schema.table\"", advice));
+/// Refuses an entry `*.name` next to a list of columns that covers only one of its tables. With
+/// pgoutput the entry becomes the pattern `**.name`, because a publication cannot track a name.
+fn resolve_any_schema(
+    section: &Section<'_>,
+    mut tables: Tables,
+    decoder: Decoder,
+    columns: &ColumnRules,
+) -> Tables {
+    let Tables::List(entries) = &mut tables else { return tables };
+    for entry in entries.iter_mut().filter(|it| it.is_in_any_schema() && !it.is_pattern()) {
+        if let Some(list) = columns.lists.iter().find(|list| list.tables.name == entry.name) {
+            let seen = format!("{entry} next to {list}, which would not cover the other schemas");
+            let advice = "list each table with its schema";
+            section.fail("tables", words(seen, "\"schema.table\"", advice));
+        }
+        if decoder == Decoder::PgOutput {
+            entry.schema.push('*');
+        }
     }
+    tables
+}
+
+/// Applies `exclude_tables`, which must leave something of each entry of `tables`.
+fn exclude_tables(section: &Section<'_>, tables: Tables) -> Tables {
+    const KEY: &str = "exclude_tables";
+    let tables = tables.without(read_patterns(section, KEY));
+    let entries = tables.entries().unwrap_or_default();
+    for entry in entries.iter().filter(|it| tables.excludes(&it.schema, &it.name)) {
+        let seen = format!("it excludes all of {entry}, which `tables` has");
+        let advice = "remove the entry from one of the two lists";
+        section.fail(KEY, words(seen, "some of the tables of a pattern", advice));
+    }
+    tables
+}
+
+/// Reads an optional list of tables and patterns.
+pub(in crate::config) fn read_patterns(section: &Section<'_>, key: &str) -> Vec<TableName> {
+    let texts = section.texts(key, &format!("write {key} = [\"public.log\"]")).unwrap_or_default();
+    let mut entries = Vec::new();
+    for (at, text) in &texts {
+        match parse_entry(text) {
+            Ok(entry) => entries.push(entry),
+            Err(said) => section.fail_at(*at, key, said),
+        }
+    }
+    entries
 }
 
 /// `decoder`, `streaming` as far as it can be used, and `binary`.
@@ -140,6 +174,8 @@ fn reads_text(
             .or(by("routing.partition_key_column", routing.partition_key_column.is_some()))
             .or(by("routing.partition_by", routing.partition_by == PartitionBy::Identity))
     });
+    let has_row_headers = section.value("row_headers").and_then(|it| it.get_ref().as_bool());
+    let by = by.or((has_row_headers == Some(true)).then_some("row_headers"));
     let by = by.or_else(|| label_key(section));
     let column = matches!(envelope, Some(EnvelopePlan::Column { .. })).then_some("payload_column");
     let foreign = match dialect {
@@ -296,21 +332,25 @@ pub(super) fn read_numeric_as_string(section: &Section<'_>) -> bool {
     policy(section, "numeric_as", &[("number", false), ("string", true)])
 }
 
-/// Parses a table name, `schema.*` or `*.name`.
+/// Parses a table name, in which `*` stands for any text.
 fn parse_entry(text: &ExpandedText) -> Result<TableName, FindingText> {
-    let entry = TableName::parse(&text.value).ok().filter(|_| text.value.starts_with("*."));
-    if let Some(entry) = entry.filter(|entry| !entry.name.contains('*')) {
-        return Ok(entry);
-    }
-    let entry = TableName::parse(&text.value).ok().filter(|_| text.value.ends_with(".*"));
-    match entry.filter(|entry| entry.is_schema() && !entry.schema.contains('*')) {
-        Some(entry) if entry.schema.starts_with("pg_") || entry.schema == "information_schema" => {
-            let seen = format!("{:?} is a system schema", short(&text.shown));
+    let shown = short(&text.shown);
+    match TableName::parse(&text.value) {
+        Ok(_) if text.value == "*" => {
+            let advice = "write \"public.*\" for that schema, or \"*.*\" for all schemas";
+            Err(words(format!("{shown:?} has no schema"), "\"schema.*\"", advice))
+        }
+        Ok(entry) if entry.is_pattern() && is_system_schema(&entry.schema) => {
+            let seen = format!("{shown:?} is a system schema");
             Err(words(seen, "a schema whose changes Postgres decodes", "remove it"))
         }
-        Some(entry) => Ok(entry),
-        None => parse_table(text),
+        Ok(entry) => Ok(entry),
+        Err(_) => parse_table(text),
     }
+}
+
+fn is_system_schema(schema: &str) -> bool {
+    schema.starts_with("pg_") || schema == "information_schema"
 }
 
 /// Whether `text` is a table's name without a schema.
@@ -321,8 +361,8 @@ pub(in crate::config) fn is_bare(text: &str) -> bool {
 /// Parses a table name.
 pub fn parse_table(text: &ExpandedText) -> Result<TableName, FindingText> {
     let advice = if text.value.contains('*') {
-        "list the tables one by one; the only patterns are \"schema.*\" and \"*.table\", in \
-         the tables of a source with kind = \"postgres_cdc\""
+        "list the tables one by one; patterns are allowed only in the lists of tables of a \
+         source with kind = \"postgres_cdc\""
     } else {
         "write schema.table; double quotes around a part that has a dot in it"
     };

@@ -214,13 +214,17 @@ fn a_field_that_no_payload_can_have_is_warned_of() {
     let delete = format!("{CAPTURE}{BOUND}transforms.delete_fields.fields = [\"ssn\"]\n");
     assert!(warned(&delete).contains("no key \"ssn\""));
     assert_eq!(warned(&format!("{delete}envelope = \"flat\"")), "");
-    assert_eq!(
-        warned(&format!("{}{}", "transforms.unwrap_envelope.field = \"data\"\n", delete)),
-        ""
-    );
+    let unwrap = format!("transforms.unwrap_envelope.field = \"data\"\n{delete}");
+    assert!(warned(&unwrap).contains("a DELETE does not name its row"));
+    assert_eq!(warned(&format!("row_headers = true\n{unwrap}")), "");
     let route = |path: &str| format!("{}{MAPPING}", ROUTE.replace("a.b", path));
     assert!(warned(&format!("{CAPTURE}{}", route("kind"))).contains("no key \"kind\""));
-    assert_eq!(warned(&format!("{CAPTURE}{}", route("data.kind"))), "");
+    assert!(
+        warned(&format!("{CAPTURE}{}", route("data.kind"))).contains("DELETE has no data.kind")
+    );
+    assert!(warned(&format!("{CAPTURE}{}", route("old_data.a"))).contains("INSERT has no"));
+    let follow = "routing.on_row_moved = 'delete_old'\n";
+    assert_eq!(warned(&format!("{CAPTURE}{follow}{}", route("data.kind"))), "");
     let paths = |list: &str| format!("{CAPTURE}{BOUND}transforms.delete_fields.paths = [{list}]");
     assert!(warned(&paths("'data.ssn'")).contains("\"ssn\" in old_data"));
     assert_eq!(warned(&paths("'data.ssn', 'old_data.ssn'")), "");

@@ -69,6 +69,8 @@ pub struct Producer {
     pub(crate) exactly_once: Option<Box<ExactlyOnce>>,
     notice_log: NoticeLog,
     pub(super) transform_buffers: TransformBuffers,
+    /// The topics that the source used before this start, if a TRUNCATE may have to reach them.
+    pub(super) earlier_topics: Vec<TopicName>,
     acked_messages: u64,
     acked_bytes: u64,
 }
@@ -100,6 +102,7 @@ impl Producer {
             outcomes: Outcomes::default(),
             refused_rows: RefusedRows::default(),
             transform_buffers: TransformBuffers::default(),
+            earlier_topics: Vec::new(),
             acked_messages: 0,
             acked_bytes: 0,
             plan,
@@ -304,6 +307,9 @@ impl Producer {
         topics: &BTreeMap<TopicName, u64>,
     ) {
         self.acked_tails.restore(now, saved, topics);
+        if self.plan.changes.truncates_every_partition {
+            self.earlier_topics = topics.keys().cloned().collect();
+        }
     }
 
     /// The destinations that ack messages before they are on disk, unless the operator has accepted

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
+use twox_hash::XxHash3_128;
 
 use super::pending_batches::PendingBatches;
 use super::queue::{PartitionQueue, QueuedMessageGroup};
@@ -13,8 +14,10 @@ use super::{Outside, QueueOptions, QueueScheduler};
 use crate::fanout::admission::Disposition;
 use crate::fanout::destinations::{DestId, Destinations};
 use crate::fanout::group::{Content, Target};
-use crate::fanout::partition::{NOWHERE, PartitionRequest};
+use crate::fanout::partition::{EVERY_PARTITION, NOWHERE, PartitionRequest};
+use crate::fanout::stamp::MessageStamp;
 use crate::iggy_wire::BatchBuilder;
+use crate::iggy_wire::assemble::copy_of;
 use crate::time::Millis;
 
 #[derive(Debug, Default)]
@@ -149,6 +152,9 @@ impl PartitionAssigner {
             Target::Partition(partition) => return cx.push_to_partition_queue(partition, item),
             Target::Later(requests) => requests,
         };
+        if requests.first() == Some(&PartitionRequest::Id(EVERY_PARTITION)) {
+            return cx.copy_to_every_partition(count, item);
+        }
         let turn = cx.destinations.at(cx.dest).turn;
         let partitions = requests.iter().map(|request| request.resolve_partition(count, turn));
         let keeps_outside = cx.options.outside == Disposition::Keep;
@@ -198,6 +204,40 @@ impl PartitionAssigner {
 }
 
 impl PartitionAssignCtx<'_> {
+    /// Queues a copy of the message group for each of the topic's `count` partitions. The id and
+    /// the stamp of a copy are mixed with its place, or consumers and `exactly_once` would take it
+    /// for a duplicate of another copy. This formula for the id must never change.
+    #[cold]
+    fn copy_to_every_partition(&mut self, count: u32, item: QueuedMessageGroup) {
+        let Content::Batch(original) = &item.content else {
+            return self.push_to_partition_queue(0, item);
+        };
+        let QueuedMessageGroup { sequence_in_feed, batch_number, .. } = item;
+        let topic = self.destinations.at(self.dest).topic.clone();
+        for partition in 0..count {
+            let place = format!("{}\0{}\0{partition}", topic.stream, topic.topic);
+            let (place, mut copy) =
+                (XxHash3_128::oneshot(place.as_bytes()), BatchBuilder::default());
+            for message in original.messages() {
+                let mut headers = message.user_headers().to_vec();
+                if let Some(stamp) = MessageStamp::read(&headers) {
+                    let position = stamp.position.mixed(place);
+                    MessageStamp { position, ..stamp }.write(&mut headers, 0);
+                }
+                let (id, body) =
+                    ((message.id() ^ place).max(1), copy_of(message.payload(), &headers));
+                let added = copy.add(id, message.origin_timestamp(), usize::MAX, body);
+                assert!(added.is_ok(), "a copy is as large as its original");
+            }
+            let content = Content::Batch(copy);
+            let copy = QueuedMessageGroup { sequence_in_feed, batch_number, content };
+            self.pending_batches.add_message_group(&copy);
+            self.push_to_partition_queue(partition, copy);
+        }
+        self.pending_batches.release_bytes(item.memory_bytes());
+        self.pending_batches.finish_one_part(batch_number);
+    }
+
     fn push_to_partition_queue(&mut self, partition: u32, item: QueuedMessageGroup) {
         self.scheduler.push_message_group(self.now, self.destinations, self.dest, partition, item);
     }

@@ -99,7 +99,7 @@ impl UnreadablePayload {
 /// What the transforms have decided about a message, apart from its payload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TransformDecisions<'t> {
-    chosen_route: Option<&'t BoundRoute>,
+    pub(super) chosen_route: Option<&'t BoundRoute>,
     /// The hash of the partition key that a transform chose, in little-endian order.
     partition_key_hash: Option<[u8; 4]>,
     /// Whether [`TransformBuffers::unmapped_value`] belongs to this message.
@@ -421,6 +421,22 @@ pub(super) fn refusal_for_unreadable(
     let mut later = plan.transforms.iter().skip_while(|other| !is_failed(other));
     let removal = later.find(|&other| other.is_removal() && refuses(other))?;
     Some(UnreadablePayload::new(removal, cause))
+}
+
+/// Whether one of these transforms may remove or overwrite the column with this name in a payload.
+pub(crate) fn hides_column(transforms: &[Transform], column: &str) -> bool {
+    transforms.iter().filter(|transform| transform.hides_fields()).any(|transform| {
+        let Transform::Fields(FieldTransform {
+            edit: Edit::Object(edit) | Edit::Objects(edit),
+            ..
+        }) = transform
+        else {
+            return false;
+        };
+        let levels = edit.nested.iter().map(|nested| &nested.edit).chain([edit]);
+        fields::may_remove_column(edit, column)
+            || levels.flat_map(|level| &level.assignments).any(|it| it.key == column)
+    })
 }
 
 fn is_unwrap(transform: &Transform) -> bool {

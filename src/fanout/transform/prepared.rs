@@ -230,7 +230,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         untransformed: &'r BoundRoute,
         scratch: &mut TransformBuffers,
     ) {
-        self.route_after_transforms = self.decisions.chosen_route.unwrap_or(untransformed);
+        let chosen = self.decisions.chosen_route.filter(|_| !untransformed.is_pinned());
+        self.route_after_transforms = chosen.unwrap_or(untransformed);
         // The `encode` transform runs after all field edits. A payload that it refuses has already
         // lost the fields that were to be removed, so it stays as it is.
         if self

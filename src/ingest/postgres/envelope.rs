@@ -274,6 +274,21 @@ impl Envelope {
         out
     }
 
+    /// Appends the values of the row's key columns as a JSON array. Returns false if the server has
+    /// not sent one of them.
+    pub(crate) fn write_key_array(&self, out: &mut Vec<u8>, row: &Row<'_, '_>) -> bool {
+        let start = out.len();
+        for (index, column) in row.relation.columns.iter().enumerate().filter(|(_, it)| it.key) {
+            let value = row.column(index).filter(|value| *value != Column::Unchanged);
+            let Some(value) = value else { return false };
+            out.push(b',');
+            self.write_json_value(out, column, value);
+        }
+        replace_comma_with_bracket(out, start, b'[');
+        out.push(b']');
+        true
+    }
+
     /// Appends the user headers of a row.
     #[inline(always)]
     pub fn headers(&mut self, out: &mut Vec<u8>, row: &Row<'_, '_>) {

@@ -119,6 +119,9 @@ pub struct Relations {
     next_version: u32,
     /// The table of the latest Relation message, until it is taken.
     pub(crate) described: Option<u32>,
+    /// A table that was just described with REPLICA IDENTITY FULL, which does not show its primary
+    /// key. It stays set until [`Relations::set_primary_key`] is called.
+    pub(crate) awaits_primary_key: Option<u32>,
 }
 
 impl Relations {
@@ -137,6 +140,7 @@ impl Relations {
             recent: Cell::new(0),
             next_version: 1,
             described: None,
+            awaits_primary_key: None,
         }
     }
 
@@ -191,6 +195,9 @@ impl Relations {
         });
         self.define(body.id, schema, body.name, body.identity, columns)?;
         self.set_modifiers(body.id, body.columns().map(|column| column.type_modifier));
+        if body.identity == b'f' && self.get(body.id).is_some_and(Relation::may_be_wanted) {
+            self.awaits_primary_key = Some(body.id);
+        }
         match self.get(body.id) {
             Some(relation) if binary && relation.may_be_wanted() => relation.check_binary(),
             _ => Ok(()),
@@ -206,15 +213,34 @@ impl Relations {
             self.row_keys.get(&table_key(schema, name))
         });
         let known = known.filter(|_| body.identity == b'f')?;
-        let name_now = |(place, fact): (usize, &FactColumn)| {
-            let renamed = body.columns().nth(place).filter(|column| {
-                known.iter().all(|fact| fact.name != column.name)
-                    && of_type_name(&fact.type_name).is_none_or(|oid| oid == column.type_oid)
-            });
-            let same = body.columns().find(|column| column.name == fact.name);
-            same.or(renamed).map(|column| column.name.to_owned())
-        };
-        known.iter().enumerate().filter(|(_, fact)| fact.key).map(name_now).collect()
+        let columns: Vec<_> = body.columns().map(|it| (it.name, it.type_oid)).collect();
+        key_names(known, &columns)
+    }
+
+    /// Marks the key of the table that awaits it. `known` has the table's columns as the catalog
+    /// shows them now. It is empty if the table has been dropped, and the key then stays as it is.
+    pub(crate) fn set_primary_key(&mut self, known: Vec<FactColumn>) {
+        let place = self.awaits_primary_key.take().and_then(|oid| self.places.get(&oid).copied());
+        let Some(place) = place.filter(|_| !known.is_empty()) else { return };
+        let relation = &mut self.known[place];
+        if relation.identity != b'f' {
+            return;
+        }
+        let table = table_key(&relation.schema, &relation.name);
+        let columns: Vec<_> = relation.columns.iter().map(|it| (&*it.name, it.type_oid)).collect();
+        let names = key_names(&known, &columns).filter(|names| !names.is_empty());
+        for column in &mut relation.columns {
+            let is_key = names.as_ref().is_none_or(|names| names.contains(&column.name));
+            if std::mem::replace(&mut column.key, is_key) != is_key {
+                relation.version = self.next_version;
+                self.next_version = self.next_version.checked_add(1).unwrap_or(1);
+            }
+        }
+        if names.is_some() {
+            self.row_keys.insert(table, known);
+        } else {
+            self.row_keys.remove(&table);
+        }
     }
 
     /// Defines a relation from its parts.
@@ -428,6 +454,20 @@ impl RelationColumn {
     fn is(&self, draft: ColumnDraft<'_>) -> bool {
         self.name == draft.name && self.type_oid == draft.type_oid && self.key == draft.key
     }
+}
+
+/// The names that the key columns among `known` have in a description with these `columns`, each a
+/// name and a type OID. It is `None` if the description lacks one of them.
+fn key_names(known: &[FactColumn], columns: &[(&str, u32)]) -> Option<Vec<String>> {
+    let described_name = |(place, fact): (usize, &FactColumn)| {
+        let renamed = columns.get(place).filter(|column| {
+            known.iter().all(|fact| fact.name != column.0)
+                && of_type_name(&fact.type_name).is_none_or(|oid| oid == column.1)
+        });
+        let same = columns.iter().find(|column| fact.name == column.0);
+        same.or(renamed).map(|column| column.0.to_owned())
+    };
+    known.iter().enumerate().filter(|(_, fact)| fact.key).map(described_name).collect()
 }
 
 fn row_keys(facts: &[TableFact]) -> HashMap<String, Vec<FactColumn>> {

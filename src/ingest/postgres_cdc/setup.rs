@@ -19,6 +19,8 @@ pub(crate) mod fixes;
 pub mod fixture;
 mod moves;
 mod names;
+mod publication;
+mod released;
 mod resume;
 mod sql;
 mod step;
@@ -39,7 +41,8 @@ use super::schemas::{SchemaInventory, SchemaSelection};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
-use crate::config::{Decoder, Tables};
+use crate::config::{Decoder, TableName};
+use crate::ingest::postgres::finding;
 use crate::ingest::postgres::relation::Domain;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::replication::{
@@ -52,19 +55,24 @@ use crate::statefile::guarded::GuardedTable;
 use crate::config::ColumnRules;
 use column_rules::ColumnCheck;
 use facts::{ColumnFact, Publication, Published, Server, Slot, Table};
+use publication::PublicationChange;
 use sql::QueriedTables;
 
-pub use crate::ingest::postgres::errors::of_passing_login;
-pub use crate::ingest::postgres::finding::{Finding, Level, Refusal};
+pub use crate::ingest::postgres::finding::Level;
 pub(super) use facts::read_all;
 pub(crate) use moves::RowMoves;
-pub use names::{Missed, Names};
+pub(super) use names::MissedTable;
+pub use names::Names;
+pub(super) use publication::is_own_sql;
+pub use released::{
+    Finding, Missed, Refusal, StreamFailure, of_notice, of_passing_login, of_stream_error,
+};
 pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
 pub(super) use sql::{LOCK_TIMEOUT, WAL_END};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
-pub(crate) use trouble::of_encoding_error;
-pub use trouble::{Poison, StreamFailure, of_notice, of_stream_error};
+pub use trouble::Poison;
+pub(crate) use trouble::{of_encoding_error, of_lasting_error, of_skipped_changes};
 pub(super) use validate::few;
 pub use watch::Watch;
 
@@ -84,17 +92,19 @@ pub struct Setup {
     publications: Vec<Publication>,
     published: Vec<Published>,
     inventory: SchemaInventory,
+    change: PublicationChange,
     tables: Vec<Table>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
     /// The cluster that the column history belongs to, if a reset has forgotten the position.
     forgotten_system_id: Option<u64>,
-    findings: Vec<Finding>,
+    findings: Vec<finding::Finding>,
     gap: Option<Gap>,
     waited: Duration,
     looks: u32,
 }
 
+type StepResult = Result<Step, finding::Finding>;
 type SetupAnswer = Result<Vec<Rows>, ServerError>;
 
 impl Setup {
@@ -114,6 +124,7 @@ impl Setup {
             publications: Vec::new(),
             published: Vec::new(),
             inventory: SchemaInventory::default(),
+            change: PublicationChange::default(),
             tables: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
@@ -173,6 +184,15 @@ impl Setup {
         std::mem::take(&mut self.column_check.tables)
     }
 
+    /// The findings of [`Step::Checked`] or [`Step::Refused`], each with its list of remedies.
+    pub(crate) fn take_findings(&mut self) -> Vec<finding::Finding> {
+        std::mem::take(&mut self.findings)
+    }
+
+    fn released_findings(&self) -> Vec<Finding> {
+        self.findings.iter().cloned().map(Finding::from).collect()
+    }
+
     /// The first query.
     pub fn begin(&mut self) -> Step {
         self.ask(SetupState::Server)
@@ -210,14 +230,17 @@ impl Setup {
         self.ask(SetupState::Blockers)
     }
 
-    fn take(&mut self, answer: SetupAnswer) -> Result<Step, Finding> {
+    fn take(&mut self, answer: SetupAnswer) -> StepResult {
         let rows = match answer {
             Ok(rows) => rows,
             Err(error) if self.state == SetupState::History => return self.no_history(&error),
             Err(it) if self.state == SetupState::Settings && money::is_unusable_locale(&it) => {
                 vec![]
             }
-            Err(error) => return Err(Finding::of_error(self.state.doing(), &error)),
+            Err(error) if self.state == SetupState::AlterPublication => {
+                return self.publication_unaltered(&error);
+            }
+            Err(error) => return Err(finding::Finding::of_error(self.state.doing(), &error)),
         };
         match self.state {
             SetupState::Server => self.on_server(&rows),
@@ -231,13 +254,14 @@ impl Setup {
             SetupState::Tables => self.on_tables(&rows),
             SetupState::Columns => self.on_columns(&rows),
             SetupState::CreatePublication => self.slot_step(),
+            SetupState::AlterPublication => Ok(self.ask(SetupState::Published)),
             SetupState::CreateSlot => self.on_slot_created(&rows),
             SetupState::EnableFailover => self.finish(),
             SetupState::Blockers | SetupState::Abort | SetupState::Done => Ok(self.pending()),
         }
     }
 
-    fn on_server(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_server(&mut self, rows: &[Rows]) -> StepResult {
         let server = Server::read(rows)?;
         let found = validate::server(&server, &self.options);
         let is_set = self.options.check || sql::settings(&server, self.lease).is_empty();
@@ -246,7 +270,7 @@ impl Setup {
         Ok(self.ask(if is_set { SetupState::Identify } else { SetupState::Settings }))
     }
 
-    fn on_identity(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_identity(&mut self, rows: &[Rows]) -> StepResult {
         let identity = Identity::read(rows).map_err(unexpected_answer)?;
         self.timelines = Timelines::only(identity.timeline);
         self.identity = Some(identity);
@@ -256,17 +280,22 @@ impl Setup {
         }
     }
 
-    fn on_history(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_history(&mut self, rows: &[Rows]) -> StepResult {
         let forks = read_timeline_history(rows).map_err(unexpected_answer)?;
         let current = self.timelines.current();
         self.timelines = Timelines::new(current, &forks).map_err(|error| {
-            Finding::refusal("timeline_history", error.to_string(), "", "see the server's log")
+            finding::Finding::refusal(
+                "timeline_history",
+                error.to_string(),
+                "",
+                "see the server's log",
+            )
         })?;
         self.compare()
     }
 
     /// Without the history file, only a position on the current timeline can be verified.
-    fn no_history(&mut self, error: &ServerError) -> Result<Step, Finding> {
+    fn no_history(&mut self, error: &ServerError) -> StepResult {
         let current = self.timelines.current();
         let found = format!("the history of timeline {current} cannot be read: {error}");
         let saved = self.options.saved.as_ref().map(|saved| saved.timeline);
@@ -275,7 +304,7 @@ impl Setup {
             _ => Level::Info,
         };
         let fix = "put its .history file back into pg_wal";
-        let finding = Finding::new(
+        let finding = finding::Finding::new(
             level,
             "timeline_history",
             found,
@@ -287,7 +316,7 @@ impl Setup {
     }
 
     /// Compares the saved state with the server.
-    fn compare(&mut self) -> Result<Step, Finding> {
+    fn compare(&mut self) -> StepResult {
         if let (Some(saved), Some(identity)) = (&self.options.saved, &self.identity) {
             let verdict = resume::server(saved, identity, &self.timelines, self.options.accept_gap);
             let (finding, gap) = verdict.unzip();
@@ -297,7 +326,7 @@ impl Setup {
         Ok(self.ask(SetupState::Slot))
     }
 
-    fn on_slot(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_slot(&mut self, rows: &[Rows]) -> StepResult {
         self.slot = Slot::read(rows)?;
         let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
         let mut found = match &self.slot {
@@ -319,7 +348,7 @@ impl Setup {
         self.note(found)?;
         match active {
             Some(finding) if self.options.check => {
-                self.findings.push(Finding { level: Level::Info, ..finding })
+                self.findings.push(finding::Finding { level: Level::Info, ..finding })
             }
             Some(finding) if self.waited >= limit => return Err(finding),
             Some(finding) => return Ok(self.wait(finding.to_string())),
@@ -341,10 +370,10 @@ impl Setup {
         Step::Wait { after, why }
     }
 
-    fn on_publications(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_publications(&mut self, rows: &[Rows]) -> StepResult {
         self.publications = Publication::read(rows)?;
         match (self.publications.is_empty(), &self.server) {
-            (true, Some(server)) if self.options.tables == Tables::All => {
+            (true, Some(server)) if self.options.tables.entries().is_none() => {
                 self.note(validate::new_publication(self.identities(), server))?;
                 self.finish()
             }
@@ -358,13 +387,14 @@ impl Setup {
         validate::Identities { tables, columns, publications, published, inventory, options }
     }
 
-    fn on_published(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_published(&mut self, rows: &[Rows]) -> StepResult {
         self.published = Published::read(rows)?;
         Ok(self.ask(SetupState::Tables))
     }
 
-    fn on_tables(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_tables(&mut self, rows: &[Rows]) -> StepResult {
         self.tables = Table::read(rows)?;
+        self.tables.retain(|it| !self.options.tables.excludes(&it.root.schema, &it.root.name));
         if self.has_schemas() { Ok(self.ask(SetupState::Schemas)) } else { self.validate_tables() }
     }
 
@@ -373,16 +403,21 @@ impl Setup {
     }
 
     fn selection(&self) -> SchemaSelection<'_> {
-        let SetupOptions { tables, decoder, publication, .. } = &self.options;
-        SchemaSelection { tables, decoder: *decoder, publication }
+        let SetupOptions { tables, decoder, publication, operations, .. } = &self.options;
+        let needs_identity = operations.update || operations.delete;
+        SchemaSelection { tables, decoder: *decoder, publication, needs_identity }
     }
 
-    fn on_schemas(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_schemas(&mut self, rows: &[Rows]) -> StepResult {
         self.inventory = self.selection().read(rows)?.unwrap_or_default();
         self.validate_tables()
     }
 
-    fn validate_tables(&mut self) -> Result<Step, Finding> {
+    fn validate_tables(&mut self) -> StepResult {
+        self.record_awaited();
+        if let Some(step) = self.alter_publication() {
+            return Ok(step);
+        }
         let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
         let found = validate::catalog(self.identities(), server, self.slot.as_ref());
         self.note(found)?;
@@ -397,12 +432,13 @@ impl Setup {
             options.decoder == Decoder::TestDecoding || options.binary || options.row_keys;
         let names_some = !options.routed.columns.is_empty() || options.payload_column.is_some();
         let names_some = names_some || !self.column_check.rules.is_empty();
+        let names_some = names_some || self.moves.as_ref().is_some_and(RowMoves::has_route_columns);
         let generates = self.tables.iter().any(|table| table.generated_identity.is_some());
         let is_narrowed = self.published.iter().any(|it| it.has_list || it.filter.is_some());
         reads_by_them || is_narrowed || names_some || generates || options.check || self.needs_types
     }
 
-    fn on_columns(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_columns(&mut self, rows: &[Rows]) -> StepResult {
         self.columns = ColumnFact::read(rows)?;
         let mut check = std::mem::take(&mut self.column_check);
         let system_id = self.identity.as_ref().map(|identity| identity.system_id);
@@ -430,14 +466,14 @@ impl Setup {
     }
 
     /// Creates the missing objects, after all checks have passed.
-    fn make(&mut self) -> Result<Step, Finding> {
+    fn make(&mut self) -> StepResult {
         match self.identities().lacks_publication() && !self.options.check {
             true => Ok(self.ask(SetupState::CreatePublication)),
             false => self.slot_step(),
         }
     }
 
-    fn slot_step(&mut self) -> Result<Step, Finding> {
+    fn slot_step(&mut self) -> StepResult {
         match &self.slot {
             _ if self.options.check => self.finish(),
             None => Ok(self.ask(SetupState::CreateSlot)),
@@ -448,16 +484,16 @@ impl Setup {
         }
     }
 
-    fn on_slot_created(&mut self, rows: &[Rows]) -> Result<Step, Finding> {
+    fn on_slot_created(&mut self, rows: &[Rows]) -> StepResult {
         let created = SlotCreated::read(rows).map_err(unexpected_answer)?;
         self.state = SetupState::Done;
         self.done(created.consistent_point, Some(created.consistent_point))
     }
 
-    fn finish(&mut self) -> Result<Step, Finding> {
+    fn finish(&mut self) -> StepResult {
         self.state = SetupState::Done;
         if self.options.check {
-            return Ok(Step::Checked(std::mem::take(&mut self.findings)));
+            return Ok(Step::Checked(self.released_findings()));
         }
         let confirmed = self.slot.as_ref().and_then(|slot| slot.confirmed);
         let confirmed = confirmed.unwrap_or(Lsn::INVALID);
@@ -470,7 +506,7 @@ impl Setup {
         self.done(start_at, None)
     }
 
-    fn done(&mut self, start_at: Lsn, consistent_point: Option<Lsn>) -> Result<Step, Finding> {
+    fn done(&mut self, start_at: Lsn, consistent_point: Option<Lsn>) -> StepResult {
         let (Some(server), Some(identity)) = (&self.server, &self.identity) else {
             return Ok(self.ask(SetupState::Server));
         };
@@ -489,6 +525,11 @@ impl Setup {
         // Neither the form of values nor logical messages change how rows are counted.
         let mut counted = start_options.clone();
         counted.retain(|(name, _)| name != "binary" && name != "messages");
+        // A table becomes known only when it is published, because it needs a snapshot then.
+        let mut facts = facts::table_facts(&self.tables, &self.columns, identity.wal_end);
+        facts.retain(|it| {
+            !self.is_unlisted(&TableName { schema: it.schema.clone(), name: it.name.clone() })
+        });
         Ok(Step::Ready(Box::new(SetupDone {
             system_id: identity.system_id,
             timeline: identity.timeline,
@@ -504,8 +545,8 @@ impl Setup {
             start_sql: start_replication_sql(&self.options.slot, start_at, &pairs),
             config_hash: config_hash(&self.options.slot, &publications, decoder, &counted),
             binary: self.options.binary,
-            facts: facts::table_facts(&self.tables, &self.columns, identity.wal_end),
-            notes: std::mem::take(&mut self.findings),
+            facts,
+            notes: self.released_findings(),
         })))
     }
 
@@ -535,11 +576,11 @@ impl Setup {
         let version = self.server.as_ref().map_or(0, |server| server.version);
         let options = &self.options;
         let publications = [options.publication.clone()];
-        let which = match (&options.tables, options.decoder) {
-            (Tables::List(tables), by) if self.has_schemas() => QueriedTables::Schemas(tables, by),
-            (Tables::List(tables), _) => QueriedTables::Named(tables),
-            (Tables::All, Decoder::PgOutput) => QueriedTables::Published(&publications),
-            (Tables::All, Decoder::TestDecoding) => QueriedTables::Every,
+        let which = match (options.tables.entries(), options.decoder) {
+            (Some(_), by) if self.has_schemas() => QueriedTables::Schemas(&options.tables, by),
+            (Some(tables), _) => QueriedTables::Named(tables),
+            (None, Decoder::PgOutput) => QueriedTables::Published(&publications),
+            (None, Decoder::TestDecoding) => QueriedTables::Every,
         };
         match state {
             SetupState::Server | SetupState::Done => sql::SERVER.to_owned(),
@@ -557,11 +598,8 @@ impl Setup {
             }
             SetupState::Tables => sql::tables(which),
             SetupState::Columns => self.column_check.sql(which),
-            SetupState::CreatePublication => {
-                let Tables::List(tables) = &options.tables else { return String::new() };
-                let via_root = validate::via_root(&self.tables);
-                sql::create_publication(&options.publication, tables, options.operations, via_root)
-            }
+            SetupState::CreatePublication => self.create_publication_sql(),
+            SetupState::AlterPublication => self.alter_publication_sql(),
             SetupState::CreateSlot => {
                 let slot = SlotOptions { failover: options.failover, ..SlotOptions::default() };
                 create_slot_sql(&options.slot, options.decoder.as_str(), slot, version)
@@ -573,7 +611,10 @@ impl Setup {
     }
 
     /// Records findings. Except in check mode, the first one that prevents a start is the error.
-    fn note(&mut self, findings: impl IntoIterator<Item = Finding>) -> Result<(), Finding> {
+    fn note(
+        &mut self,
+        findings: impl IntoIterator<Item = finding::Finding>,
+    ) -> Result<(), finding::Finding> {
         let known = self.findings.len();
         for finding in findings {
             if finding.level >= Level::Wait && !self.options.check {
@@ -586,16 +627,17 @@ impl Setup {
         Ok(())
     }
 
-    fn refuse(&mut self, mut finding: Finding) -> Step {
+    fn refuse(&mut self, mut finding: finding::Finding) -> Step {
         self.state = SetupState::Done;
         if self.server.as_ref().is_some_and(|server| server.standby) {
             finding = finding.of_standby();
         }
         if self.options.check {
             self.findings.push(finding);
-            return Step::Checked(std::mem::take(&mut self.findings));
+            return Step::Checked(self.released_findings());
         }
-        Step::Refused(Refusal(Box::new(finding)))
+        self.findings = vec![finding.clone()];
+        Step::Refused(Refusal(Box::new(finding.into())))
     }
 
     fn pending(&self) -> Step {
@@ -603,9 +645,9 @@ impl Setup {
     }
 }
 
-fn unexpected_answer(error: PgWireError) -> Finding {
+fn unexpected_answer(error: PgWireError) -> finding::Finding {
     let fix = "connect directly to Postgres, not through a connection pooler";
-    Finding::refusal("unexpected_answer", error.to_string(), "", fix)
+    finding::Finding::refusal("unexpected_answer", error.to_string(), "", fix)
 }
 
 /// The states of set-up, each named after the query that it waits for.
@@ -622,6 +664,7 @@ enum SetupState {
     Tables,
     Columns,
     CreatePublication,
+    AlterPublication,
     CreateSlot,
     EnableFailover,
     /// The slot is being created, and the other session queries the transactions that block it.
@@ -643,6 +686,7 @@ impl SetupState {
             SetupState::Publications | SetupState::Published => "querying the publication",
             SetupState::Schemas | SetupState::Tables | SetupState::Columns => "querying the tables",
             SetupState::CreatePublication => "creating the publication",
+            SetupState::AlterPublication => "altering the publication",
             SetupState::CreateSlot => "creating the slot",
             SetupState::EnableFailover => "enabling failover on the slot",
             SetupState::Blockers | SetupState::Abort | SetupState::Done => "set-up",

@@ -169,6 +169,12 @@ impl Stream {
         &mut self.relations.described
     }
 
+    /// The descriptions of the tables, and the id of the transaction that is being read, if any.
+    pub(crate) fn relations_and_xid(&mut self) -> (&mut Relations, Option<u32>) {
+        let StreamPhase::Transaction(tx) = &self.phase else { return (&mut self.relations, None) };
+        (&mut self.relations, Some(tx.header.xid))
+    }
+
     /// An LSN just past the commit of the transaction that is partly received. Advancing the
     /// replication slot to it skips exactly that transaction.
     pub(crate) fn lsn_after_open_transaction(&self) -> Option<Lsn> {

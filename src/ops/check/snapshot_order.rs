@@ -1,9 +1,8 @@
-//! Warns if a capture with `snapshot = "initial"` spreads its rows over several partitions without
-//! a key. A consumer could then read a snapshot row after a newer change of the same row. Also
-//! warns if it leaves out UPDATE, without which a snapshot can miss a row.
+//! Warns if a capture writes to several partitions in a way that loses the order of a row's
+//! messages: without a partition key, or with a TRUNCATE that reaches only one partition. Also
+//! warns if a snapshot runs without UPDATE, because it can then miss a row.
 
-use crate::config::{PartitionBy, RoutedPlan};
-use crate::ingest::postgres::released_fix;
+use crate::config::{EnvelopePlan, PartitionBy, RoutedPlan};
 use crate::ingest::postgres_cdc::snapshot::catalog::missed_moves;
 use crate::ops::finding::{Class, Finding};
 
@@ -28,23 +27,36 @@ pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
         subject: format!("sources.{}: {}", source.delivery.key, finding.code),
         seen: finding.found,
         expected: finding.wanted,
-        advice: released_fix::remedies(&finding.fix),
+        advice: finding.fix.for_check(),
     })
 }
 
 fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Finding> {
-    let (key, routing) = (&source.delivery.key, &source.delivery.routing);
-    let has_key =
-        routing.partition_key_column.is_some() || routing.partition_by == PartitionBy::Identity;
-    let has_snapshot = source.capture_options()?.has_initial_snapshot;
-    (has_snapshot && !has_key && partitions > 1).then(|| Finding {
+    let (plan, capture) = (&source.delivery, source.capture().filter(|_| partitions > 1)?);
+    let has_key = plan.routing.partition_key_column.is_some()
+        || plan.routing.partition_by == PartitionBy::Identity
+        || plan.partition_key().is_some();
+    let sends_truncate =
+        capture.operations.truncate && !matches!(capture.envelope, EnvelopePlan::Column { .. });
+    let mut advice = plan.partition_key_advice();
+    let (code, problem) = if !has_key && source.capture_options()?.has_initial_snapshot {
+        let problem = "rows have no partition key, so a consumer may read a snapshot row after a \
+                       newer change of its key";
+        ("snapshot_unordered", problem)
+    } else if plan.changes.lacks_partition_key {
+        ("unordered", "rows have no partition key, so a row's changes may be read out of order")
+    } else if has_key && sends_truncate && !plan.changes.truncates_every_partition {
+        let key = &plan.key;
+        advice = format!("set `on_truncate = \"every_partition\"` in [sources.{key}.routing]");
+        ("truncate_order", "a TRUNCATE reaches only one, so consumers of the others keep its rows")
+    } else {
+        return None;
+    };
+    Some(Finding {
         class: Class::Warning,
-        subject: format!("sources.{key}: snapshot_unordered"),
-        seen: format!(
-            "{topics} {partitions} partitions and rows have no partition key, so a consumer may \
-             read a snapshot row after a newer change of its key"
-        ),
-        expected: "one partition or a partition key, for order per key".to_owned(),
-        advice: format!("set `partition_by = \"identity\"` in [sources.{key}.routing]").into(),
+        subject: format!("sources.{}: {code}", plan.key),
+        seen: format!("{topics} {partitions} partitions and {problem}"),
+        expected: "all changes of a row in one partition".to_owned(),
+        advice: advice.into(),
     })
 }

@@ -212,7 +212,7 @@ fn check_points_to_the_option_and_refuses_it_where_it_cannot_work() {
     stage.kind = "postgres_cdc";
     stage.source = format!(
         "tables = [\"t\"]\nrouting.{DELETE_OLD}transforms.route.topic_field = \"data.kind\"\n\
-         transforms.route.mapping.a = {{ stream = \"s\", topic = \"a\" }}"
+         transforms.route.mapping.a = {{ stream = \"s\", topic = \"a\" }}\ntransforms.split = {{}}"
     );
     let (code, said) = check(&stage, &[]);
     assert!(code == 2 && said.contains("next to transforms.route"), "{said}");

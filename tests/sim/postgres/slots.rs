@@ -128,6 +128,10 @@ impl Postgres {
             self.publish(sql);
             return Asked::Answer(Ok(Vec::new()));
         }
+        // No table changes its key, so the one that set-up found can stay.
+        if sql.contains("AS is_in_primary_key") {
+            return Asked::Answer(Ok(Vec::new()));
+        }
         if sql.contains("pg_xact_status") {
             let undone = self.log.transactions.iter().map(|transaction| transaction.xid | UNDONE);
             let asked = undone.filter(|xid| sql.contains(&format!("({xid}, {xid})")));

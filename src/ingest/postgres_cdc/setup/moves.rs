@@ -5,8 +5,10 @@
 use super::SetupOptions;
 use super::facts::{ColumnFact, Table};
 use super::validate::{Identities, few};
-use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName};
+use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName, Transform};
+use crate::fanout::transform::hides_column;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 
 /// The settings that decide whether rows move, and what their old place is told.
 #[derive(Clone, Debug)]
@@ -15,6 +17,9 @@ pub(crate) struct RowMoves {
     /// `stream_column` and `topic_column`, which `by_table` overrides.
     name_columns: Vec<String>,
     key_column: Option<String>,
+    /// The columns that the `route` transform reads, as the payload or the headers name them.
+    route_columns: Vec<String>,
+    transforms: Vec<Transform>,
 }
 
 impl RowMoves {
@@ -24,6 +29,8 @@ impl RowMoves {
             policy: plan.on_row_moved,
             name_columns: stream_column.iter().chain(topic_column).cloned().collect(),
             key_column: partition_key_column.clone(),
+            route_columns: plan.changes.route_columns.clone(),
+            transforms: plan.transforms.clone(),
         }
     }
 
@@ -31,7 +38,52 @@ impl RowMoves {
         self.policy == OnRowMoved::DeleteOld
     }
 
+    pub fn has_route_columns(&self) -> bool {
+        !self.route_columns.is_empty()
+    }
+
     pub(super) fn validate(&self, catalog: Identities<'_>) -> Vec<Finding> {
+        let mut findings = self.validate_updates(catalog);
+        if catalog.options.operations.delete {
+            let tables = catalog.columns.chunk_by(|one, other| one.table == other.table);
+            findings.extend(tables.filter_map(|it| self.validate_deletes(catalog, it)).take(10));
+        }
+        findings
+    }
+
+    /// Reports why a DELETE in the table with these `columns` would miss its row's place, or would
+    /// not name its row.
+    fn validate_deletes(&self, catalog: Identities<'_>, columns: &[ColumnFact]) -> Option<Finding> {
+        let table = &columns[0].table;
+        let mut unsent = columns.iter().filter(|column| !column.key && !column.full);
+        if let Some(ColumnFact { name, .. }) = unsent.clone().find(|it| self.is_read_by_route(it)) {
+            let found = format!("a DELETE of {table} lacks {name:?}, which transforms.route reads");
+            let wanted = "a replica identity with that column, so that a DELETE follows its row";
+            let fix = catalog.widen(table, std::slice::from_ref(name));
+            return Some(Finding::new(Level::Warning, "routing_identity", found, wanted, fix));
+        }
+        let payload = catalog.options.payload_column.as_ref().filter(|_| catalog.options.check);
+        if unsent.any(|column| payload == Some(&column.name)) {
+            let found = format!("a DELETE of {table} lacks payload_column, and sends no message");
+            let fix = "if consumers need it, use an envelope in place of payload_column";
+            return Some(Finding::new(Level::Info, "delete_without_key", found, "", fix));
+        }
+        let has_key = columns.iter().any(|column| !column.key || !column.full);
+        let is_hidden = |it: &&ColumnFact| it.key && hides_column(&self.transforms, &it.name);
+        let name = &columns.iter().find(is_hidden).filter(|_| has_key)?.name;
+        let found =
+            format!("a transform hides {name:?}, so a DELETE of {table} does not name its row");
+        let fix = "keep the key column, if consumers need the key";
+        Some(Finding::new(Level::Warning, "delete_without_key", found, "a key that is sent", fix))
+    }
+
+    /// Names are compared without case and underscores, because a payload may use snake case.
+    fn is_read_by_route(&self, column: &ColumnFact) -> bool {
+        let letters = |name: &str| name.replace('_', "").to_lowercase();
+        self.route_columns.iter().any(|name| letters(name) == letters(&column.name))
+    }
+
+    fn validate_updates(&self, catalog: Identities<'_>) -> Vec<Finding> {
         let options = catalog.options;
         if !(options.operations.update && options.operations.delete) {
             return Vec::new();
@@ -57,7 +109,7 @@ impl RowMoves {
             if self.deletes_old() && !lacking.is_empty() {
                 // A table that was created in a captured schema must not stop the others.
                 let is_running = options.saved.is_some() && !options.check;
-                let goes_on = is_running && options.tables.has_schema(&table.schema);
+                let goes_on = is_running && options.tables.by_pattern(&table.schema, &table.name);
                 let level = if goes_on { Level::Warning } else { Level::Refusal };
                 findings
                     .extend(refusal(catalog, table, &lacking).map(|it| Finding { level, ..it }));
@@ -85,6 +137,7 @@ impl RowMoves {
     fn routes_by(&self, column: &ColumnFact, options: &SetupOptions) -> bool {
         self.name_columns.contains(&column.name) && !options.routed.fixed.contains(&column.table)
             || self.key_column.as_ref() == Some(&column.name)
+            || self.is_read_by_route(column)
             || options.row_keys && column.key
     }
 }
@@ -99,8 +152,8 @@ fn refusal(catalog: Identities<'_>, root: &TableName, lacking: &[String]) -> Opt
     if partial.is_empty() {
         return None;
     }
-    let mut fixes = catalog.old_values(root, lacking);
-    fixes.push("set `on_row_moved = \"update_only\"` in [sources.<source>.routing]".to_owned());
+    let setting = "set `on_row_moved = \"update_only\"` in [sources.<source>.routing]";
+    let fix = catalog.old_values(root, lacking).or(Fix::setting(setting));
     let lacking: Vec<String> = lacking.iter().map(|name| format!("{name:?}")).collect();
     Some(Finding::refusal(
         "row_move_identity",
@@ -111,6 +164,6 @@ fn refusal(catalog: Identities<'_>, root: &TableName, lacking: &[String]) -> Opt
             few(&partial)
         ),
         "a replica identity with the routing columns, and with payload_column if that is set",
-        fixes.join("; or "),
+        fix,
     ))
 }

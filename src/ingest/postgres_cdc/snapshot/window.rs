@@ -40,7 +40,7 @@ impl FromStr for Visibility {
 
 impl Visibility {
     /// Whether the transaction had ended when the snapshot was taken.
-    fn sees(&self, xid: u32) -> bool {
+    pub fn sees(&self, xid: u32) -> bool {
         xid.wrapping_sub(self.xmax).cast_signed() < 0 && self.running.binary_search(&xid).is_err()
     }
 }

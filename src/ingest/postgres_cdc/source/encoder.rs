@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::moved::{MOVED_ROW_ORDINAL_BIT, MovedRowDelete};
+use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage};
+use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{CapturePlan, ColumnRules, Decoder, PartitionBy};
+use crate::config::{CapturePlan, ColumnRules, Decoder, DeliveryPlan, PartitionBy};
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
 use crate::fanout::writer::{BatchWriter, SourceMessage};
 use crate::iggy_wire::assemble::LeftOut;
-use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
+use crate::ingest::postgres::columns::labels::{HeaderAndIdColumns, MessageWithColumnHeaders};
 use crate::ingest::postgres::envelope::{
     DebeziumEventWriter, Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload,
     Rendered,
@@ -30,6 +31,7 @@ use crate::ingest::postgres_cdc::ids::RowIds;
 use crate::ingest::postgres_cdc::schemas::SchemaRoutes;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
+use crate::pg_wire::pgoutput::Column;
 use crate::statefile::guarded::GuardedTable;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::reason;
@@ -47,7 +49,7 @@ pub(super) struct RowEncoder {
     /// rules.
     column_selector: Option<Box<ColumnSelector>>,
     /// The relation version of the previous row and its route, which saves a lookup for the next
-    /// row. It stays `None` if the source has column rules, such as `exclude_columns`.
+    /// row. It stays `None` if rows take [`RowEncoder::append_with_options`].
     current_route: Option<(u32, Arc<BoundRoute>)>,
     /// Whether UPDATE or DELETE is captured, so that tables need a replica identity.
     needs_replica_identity: bool,
@@ -57,6 +59,9 @@ pub(super) struct RowEncoder {
     /// Whether an UPDATE that moves a row to another destination or key is preceded by a DELETE for
     /// the old one (`on_row_moved`).
     pub deletes_moved_rows: bool,
+    /// Whether the `route` transform places a DELETE by the values of the deleted row.
+    routes_deletes_by_old_row: bool,
+    pub truncates_every_partition: bool,
     /// Whether a route was computed since the routing columns were last copied into the checkpoint.
     pub has_new_routes: bool,
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
@@ -76,6 +81,7 @@ pub(super) struct RowEncoder {
 struct RowRenderer {
     envelope: Envelope,
     id_generator: RowIds,
+    row_headers: Option<Box<RowHeaders>>,
     malformed_value_count: u64,
     has_row_held_by_admission: bool,
 }
@@ -86,8 +92,25 @@ impl RowRenderer {
         RowRenderer {
             envelope: Envelope::new(options),
             id_generator: ids,
+            row_headers: None,
             malformed_value_count: 0,
             has_row_held_by_admission: false,
+        }
+    }
+
+    /// The message of `row`, with all the headers that the source's options ask for.
+    fn message<'r>(
+        &'r mut self,
+        row: &'r Row<'r, 'r>,
+        labels: &'r HeaderAndIdColumns,
+        is_moved: bool,
+    ) -> MessageWithColumnHeaders<'r, MarkedRowMessage<'r, 'r, 'r>> {
+        labels.wrap_message(row, MarkedRowMessage { message: RowMessage::new(row, self), is_moved })
+    }
+
+    fn set_table(&mut self, table: &Relation, sent: &Relation) {
+        if let Some(headers) = &mut self.row_headers {
+            headers.set_table(table, sent);
         }
     }
 }
@@ -109,6 +132,8 @@ impl RowEncoder {
             decoder_reports_oids: plan.decoder == Decoder::PgOutput,
             schema_routes: SchemaRoutes::new(plan),
             deletes_moved_rows: false,
+            routes_deletes_by_old_row: false,
+            truncates_every_partition: false,
             has_new_routes: false,
             unsaved_new_tables: Vec::new(),
             abandoned_commit_lsn: None,
@@ -116,6 +141,21 @@ impl RowEncoder {
             rows_without_payload: 0,
             warned_no_payload_causes: HashSet::new(),
         }
+    }
+
+    /// Applies the settings that say which row a change belongs to, and where it is sent.
+    pub fn use_change_options(&mut self, plan: &DeliveryPlan) {
+        let headers = || Box::new(RowHeaders::new(&plan.transforms));
+        self.renderer.row_headers = plan.changes.has_row_headers.then(headers);
+        self.routes_deletes_by_old_row = plan.routes_deletes_by_old_row();
+        self.truncates_every_partition = plan.changes.truncates_every_partition;
+    }
+
+    /// Whether a message or its partition depends on which columns are the row's key.
+    pub fn reads_row_keys(&self) -> bool {
+        self.partitions_by_row_key
+            || self.renderer.row_headers.is_some()
+            || self.renderer.envelope.debezium.is_some()
     }
 
     pub fn use_debezium_envelope(&mut self, debezium: DebeziumEventWriter) {
@@ -204,10 +244,13 @@ impl RowEncoder {
             return Ok(());
         }
         if self.current_route.as_ref().is_none_or(|(version, _)| *version != row.relation.version) {
-            if self.column_selector.is_some() {
+            if self.column_selector.is_some()
+                || self.renderer.row_headers.is_some()
+                || self.routes_deletes_by_old_row
+            {
                 // The `?` and the separate `Ok` are deliberate. Returning the result directly would
                 // make the fast path pass its result through memory too.
-                self.append_with_column_rules(batch, row, oversized_bytes)?;
+                self.append_with_options(batch, row, oversized_bytes)?;
                 return Ok(());
             }
             self.set_current_route(batch, row)?;
@@ -225,11 +268,11 @@ impl RowEncoder {
         Ok(())
     }
 
-    /// Appends a row of a source that has column rules, such as `exclude_columns` or
-    /// `header_columns`.
+    /// Appends a row of a source with options that the fast path lacks, such as `exclude_columns`
+    /// or `row_headers`.
     #[cold]
     #[inline(never)]
-    fn append_with_column_rules(
+    fn append_with_options(
         &mut self,
         batch: &mut BatchWriter<'_>,
         row: &Row<'_, '_>,
@@ -237,15 +280,60 @@ impl RowEncoder {
     ) -> Result<(), SourceError> {
         self.with_filtered_row(batch, row, |encoder, batch, row, labels| {
             let route = encoder.route_for_row(batch, row)?;
-            let message = labels.wrap_message(row, RowMessage::new(row, &mut encoder.renderer));
+            let pinned = match row.op {
+                Op::Delete => encoder.route_by_values(batch, &route, row, labels),
+                _ => None,
+            };
+            let route = pinned.as_ref().unwrap_or(&*route);
+            let message = encoder.renderer.message(row, labels, false);
             if let Some(size) = oversized_bytes {
-                batch.refuse_oversized(&route, message, size as usize);
-            } else if let Err(declined) = batch.append(&route, message) {
+                batch.refuse_oversized(route, message, size as usize);
+            } else if let Err(declined) = batch.append(route, message) {
                 encoder.handle_missing_payload(batch, row, declined)?;
             }
             encoder.last_appended_row = Some((row.tx, row.ordinal));
             Ok(())
         })
+    }
+
+    /// Appends a TRUNCATE for every partition that can hold rows of its table.
+    #[cold]
+    pub fn append_truncate_everywhere(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        row: &Row<'_, '_>,
+    ) -> Result<(), SourceError> {
+        if self.abandoned_commit_lsn == Some(row.tx.final_lsn) {
+            return Ok(());
+        }
+        self.with_filtered_row(batch, row, |encoder, batch, row, labels| {
+            let route = encoder.route_for_row(batch, row)?;
+            let message = encoder.renderer.message(row, labels, false);
+            if let Err(declined) = batch.append_to_every_partition(&route, message) {
+                encoder.handle_missing_payload(batch, row, declined)?;
+            }
+            encoder.last_appended_row = Some((row.tx, row.ordinal));
+            Ok(())
+        })
+    }
+
+    /// The route to the place that the `route` transform chooses for a row with the values of
+    /// `row`, which for a DELETE are the old ones. It is `None` unless `on_row_moved` asks for it.
+    fn route_by_values(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        route: &BoundRoute,
+        row: &Row<'_, '_>,
+        labels: &HeaderAndIdColumns,
+    ) -> Option<BoundRoute> {
+        if !self.routes_deletes_by_old_row {
+            return None;
+        }
+        let model = match row.new {
+            Some(_) => *row,
+            None => Row { op: Op::Insert, new: Some(row.old?.1), old: None, ..*row },
+        };
+        batch.route_like(route, self.renderer.message(&model, labels, false))
     }
 
     /// Calls `then` with a copy of `row` that lacks the excluded columns, and with the row's header
@@ -262,9 +350,12 @@ impl RowEncoder {
         ) -> Result<(), SourceError>,
     ) -> Result<(), SourceError> {
         let Some(mut selector) = self.column_selector.take() else {
+            self.renderer.set_table(row.relation, row.relation);
             return then(self, batch, row, &HeaderAndIdColumns::default());
         };
+        let table = row.relation;
         let result = selector.without_excluded_columns(row).and_then(|(row, labels)| {
+            self.renderer.set_table(table, row.relation);
             let result = then(self, batch, &row, labels);
             labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
             result
@@ -300,11 +391,20 @@ impl RowEncoder {
         // replica identity was logged when the route was computed.
         let is_known =
             route.columns_read_by_routing().all(|(index, _)| row.column(index).is_some());
-        if !is_known || !batch.update_moves_row(route, &row, update) {
+        if !is_known {
             return Ok(());
         }
-        let message = MovedRowDelete(RowMessage::new(&row, &mut self.renderer));
-        if let Err(declined) = batch.append(route, labels.wrap_message(&row, message)) {
+        let old_route = self.route_by_values(batch, route, &row, labels);
+        let new_route = self.route_by_values(batch, route, update, labels);
+        let old_route = old_route.as_ref().unwrap_or(&**route);
+        let new_route = new_route.as_ref().unwrap_or(&**route);
+        let headers = self.renderer.row_headers.as_ref();
+        let has_new_key = headers.is_some_and(|headers| headers.changes_key(&row, update));
+        if !batch.update_moves_row((old_route, &row), (new_route, update), has_new_key) {
+            return Ok(());
+        }
+        warn_if_moved_without_value(batch, update);
+        if let Err(declined) = batch.append(old_route, self.renderer.message(&row, labels, true)) {
             // Ignore an old value that does not fit `payload_format`. It was never sent, and must
             // not block the UPDATE that corrects it.
             self.handle_missing_payload(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
@@ -340,6 +440,7 @@ impl RowEncoder {
         batch: &mut BatchWriter<'_>,
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
+        warn_if_moved_without_value(batch, update);
         let (last, ordinal) = (self.last_appended_row, update.ordinal | MOVED_ROW_ORDINAL_BIT);
         self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
         self.last_appended_row = last;
@@ -437,6 +538,21 @@ impl RowEncoder {
     }
 }
 
+/// Warns if `update`, which moves its row, lacks an unchanged TOAST value. Consumers of the row's
+/// new place have never seen that value.
+fn warn_if_moved_without_value(batch: &mut BatchWriter<'_>, update: &Row<'_, '_>) {
+    let mut values = update.new.iter().flat_map(|new| new.iter()).enumerate();
+    if values.any(|(at, value)| value == Column::Unchanged && update.unchanged_value(at).is_none())
+    {
+        batch.producer().tell(format!(
+            "row_moved_without_value: an UPDATE has moved a row of {} without its unchanged \
+             TOASTed values; give the table REPLICA IDENTITY FULL, and send its rows again with \
+             tidegate snapshot",
+            update.relation.table
+        ));
+    }
+}
+
 #[cold]
 fn describe_row(row: &Row<'_, '_>) -> String {
     if row.is_from_table_snapshot() {
@@ -461,6 +577,13 @@ impl<'r, 's, 'a> RowMessage<'r, 's, 'a> {
     #[inline(always)]
     fn new(row: &'r Row<'s, 'a>, renderer: &'r mut RowRenderer) -> Self {
         RowMessage { row, renderer, is_payload_written: false }
+    }
+
+    pub fn write_row_headers(&mut self, out: &mut Vec<u8>) {
+        let RowRenderer { row_headers, envelope, .. } = &mut *self.renderer;
+        if let Some(headers) = row_headers {
+            headers.write(out, envelope, self.row);
+        }
     }
 
     /// The message id and the origin time. `flag` is set in the row's ordinal first, which gives a

@@ -15,9 +15,11 @@ pub(crate) mod errors;
 mod logical;
 mod moved;
 mod names;
+mod primary_keys;
 mod progress;
 mod reader;
 mod replication;
+mod row_headers;
 mod sessions;
 mod slot;
 mod snapshots;
@@ -38,10 +40,12 @@ use self::slot::SavedReplicationSlot;
 use self::snapshots::TableSnapshots;
 use super::confirm::Confirm;
 use super::ids::RowIds;
-use super::setup::{RowMoves, Session, Step, Watch, failover, of_notice};
+use super::setup::{self, RowMoves, Session, Step, Watch, failover, of_skipped_changes};
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
-use crate::config::{CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode};
+use crate::config::{
+    CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName,
+};
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
 use crate::ingest::postgres::columns::redact;
@@ -100,8 +104,10 @@ pub(crate) struct PostgresCdc {
     domain_types: Vec<Domain>,
     /// The warnings and notes about the server that the last set-up logged, so that a reconnect
     /// does not log them again.
-    logged_findings: Vec<Finding>,
+    logged_findings: Vec<setup::Finding>,
     table_name_check: TableNameCheck,
+    /// The entries of `tables` that set-up has waited for, because they did not exist.
+    awaited_tables: Vec<TableName>,
 }
 
 impl PostgresCdc {
@@ -122,6 +128,7 @@ impl PostgresCdc {
             error_classifier: StreamErrorClassifier::default(),
             snapshots: TableSnapshots::new(id, plan.clone()),
             table_definition_check: Default::default(),
+            primary_keys: Default::default(),
             must_seal_batch: false,
         };
         capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
@@ -136,6 +143,7 @@ impl PostgresCdc {
             domain_types: domains,
             logged_findings,
             table_name_check: names,
+            awaited_tables: Vec::new(),
         }
     }
 
@@ -151,7 +159,8 @@ impl PostgresCdc {
     /// Applies the settings `envelope`, which chooses the payload format, and `message_prefixes`,
     /// which chooses the logical messages to deliver.
     pub fn use_envelope_and_prefixes(&mut self, delivery: &DeliveryPlan, prefixes: &[String]) {
-        let CaptureStream { reader, encoder, .. } = &mut self.capture_stream;
+        let CaptureStream { reader, encoder, primary_keys, .. } = &mut self.capture_stream;
+        encoder.use_change_options(delivery);
         match delivery.dialect {
             Dialect::Own => {}
             Dialect::Iggy => encoder.use_iggy_envelope(),
@@ -159,6 +168,7 @@ impl PostgresCdc {
                 encoder.use_debezium_envelope(DebeziumEventWriter::new(&self.plan))
             }
         }
+        primary_keys.is_enabled = encoder.reads_row_keys();
         if !prefixes.is_empty() || delivery.dialect == Dialect::Debezium {
             reader.logical_message_router =
                 Some(Box::new(LogicalMessageRouter::new(prefixes, &delivery.by_prefix)));
@@ -177,6 +187,7 @@ impl PostgresCdc {
     pub fn use_slot_options(&mut self, options: &CaptureOptions) {
         self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
         self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
+        self.capture_stream.saved_slot_state.promises_copies = options.has_initial_snapshot;
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
@@ -206,6 +217,7 @@ impl PostgresCdc {
             || self.capture_stream.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
         let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
+        let setup = setup.with_awaited(self.awaited_tables.clone());
         let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
         let encoder = &self.capture_stream.encoder;
         let setup =
@@ -256,13 +268,20 @@ impl PostgresCdc {
                     encoder.use_column_rules(encoder.column_rules.clone(), Vec::new());
                 }
                 let from = *from;
+                self.awaited_tables.clear();
+                for table in setup.joined_tables() {
+                    self.capture_stream.snapshots.request_earlier_rows(cx, table);
+                }
                 self.domain_types = setup.domains();
                 let tables = setup.take_table_columns();
                 let must_save =
                     self.capture_stream.record_table_definitions(tables, done.wal_end, from);
                 return self.finish_setup(cx, *done, from, must_save);
             }
-            Step::Refused(refusal) => return Err(refused(*refusal.0)),
+            Step::Refused(_) => {
+                self.awaited_tables = setup.take_awaited();
+                return setup.take_findings().pop().map(refused).map_or(Ok(()), Err);
+            }
             // Set-up returns this step only for `tidegate check`, never for a running source.
             Step::Checked(_) => {}
         }
@@ -279,7 +298,7 @@ impl PostgresCdc {
         let logged_findings = std::mem::replace(&mut self.logged_findings, done.notes.clone());
         for note in done.notes.iter().filter(|note| !logged_findings.contains(note)) {
             let fix = AdviceNames::of(&self.plan.key).with("slot", &self.plan.slot).fill(&note.fix);
-            let text = format!("{}: {}", note.code, Finding { fix, ..note.clone() });
+            let text = format!("{}: {}", note.code, setup::Finding { fix, ..note.clone() });
             cx.request(Action::Log { is_warning: note.level > Level::Info, text });
         }
         // If the server's WAL history has changed, the LSN of the transaction being abandoned could
@@ -368,7 +387,7 @@ impl PostgresCdc {
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
         sessions.replication_session.command(cx, PgCommand::Watch(silence));
         self.phase = CapturePhase::Streaming;
-        cx.request(Action::Report(reason::RUNNING, String::new()));
+        cx.request(Action::ReportProblem(slot.streaming_condition()));
         cx.info(format!(
             "streaming from slot {:?} at {}",
             slot.capture_state.slot, position.end_lsn
@@ -421,7 +440,9 @@ impl PostgresCdc {
             }
             PgEvent::Notice(notice) => {
                 cx.warn(format!("notice from the server: {notice}"));
-                return of_notice(&self.plan.slot, &notice).map(refused).map_or(Ok(()), Err);
+                return of_skipped_changes(&self.plan.slot, &notice)
+                    .map(refused)
+                    .map_or(Ok(()), Err);
             }
             PgEvent::Chunk(chunk) => capture.reader.read_buffer.handle_chunk(chunk),
             PgEvent::TooLarge { size } => {
@@ -477,6 +498,10 @@ impl PostgresCdc {
             }
             CaptureQueryPurpose::Shape => {
                 self.capture_stream.table_definition_check.handle_answer(answer)
+            }
+            CaptureQueryPurpose::PrimaryKey => {
+                let CaptureStream { primary_keys, reader, .. } = &mut self.capture_stream;
+                primary_keys.handle_answer(&mut reader.stream_decoder, answer)
             }
             CaptureQueryPurpose::Tables => {
                 self.capture_stream.snapshots.handle_tables(cx, answer);
@@ -600,7 +625,11 @@ impl Source for PostgresCdc {
             let slot = &self.capture_stream.saved_slot_state;
             self.capture_stream.sessions.query_slot_if_due(cx, || slot.catalog_sql());
         }
-        if self.is_streaming() { self.capture_stream.run_snapshots(cx) } else { Ok(()) }
+        if !self.is_streaming() {
+            return Ok(());
+        }
+        self.table_name_check.query_for_snapshots(cx, &mut self.capture_stream);
+        self.capture_stream.run_snapshots(cx)
     }
 
     fn unsealed(&self) -> Unsealed {
@@ -642,7 +671,10 @@ impl Source for PostgresCdc {
                 transactions;
             self.capture_stream.saved_slot_state.set_acked_position(end);
         }
-        self.capture_stream.snapshots.queue.acked(below);
+        for oid in self.capture_stream.snapshots.queue.acked(below) {
+            self.table_name_check.is_report_outdated |=
+                self.capture_stream.saved_slot_state.migrations.repair(oid);
+        }
     }
 
     fn follow_reset(&mut self, position: &ForgottenPosition) {

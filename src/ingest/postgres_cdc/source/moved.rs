@@ -20,18 +20,23 @@ use crate::iggy_wire::build::encode_header;
 /// DELETE. No transaction has so many rows, so the id differs from that of every row.
 pub(super) const MOVED_ROW_ORDINAL_BIT: u64 = 1 << 63;
 
-/// Presents the old row of an UPDATE as a DELETE, with its own id and the header `tidegate_moved`.
-pub(super) struct MovedRowDelete<'r, 's, 'a>(pub RowMessage<'r, 's, 'a>);
+/// A row's message with the headers of `row_headers`, if that is set.
+pub(super) struct MarkedRowMessage<'r, 's, 'a> {
+    pub message: RowMessage<'r, 's, 'a>,
+    /// Whether the message presents the old row of an UPDATE as a DELETE. It then has its own id
+    /// and the header `tidegate_moved`.
+    pub is_moved: bool,
+}
 
-impl<'r, 's, 'a> SourceMessage for MovedRowDelete<'r, 's, 'a> {
+impl<'r, 's, 'a> SourceMessage for MarkedRowMessage<'r, 's, 'a> {
     type Error = <RowMessage<'r, 's, 'a> as SourceMessage>::Error;
 
     fn identity(&mut self) -> (u128, u64) {
-        self.0.id_and_origin_time(MOVED_ROW_ORDINAL_BIT)
+        self.message.id_and_origin_time(if self.is_moved { MOVED_ROW_ORDINAL_BIT } else { 0 })
     }
 
     fn position(&mut self) -> MessagePosition {
-        self.0.dedup_key_with_flag(MOVED_ROW_ORDINAL_BIT)
+        self.message.dedup_key_with_flag(if self.is_moved { MOVED_ROW_ORDINAL_BIT } else { 0 })
     }
 
     fn write_payload(
@@ -39,33 +44,40 @@ impl<'r, 's, 'a> SourceMessage for MovedRowDelete<'r, 's, 'a> {
         out: &mut Vec<u8>,
         stripped: &[usize],
     ) -> Result<(), LeftOut<Self::Error>> {
-        self.0.write_payload(out, stripped)
+        self.message.write_payload(out, stripped)
     }
 
     fn write_headers(&mut self, out: &mut Vec<u8>) {
-        self.0.write_headers(out);
-        encode_header(out, "tidegate_moved", "true");
+        self.message.write_headers(out);
+        self.message.write_row_headers(out);
+        if self.is_moved {
+            encode_header(out, "tidegate_moved", "true");
+        }
     }
 
     fn key(&self) -> Vec<u8> {
-        self.0.key()
+        self.message.key()
     }
 
     fn describe(&self) -> String {
-        format!("moved {}", self.0.describe())
+        format!("{}{}", if self.is_moved { "moved " } else { "" }, self.message.describe())
     }
 
     fn describe_with_key(&self, key: &str) -> String {
-        format!("moved {}", self.0.describe_with_key(key))
+        format!(
+            "{}{}",
+            if self.is_moved { "moved " } else { "" },
+            self.message.describe_with_key(key)
+        )
     }
 
     fn mark_held(&mut self) {
-        self.0.mark_held();
+        self.message.mark_held();
     }
 }
 
-impl Columns for MovedRowDelete<'_, '_, '_> {
+impl Columns for MarkedRowMessage<'_, '_, '_> {
     fn text(&self, index: usize) -> Option<&[u8]> {
-        self.0.text(index)
+        self.message.text(index)
     }
 }

@@ -371,6 +371,10 @@ fn append_row_or_return_event(
                 .map(|()| None)
                 .map_err(StreamReadError::Row)?
         }
+        Item::Row(row) if row.op == Op::Truncate && encoder.truncates_every_partition => {
+            encoder.append_truncate_everywhere(batch, &row).map_err(StreamReadError::Row)?;
+            None
+        }
         Item::Row(row) => {
             if encoder.deletes_moved_rows && row.op == Op::Update {
                 encoder.delete_if_row_moved(batch, &row).map_err(StreamReadError::Row)?;

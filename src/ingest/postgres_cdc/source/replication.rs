@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::encoder::RowEncoder;
 use super::errors::StreamErrorClassifier;
+use super::primary_keys::PrimaryKeyLookup;
 use super::progress::{AbandonExtent, WalProgress};
 use super::reader::{NonRowEvent, ReaderStep, ReplicationReader, StreamReadError};
 use super::sessions::{CaptureQueryPurpose, CaptureSessions};
@@ -45,6 +46,7 @@ pub(super) struct CaptureStream {
     pub encoder: RowEncoder,
     pub error_classifier: StreamErrorClassifier,
     pub snapshots: TableSnapshots,
+    pub primary_keys: PrimaryKeyLookup,
     pub table_definition_check: Shapes,
     /// Whether the open batch must be sealed before the next row is appended.
     pub must_seal_batch: bool,
@@ -104,6 +106,10 @@ impl CaptureStream {
             }
             if let Some(sql) = self.table_definition_check.question() {
                 self.sessions.query_session.query_once(cx, CaptureQueryPurpose::Shape, sql);
+                return Ok(Polled::Idle);
+            }
+            if let Some(sql) = self.primary_keys.question(&mut self.reader.stream_decoder) {
+                self.sessions.query_session.query_once(cx, CaptureQueryPurpose::PrimaryKey, sql);
                 return Ok(Polled::Idle);
             }
             if is_snapshot_running && self.snapshots.append(cx, &mut self.encoder)? {

@@ -36,6 +36,8 @@ pub(super) enum CaptureQueryPurpose {
     CommitLog,
     /// Checks whether a table still has the definition that set-up saw.
     Shape,
+    /// Looks up the primary key of a table with REPLICA IDENTITY FULL.
+    PrimaryKey,
     /// Lists the tables that need a snapshot.
     Tables,
     /// Writes the snapshot watermark of the chunk with this number. That is a logical message,

@@ -1,0 +1,179 @@
+//! Reads the keys with which a capture says which row a change belongs to, `row_headers` and
+//! `routing.on_truncate`. It also warns of transforms that send a DELETE to another place than its
+//! row, or that remove the row's key from it.
+
+use crate::config::reader::{Section, words};
+use crate::config::{
+    AvroType, DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, OnRowMoved, Operations,
+    PartitionBy, PayloadEncoding, Selector, Transform,
+};
+
+/// The fields of an envelope and the headers whose values differ between the changes of one row.
+const PARTS_OF_A_CHANGE: [&str; 7] =
+    ["op", "operation_type", "timestamp", "lsn", "xid", "commit_ts", "tidegate_seq"];
+
+/// How a capture identifies and places the changes of a row. Other sources have the default.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChangeOptions {
+    /// Whether each message has headers with its row's key and its number in the transaction.
+    pub has_row_headers: bool,
+    /// Whether a TRUNCATE is copied to every partition that can hold rows of its table.
+    pub truncates_every_partition: bool,
+    /// Whether a row can have several messages and no partition key keeps them in order.
+    pub lacks_partition_key: bool,
+    /// The columns that the `route` transform reads, as the payload or the headers name them.
+    pub route_columns: Vec<String>,
+}
+
+impl DeliveryPlan {
+    /// Whether the `route` transform places a DELETE by the values of the deleted row.
+    pub(crate) fn routes_deletes_by_old_row(&self) -> bool {
+        let has_route = self.route().is_some() || self.partition_key().is_some();
+        self.on_row_moved == OnRowMoved::DeleteOld && has_route && !self.splits()
+    }
+
+    /// The setting that gives each row a partition key, as advice.
+    pub(crate) fn partition_key_advice(&self) -> String {
+        let key = &self.key;
+        match self.route() {
+            None => format!("set `partition_by = \"identity\"` in [sources.{key}.routing]"),
+            Some(_) => format!(
+                "set `row_headers = true` in [sources.{key}], and set `partition_key_header = \
+                 \"tidegate_key\"` in [sources.{key}.transforms.route]"
+            ),
+        }
+    }
+}
+
+/// Reads the options of the capture `section`, whose other delivery settings are in `plan`.
+pub(in crate::config) fn read(
+    section: &Section<'_>,
+    plan: &DeliveryPlan,
+    envelope: &EnvelopePlan,
+    operations: Operations,
+) -> ChangeOptions {
+    let routing = section.table_or_empty("routing");
+    routing.record_default("on_truncate", "one_partition");
+    let choices = [("one_partition", false), ("every_partition", true)];
+    let has_row_headers = section.boolean_or("row_headers", false);
+    let has_rows = section.has("tables");
+    let has_key = plan.routing.partition_key_column.is_some()
+        || plan.routing.partition_by == PartitionBy::Identity
+        || plan.partition_key().is_some();
+    let deletes = has_rows && operations.delete;
+    if deletes && !has_row_headers && *envelope == EnvelopePlan::Record {
+        warn_of_delete_without_row(section, plan);
+    }
+    ChangeOptions {
+        has_row_headers,
+        truncates_every_partition: routing.choice("on_truncate", &choices).unwrap_or(false),
+        lacks_partition_key: has_rows && (operations.update || operations.delete) && !has_key,
+        route_columns: match deletes {
+            true => check_route(section, plan, envelope),
+            false => Vec::new(),
+        },
+    }
+}
+
+/// The fields of a record that hold the new row and the old row.
+fn row_fields(dialect: Dialect) -> [&'static str; 2] {
+    if dialect == Dialect::Debezium { ["after", "before"] } else { ["data", "old_data"] }
+}
+
+/// Checks that the `route` transform can send a DELETE after its row. Returns the columns that it
+/// reads, which the replica identity must have.
+fn check_route(section: &Section<'_>, plan: &DeliveryPlan, envelope: &EnvelopePlan) -> Vec<String> {
+    let table = section.table_or_empty("transforms").table_or_empty("route");
+    let [new, old] = row_fields(plan.dialect);
+    let expected = "one place for all changes of a row";
+    let (mut columns, mut unwrapped) = (Vec::new(), Vec::new());
+    for transform in &plan.transforms {
+        if let Transform::Split(path)
+        | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) = transform
+        {
+            unwrapped.extend(path.iter().map(String::as_str));
+        }
+        for selector in transform.selectors().into_iter().flatten() {
+            let path: Vec<&str> = match selector {
+                Selector::Header(name) => vec![name.as_str()],
+                Selector::Field(path) => {
+                    unwrapped.iter().copied().chain(path.iter().map(String::as_str)).collect()
+                }
+            };
+            let is_header = selector.header().is_some();
+            let is_record = *envelope == EnvelopePlan::Record && !is_header;
+            let is_column = |name: &str| match is_header {
+                true => plan.columns.headers.iter().any(|it| it.eq_ignore_ascii_case(name)),
+                false => *envelope == EnvelopePlan::Flat,
+            };
+            match path[..] {
+                [name, ..] if is_column(name) => columns.push(name.to_owned()),
+                // Without metadata, Iggy's envelope nests the row in a second field `data`.
+                ["data", "data", column, ..] | ["data", column, ..]
+                    if is_record && plan.dialect == Dialect::Iggy =>
+                {
+                    columns.push(column.to_owned());
+                }
+                [field, column, ..] if is_record && field == new => {
+                    columns.push(column.to_owned());
+                    let seen = format!("a DELETE has no {selector}, and so misses its row's place");
+                    let advice = match plan.splits() {
+                        true => "remove split, or leave DELETE out of capture_operations",
+                        false => "set on_row_moved = \"delete_old\" in the source's routing",
+                    };
+                    if !plan.routes_deletes_by_old_row() {
+                        table.warn_here(words(seen, expected, advice));
+                    }
+                }
+                [field, ..] if is_record && field == old => {
+                    let seen = format!("an INSERT has no {selector}, so a DELETE goes elsewhere");
+                    let advice = format!("read {new}, and set on_row_moved = \"delete_old\"");
+                    table.warn_here(words(seen, expected, advice));
+                }
+                [name] if PARTS_OF_A_CHANGE.contains(&name) && plan.route().is_some() => {
+                    if plan.on_row_moved == OnRowMoved::DeleteOld {
+                        let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
+                        table.fail_here(words(seen, expected, "remove on_row_moved"));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    columns
+}
+
+/// Warns if a transform removes the field of the record in which a DELETE has its row.
+fn warn_of_delete_without_row(section: &Section<'_>, plan: &DeliveryPlan) {
+    let field = row_fields(plan.dialect)[usize::from(plan.dialect != Dialect::Iggy)];
+    for transform in &plan.transforms {
+        let is_removed = match transform {
+            Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) => {
+                if path.first().is_some_and(|first| first == field) {
+                    return;
+                }
+                true
+            }
+            Transform::Fields(FieldTransform {
+                edit: Edit::Object(edit) | Edit::Objects(edit),
+                ..
+            }) => {
+                let is_in = |names: &[String]| names.iter().any(|name| name == field);
+                let is_filtered = edit.filter.as_ref().is_some_and(|it| {
+                    it.patterns.is_empty() && !it.is_inverted && !is_in(&it.keep_fields)
+                });
+                is_in(&edit.deleted) || is_filtered && edit.nested.iter().all(|it| it.key != field)
+            }
+            Transform::Encode(PayloadEncoding::Avro(root)) => {
+                matches!(&**root, AvroType::Record(fields) if fields.iter().all(|it| it.0 != field))
+            }
+            _ => false,
+        };
+        if is_removed {
+            let seen = format!("a DELETE does not name its row, because this removes {field}");
+            let advice = "set row_headers = true in the source, or use envelope = \"flat\"";
+            let table = section.table_or_empty("transforms").table_or_empty(transform.name());
+            return table.warn_here(words(seen, "a DELETE with the row's key", advice));
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Builds *pinned* routes, whose destination and partition are decided before the message is read.
+//! They serve messages that lack the values by which their rows were routed: a DELETE, which has no
+//! new row, and a TRUNCATE, which has no row at all.
+
+use std::collections::BTreeSet;
+
+use super::{BoundRoute, DestinationRule, PartitionKeyRule, Router};
+use crate::batch::TopicName;
+use crate::fanout::destinations::Destinations;
+use crate::fanout::partition::{EVERY_PARTITION, PartitionRequest};
+
+impl BoundRoute {
+    pub(in crate::fanout) fn is_pinned(&self) -> bool {
+        matches!(self.partition_key_rule, PartitionKeyRule::Pinned(_))
+    }
+
+    /// A route that applies this route's transforms, and then sends each message to the partition
+    /// `request` of the destination of `place`, which must have no transforms itself.
+    pub(in crate::fanout) fn pinned_to(
+        &self,
+        place: &BoundRoute,
+        request: PartitionRequest,
+    ) -> BoundRoute {
+        let mut pinned = place.clone();
+        pinned.partition_key_rule = PartitionKeyRule::Pinned(request);
+        if let DestinationRule::Transformed(_, transforms) = &self.destination_rule {
+            let inner = Box::new(pinned.clone());
+            pinned.destination_rule = DestinationRule::Transformed(inner, transforms.clone());
+        }
+        pinned
+    }
+}
+
+impl Router {
+    /// One route to all partitions of each topic that can hold rows of the table of `bound`.
+    /// `chosen` is the route that a transform has chosen without a row, for example by the table's
+    /// name. `earlier_topics` are the topics that the source used before this start.
+    pub(in crate::fanout) fn routes_to_every_partition(
+        &self,
+        destinations: &mut Destinations,
+        bound: &BoundRoute,
+        chosen: Option<&BoundRoute>,
+        earlier_topics: &[TopicName],
+    ) -> Vec<BoundRoute> {
+        let (routing, every) = (&self.plan.routing, PartitionRequest::Id(EVERY_PARTITION));
+        let base = bound.base_route_and_transforms().map_or(bound, |(base, _)| base);
+        let mut topics: BTreeSet<TopicName> = match (&base.destination_rule, &routing.default) {
+            (DestinationRule::Columns { stream, topic }, Some(default))
+                if stream.is_some() || topic.is_some() =>
+            {
+                let can_be_named = |to: &&TopicName| {
+                    (stream.is_some() || to.stream == default.stream)
+                        && (topic.is_some() || to.topic == default.topic)
+                        && routing.admission.dead_letter.as_ref() != Some(*to)
+                        && routing.by_table.iter().all(|(_, other)| other != *to)
+                        && self.plan.by_prefix.iter().all(|(_, other)| other != *to)
+                };
+                let live = destinations.all().map(|(_, entry)| entry).filter(|it| it.is_live());
+                let used = live.map(|entry| &entry.topic).chain(earlier_topics);
+                used.filter(can_be_named).cloned().collect()
+            }
+            _ if self.plan.route().is_some() && chosen.is_none() => {
+                self.plan.targets().cloned().collect()
+            }
+            _ => return vec![bound.pinned_to(chosen.unwrap_or(base), every)],
+        };
+        topics.extend(routing.default.clone());
+        topics.retain(|to| routing.admission.admits(&to.stream, &to.topic));
+        let route_to = |to: &TopicName| {
+            let verdict = self.admit_destination(destinations, to);
+            bound.pinned_to(&BoundRoute::to_fixed_destination(verdict, Some(to)), every)
+        };
+        topics.iter().map(route_to).collect()
+    }
+}
