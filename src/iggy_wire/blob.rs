@@ -128,6 +128,7 @@ pub(super) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     /// The frame that begins at `at`, `None` if its bytes are not all there.
+    #[inline]
     pub(super) fn at(blob: &'a [u8], at: usize) -> Option<Frame<'a>> {
         let rest = blob.get(at..)?;
         let h = rest.first_chunk::<FRAME_HEADER_LEN>()?;
@@ -149,6 +150,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The bytes that its checksum covers.
+    #[inline]
     pub(super) fn input(&self) -> &'a [u8] {
         self.bytes.get(8..).unwrap_or_default()
     }

@@ -125,6 +125,7 @@ pub(super) fn bad_length(what: &'static str, seen: usize, expected: &'static str
 }
 
 /// Converts a 32-bit wire length to `usize`, which has at least 32 bits on every target.
+#[inline]
 pub(super) fn wide(length: u32) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }
