@@ -137,7 +137,7 @@ pub(crate) enum Output {
         timeout: Duration,
     },
     /// Like [`Output::Request`], for a call that [`Request`] cannot express.
-    Call { conn: ConnId, ticket: Ticket, call: Call, reply_limit: u32, timeout: Duration },
+    Call { conn: ConnId, ticket: Ticket, call: Box<Call>, reply_limit: u32, timeout: Duration },
     /// Start or cancel a long poll, which the server answers when new messages arrive.
     Wait(ConnId, WaitCommand),
     /// From now on, verify the large poll replies of this connection while they arrive, when their

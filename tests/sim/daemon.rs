@@ -255,7 +255,7 @@ impl Daemon {
                 self.wires.request(world, to, what, reply_limit, timeout);
             }
             Output::Call { conn, ticket, call, reply_limit, timeout } => {
-                self.wires.ask(world, (owner, conn), (ticket, call), reply_limit, timeout);
+                self.wires.ask(world, (owner, conn), (ticket, *call), reply_limit, timeout);
             }
             Output::Persist { source, generation, image } => {
                 let file = (source, shard, generation);

@@ -406,7 +406,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 self.send_call(conn, ticket, Call::Plain(request), reply_limit, timeout);
             }
             Output::Call { conn, ticket, call, reply_limit, timeout } => {
-                self.send_call(conn, ticket, call, reply_limit, timeout);
+                self.send_call(conn, ticket, *call, reply_limit, timeout);
             }
             Output::Persist { source, generation, image } => {
                 if self.sources_with_new_loss.remove(&source) || self.lease_fence.is_shared(&source)

@@ -613,7 +613,7 @@ impl Conns {
         let timeout = self.slot(conn).cluster.request_timeout;
         out.push(match request.into() {
             Call::Plain(request) => Output::Request { conn, ticket, request, reply_limit, timeout },
-            call => Output::Call { conn, ticket, call, reply_limit, timeout },
+            call => Output::Call { conn, ticket, call: Box::new(call), reply_limit, timeout },
         });
         ticket
     }
