@@ -22,8 +22,9 @@ const REPLY_OVERHEAD: u64 = 528;
 /// The upper limit on the recommended size of a poll, however large the budget is.
 const MAX_POLL_BYTES: u64 = 4 << 20;
 /// Replaces [`MAX_POLL_BYTES`] on a short path, where larger replies would only leave the CPU
-/// caches before they are used.
-const MAX_NEARBY_POLL_BYTES: u64 = 256 << 10;
+/// caches before they are used. Much smaller polls are slower too, because a server walks through a
+/// large record for each poll that begins within it.
+const MAX_NEARBY_POLL_BYTES: u64 = 2 << 20;
 /// The maximum number of connections (lanes) to one node. It is small because each needs a login.
 const MAX_LANES: usize = 8;
 /// `InFlightWindow` shares its budget among feeds. The polls here wait in their own queue, so they

@@ -13,8 +13,8 @@ const TRIES: u32 = 3;
 /// The bytes of messages that all comparisons together request from one side before they compare
 /// them. Without this limit, the replies of a near cluster would pile up behind a distant one.
 const REPLY_MEMORY: u32 = 64 << 20;
-/// The most polls of the recommended size that share [`REPLY_MEMORY`]. Polls are small on a short
-/// path, so their replies are compared while they are still in the CPU's cache.
+/// The most polls of the recommended size that share [`REPLY_MEMORY`]. Polls are smaller on a
+/// short path, so fewer bytes wait there to be compared.
 const MAX_FULL_POLLS: u64 = 16;
 
 /// One partition at one cluster.
