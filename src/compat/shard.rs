@@ -63,7 +63,10 @@ impl<D: Decide> Decider for Adapter<D> {
     fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake {
         let (Adapter(decide, events), mut commands) = (self, Vec::new());
         if let Some(pipeline) = decide.as_pipeline() {
-            return pipeline.advance(now, inputs, out);
+            let wake = pipeline.advance(now, inputs, out);
+            // This interface has no ledger of losses. Its snapshots show them as gaps.
+            out.retain(|output| !matches!(output, Output::ToControl(ShardMessage::Loss(..))));
+            return wake;
         }
         events.extend(inputs.filter_map(Input::into_event));
         let wake = decide.step(now, events, &mut commands);

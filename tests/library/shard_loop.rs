@@ -8,19 +8,23 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tidegate::batch::FeedId;
-use tidegate::config::{ClusterPlan, Credentials, PostgresPlan, Settle};
+use tidegate::config::{ClusterPlan, Credentials, MirrorPlan, PostgresPlan, Settle};
+use tidegate::loopback::{Message, Server, ServerOptions};
 use tidegate::shard::driver::files::{FileFaults, StateDir};
 use tidegate::shard::driver::resolve::ResolverThread;
 use tidegate::shard::driver::runtime::{IoDriver, Runtimes};
 use tidegate::shard::driver::shard::{Decide, ShardStart, spawn};
 use tidegate::shard::event::{
-    Command, ConnError, ConnId, Event, Failure, FromControl, PgCommand, PgConnError, PgConnId,
-    PgEvent, Ticket, ToControl, Wake,
+    Command, ConnError, ConnId, Event, Failure, FeedSpec, FromControl, PgCommand, PgConnError,
+    PgConnId, PgEvent, Ticket, ToControl, Wake,
 };
 use tidegate::shard::mailbox::{FromShard, Inbox, Post, Signed, ToShard, mailbox};
 use tidegate::shard::pin;
+use tidegate::shard::pipeline::{Pipeline, PipelineConfig};
 use tidegate::shard::snapshot::{FeedSnapshot, ShardSnapshot};
 use tidegate::time::{Millis, Now};
+
+use crate::mirror::setup;
 
 type React = Box<dyn FnMut(Now, Event, &mut Vec<Command>) -> Wake + Send>;
 
@@ -70,6 +74,15 @@ impl Rig {
         driver: IoDriver,
         react: impl FnMut(Now, Event, &mut Vec<Command>) -> Wake + Send + 'static,
     ) -> Rig {
+        let react: React = Box::new(react);
+        Rig::start_with(driver, &[], || StandIn { react, wake: None })
+    }
+
+    fn start_with<D: Decide>(
+        driver: IoDriver,
+        clusters: &[Arc<ClusterPlan>],
+        make: impl FnOnce() -> D + Send + 'static,
+    ) -> Rig {
         let (post, inbox, heard) = mailbox(64).expect("sockets");
         let (to_control, letters, bell) = mailbox(64).expect("sockets");
         let temp = tempfile::tempdir().expect("a directory");
@@ -83,11 +96,12 @@ impl Rig {
             settle: Settle::always(Duration::from_secs(2)),
             allow_untested_server: false,
         });
+        let clusters = clusters.iter().cloned().chain([unreachable]);
         let start = ShardStart {
             shard: 7,
             cpu: pin::allowed_cpus().expect("a mask").first().copied(),
             runtimes: Runtimes::new(driver),
-            clusters: BTreeMap::from([(unreachable.key.clone(), unreachable)]),
+            clusters: BTreeMap::from_iter(clusters.map(|plan| (plan.key.clone(), plan))),
             state_dir: Arc::new(StateDir::new(&dir)),
             faults: FileFaults::default(),
             resolver: ResolverThread::start().expect("a thread"),
@@ -95,8 +109,6 @@ impl Rig {
             inbox: (inbox, heard),
             post: to_control,
         };
-        let react: React = Box::new(react);
-        let make = || StandIn { react, wake: None };
         let thread = spawn(start, make).expect("a thread");
         Rig { post, letters, bell, thread, snapshots: Vec::new(), _dir: temp, dir }
     }
@@ -369,4 +381,62 @@ fn a_panic_is_the_threads_last_letter() {
             other => panic!("{other:?}"),
         }
     });
+}
+
+/// The daemon's shards report a loss with a message that the released interface does not have.
+#[test]
+fn a_gap_does_not_end_the_thread_of_a_real_pipeline() {
+    let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a broker"));
+    let [up, down] = servers.each_ref().map(Server::control);
+    let [from, to] = [("east", &up), ("west", &down)].map(|(key, server)| {
+        assert!(server.create_topic("orders", "events", 1));
+        Arc::new(ClusterPlan {
+            addresses: vec![server.address().to_string()],
+            credentials: Credentials::Password { username: "iggy".into(), password: "iggy".into() },
+            ..ClusterPlan::clone(&setup::cluster(key))
+        })
+    });
+    let append = |id| {
+        let (payload, user_headers) = ("text".into(), Default::default());
+        let message = Message { id, origin_timestamp: 1, payload, user_headers };
+        up.append("orders", "events", 0, &[message]).expect("a partition");
+    };
+    append(1);
+    let pipeline = || Pipeline::new(PipelineConfig { shard: 7, buffer_limit: 64 << 20, seed: 1 });
+    let rig = Rig::start_with(IoDriver::Epoll, &[from.clone(), to.clone()], pipeline);
+    let spec = FeedSpec {
+        id: FeedId(0),
+        plan: Arc::new(MirrorPlan { from, to, ..setup::plan() }),
+        topic: 0,
+        partition: 0,
+        saved: None,
+        first_count: 1,
+        generation: 0,
+        upstream_created_at: up.created_at("orders", "events").expect("a topic"),
+        downstream_created_at: down.created_at("orders", "events").expect("a topic"),
+    };
+    rig.post.send(ToShard::Control(FromControl::AddFeed(Box::new(spec)))).expect("room");
+    let feed_at = |position| {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            assert!(Instant::now() < deadline, "the feed has not reached {position}");
+            match rig.letters.take() {
+                Some((_, FromShard::Snapshot(mut shard))) => {
+                    if let Some(feed) = shard.feeds.pop().filter(|it| it.position == position) {
+                        return feed;
+                    }
+                }
+                Some((_, FromShard::Ended(result))) => panic!("the thread has ended: {result:?}"),
+                _ => std::thread::sleep(Duration::from_millis(10)),
+            }
+        }
+    };
+    feed_at(1);
+    up.stop();
+    (2..=4).for_each(append);
+    up.retain_from("orders", "events", 0, 3).expect("a partition");
+    up.start().expect("the same address");
+    assert_eq!(feed_at(4).counters.gap_messages, 2);
+    rig.post.send(ToShard::Stop).expect("room");
+    rig.thread.join().expect("ended");
 }

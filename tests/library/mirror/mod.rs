@@ -20,7 +20,7 @@ mod reserve;
 mod retention;
 mod saves;
 mod secrets;
-mod setup;
+pub mod setup;
 mod world;
 
 use std::sync::Arc;
@@ -442,6 +442,10 @@ fn many_failures_in_a_row_are_degraded_until_the_position_moves() {
     w.write(true, 0, 0, 10);
     w.run(40 * SECOND);
     assert_eq!(w.feed(0).condition.status, Status::Degraded);
+    for _ in 0..100 {
+        w.run(Duration::from_millis(30));
+        assert_eq!(w.feed(0).condition.reason, "not_accepted");
+    }
     w.down.core.faults().clear_all();
     w.until("copied", |w| copied(w, 0, 10));
     w.until("running", |w| w.feed(0).condition.status == Status::Running);
