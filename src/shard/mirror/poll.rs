@@ -693,6 +693,8 @@ impl FeedPoller {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
             // The size of the poll may have caused the failure, so start again with small polls.
             parts.rtt.poll_size.restart();
+            // The messages count towards the rate limit only when they are read again.
+            parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, ctx.now.mono, 0);
         } else {
             self.forget_queries();
         }
