@@ -11,8 +11,8 @@ pub(crate) fn fetch_all(config: &mut Config) -> Vec<Finding> {
 }
 
 /// Completes the mapping of one source, if it has a `mapping_url`.
-pub(crate) fn fetch(source: &mut RoutedPlan) -> Result<(), Finding> {
-    mapping::fetch(source).map_err(|cause| finding(&source.delivery.key, cause))
+pub(crate) fn fetch(source: &mut RoutedPlan) -> Result<(), Box<Finding>> {
+    mapping::fetch(source).map_err(|cause| Box::new(finding(&source.delivery.key, cause)))
 }
 
 pub(crate) fn finding(source: &str, cause: String) -> Finding {

@@ -50,9 +50,11 @@ impl UpstreamInventory {
         let topics = found.plan.topics;
         let infos =
             try_side_by_side(&topics, async |topic| up.topic(&topic.upstream).await).await?;
-        let missing = topics.iter().zip(&infos).filter_map(|(topic, info)| {
-            (info.is_none() && !saved.contains_key(topic)).then(|| topic.upstream.clone())
-        });
+        let missing = topics
+            .iter()
+            .zip(&infos)
+            .filter(|(topic, info)| info.is_none() && !saved.contains_key(*topic))
+            .map(|(topic, _)| topic.upstream.clone());
         let mut unmatched = mistyped::topics(up, &missing.collect::<Vec<_>>()).await;
         unmatched.extend(patterns);
         let existing =
