@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Key;
+use super::{Key, Unit};
 
 /// The most conditions, and the most writes, of a transaction. etcd's default limit is 128.
 pub(crate) const MAX_OPERATIONS: usize = 120;
@@ -47,6 +47,25 @@ pub(crate) enum Request {
 pub(crate) struct Txn {
     pub conditions: Vec<(Key, Revision)>,
     pub writes: Vec<Write>,
+}
+
+impl Txn {
+    /// A write of each kind of key, under a condition that never holds. It changes nothing, but
+    /// etcd checks the permissions and its space quota first.
+    pub fn trial() -> Txn {
+        let unit = Unit::of_source(&"check".into());
+        let keys = [
+            Key::Member(LeaseId(0)),
+            Key::Source(unit.source.clone()),
+            Key::Lock(unit.source.clone()),
+            Key::State(unit.clone()),
+            Key::Owner(unit),
+        ];
+        Txn {
+            conditions: vec![(Key::Member(LeaseId(0)), Revision::MAX)],
+            writes: keys.map(|key| Write::Put(key, Bytes::new(), None)).into(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -73,7 +73,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         Ok(standing.failback.or(standing.direction))
     })?;
     verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
-    let (dir, shared) = (&config.daemon.state_dir, EtcdSource::open(&config, key)?);
+    let (dir, mut shared) = (&config.daemon.state_dir, EtcdSource::open(&config, key)?);
     let header = shared.as_ref().and_then(EtcdSource::header);
     let standing = CutoverState::read(dir, key, header)?;
     if !standing.is_cut_over {
@@ -88,8 +88,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     summary.direction = Some(wanted.clone());
     summary.export = ExportCommand::new(config, &wanted.to);
 
-    let is_local = shared.is_none();
-    let store = if args.dry_run { None } else { Some(lock(args, config, shared)?) };
+    let store = if args.dry_run { None } else { Some(lock(args, config, shared.take())?) };
     let all = match &store {
         Some(store) if CutoverState::read(dir, key, store.header())? != standing => {
             let why = "another command has changed the source meanwhile; run this one again";
@@ -122,8 +121,9 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         check_stops(&source, &decided.outcomes)?;
     }
     // A dry run reports this last, because its findings are useful without the right to act.
-    if args.dry_run && is_local {
-        LocalSource::check_access(dir, args.connect)?;
+    if args.dry_run {
+        let check_local = || LocalSource::check_access(dir, args.connect);
+        shared.as_ref().map_or_else(check_local, EtcdSource::check_access)?;
     }
     let Some(mut store) = store.filter(|_| is_accepted) else { return Ok(()) };
     store.begin_failback(key, &wanted)?;

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use indicatif::ProgressBar;
 
 pub(crate) use self::compare::MessageTally;
-use self::outcome::{Verified, VerifyOutcome, VerifyVerdict};
+use self::outcome::{Verified, VerifyOutcome};
 pub(crate) use self::read::{SavedEntries, VerifyScope, VerifyStart};
 use self::read::{SourceVerifier, VerifyJob};
 use super::clusters::{ClusterNames, MirrorClusters, MirrorConnections};
@@ -76,13 +76,7 @@ pub(crate) fn verify_all(
              `tidegate state show` lists them"
         ));
     }
-    // A topic that was copied before it was deleted has a position, and is reported as usual.
-    let is_unknown = |source: &Verified| {
-        matches!(
-            source.outcomes[..],
-            [VerifyOutcome { verdict: VerifyVerdict::UpstreamDeleted, position: None, .. }]
-        )
-    };
+    let is_unknown = |source: &Verified| matches!(&source.outcomes[..], [it] if it.is_unknown());
     if let Some(topic) = topic.filter(|_| verified.iter().all(is_unknown)) {
         let from = &verified[0].clusters.from;
         return Err(format!("cluster {from} has no topic {topic:?}; correct its name in include"));
@@ -178,6 +172,11 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         ));
     }
     let outcomes = compare_topics(reader, &topics, saved).await;
+    let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
+    problems.extend(unknown.map(|it| {
+        let (from, name) = (&source.from.key, &it.topic.upstream);
+        (Exit::Usage, format!("cluster {from} has no topic {name}; correct its name in include"))
+    }));
     let clusters = ClusterNames::of(source);
     Some(Verified { source: source.key.clone(), clusters, outcomes, problems, refused_messages })
 }

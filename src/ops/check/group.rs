@@ -3,11 +3,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::config::{Config, CoordinationPlan};
-use crate::coordination::store::{LeaseId, Revision, Txn, Write};
-use crate::coordination::{Key, Unit, View};
+use crate::coordination::View;
+use crate::coordination::store::Txn;
 use crate::ops::finding::{Class, Finding};
 use crate::workers::etcd::{EtcdClient, check_tls_files};
 
@@ -27,12 +25,12 @@ pub(super) fn findings(config: &Config, offline: bool) -> Vec<Finding> {
     }
     match inventory(plan) {
         Ok(view) => disagreements(config, &view),
-        Err(finding) => vec![finding],
+        Err(finding) => vec![*finding],
     }
 }
 
 /// Reads the keys of the group, and finds out whether they may be written.
-fn inventory(plan: &Arc<CoordinationPlan>) -> Result<View, Finding> {
+fn inventory(plan: &Arc<CoordinationPlan>) -> Result<View, Box<Finding>> {
     let prefix = plan.prefix();
     let refused = |seen: String, right: &str| Finding {
         class: Class::Peer,
@@ -41,25 +39,8 @@ fn inventory(plan: &Arc<CoordinationPlan>) -> Result<View, Finding> {
     };
     let client = EtcdClient::connect(plan).map_err(|why| refused(why, "read"))?;
     let view = client.read().map_err(|why| refused(why, "read"))?;
-    client.commit(trial()).map_err(|why| refused(why, "write"))?;
+    client.commit(Txn::trial()).map_err(|why| refused(why, "write"))?;
     Ok(view)
-}
-
-/// A write of each kind of key, under a condition that never holds. etcd checks the permissions and
-/// its space quota first.
-fn trial() -> Txn {
-    let unit = Unit::of_source(&"check".into());
-    let keys = [
-        Key::Member(LeaseId(0)),
-        Key::Source(unit.source.clone()),
-        Key::Lock(unit.source.clone()),
-        Key::State(unit.clone()),
-        Key::Owner(unit),
-    ];
-    Txn {
-        conditions: vec![(Key::Member(LeaseId(0)), Revision::MAX)],
-        writes: keys.map(|key| Write::Put(key, Bytes::new(), None)).into(),
-    }
 }
 
 /// These are warnings, because every rolling change begins with one.

@@ -78,7 +78,8 @@ impl Mirror for GroupMirror<'_> {
             let seen = format!("source {key:?} has not run in state_dir {dir:?}");
             return Err((Exit::Usage, format!("{seen}; run the command on a member")));
         }
-        statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))
+        statedir::probe_writable(dir).map_err(|error| (Exit::State, error.to_string()))?;
+        self.source.check_access()
     }
 
     fn status(&self) -> Result<Option<Value>, CommandFailure> {

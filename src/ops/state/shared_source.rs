@@ -80,6 +80,14 @@ impl<'a> EtcdSource<'a> {
         }
     }
 
+    /// Fails if etcd would refuse the writes of this command. It changes nothing.
+    pub fn check_access(&self) -> Result<(), CommandFailure> {
+        self.client.commit(Txn::trial()).map(drop).map_err(|why| {
+            let what = format!("etcd refuses to write the state of source {:?}: {why}", self.key);
+            (Exit::Peer, format!("{what}; check its permissions and its space quota"))
+        })
+    }
+
     pub fn header(&self) -> Option<&Header> {
         self.view.header(&self.key)
     }

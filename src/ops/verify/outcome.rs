@@ -99,6 +99,11 @@ impl VerifyOutcome {
         VerifyOutcome { position: Some(entry.position), gaps, repeats, ..new }
     }
 
+    /// Whether upstream lacks the topic, and no position shows that it has ever had it.
+    pub fn is_unknown(&self) -> bool {
+        self.verdict == VerifyVerdict::UpstreamDeleted && self.position.is_none()
+    }
+
     pub fn name(&self) -> String {
         let partition = self.partition.map(|it| format!(" partition {it}")).unwrap_or_default();
         format!("{}{partition}", self.topic.upstream)

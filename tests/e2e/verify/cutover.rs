@@ -119,6 +119,7 @@ fn a_mistyped_name_or_pattern_in_include_is_refused_unless_forced() {
     assert_eq!(obstacles(&rig.json(&cutover(&["--dry-run"]), 1)), ["topics_missing"]);
     rig.says(&cutover(&["--topic", &typo.to_string()]), 1, &phrases);
     rig.says(&["verify", "--topic", &typo.to_string()], 2, &["cluster up has no topic"]);
+    rig.says(&["verify"], 2, &[&format!("cluster up has no topic {typo}"), "10 messages compared"]);
 
     let entry = format!("include = [\n{{ stream = {:?}, topic = \"oht*\" }},", real.stream);
     let file = rig.home.path().join("pattern.toml");

@@ -235,3 +235,31 @@ fn the_cutover_of_one_topic_is_adopted_holds_on_every_member_and_is_exported() {
     let _alone = rig.start();
     assert_only_other_is_copied(&rig, &other);
 }
+
+#[test]
+fn a_dry_run_fails_if_etcd_would_refuse_the_writes_of_the_real_one() {
+    let (etcd, mut rig) = (Etcd::start(), Rig::new(&Pair::start(), 1, 10));
+    rig.coordination = etcd.table("10s");
+    rig.mirror().stop();
+    let cutover = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];
+    rig.says(&with(&cutover, &["--dry-run"]), 0, &[]);
+    let control = |line: &str| drop(etcd.ctl(&line.split(' ').collect::<Vec<_>>()));
+    control("user add root:secret");
+    control("user grant-role root root");
+    control("user add reader:secret");
+    control("role add readers");
+    control("role grant-permission readers read /tidegate/ --prefix");
+    control("user grant-role reader readers");
+    control("auth enable");
+    let open = rig.coordination.clone();
+    let read_only = format!("{open}username = 'reader'\npassword = 'secret'\n");
+    rig.coordination.clone_from(&read_only);
+    rig.says(&with(&cutover, &["--dry-run"]), 4, &["etcd refuses to write"]);
+
+    rig.coordination = format!("{open}username = 'root'\npassword = 'secret'\n");
+    rig.says(&cutover, 0, &[]);
+    let failback = ["failback", "--source", "mirror", "--quiet-period", "0s", "--dry-run"];
+    rig.says(&failback, 0, &[]);
+    rig.coordination = read_only;
+    rig.says(&failback, 4, &["etcd refuses to write"]);
+}
