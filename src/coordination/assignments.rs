@@ -15,6 +15,7 @@ use super::record::{Record, of_entry};
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::{Key, Unit, View};
 use crate::sabotage::UnitSabotage;
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::Stop;
 use crate::statefile::{FeedState, StateFile};
 
@@ -128,6 +129,7 @@ impl Assignments {
     ) -> Result<(), String> {
         let (source, saved_at) = (file.state.source.clone(), file.state.saved_at);
         let mut awaited = BTreeSet::new();
+        let acks = SavedAcks::of_entries(&file.opaque_entries);
         for entry in std::mem::take(&mut file.state.feeds) {
             let unit = of_entry(&source, &entry);
             // The entry includes what an earlier save still waits for.
@@ -140,11 +142,11 @@ impl Assignments {
                 continue;
             }
             let is_urgent = !is_exact || old.is_none_or(|old| !is_progress(old, &entry));
-            record.set_entry(&source, entry, saved_at);
+            record.set_entry(&source, entry, acks.as_ref(), saved_at);
             awaited.extend(is_urgent.then(|| unit.clone()));
             self.mark(unit, is_urgent);
         }
-        // These acks belong to the shard's partitions, so the source's record cannot hold them.
+        // The acks are in the records of their partitions now.
         file.opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
         if !file.state.captures.is_empty() || !file.opaque_entries.is_empty() {
             let (unit, new) =

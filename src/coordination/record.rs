@@ -2,7 +2,8 @@
 //! local files.
 //!
 //! A record holds the unit's part of the control file and of the state file, each in the format
-//! of that file without its padding. So it has their checksums and their migrations.
+//! of that file without its padding. So it has their checksums and their migrations. The acks of a
+//! balanced mirror follow as a second state file, where release 0.4.0 does not look for anything.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 
 use super::{Key, Unit};
 use crate::batch::SourceKey;
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{self, ControlState, TopicPair, TopicStart, is_forgotten};
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
@@ -23,7 +25,7 @@ const VERSION: u8 = 1;
 pub(crate) struct Record {
     /// The unit's start until it has a position, and its stop.
     pub control: ControlState,
-    /// The entry of the partition, or those of the routed source.
+    /// The entry of the partition with its acks, or those of the routed source.
     pub file: Option<StateFile>,
 }
 
@@ -34,18 +36,33 @@ impl Record {
     }
 
     /// `saved_at` is in microseconds since the Unix epoch.
-    pub fn set_entry(&mut self, source: &SourceKey, entry: FeedState, saved_at: u64) {
+    pub fn set_entry(
+        &mut self,
+        source: &SourceKey,
+        entry: FeedState,
+        acks: Option<&SavedAcks>,
+        saved_at: u64,
+    ) {
         self.control.starts.clear();
         let state = SourceState { feeds: vec![entry], ..no_entries(source, saved_at) };
-        self.file = Some(StateFile::new(state, []));
+        self.file = Some(SavedAcks::file(acks, state));
     }
 
     pub fn encode(&self) -> Bytes {
         let control = (!self.control.is_empty()).then(|| self.control.encode());
-        let images = [control, self.file.as_ref().map(StateFile::encode)];
+        let (file, acks) = match &self.file {
+            Some(file) if self.entry().is_some() && !file.opaque_entries.is_empty() => {
+                let acks = StateFile { state: no_entries(&file.state.source, 0), ..file.clone() };
+                (Some(StateFile::new(file.state.clone(), []).encode()), Some(acks.encode()))
+            }
+            file => (file.as_ref().map(StateFile::encode), None),
+        };
+        let images = [control, file];
         let parts = images.each_ref().map(|it| it.as_deref().map(format::without_padding));
-        let bytes = postcard::to_allocvec(&(VERSION, parts));
-        bytes.expect("serializing into memory does not fail").into()
+        let mut bytes = postcard::to_allocvec(&(VERSION, parts))
+            .expect("serializing into memory does not fail");
+        bytes.extend_from_slice(acks.as_deref().map(format::without_padding).unwrap_or_default());
+        bytes.into()
     }
 
     pub fn decode(unit: &Unit, bytes: &[u8]) -> Result<Record, String> {
@@ -65,8 +82,8 @@ impl Record {
         } else if seen < known {
             return Err(Fault::BadBody(format!("its version is {seen}, expected {known}")));
         }
-        let (_, parts): (u8, [Option<&[u8]>; 2]) =
-            postcard::from_bytes(bytes).map_err(|error| Fault::BadBody(error.to_string()))?;
+        let ((_, parts), rest): ((u8, [Option<&[u8]>; 2]), &[u8]) =
+            postcard::take_from_bytes(bytes).map_err(|error| Fault::BadBody(error.to_string()))?;
         let [control, file] = parts.map(|part| part.map(format::with_padding));
         let fault = |error: format::FormatError| error.fault;
         let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;
@@ -85,8 +102,25 @@ impl Record {
                 _ => false,
             };
         match record.file.iter().all(|file| file.state.source == unit.source && is_own(file)) {
-            true => Ok(record),
+            true if rest.is_empty() => Ok(record),
+            true => record.with_acks(rest),
             false => Err(Fault::BadBody("it holds the position of something else".into())),
+        }
+    }
+
+    /// Adds the acks that follow the two parts of a partition's record.
+    fn with_acks(self, bytes: &[u8]) -> Result<Record, Fault> {
+        let image = format::with_padding(bytes);
+        let acks = format::decode_up_to_version(format::LATEST_VERSION, &image, "");
+        let acks = SavedAcks::of_entries(&acks.map_err(|error| error.fault)?.opaque_entries);
+        match self.file.filter(|file| acks.is_some() && !file.state.feeds.is_empty()) {
+            Some(file) => {
+                let file = Some(SavedAcks::file(acks.as_ref(), file.state));
+                Ok(Record { control: self.control, file })
+            }
+            None => {
+                Err(Fault::BadBody("it ends with something else than a partition's acks".into()))
+            }
         }
     }
 }
@@ -142,8 +176,10 @@ pub(crate) fn split(
         let unit = Unit::of_topic(source, key.0.clone(), key.1);
         records.entry(unit).or_default().control.stops.insert(key, stop);
     }
+    let acks = SavedAcks::read(&files, source);
     for entry in entries {
-        records.entry(of_entry(source, &entry)).or_default().set_entry(source, entry, saved_at);
+        let record = records.entry(of_entry(source, &entry)).or_default();
+        record.set_entry(source, entry, acks.as_ref(), saved_at);
     }
     let opaque = files.newest_opaque(source).into_iter().map(|(_, it)| RoutedState {
         delivery: it.delivery.clone(),
@@ -173,7 +209,8 @@ pub(crate) fn join<'a>(
             all.control.starts.insert(topic, start);
         }
         match (&mut all.file, file) {
-            (Some(StateFile { state, .. }), Some(file)) => {
+            (Some(StateFile { state, opaque_entries, .. }), Some(file)) => {
+                opaque_entries.extend(file.opaque_entries);
                 state.saved_at = state.saved_at.max(file.state.saved_at);
                 state.feeds.extend(file.state.feeds);
             }
@@ -181,8 +218,13 @@ pub(crate) fn join<'a>(
             (Some(_), None) => {}
         }
     }
-    if let Some(StateFile { state, .. }) = &mut all.file {
+    if let Some(StateFile { state, opaque_entries, .. }) = &mut all.file {
         (state.source, state.shard, state.generation) = (source.clone(), 0, 0);
+        // A file has a single entry for the acks of all its partitions.
+        if let Some(acks) = SavedAcks::of_entries(opaque_entries.iter()) {
+            opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
+            opaque_entries.extend(SavedAcks::file(Some(&acks), state.clone()).opaque_entries);
+        }
     }
     Ok(all)
 }

@@ -5,6 +5,7 @@
 //! performs the operations. Generations only grow, and a torn file never wins (I4).
 
 mod archive;
+pub(crate) mod balanced_acks;
 mod capture;
 pub(crate) mod control;
 mod files;

@@ -19,9 +19,9 @@ use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
-use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::{SourceState, StateFiles};
 use crate::time::{Millis, Now};
 

@@ -232,3 +232,32 @@ fn purges_of_a_routed_topic_are_no_loss_at_any_moment() {
         assert_eq!(seen, (0, Status::Running), "seed {seed}: {}", routed.condition.detail);
     }
 }
+
+#[test]
+fn a_purge_that_a_busy_feed_fills_at_once_makes_no_idle_feed_send_its_history_again() {
+    let mut filled_in_time = 0;
+    for seed in 0..4 {
+        let mut sim = start(seed, Policy::Stop, true, false, 5);
+        sim.write(1, 100);
+        for _ in 0..100 + 7 * seed {
+            sim.write(0, 1);
+            sim.run_for(200);
+        }
+        sim.remove_messages(Way::Purge, COPY);
+        let first = sim.lines[0].next;
+        sim.write(0, 5);
+        sim.run_for(VERDICT);
+        // A lookup that has seen the topic while it was empty has stopped the mirror.
+        if sim.feeds().iter().any(|it| it.condition.reason == "destination_lost") {
+            continue;
+        }
+        filled_in_time += 1;
+        sim.kill();
+        sim.start();
+        sim.run_for(VERDICT);
+        let (copies, feeds) = (sim.copies(), sim.feeds());
+        assert!(feeds.iter().all(|it| it.condition.status == Status::Running), "{feeds:#?}");
+        assert_eq!(copies, Vec::from_iter(first..first + 5), "seed {seed}");
+    }
+    assert!(filled_in_time > 0);
+}

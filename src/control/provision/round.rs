@@ -341,6 +341,12 @@ impl ProvisionRounds {
             let count = MirrorEvent::DestinationPartitions(info.partitions_count);
             let feeds = topic.added.iter().filter(|_| is_balanced);
             self.events.extend(feeds.map(|id| ((topic.index, *id), count.clone())));
+            let ends = info.partitions.iter().fold(0, |sum, row| row.end().saturating_add(sum));
+            let has_shrunk =
+                (1..std::mem::replace(&mut topic.destination_ends, ends)).contains(&ends);
+            let feeds = topic.added.iter().filter(|_| is_balanced && has_shrunk);
+            self.events
+                .extend(feeds.map(|id| ((topic.index, *id), MirrorEvent::DestinationShrunk)));
             // An idle feed would not notice either what a former owner has appended late.
             let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);
             let rows = rows.filter(|row| !topic.remote.contains(&row.id));

@@ -35,13 +35,13 @@ use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
-use crate::shard::mirror::balanced_acks::SavedAcks;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
 use crate::shard::mirror::watcher::TopicChange;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::SourceState;
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::status::failover::FailoverLoss;
@@ -267,7 +267,8 @@ impl MirrorTask {
             return partitions.borrow_mut().handle_found(name, feed);
         }
         let recalled = machine.records().recall(&name, feed.partition);
-        self.add_feed(control, machine, (feed, recalled), generation);
+        let acks = self.saved_acks.borrow().clone();
+        self.add_feed(control, machine, (feed, recalled, acks), generation);
     }
 
     /// This member owns the partition. [`MirrorTask::start_claimed`] follows.
@@ -292,11 +293,12 @@ impl MirrorTask {
         for change in partitions.borrow_mut().take_changed() {
             let (name, partition) = match change {
                 PartitionChange::Start(name, feed, record) => {
-                    let (Record { control: shared, .. }, partition) = (*record, feed.partition);
+                    let (Record { control: shared, file }, partition) = (*record, feed.partition);
+                    let acks = file.and_then(|file| SavedAcks::of_entries(&file.opaque_entries));
                     let shared = shared.without_superseded(feed.saved.as_slice());
                     let recalled = machine.records().adopt(&name, partition, &shared);
                     machine.set_local(feed.topic, partition, true);
-                    self.add_feed(control, machine, (*feed, recalled), *generation);
+                    self.add_feed(control, machine, (*feed, recalled, acks), *generation);
                     (name, partition)
                 }
                 PartitionChange::LookUp((name, partition)) => {
@@ -351,7 +353,7 @@ impl MirrorTask {
         &self,
         control: &Control,
         machine: &mut Provisioner,
-        (feed, recalled): (NewFeed, Option<MirrorEvent>),
+        (feed, recalled, acks): (NewFeed, Option<MirrorEvent>, Option<SavedAcks>),
         generation: u64,
     ) {
         let number = machine.topic_number(&feed, self.first_topic);
@@ -362,7 +364,7 @@ impl MirrorTask {
         let hold = self.held.borrow().0.of(&machine.name(feed.topic).upstream);
         let hold = hold.is_some().then_some(MirrorEvent::Hold(hold));
         let spec = machine.spec(feed, id, generation);
-        let acks = self.saved_acks.borrow().clone().map(MirrorEvent::SavedAcks);
+        let acks = acks.map(MirrorEvent::SavedAcks);
         for event in recalled.into_iter().chain(acks).chain(lasting).chain(hold) {
             control.shards.send(shard, Input::Mirror(id, event));
         }

@@ -46,6 +46,8 @@ pub(super) struct ProvisionedTopic {
     pub upstream: Option<TopicInfo>,
     /// This round's lookup of the destination while its checks run, and whether it may be stale.
     pub destination: Option<(TopicInfo, bool)>,
+    /// The sum of the destination's end offsets at the latest lookup.
+    pub destination_ends: u64,
     pub checks: TopicChecks,
     /// The creation time of the destination that the feeds belong to, or 0 without feeds.
     pub downstream_created_at: u64,
@@ -164,6 +166,7 @@ impl ProvisionedTopic {
             grow_at: Millis(0),
             upstream: None,
             destination: None,
+            destination_ends: 0,
             checks: TopicChecks::default(),
             downstream_created_at: 0,
             seen_created_at: 0,

@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::batch::TopicName;
+use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks};
 use crate::statefile::control::{Divergence, Stop, StopCause};
 
 const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.record");
+const GOLDEN_WITH_ACKS: &[u8] = include_bytes!("../../../tests/golden/state/v1.record_acks");
 /// It has partitions 7 and 8, slots with snapshots, and opaque checkpoints.
 const FULL_FILE: &[u8] = include_bytes!("../../../tests/golden/state/v7.state");
 
@@ -151,4 +153,28 @@ fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
     let mut files = StateFiles::default();
     Record { file: Some(file), ..Record::default() }.add_to(&source(), &mut files);
     assert_eq!(files.usable().count(), 1);
+}
+
+#[test]
+fn the_acks_of_a_balanced_mirror_follow_the_record_of_their_partition() {
+    let mut acks = BalancedAcks::default();
+    let span =
+        AckedSpan { first_upstream_offset: 1, last_offset: 2, len: 3, fingerprint: 4, acked_at: 5 };
+    acks.record(6, span);
+    let state = shard_file(0, entries()).state;
+    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks)));
+    let files = files_of(&[StateFile::new(state, saved)], &control());
+    let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
+    assert!(entries().iter().all(|entry| joined.of(entry) == acks));
+
+    let record = split(&source(), &files).unwrap().remove(&unit(7)).unwrap();
+    let bytes = record.encode();
+    // Release 0.4.0 ignores what follows the part that it knows.
+    assert!(bytes.starts_with(GOLDEN));
+    assert_eq!(Record::decode(&unit(7), &bytes).unwrap(), record);
+    for at in GOLDEN.len() + 1..bytes.len() {
+        let read = Record::decode(&unit(7), &bytes[..at]);
+        assert!(read.is_err() || read.as_ref() == Ok(&record), "cut at {at}");
+    }
+    assert_eq!(&bytes[..], GOLDEN_WITH_ACKS);
 }

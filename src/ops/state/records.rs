@@ -53,7 +53,7 @@ pub(crate) fn rebuild<'e>(
     for entry in entries {
         // The entry has a new epoch, which supersedes the start and the stop of its partition.
         let mut new = Record::default();
-        new.set_entry(&source.key, entry.clone(), wall().0);
+        new.set_entry(&source.key, entry.clone(), None, wall().0);
         values.insert(record::of_entry(&source.key, entry), Some(new.encode()));
     }
     let writes = values.into_iter().map(|(unit, value)| match value {

@@ -2,13 +2,12 @@
 //! taken.
 //!
 //! Such a feed shares the destination's partitions with other writers, so their ends prove nothing.
-//! It polls the last message of its newest span ([`super::balanced_acks`]) in each partition
+//! It polls the last message of its newest span ([`AckedSpan`]) in each partition
 //! instead. If that message is lost, it tries the span before. Finally the feed's position goes
 //! back to the oldest lost span, which may repeat messages that other partitions have kept.
 
 use std::ops::ControlFlow::Continue;
 
-use super::balanced_acks::{AckedSpan, short_fingerprint};
 use super::parts::{Flow, MirrorFeedComponents, records_of, report_and_recheck};
 use crate::fanout::ensure::durability_problem;
 use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
@@ -16,6 +15,7 @@ use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::statefile::balanced_acks::{AckedSpan, short_fingerprint};
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
@@ -57,6 +57,7 @@ impl AckCheck {
         ctx: &mut Ctx<'_>,
         info: &TopicInfo,
         polled: &Polled,
+        may_have_crashed: bool,
     ) -> Flow<bool> {
         let Some((partition, span)) = self.next_span(parts) else { return Continue(true) };
         let (offset, row) = (span.last_offset, info.partition(partition));
@@ -85,6 +86,7 @@ impl AckCheck {
         };
         // A follower that lags for longer than that causes duplicates, which are allowed here.
         let circumstances = Circumstances {
+            may_have_crashed,
             may_have_expired,
             is_durable: durability_problem(info).is_none(),
             has_lasted: self.missing_since.is_some_and(|at| ctx.now.mono.since(at) >= patience),

@@ -16,7 +16,6 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
@@ -24,6 +23,7 @@ use crate::ingest::history::fingerprint;
 use crate::shard::event::FeedSpec;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::FeedMap;
+use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::statefile::{Counters, FeedState, LastMessage};
 use crate::time::Millis;
 
@@ -47,8 +47,8 @@ pub(super) struct MirrorCheckpoint {
     maps_offsets: bool,
     /// With balanced partitions, where the destination has stored the copies.
     pub balanced_acks: BalancedAcks,
-    /// The gap records of an earlier upstream history, whose offsets named other messages. After a
-    /// restart, only those that are older than the upstream topic can be recognized.
+    /// The gap records of an earlier upstream history, whose offsets named other messages. They are
+    /// recognized by being older than the upstream topic.
     outdated_gaps: Vec<Gap>,
     /// Whether the entry has a position, either loaded from a state file or found by the first
     /// resume.
@@ -234,10 +234,14 @@ impl MirrorCheckpoint {
     }
 
     /// Prepares for a copy of the upstream topic that was created at `created_at`. If the entry has
-    /// a position, that copy is of another history, so all of its gap records are outdated.
+    /// a position, that copy is of another history, so all of its gap records are outdated. Those
+    /// that a restart could not recognize as outdated, as after a purge, are removed, because they
+    /// would hide a new loss at the same offsets. The counters and the ledger of losses keep them.
     pub fn mark_outdated_gaps(&mut self, created_at: u64) {
-        let history_began_at = if self.has_position { u64::MAX } else { created_at };
-        self.outdated_gaps = gaps_found_before(&self.state_entry, history_began_at);
+        self.outdated_gaps = gaps_found_before(&self.state_entry, created_at);
+        if self.has_position {
+            self.state_entry.gaps.clone_from(&self.outdated_gaps);
+        }
     }
 
     /// The gap records of the upstream history that is being copied.
@@ -382,13 +386,13 @@ impl MirrorCheckpoint {
 
     /// Records the offsets from the position up to `end` as a gap, because upstream no longer has
     /// the partition. The position stays, in case the partition was only hidden for a while.
-    pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64) {
+    pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64, found_at: u64) {
         let first = self.position();
         if !self.has_position || end <= first || self.has_current_gap_at(first) {
             return;
         }
         self.record_error(format!("offsets {first} to {} were deleted upstream uncopied", end - 1));
-        let gap = Gap { first, last: end - 1, found_at: ctx.now.wall.0 };
+        let gap = Gap { first, last: end - 1, found_at };
         self.state_entry.record_gap(gap, gap.len());
         self.save_before_send(ctx);
     }

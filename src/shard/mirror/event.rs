@@ -1,7 +1,7 @@
 //! The messages that the control thread sends to a mirror feed.
 
-use super::balanced_acks::SavedAcks;
 use crate::config::{BadRecordPolicy, MaxConnections};
+use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 
@@ -28,6 +28,9 @@ pub(crate) enum MirrorEvent {
     DestinationEnd(u64),
     /// A topic lookup shows this number of partitions at the destination of a balanced mirror.
     DestinationPartitions(u32),
+    /// The partitions at the destination of a balanced mirror end lower than at the previous
+    /// lookup. The topic may have been purged, and written to since.
+    DestinationShrunk,
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
     /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.

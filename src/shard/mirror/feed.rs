@@ -11,7 +11,6 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::balanced_acks::BalancedAcks;
 use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
@@ -34,6 +33,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
+use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 use crate::status::reason::{self, Reason};
@@ -118,9 +118,13 @@ impl Feed {
         &self.poller.buffer_wait
     }
 
-    /// Whether the destination has failed to return an acked message, and the verdict is open.
-    pub fn suspects_unreadable_copy(&self) -> bool {
-        self.stage == FeedStage::Copying && self.read_back.has_missed_sample()
+    pub fn set_balanced_acks(&mut self, acks: BalancedAcks) {
+        self.parts.checkpoint.balanced_acks = acks;
+    }
+
+    /// When the feed must next check that the destination returns an acked message.
+    pub fn read_back_due(&self, now: Millis) -> Option<Millis> {
+        self.read_back.due_after(now).filter(|_| self.stage == FeedStage::Copying)
     }
 
     /// Returns the view of this feed that the shard needs to check its idle topic for new messages.
@@ -147,6 +151,7 @@ impl Feed {
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
+        self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
@@ -163,15 +168,19 @@ impl Feed {
     /// them to send. What a cutover leaves behind is reported by that command.
     fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>) {
         let MirrorFeedComponents { upstream, checkpoint, .. } = &mut self.parts;
-        if upstream.history().is_partition_deleted(ctx.now.mono)
-            && !matches!(
-                self.stage,
-                FeedStage::Resuming | FeedStage::Saving(_) | FeedStage::Copying
-            )
-            && !ctx.draining
-            && self.cutover_pause.is_none()
+        if matches!(self.stage, FeedStage::Saving(_) | FeedStage::Copying)
+            || ctx.draining
+            || self.cutover_pause.is_some()
         {
-            checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end());
+            return;
+        }
+        let (history, now) = (upstream.history(), ctx.now.wall.0);
+        if history.topic_created_at() > checkpoint.state_entry().upstream_created_at {
+            // The gap is dated before the new topic, so that it never counts as one of that topic.
+            let deleted_by = now.min(history.topic_created_at() - 1);
+            checkpoint.record_deleted_backlog(ctx, history.confirmed_end, deleted_by);
+        } else if history.is_partition_deleted(ctx.now.mono) && self.stage != FeedStage::Resuming {
+            checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end(), now);
         }
     }
 
@@ -198,6 +207,15 @@ impl Feed {
                 if bad_record::turn(&mut self.parts, ctx)? {
                     self.poller.turn(&mut self.parts, ctx)?;
                 }
+            }
+            FeedStage::Copying
+                if self.control_findings.has_destination_shrunk
+                    && self.parts.destination.writer().is_empty() =>
+            {
+                self.control_findings.has_destination_shrunk = false;
+                ctx.request_turn_at(Some(ctx.now.mono));
+                self.resume.handle_suspected_purge(&self.parts, ctx)?;
+                self.advance(ctx)?;
             }
             FeedStage::Copying => {
                 self.poller.take_long_poll_messages(&mut self.parts, ctx);
@@ -610,6 +628,7 @@ impl Feed {
             MirrorEvent::DestinationPartitions(count) => {
                 self.parts.destination.partition_count = count
             }
+            MirrorEvent::DestinationShrunk => self.control_findings.has_destination_shrunk = true,
             MirrorEvent::LoopDetected(detail) => {
                 self.control_findings.mirror_loop_detail = Some(detail)
             }

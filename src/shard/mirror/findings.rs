@@ -35,6 +35,8 @@ pub(super) struct TopicLookupFindings {
     pub empty_topic_partition_count: Option<u32>,
     /// The destination's end offset, if a lookup has shown one.
     pub destination_end_offset: Option<u64>,
+    /// Whether a lookup has shown that the destination of a balanced copy has shrunk.
+    pub has_destination_shrunk: bool,
     /// The detail to stop with, if the upstream topic is itself a copy of the destination.
     pub mirror_loop_detail: Option<String>,
     /// Describes the mark that a mirror of another topic has left on the destination.

@@ -61,6 +61,10 @@ impl FeedHealth {
         self.attempts_without_progress = self.attempts_without_progress.saturating_add(1);
     }
 
+    pub fn has_failures(&self) -> bool {
+        self.attempts_without_progress > 0
+    }
+
     pub fn clear_failures(&mut self) {
         self.attempts_without_progress = 0;
     }

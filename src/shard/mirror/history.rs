@@ -45,6 +45,9 @@ pub(super) struct UpstreamHistory {
     pub tried_message_before_start: bool,
     /// Whether the topic, which a pattern had matched, was deleted upstream.
     pub is_topic_deleted: bool,
+    /// The latest end offset that certainly belongs to the copied topic. The end in a poll's reply
+    /// may be that of a new topic with the same name.
+    pub confirmed_end: u64,
     /// Since when the lookups of a resume have not shown the partition.
     partition_missing_since: Option<Millis>,
     /// The topic's creation time at the latest lookup, in microseconds.
@@ -69,6 +72,7 @@ impl UpstreamHistory {
             fixed_start: None,
             tried_message_before_start: false,
             is_topic_deleted: false,
+            confirmed_end: 0,
             partition_missing_since: None,
             topic_created_at: spec.upstream_created_at,
             message_count: 0,

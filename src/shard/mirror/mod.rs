@@ -16,7 +16,6 @@
 
 mod ack_check;
 mod bad_record;
-pub(crate) mod balanced_acks;
 pub(crate) mod bottleneck;
 mod buffers;
 pub(crate) mod checkpoint;

@@ -517,7 +517,9 @@ impl MirrorFeedComponents {
         let is_good = reason == reason::RUNNING || reason == reason::RESUMING;
         let lacks_primary =
             self.unreachable_primary.is_some_and(|(_, reason)| self.health.has_reason(reason));
-        let is_masked = (is_good && (self.destination.is_refusing() || lacks_primary))
+        let is_refused = self.destination.is_refusing()
+            || (self.health.has_reason(reason::NOT_ACCEPTED) && self.health.has_failures());
+        let is_masked = (is_good && (is_refused || lacks_primary))
             || ((is_good || reason == reason::SETTLING) && self.destination.is_in_outage());
         if !is_masked {
             self.health.set_condition(reason, detail.into(), ctx.now);

@@ -101,7 +101,8 @@ impl ReadBack {
         if !ctx.conns.is_up(parts.destination.conn())
             || !parts.buffers.begin_destination_check(ctx, limit)
         {
-            ctx.request_turn_at(Some(now + RESUME_RECHECK_DELAY));
+            self.due = now + RESUME_RECHECK_DELAY;
+            ctx.request_turn_at(Some(self.due));
         } else if self.needs_lookup {
             let lookup = topic_lookup_request(&parts.config.topic.downstream);
             parts.request(ctx, lookup, RequestPurpose::ReadBack, limit);
@@ -112,9 +113,9 @@ impl ReadBack {
         Continue(())
     }
 
-    /// Whether a sample was missing, and is about to be polled again.
-    pub fn has_missed_sample(&self) -> bool {
-        self.samples.last().is_some_and(|sample| sample.misses > 0)
+    /// When the next request is due. A request that is overdue waits for a reply instead.
+    pub fn due_after(&self, now: Millis) -> Option<Millis> {
+        (!self.samples.is_empty() && self.due > now).then_some(self.due)
     }
 
     /// Handles the reply to the poll or the lookup. A failure proves nothing, and ends the sample.

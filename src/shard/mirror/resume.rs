@@ -14,7 +14,6 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::ack_check::AckCheck;
-use super::balanced_acks::BalancedAcks;
 use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
 use super::history::{NewCopyCause, check_upstream, describe_older_topic};
 use super::leader_discovery::{self, LeaderSearch};
@@ -36,6 +35,7 @@ use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
@@ -95,6 +95,8 @@ pub(super) struct Resume {
     pub unresolved_stop: Option<UnresolvedStop>,
     /// An acked message that this resume must read back first.
     pub oversize_sample: Option<AckedSample>,
+    /// Whether this resume checks the acks although the server cannot have crashed.
+    suspects_purge: bool,
     ack_check: AckCheck,
     purge_detector: PurgeDetector,
 }
@@ -142,6 +144,17 @@ impl Resume {
         self.purge_detector.handle_conn_down(is_fault);
         self.oversize_sample = None;
         self.ack_check = AckCheck::default();
+    }
+
+    /// Resumes to forget the acks that a purge has removed, while the open connection still rules
+    /// out a crash. A later resume would take those messages for lost, and send them again.
+    pub fn handle_suspected_purge(&mut self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Flow {
+        self.suspects_purge = !self.may_have_crashed(parts, ctx);
+        if self.suspects_purge { Break(FeedTransition::ResumeAgain) } else { Continue(()) }
+    }
+
+    fn may_have_crashed(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
+        !self.purge_detector.rules_out_server_crash(is_single_node(parts, ctx))
     }
 
     /// Starts a resume by looking up both topics. It may use other feeds' lookups that were
@@ -287,7 +300,9 @@ impl Resume {
                 }
             }
             ResumeStep::CheckingAcks(info) => {
-                let is_judged = self.ack_check.handle_reply(parts, ctx, &info, polled)?;
+                let may_have_crashed = self.may_have_crashed(parts, ctx);
+                let is_judged =
+                    self.ack_check.handle_reply(parts, ctx, &info, polled, may_have_crashed)?;
                 self.step = ResumeStep::CheckingAcks(info);
                 if is_judged { self.check_next_ack(parts, ctx) } else { Continue(()) }
             }
@@ -487,7 +502,7 @@ impl Resume {
             // The operator has chosen to go on without the copies.
             parts.checkpoint.balanced_acks = BalancedAcks::default();
         }
-        if self.purge_detector.rules_out_server_crash(is_single_node(parts, ctx)) {
+        if !self.suspects_purge && !self.may_have_crashed(parts, ctx) {
             return self.finish(0);
         }
         parts.checkpoint.balanced_acks.retain(|partition, _| partition < info.partitions_count);
@@ -741,6 +756,7 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
+            parts.upstream.history_mut().confirmed_end = 0;
             parts.checkpoint.mark_outdated_gaps(upstream);
             parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             parts.checkpoint.set_message_before_start(anchor);
@@ -876,6 +892,7 @@ impl Resume {
         self.low_end_since_and_offset = None;
         self.destination_ahead_detail = None;
         self.ack_check = AckCheck::default();
+        self.suspects_purge = false;
         self.has_ever_finished = true;
         self.purge_detector.handle_resumed();
         Break(FeedTransition::Resumed(end))

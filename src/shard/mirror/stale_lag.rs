@@ -118,6 +118,8 @@ impl StaleLagLookups {
                 let reader = feed.parts.upstream.reader_mut();
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
+                let end = reader.reported_end();
+                feed.parts.upstream.history_mut().confirmed_end = end;
                 feed.parts.track_progress(cx.now, false);
             }
         }

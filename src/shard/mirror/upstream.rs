@@ -36,6 +36,8 @@ pub(super) struct Upstream {
     /// drops them.
     pub long_poll_messages: Option<Polled>,
     reader: Reader,
+    /// The reader's cursor at the latest [`Upstream::confirm_end_if_read`].
+    previous_cursor: u64,
     history: UpstreamHistory,
     throttle: Throttle,
     /// Whether a lookup on the current connection has shown the expected topic.
@@ -58,6 +60,7 @@ impl Upstream {
             primary: None,
             long_poll_messages: None,
             reader: Reader::new(verify),
+            previous_cursor: 0,
             history: UpstreamHistory::new(spec, conn),
             throttle: Throttle::default(),
             is_topic_verified: false,
@@ -120,6 +123,14 @@ impl Upstream {
             Finding::CurrentOffset(_) | Finding::Idle => reader.confirm_end(asked_at),
         }
         true
+    }
+
+    /// Confirms the reported end if it came with records that continue the copied log.
+    pub fn confirm_end_if_read(&mut self, has_queued_records: bool) {
+        let cursor = self.reader.cursor();
+        if std::mem::replace(&mut self.previous_cursor, cursor) != cursor && has_queued_records {
+            self.history.confirmed_end = self.reader.end();
+        }
     }
 
     pub fn reader(&self) -> &Reader {

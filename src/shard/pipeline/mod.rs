@@ -400,10 +400,14 @@ impl Pipeline {
     fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Output>) {
         let id = spec.id;
         let key = spec.plan.key.clone();
-        self.find_or_add_mirror_source(&spec.plan, spec.generation)
+        let kept_acks = self
+            .find_or_add_mirror_source(&spec.plan, spec.generation)
             .move_kept_entry_to_spec(&mut spec);
         self.insert_feed(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
         if let Some(feed) = self.feeds.mirror_mut(id) {
+            if let Some(acks) = kept_acks {
+                feed.set_balanced_acks(acks);
+            }
             self.idle_topic_watches.add_feed(&feed.as_idle_feed_view());
         }
     }
@@ -687,8 +691,8 @@ impl Pipeline {
             let view = feed.as_idle_feed_view();
             let idle_until =
                 self.idle_topic_watches.monitor_feed_if_idle(now.mono, &mut self.conns, view);
-            // An idle feed sleeps until its topic has news, unless it has a suspicion to confirm.
-            let own = wake_at.filter(|_| idle_until.is_none() || feed.suspects_unreadable_copy());
+            // An idle feed sleeps until its topic has news, or until it must read a copy back.
+            let own = if idle_until.is_some() { feed.read_back_due(now.mono) } else { wake_at };
             wake_at = [idle_until, own].into_iter().flatten().min();
         }
         self.timers.set(now.mono, id, scheduled, wake_at);

@@ -12,12 +12,12 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
-use crate::shard::mirror::balanced_acks::{BalancedAcks, SavedAcks};
 use crate::shard::mirror::bottleneck::{BottleneckDiagnosis, BottleneckSample, ShardResourceUsage};
 use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
 use crate::shard::mirror::send_claims::DestinationConnClaims;
 use crate::shard::mirror::throttle::ByteTokenBucket;
+use crate::statefile::balanced_acks::{BalancedAcks, SavedAcks};
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};
 use crate::status::bottleneck::Bottleneck;
@@ -162,15 +162,18 @@ impl ShardSource {
 
     /// Hands the state file entry that was kept for a partition without a feed to that partition's
     /// new feed. If the partition had a feed on this shard before, the kept entry is newer than the
-    /// one that the control thread read at start-up, and replaces it.
-    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) {
+    /// one that the control thread read at start-up, and replaces it. The result is then the acks
+    /// that belong to the kept entry.
+    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) -> Option<BalancedAcks> {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
-        if let Some(entry) = self.mirror_entries_without_feed.remove(&key)
-            && spec.saved.as_ref().is_none_or(|saved| saved.version() < entry.version())
-        {
-            spec.saved = Some(entry);
+        let acks = self.acks_without_feed.remove(&key);
+        let entry = self.mirror_entries_without_feed.remove(&key)?;
+        if spec.saved.as_ref().is_some_and(|saved| saved.version() >= entry.version()) {
+            return None;
         }
+        spec.saved = Some(entry);
+        acks
     }
 
     /// Samples what the source's mirror feeds are waiting for, and returns what limits their

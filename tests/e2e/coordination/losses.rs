@@ -1,5 +1,9 @@
 //! The unacknowledged losses of a shared source move with its state, and every member shows them.
 
+use std::collections::BTreeSet;
+
+use tidegate::loopback::Crash;
+
 use super::{Rig, SOURCE};
 use crate::support::fleet::LONG_LEASE;
 use crate::support::{Config, Daemon, Workload, eventually, stage::limit, when};
@@ -84,4 +88,30 @@ fn losses_are_adopted_shared_acknowledged_anywhere_and_exported() {
     eventually(limit(), "the exported loss", || {
         when(daemon.status()?["sources"][0]["losses"][0]["count"] == 10)
     });
+}
+
+#[test]
+fn the_next_owner_of_a_balanced_mirror_sends_again_what_a_crash_has_taken() {
+    let mut rig = Rig::new(LONG_LEASE, 1);
+    let Some(down) = rig.pair.down.control().cloned() else { return };
+    rig.create_topic();
+    let config = Config::new(&rig.pair).topic(&rig.topic).source("partitions", "balanced");
+    (0..3).for_each(|_| append(&rig, false));
+    let is_complete = |rig: &Rig| {
+        let copies = crate::support::stage::got_in(&*rig.pair.down, &rig.topic).concat();
+        copies.iter().map(|copy| &copy.raw).collect::<BTreeSet<_>>().len() == 30
+    };
+    let crash = || down.crash(Crash { lose_tail: 7, ..Crash::default() }).expect("a restart");
+    let alone = Daemon::start(&rig.fleet.homes[0], &config);
+    eventually(limit(), "every message", || when(is_complete(&rig)));
+    alone.stop();
+    rig.configure(&[0, 1], &config);
+    // The group adopts the state. The second start is a takeover, and the third a restart.
+    for member in [0, 1, 1] {
+        crash();
+        assert!(!is_complete(&rig));
+        rig.fleet.start(member);
+        eventually(limit(), "every message", || when(is_complete(&rig)));
+        rig.fleet.stop(member);
+    }
 }

@@ -157,7 +157,37 @@ fn a_gap_of_an_earlier_history_does_not_hide_one_at_the_same_offsets() {
         }
         w.write(true, 0, 7000, 100);
         w.until("restarted", |w| w.feed(0).epoch == 1 && copied(w, 0, 100));
+        w.run(2 * SECOND);
+        w.kill();
+        w.start(1);
+        w.run(10 * SECOND);
         lose_200(&mut w, 7000);
         assert_eq!(w.feed(0).counters.gap_messages, 400, "recreated: {is_recreated}");
+    }
+}
+
+#[test]
+fn a_topic_that_is_recreated_at_once_leaves_its_backlog_as_a_gap_and_nothing_else() {
+    for on_history_changed in [OnHistoryChanged::Fail, OnHistoryChanged::Restart] {
+        for (backlog, new) in [(20, 3), (20, 100), (0, 100)] {
+            let mut w = world_with(MirrorPlan { on_history_changed, ..plan() }, 1);
+            copy(&mut w, 30);
+            if backlog > 0 {
+                w.cut(false, false);
+                w.write(true, 0, 30, 20);
+                w.until("the lag", |w| w.feed(0).lag_messages == 20);
+            }
+            assert!(w.up.core.forget_topic("orders", "events"));
+            w.create(true, "orders", "events", 1);
+            w.write(true, 0, 7000, new);
+            if backlog > 0 {
+                w.cut(false, true);
+            }
+            w.run(200 * SECOND);
+            let feed = w.feed(0);
+            let gaps: Vec<_> = feed.gaps.iter().map(|gap| (gap.first, gap.last)).collect();
+            let expected = Vec::from_iter((backlog > 0).then_some((30, 49)));
+            assert_eq!((gaps, feed.counters.gap_messages), (expected, backlog), "{new} new");
+        }
     }
 }

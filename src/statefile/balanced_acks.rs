@@ -1,5 +1,5 @@
 //! Remembers where the destination has stored the messages of a feed with balanced partitions, so
-//! that [`super::ack_check`] can find out after a crash which of them must be sent again.
+//! that its next resume can find out after a crash which of them must be sent again.
 //!
 //! The acks of each destination partition form a list of *spans*. A crash takes the newest messages
 //! of a partition, so a span is intact if its last message is. Older spans are merged, which keeps
@@ -12,24 +12,21 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use crate::batch::Fingerprint;
-use crate::ingest::source::CheckpointFormat;
-use crate::statefile::routed::{
-    Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, RESET_KIND, RoutedState,
+use super::routed::{
+    Checkpoint, DeliveryState, MIRROR_ACKS_VERSION, OpaqueCheckpoint, RESET_KIND, RoutedState,
 };
-use crate::statefile::{FeedState, SourceState, StateFile, StateFiles};
+use super::{FeedState, OpaqueState, SourceState, StateFile, StateFiles};
+use crate::batch::Fingerprint;
 
 /// Offsets have 64 bits, so this growth limits a partition to 66 spans (I5).
 const SPAN_GROWTH: u64 = 3;
 /// A state file holds at most this many lists, and merges their spans if there are more of those.
 /// That keeps the entry below its limit of 1 MiB (I5).
 const MAX_SAVED_SPANS: usize = 8192;
-const FORMAT: CheckpointFormat =
-    CheckpointFormat { kind: RESET_KIND, version: MIRROR_ACKS_VERSION };
 
 /// Consecutive acks of one destination partition. This layout is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct AckedSpan {
+pub(crate) struct AckedSpan {
     /// The upstream offset of the first message.
     pub first_upstream_offset: u64,
     /// The destination offset of the last message, which the other fields describe.
@@ -47,7 +44,7 @@ pub(super) struct AckedSpan {
 pub(crate) struct BalancedAcks(BTreeMap<u32, Vec<AckedSpan>>);
 
 impl BalancedAcks {
-    pub(super) fn record(&mut self, partition: u32, span: AckedSpan) {
+    pub(crate) fn record(&mut self, partition: u32, span: AckedSpan) {
         let newest = span.last_offset;
         // Every resume has ruled out a crash or dropped the lost spans, so only a purge can reuse
         // an offset. It empties every partition of the topic.
@@ -68,7 +65,7 @@ impl BalancedAcks {
 
     /// The newest span of `partition` that ends below `offset`, or else the newest span of the next
     /// partition that has one.
-    pub(super) fn newest_below(&self, partition: u32, offset: u64) -> Option<(u32, AckedSpan)> {
+    pub(crate) fn newest_below(&self, partition: u32, offset: u64) -> Option<(u32, AckedSpan)> {
         self.0.range(partition..).find_map(|(id, spans)| {
             let span = spans.iter().rfind(|span| *id > partition || span.last_offset < offset)?;
             Some((*id, *span))
@@ -76,12 +73,12 @@ impl BalancedAcks {
     }
 
     /// The size of the largest message that a check may have to poll.
-    pub(super) fn largest_len(&self) -> u64 {
+    pub(crate) fn largest_len(&self) -> u64 {
         self.0.values().flatten().map(|span| u64::from(span.len)).max().unwrap_or(0)
     }
 
     /// Keeps only the spans for which `is_wanted` is true. Its first argument is the partition.
-    pub(super) fn retain(&mut self, is_wanted: impl Fn(u32, &AckedSpan) -> bool) {
+    pub(crate) fn retain(&mut self, is_wanted: impl Fn(u32, &AckedSpan) -> bool) {
         self.0.retain(|partition, spans| {
             spans.retain(|span| is_wanted(*partition, span));
             !spans.is_empty()
@@ -103,7 +100,7 @@ impl BalancedAcks {
 }
 
 /// Tells a message from one that has taken its offset.
-pub(super) fn short_fingerprint(message: &Fingerprint) -> u32 {
+pub(crate) fn short_fingerprint(message: &Fingerprint) -> u32 {
     let id = XxHash3_64::oneshot_with_seed(message.origin_timestamp, &message.id.to_le_bytes());
     (id ^ message.hash) as u32
 }
@@ -117,25 +114,34 @@ impl SavedAcks {
     /// acks.
     pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
         let of_source = files.iter().filter(|file| *file.source == *source);
-        let entries = of_source.flat_map(|file| files.opaque(source, file.shard));
+        SavedAcks::of_entries(of_source.flat_map(|file| files.opaque(source, file.shard)))
+    }
+
+    /// The acks among these entries of state files, unless there are none.
+    pub fn of_entries<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> Option<SavedAcks> {
+        let entries = entries.into_iter().filter(|entry| entry.checkpoint.is_mirror_acks());
         let lists = entries.filter_map(|entry| {
-            let checkpoint = Checkpoint::Opaque(entry.checkpoint.clone());
-            FORMAT.decode::<Vec<(u64, BalancedAcks)>>(&checkpoint).ok()
+            postcard::from_bytes::<Vec<(u64, BalancedAcks)>>(&entry.checkpoint.bytes).ok()
         });
         let all: BTreeMap<_, _> = lists.flatten().collect();
         (!all.is_empty()).then(|| SavedAcks(Arc::new(all)))
     }
 
     /// The acks that were saved together with `entry`.
-    pub(super) fn of(&self, entry: &FeedState) -> BalancedAcks {
+    pub(crate) fn of(&self, entry: &FeedState) -> BalancedAcks {
         self.0.get(&entry_key(entry)).cloned().unwrap_or_default()
     }
 
     /// Encodes a state file that feeds have moved to, together with their acks.
     pub fn encode_file(saved: Option<&SavedAcks>, state: &SourceState) -> Vec<u8> {
+        SavedAcks::file(saved, state.clone()).encode()
+    }
+
+    /// A state file with the feeds of `state` and the acks that belong to them.
+    pub fn file(saved: Option<&SavedAcks>, state: SourceState) -> StateFile {
         let with_acks = |entry| Some((entry, saved?.0.get(&entry_key(entry))?));
         let acks = SavedAcks::encode(state.feeds.iter().filter_map(with_acks));
-        StateFile::new(state.clone(), acks).encode()
+        StateFile::new(state, acks)
     }
 
     /// The entry of a state file that holds the acks of these feeds, unless they have none.
@@ -154,7 +160,13 @@ impl SavedAcks {
             feeds.iter().map(|(entry, acks)| (entry_key(entry), acks.coarsened(step))).collect();
         (!saved.is_empty()).then(|| RoutedState {
             delivery: DeliveryState::default(),
-            checkpoint: FORMAT.encode(&saved, "the latest acks of a balanced mirror".to_owned()),
+            checkpoint: Checkpoint::Opaque(OpaqueCheckpoint {
+                kind: RESET_KIND.to_owned(),
+                version: MIRROR_ACKS_VERSION,
+                bytes: postcard::to_allocvec(&saved)
+                    .expect("serializing into memory does not fail"),
+                display: "the latest acks of a balanced mirror".to_owned(),
+            }),
         })
     }
 }
@@ -175,7 +187,7 @@ mod tests {
     use super::*;
     use crate::batch::TopicName;
 
-    const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.mirror_acks");
+    const GOLDEN: &[u8] = include_bytes!("../../tests/golden/state/v1.mirror_acks");
 
     /// The acks of `count` single messages, whose offsets are the same on both sides.
     fn acks_of(count: u64) -> BalancedAcks {
