@@ -455,6 +455,11 @@ impl MirrorFeedComponents {
         }
     }
 
+    /// Whether the destination is known to be a single server, and not a cluster.
+    pub fn is_destination_one_node(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.conns.nodes(self.destination.conn()).is_some_and(|nodes| !nodes.are_several())
+    }
+
     /// How long the destination may still append a send whose connection was lost.
     pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
         self.config

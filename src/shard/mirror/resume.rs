@@ -154,7 +154,7 @@ impl Resume {
     }
 
     fn may_have_crashed(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-        !self.purge_detector.rules_out_server_crash(is_single_node(parts, ctx))
+        !self.purge_detector.rules_out_server_crash(parts.is_destination_one_node(ctx))
     }
 
     /// Starts a resume by looking up both topics. It may use other feeds' lookups that were
@@ -607,7 +607,7 @@ impl Resume {
             && expected_end > 0;
         let is_purged = self.purge_detector.is_partition_purged(
             expected_end,
-            is_single_node(parts, ctx),
+            parts.is_destination_one_node(ctx),
             self.retention_may_have_removed,
         );
         if end == 0 && (was_lost || is_purged) {
@@ -686,7 +686,7 @@ impl Resume {
         expected_end: u64,
     ) -> Flow {
         let is_certain = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some()
-            || self.purge_detector.rules_out_server_crash(is_single_node(parts, ctx));
+            || self.purge_detector.rules_out_server_crash(parts.is_destination_one_node(ctx));
         let wait = if end == 0
             && ((expected_end > 0 && !is_certain) || self.destination_message_count > 0)
         {
@@ -897,8 +897,4 @@ impl Resume {
         self.purge_detector.handle_resumed();
         Break(FeedTransition::Resumed(end))
     }
-}
-
-fn is_single_node(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-    ctx.conns.nodes(parts.destination.conn()).is_some_and(|nodes| !nodes.are_several())
 }

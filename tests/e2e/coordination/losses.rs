@@ -6,7 +6,7 @@ use tidegate::loopback::Crash;
 
 use super::{Rig, SOURCE};
 use crate::support::fleet::LONG_LEASE;
-use crate::support::{Config, Daemon, Workload, eventually, stage::limit, when};
+use crate::support::{Config, Daemon, Workload, eventually, skipped, stage::limit, when};
 
 /// Waits until each of `members` shows this many lost messages.
 #[track_caller]
@@ -93,7 +93,9 @@ fn losses_are_adopted_shared_acknowledged_anywhere_and_exported() {
 #[test]
 fn the_next_owner_of_a_balanced_mirror_sends_again_what_a_crash_has_taken() {
     let mut rig = Rig::new(LONG_LEASE, 1);
-    let Some(down) = rig.pair.down.control().cloned() else { return };
+    let Some(down) = rig.pair.down.control().cloned() else {
+        return skipped("a crash under a balanced mirror", "it needs the built-in broker");
+    };
     rig.create_topic();
     let config = Config::new(&rig.pair).topic(&rig.topic).source("partitions", "balanced");
     (0..3).for_each(|_| append(&rig, false));
