@@ -126,7 +126,7 @@ fn explain(config: &Config, args: &ExplainArgs, sample: Sample) -> Result<String
 fn only_table(source: &RoutedPlan) -> Option<TableName> {
     let Tables::List(tables) = source.rows()?.tables else { return None };
     let [table] = <[TableName; 1]>::try_from(tables).ok()?;
-    (!table.is_schema() && !table.is_in_any_schema()).then_some(table)
+    (!table.is_pattern() && !table.is_in_any_schema()).then_some(table)
 }
 
 fn explain_for(source: &RoutedPlan, sample: &Sample) -> Result<Vec<Explained>, String> {

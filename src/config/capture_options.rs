@@ -6,7 +6,7 @@ use super::TableName;
 use super::postgres::{PostgresPlan, TargetSession};
 use super::reader::Section;
 use super::sources::policy;
-use super::sources::postgres_cdc::parse_table;
+use super::sources::postgres_cdc::read_patterns;
 
 /// The default is a capture that sends changed rows and nothing else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,22 +36,9 @@ impl CaptureOptions {
 pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
     CaptureOptions {
         has_initial_snapshot: policy(section, "snapshot", &[("never", false), ("initial", true)]),
-        snapshot_exclude: read_snapshot_exclude(section),
+        snapshot_exclude: read_patterns(section, "snapshot_exclude"),
         failover: section.boolean_or("failover", false),
         message_prefixes: super::routing::prefixes::read(section),
         lease: None,
     }
-}
-
-fn read_snapshot_exclude(section: &Section<'_>) -> Vec<TableName> {
-    const KEY: &str = "snapshot_exclude";
-    let texts = section.texts(KEY, "write snapshot_exclude = [\"public.log\"]").unwrap_or_default();
-    let mut tables = Vec::new();
-    for (at, text) in &texts {
-        match parse_table(text) {
-            Ok(table) => tables.push(table),
-            Err(said) => section.fail_at(*at, KEY, said),
-        }
-    }
-    tables
 }

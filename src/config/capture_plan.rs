@@ -8,7 +8,12 @@ use std::time::Duration;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
 use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
+use super::selection::NamePattern;
 use crate::batch::SourceKey;
+
+/// Precedes the schema of an entry of `exclude_tables` in [`Tables::List`], because that released
+/// type cannot get a field for them. No name in Postgres has this character.
+const EXCLUSION: char = '\0';
 
 /// `[sources.<key>]` of `kind = "postgres_cdc"`.
 #[derive(Clone, Debug)]
@@ -110,34 +115,78 @@ impl SourceMode {
 pub enum Tables {
     /// `"*"`: all tables of a publication that the operator manages.
     All,
-    /// The listed tables, in the order of the file. An entry named `*` stands for its schema,
-    /// and the schema `*` for every schema.
+    /// The listed tables, in the order of the file. A `*` in a name stands for any text. They are
+    /// followed by the entries of `exclude_tables`, whose schemas begin with NUL.
     List(Vec<TableName>),
 }
 
 impl Tables {
     /// Whether the configuration selects this table.
     pub fn includes(&self, schema: &str, name: &str) -> bool {
-        match self {
-            Tables::All => true,
-            Tables::List(tables) => tables.iter().any(|table| table.covers(schema, name)),
+        self.entries().is_none_or(|entries| entries.iter().any(|it| it.covers(schema, name)))
+            && !self.excludes(schema, name)
+    }
+
+    /// This selection without the tables that these entries of `exclude_tables` cover.
+    pub(crate) fn without(self, excluded: Vec<TableName>) -> Tables {
+        if excluded.is_empty() {
+            return self;
         }
+        let mark = |it: TableName| TableName { schema: format!("{EXCLUSION}{}", it.schema), ..it };
+        let entries = self.entries().unwrap_or_default().iter().cloned();
+        Tables::List(entries.chain(excluded.into_iter().map(mark)).collect())
     }
 
-    /// The schemas that are selected as a whole.
+    /// The entries of the key `tables`, or `None` if that is `"*"`.
+    pub(crate) fn entries(&self) -> Option<&[TableName]> {
+        let Tables::List(list) = self else { return None };
+        let count = list.partition_point(|it| !it.schema.starts_with(EXCLUSION));
+        (count > 0 || list.is_empty()).then(|| &list[..count])
+    }
+
+    /// The entries of the key `exclude_tables`.
+    pub(crate) fn exclusions(&self) -> impl Iterator<Item = TableName> {
+        let list = if let Tables::List(list) = self { list.as_slice() } else { &[] };
+        list.iter().filter_map(|it| {
+            let schema = it.schema.strip_prefix(EXCLUSION)?.to_owned();
+            Some(TableName { schema, name: it.name.clone() })
+        })
+    }
+
+    /// Whether `exclude_tables` covers this table.
+    pub(crate) fn excludes(&self, schema: &str, name: &str) -> bool {
+        self.exclusions().any(|entry| entry.covers(schema, name))
+    }
+
+    fn patterns(&self) -> impl Iterator<Item = &TableName> {
+        self.entries().unwrap_or_default().iter().filter(|entry| entry.is_pattern())
+    }
+
+    /// The schema of each pattern. It may itself contain a `*`.
     pub(crate) fn schemas(&self) -> impl Iterator<Item = &str> {
-        let entries = if let Tables::List(entries) = self { entries.as_slice() } else { &[] };
-        entries.iter().filter(|entry| entry.is_schema()).map(|entry| entry.schema.as_str())
+        self.patterns().map(|entry| entry.schema.as_str())
     }
 
-    /// Whether this schema is selected as a whole.
+    /// Whether a pattern can select tables of this schema.
     pub(crate) fn has_schema(&self, schema: &str) -> bool {
-        self.schemas().any(|it| it == schema)
+        self.schemas().any(|pattern| NamePattern::text_matches(pattern, schema))
     }
 
-    /// Whether the configuration selects this table, and not by its schema.
+    /// Whether a pattern selects this table, which may therefore come and go.
+    pub(crate) fn by_pattern(&self, schema: &str, name: &str) -> bool {
+        self.patterns().any(|entry| entry.covers(schema, name)) && !self.excludes(schema, name)
+    }
+
+    /// Whether the configuration selects this table, and not by a pattern.
     pub(crate) fn lists(&self, schema: &str, name: &str) -> bool {
-        self.includes(schema, name) && !self.has_schema(schema)
+        self.includes(schema, name) && !self.by_pattern(schema, name)
+    }
+
+    /// Whether the patterns select something other than whole, named schemas. A publication of
+    /// exactly those tables has to list them one by one.
+    pub(crate) fn is_filtered(&self) -> bool {
+        let has_exclusion = self.exclusions().next().is_some();
+        self.patterns().any(|it| has_exclusion || !it.is_schema() || it.schema.contains('*'))
     }
 }
 
@@ -168,8 +217,14 @@ impl TableName {
 
     /// Whether this entry of `tables` selects the given table.
     pub(crate) fn covers(&self, schema: &str, name: &str) -> bool {
-        (self.schema == schema || self.is_in_any_schema())
-            && (self.name == name || self.is_schema())
+        NamePattern::text_matches(&self.schema, schema)
+            && NamePattern::text_matches(&self.name, name)
+    }
+
+    /// Whether this entry of `tables` may select any number of tables, including none. The tables
+    /// of `*.name` are instead tracked like listed ones, as Iggy's connector needs it.
+    pub(crate) fn is_pattern(&self) -> bool {
+        self.name.contains('*') || self.schema.contains('*') && !self.is_in_any_schema()
     }
 
     /// Whether this is the given table.

@@ -71,7 +71,12 @@ fn indirect(old: &Config, new: &Config, source: &SourceKey) -> Option<String> {
     if before != after {
         return Some(format!("sources.{source}.transforms.route.mapping_url"));
     }
-    if let Some(topic) = contested(&old.delivery.routing, &new.delivery.routing) {
+    let (was, now) = (&old.delivery.routing, &new.delivery.routing);
+    // A template can name any topic.
+    let is_new = |topic: &&TopicName| !was.admission.mirrored.contains(topic);
+    let by_template = now.admission.mirrored.iter().find(is_new);
+    let by_template = by_template.filter(|_| new.delivery.template.is_some());
+    if let Some(topic) = contested(was, now).or(by_template) {
         let mirror = mirrors.find(|it| it.topics.iter().any(|it| it.downstream == *topic));
         return Some(format!("sources.{}.include", mirror.map_or(source, |it| &it.key)));
     }

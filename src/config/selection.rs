@@ -26,7 +26,12 @@ impl NamePattern {
     }
 
     pub fn matches(&self, name: &str) -> bool {
-        let mut parts = self.0.split('*');
+        NamePattern::text_matches(&self.0, name)
+    }
+
+    /// Whether the pattern with this text matches `name`.
+    pub fn text_matches(pattern: &str, name: &str) -> bool {
+        let mut parts = pattern.split('*');
         let Some(rest) = name.strip_prefix(parts.next().unwrap_or_default()) else { return false };
         let Some(last) = parts.next_back() else { return rest.is_empty() };
         let Some(middle) = rest.strip_suffix(last) else { return false };

@@ -289,6 +289,11 @@ fn destination(
         why.push(format!("everything of the source goes to {to}"));
         return Some(to.clone());
     }
+    if let (Some(template), Some(table)) = (&plan.template, table) {
+        let to = template.destination(&table.schema, &table.name);
+        why.push(format!("the templates send {table} to {to}"));
+        return Some(to);
+    }
     let default = routing.default.as_ref();
     if routing.topic_column.is_none() && routing.stream_column.is_none() {
         let words = missing_words(plan);

@@ -185,7 +185,7 @@ fn a_role_is_told_what_it_lacks() {
     let (seen, advice) = place.check().only(1, ": publication_privileges");
     assert!(seen.contains("role \"app\" has no CREATE on database"), "{seen}");
     assert!(advice.contains("CREATE PUBLICATION \"tidegate_shop\" FOR TABLE"), "{advice}");
-    let (_, sql) = advice.split_once("as another role: ").expect("a statement");
+    let (_, sql) = advice.split_once("as a superuser: ").expect("a statement");
     place.pg.sql(sql);
     place.check().ok();
 }

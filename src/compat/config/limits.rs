@@ -107,6 +107,11 @@ fn check_mirror(source: &Section<'_>) {
 fn check_capture(source: &Section<'_>) {
     check_keys(source, "postgres_cdc", CAPTURE);
     check_word(source, "envelope", &["record", "flat"], ["iggy", "debezium"]);
+    let routing = source.table_or_empty("routing");
+    for key in ["stream_template", "topic_template"].into_iter().filter(|key| routing.has(key)) {
+        let seen = "not available through this interface";
+        routing.fail(key, words(seen, "no such key", "use the tidegate program"));
+    }
     // Whole schemas.
     if source.value("tables").is_some_and(|tables| tables.get_ref().is_array()) {
         for (at, text) in source.texts("tables", "").unwrap_or_default() {

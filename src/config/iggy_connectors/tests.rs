@@ -468,7 +468,6 @@ fn postgres_has_the_defaults_and_the_envelope_of_iggy() {
         let config = postgres(routed).runtime(&format!("[tidegate.sources.x]\n{keys}")).config();
         config.refusals().unwrap().to_string()
     };
-    assert!(with_native("decoder = \"pgoutput\"").contains("*.a next to pgoutput"));
     assert!(with_native("exclude_columns.a = [\"ssn\"]").contains("not cover the other schemas"));
 }
 

@@ -15,11 +15,11 @@ pub(super) fn warn(
     plan: &RoutingPlan,
     by_table: &[TableEntry<'_>],
     tables: Option<&Tables>,
-    has_prefixes: bool,
+    is_open_ended: bool,
 ) {
     warn_tables(plan, by_table, tables);
-    // Logical messages reach further destinations, which are not known yet.
-    if !has_prefixes {
+    // Logical messages and templates reach further destinations, which are not known yet.
+    if !is_open_ended {
         warn_default(routing, plan, tables);
         warn_entries(routing, plan, |entry| is_reachable(plan, entry));
     }

@@ -19,7 +19,7 @@ use super::{SourcePlan, SourceTable, delivery};
 use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
 use crate::config::routed::Dialect;
-use crate::config::routing::read_routing;
+use crate::config::routing::{read_routing, template};
 use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, Tables};
 
 /// Tables of one source. Their positions share one checkpoint.
@@ -102,7 +102,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let follows_path = section.boolean_or("follow_search_path", false);
     let delivery = delivery::read(table, routing)?;
     let ((envelope, dialect), tables) = (envelope?, tables?);
-    let delivery = DeliveryPlan { dialect, ..delivery };
+    let template = template::read(section, &Tables::List(tables.clone()));
+    let delivery = DeliveryPlan { dialect, template, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;
     let searched = tables.iter().zip(&written).filter(|(_, (_, text))| is_bare(&text.value));
     let searched_tables = searched.filter(|_| follows_path).map(|it| it.0.clone()).collect();

@@ -90,7 +90,8 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
             known[at + 1..].iter().any(|later| later.schema == *schema && later.name == *name)
         };
         let earlier = &known[..known.len() - 1];
-        let unlisted = earlier.iter().position(|table| tables.has_schema(&table.schema));
+        let unlisted =
+            earlier.iter().position(|table| tables.by_pattern(&table.schema, &table.name));
         let oldest = unlisted.or_else(|| (0..known.len()).find(has_heir)).unwrap_or(0);
         known.remove(oldest);
     }
@@ -98,14 +99,17 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
 
 /// The most tables that are remembered; `None` if none are.
 fn capacity(tables: &Tables) -> Option<usize> {
-    let Tables::List(listed) = tables else { return None };
-    let has_pattern = listed.iter().any(|entry| entry.is_schema() || entry.is_in_any_schema());
+    let listed = tables.entries()?;
+    let has_pattern = listed.iter().any(|entry| entry.is_pattern() || entry.is_in_any_schema());
     Some(listed.len() + MAX_FORMER + if has_pattern { MAX_TABLES } else { 0 })
 }
 
 /// The OIDs of the tables that were captured by their schema.
 pub(crate) fn by_schema(known: &[KnownTable], tables: &Tables) -> impl Iterator<Item = u32> {
-    known.iter().filter(|table| tables.has_schema(&table.schema)).map(|table| table.oid)
+    known
+        .iter()
+        .filter(|table| tables.by_pattern(&table.schema, &table.name))
+        .map(|table| table.oid)
 }
 
 /// Forgets the tables that were captured by their schema and are dropped.
@@ -115,8 +119,8 @@ pub(crate) fn forget_dropped(
     inventory: &SchemaInventory,
 ) {
     let existing: HashSet<u32> = inventory.tables.iter().map(|table| table.oid).collect();
-    known.retain(|KnownTable { oid, schema, since, .. }| {
-        existing.contains(oid) || *since >= inventory.wal_end.0 || !tables.has_schema(schema)
+    known.retain(|KnownTable { oid, schema, name, since, .. }| {
+        existing.contains(oid) || *since >= inventory.wal_end.0 || !tables.by_pattern(schema, name)
     });
 }
 
@@ -125,7 +129,7 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
     let Some(capacity) = capacity(tables) else { return known.clear() };
     for TableFact { oid, schema, name, as_of, .. } in facts {
         // The tables of a large schema must not evict those that have had rows.
-        if known.len() >= capacity && tables.has_schema(schema) {
+        if known.len() >= capacity && tables.by_pattern(schema, name) {
             continue;
         }
         let (schema, name, custody) = (schema.clone(), name.clone(), CaptureStatus::Captured);
@@ -140,7 +144,7 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
             (Some(_), CaptureStatus::Succeeded(at)) => return position.0 < at,
             (Some(now), _) => CaptureStatus::Succeeded(now.as_of.0),
             (None, CaptureStatus::Succeeded(_)) => return false,
-            (None, _) if tables.has_schema(&table.schema) => CaptureStatus::Released,
+            (None, _) if tables.by_pattern(&table.schema, &table.name) => CaptureStatus::Released,
             // Removing a name from the configuration also forgets its tables.
             (None, _) => return tables.includes(&table.schema, &table.name),
         };

@@ -11,13 +11,16 @@ use super::setup::{WAL_END, read_all};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::Tables;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
-use crate::statefile::markers::publication_gap;
+use crate::statefile::LsnGap;
 use crate::status::advice::sql_name;
 
 /// Marks a member among the saved tables of a capture. No table is succeeded at this LSN.
 const MEMBER: CaptureStatus = CaptureStatus::Succeeded(u64::MAX);
+/// Marks the entry that holds the end of the latest gap of a member.
+const GAP_END: CaptureStatus = CaptureStatus::Succeeded(0xFFFF_FFF1 << 32);
 /// The members that are remembered (I5).
 const MAX_MEMBERS: usize = 4096;
 /// The OID of a member that a query has missed.
@@ -61,6 +64,14 @@ struct PublicationMember {
     verified: Lsn,
 }
 
+impl PublicationMember {
+    /// Whether this member was the schema of `table` at the previous query.
+    fn is_schema_of(&self, table: &MemberScope) -> bool {
+        let is_schema = self.scope.name.is_empty() && self.scope.schema == table.schema;
+        self.oid != ABSENT && is_schema && !table.name.is_empty()
+    }
+}
+
 /// The answer to [`PublicationMembers::sql`].
 #[derive(Default)]
 struct PublicationCatalog {
@@ -89,6 +100,8 @@ pub(crate) struct Review {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublicationMembers {
     members: Vec<PublicationMember>,
+    /// The end of the latest gap that was recorded because the publication lacked a member.
+    gap_end: Option<Lsn>,
 }
 
 impl PublicationMembers {
@@ -101,18 +114,31 @@ impl PublicationMembers {
         };
         PublicationMembers {
             members: saved.extract_if(.., |it| it.custody == MEMBER).map(member).collect(),
+            gap_end: saved.extract_if(.., |it| it.custody == GAP_END).map(|it| Lsn(it.since)).max(),
         }
     }
 
     /// The members as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.members.iter().cloned().map(|PublicationMember { oid, scope, verified }| KnownTable {
+        let entry = |oid: u32, scope: MemberScope, lsn: Lsn, custody: CaptureStatus| KnownTable {
             oid,
             schema: scope.schema,
             name: scope.name,
-            since: verified.0,
-            custody: MEMBER,
-        })
+            since: lsn.0,
+            custody,
+        };
+        let gap_end = self.gap_end.map(|end| entry(ABSENT, MemberScope::default(), end, GAP_END));
+        let members = self.members.iter().cloned();
+        members.map(move |it| entry(it.oid, it.scope, it.verified, MEMBER)).chain(gap_end)
+    }
+
+    pub fn forget_members(&mut self) {
+        self.members.clear();
+    }
+
+    /// Whether this is the latest gap that was recorded because the publication lacked a member.
+    pub fn is_own_gap(&self, gap: &LsnGap) -> bool {
+        self.gap_end == Some(Lsn(gap.last))
     }
 
     /// One statement. pg_depend leads to the schemas, whose own catalog Postgres 14 lacks. A table
@@ -177,6 +203,7 @@ impl PublicationMembers {
         for member in before.into_iter().filter(|it| !present.contains(&it.oid)) {
             let now = catalog.unconfigured.get(&member.oid);
             match catalog.members.iter().find(|(_, scope, _)| scope.overlaps(&member.scope)) {
+                _ if catalog.is_released(&member.scope, tables) => {}
                 // It has left `tables`, not the publication.
                 _ if now == Some(&member.scope) => {}
                 // It is published under another name, and no table has taken its own.
@@ -184,6 +211,8 @@ impl PublicationMembers {
                     renamed.push(PublicationMember { verified: position, ..member });
                 }
                 Some((_, scope, true)) if member.oid != ABSENT && *scope == member.scope => {}
+                // Set-up has replaced a whole schema by a list of its tables.
+                Some((_, scope, _)) if tables.is_filtered() && member.is_schema_of(scope) => {}
                 Some(_) => returned.push(member),
                 None => absent.push(PublicationMember { oid: ABSENT, ..member }),
             }
@@ -198,20 +227,24 @@ impl PublicationMembers {
             members.map(|(oid, scope, _)| PublicationMember { oid, scope, verified: position });
         self.members = members.chain(renamed).chain(absent).take(MAX_MEMBERS).collect();
         let has_changed = !self.members.iter().map(|it| it.oid).eq(oids_before);
-        Ok(Review { gap: gap(&returned, catalog.wal_end), finding, has_changed })
+        Ok(Review { gap: self.gap(&returned, catalog.wal_end), finding, has_changed })
     }
 
     /// Forgets the members that are missing, and returns their gap up to `wal_end`.
     pub fn release(&mut self, wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
         let absent: Vec<PublicationMember> =
             self.members.extract_if(.., |it| it.oid == ABSENT).collect();
-        gap(&absent, wal_end)
+        self.gap(&absent, wal_end)
     }
-}
 
-fn gap(members: &[PublicationMember], wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
-    let first = members.iter().map(|it| it.verified).min()?;
-    Some((first, wal_end, publication_gap(&names(members.iter().map(|member| &member.scope)))))
+    fn gap(&mut self, members: &[PublicationMember], wal_end: Lsn) -> Option<(Lsn, Lsn, String)> {
+        let first = members.iter().map(|it| it.verified).min()?;
+        let last = wal_end.max(Lsn(first.0.saturating_add(1)));
+        self.gap_end = Some(last);
+        let tables = names(members.iter().map(|member| &member.scope));
+        let why = format!("rows may have been written while the publication lacked {tables}");
+        Some((first, last, why))
+    }
 }
 
 fn names<'a>(scopes: impl Iterator<Item = &'a MemberScope>) -> String {
@@ -222,12 +255,15 @@ fn names<'a>(scopes: impl Iterator<Item = &'a MemberScope>) -> String {
 
 /// Whether the capture depends on a member of this kind.
 fn matters(what: &str, scope: &MemberScope, tables: &Tables) -> bool {
-    match (what, tables) {
+    match (what, tables.entries()) {
+        ("table" | "root", _) if tables.is_filtered() => {
+            tables.includes(&scope.schema, &scope.name)
+        }
         ("table", _) => tables.lists(&scope.schema, &scope.name),
         // The partitions of a root may be configured in its place.
         ("root", _) => !tables.has_schema(&scope.schema),
-        ("schema", Tables::List(entries)) if tables.schemas().next().is_some() => {
-            entries.iter().any(|entry| entry.schema == scope.schema)
+        ("schema", Some(entries)) if tables.schemas().next().is_some() => {
+            entries.iter().any(|entry| entry.covers(&scope.schema, &entry.name))
         }
         _ => true,
     }
@@ -257,7 +293,17 @@ impl PublicationCatalog {
         }
         // A capture of logical messages alone needs no table.
         catalog.is_empty &= *tables != Tables::List(Vec::new());
+        // Patterns need not match a table yet.
+        catalog.is_empty &= !(tables.is_filtered() && catalog.has_publication);
         Ok(catalog)
+    }
+
+    /// Whether a table has left the publication for a good reason: it is excluded now, or it was
+    /// selected by a pattern and has been dropped.
+    fn is_released(&self, scope: &MemberScope, tables: &Tables) -> bool {
+        let MemberScope { schema, name } = scope;
+        let is_dropped = tables.by_pattern(schema, name) && !self.existing.contains(scope);
+        !name.is_empty() && (is_dropped || tables.excludes(schema, name))
     }
 
     /// A table that `tables` lists and the publication lacks is refused by the name query instead.
@@ -287,12 +333,11 @@ impl PublicationCatalog {
             let found = format!("publication {publication:?} {state}, so no change is captured");
             return Some(Finding::new(Level::Wait, "publication_empty", found, "", fix));
         }
-        (*tables == Tables::All && !list.is_empty()).then(|| {
+        (tables.entries().is_none() && !list.is_empty()).then(|| {
             let found = format!("publication {publication:?} no longer has {}", names(lacking));
-            let fix = format!(
-                "{fix}; or, if that is intended, record it with \
-                 <restart --accept-gap>, which skips the changes of those tables"
-            );
+            let fix = Fix::from(fix)
+                .or("if that is intended, record it with <restart --accept-gap>, which skips the \
+                 changes of those tables");
             Finding::new(Level::Wait, "table_unpublished", found, "", fix)
         })
     }

@@ -1,4 +1,4 @@
-//! What the schemas of `tables = ["sales.*"]` contain.
+//! Finds the tables that the patterns in `tables` select, such as `"sales.*"` or `"app.shop_*"`.
 //!
 //! A change is captured if its table was in such a schema when it was written. That needs no state.
 //! The catalog is read only to report rows that are not sent: set-up validates one
@@ -9,10 +9,11 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use super::setup::{WAL_END, few, read_all};
+use super::setup::{WAL_END, few, is_own_sql, read_all};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::{Finding, Level, quoted};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;
@@ -26,6 +27,8 @@ pub(crate) struct SchemaSelection<'a> {
     pub tables: &'a Tables,
     pub decoder: Decoder,
     pub publication: &'a str,
+    /// Whether UPDATE or DELETE is captured, so that a published table needs a replica identity.
+    pub needs_identity: bool,
 }
 
 /// The configured schemas and their tables at one moment.
@@ -37,6 +40,34 @@ pub(crate) struct SchemaInventory {
     pub is_superuser: bool,
     /// The publication exists and lacks `publish_via_partition_root`.
     names_partitions: bool,
+    /// The publication is Tidegate's own, and lists the tables of the patterns one by one.
+    pub is_listing: bool,
+    /// The selected tables that such a list lacks, and whether each seems fit to be added.
+    pub unlisted: Vec<(TableName, bool)>,
+}
+
+/// Decides when set-up runs again to publish new tables: as soon as they appear, and then only now
+/// and then, because each set-up interrupts the replication stream.
+#[derive(Debug, Default)]
+pub(crate) struct NewTables {
+    tables: Vec<TableName>,
+    /// The number of catalog queries in a row that have found exactly these tables.
+    sightings: u32,
+    pub needs_setup: bool,
+}
+
+impl NewTables {
+    /// The catalog queries between two attempts to publish the same tables.
+    const RETRY_AFTER: u32 = 6;
+
+    pub fn observe(&mut self, inventory: &SchemaInventory) {
+        let fit = inventory.unlisted.iter().filter(|(_, is_fit)| *is_fit);
+        let tables: Vec<TableName> = fit.map(|(table, _)| table.clone()).collect();
+        let is_same = tables == self.tables;
+        self.sightings = if is_same { (self.sightings + 1) % Self::RETRY_AFTER } else { 0 };
+        self.needs_setup = self.sightings == 0 && !tables.is_empty();
+        self.tables = tables;
+    }
 }
 
 #[derive(Debug)]
@@ -75,14 +106,45 @@ pub(crate) enum Coverage {
     Outside,
 }
 
-/// The condition that table `class` in `namespace` is selected by these entries of `tables`.
-pub(crate) fn selects(entries: &[TableName], namespace: &str, class: &str) -> String {
-    let pair =
-        |it: &TableName| format!("({}, {})", quote_literal(&it.schema), quote_literal(&it.name));
-    let list = entries.iter().map(pair).collect::<Vec<_>>().join(", ");
+/// The condition that `column` matches a name in which `*` stands for any text.
+fn like(column: &str, pattern: &str) -> String {
+    if !pattern.contains('*') {
+        return format!("{column} = {}", quote_literal(pattern));
+    }
+    let escaped = pattern.replace('!', "!!").replace('%', "!%").replace('_', "!_");
+    format!("{column} LIKE {} ESCAPE '!'", quote_literal(&escaped.replace('*', "%")))
+}
+
+/// The condition that `namespace` matches the schema of an entry and is not a system schema.
+fn schema_like(namespace: &str, pattern: &str) -> String {
+    let column = format!("{namespace}.nspname");
+    format!("{} AND {column} !~ '^(pg_|information_schema$)'", like(&column, pattern))
+}
+
+fn any_of(conditions: impl Iterator<Item = String>) -> String {
+    format!("(false{})", conditions.flat_map(|it| [" OR ".to_owned(), it]).collect::<String>())
+}
+
+/// The condition that `tables` selects table `class` in `namespace`. The partitions of an excluded
+/// table are excluded with it.
+pub(crate) fn selects(tables: &Tables, namespace: &str, class: &str) -> String {
+    let covers = |entry: &TableName, namespace: &str, class: &str| {
+        let name = like(&format!("{class}.relname"), &entry.name);
+        format!("{} AND {name}", schema_like(namespace, &entry.schema))
+    };
+    let entries = tables.entries().unwrap_or_default().iter();
+    let entries = entries.filter(|it| it.is_pattern() || !it.is_in_any_schema());
+    let is_included = any_of(entries.map(|entry| covers(entry, namespace, class)));
+    if tables.exclusions().next().is_none() {
+        return is_included;
+    }
     format!(
-        "(({namespace}.nspname, {class}.relname) IN ({list}) \
-         OR ({namespace}.nspname, '*') IN ({list}))"
+        "({is_included} AND NOT {} AND NOT ({class}.relispartition AND EXISTS (SELECT \
+         FROM pg_catalog.pg_partition_ancestors({class}.oid) x \
+         JOIN pg_catalog.pg_class xc ON xc.oid = x.relid \
+         JOIN pg_catalog.pg_namespace xn ON xn.oid = xc.relnamespace WHERE {})))",
+        any_of(tables.exclusions().map(|entry| covers(&entry, namespace, class))),
+        any_of(tables.exclusions().map(|entry| covers(&entry, "xn", "xc")))
     )
 }
 
@@ -90,15 +152,17 @@ impl SchemaSelection<'_> {
     /// Two statements, which also describe the tables with these OIDs wherever they are. `None` if
     /// no schema is configured. pg_depend leads to a publication's schemas on every version.
     pub fn sql(&self, oids: impl Iterator<Item = u32>) -> Option<String> {
-        let Tables::List(entries) = self.tables else { return None };
         self.tables.schemas().next()?;
-        let schemas = self.tables.schemas().map(quote_literal).collect::<Vec<_>>().join(", ");
+        let named = self.tables.schemas().filter(|schema| !schema.contains('*'));
+        let schemas = named.map(quote_literal).collect::<Vec<_>>().join(", ");
+        let is_matched = any_of(self.tables.schemas().map(|schema| schema_like("m", schema)));
+        let (is_filtered, is_own) = (self.tables.is_filtered(), is_own_sql("p"));
         let oids = oids.map(|oid| oid.to_string()).collect::<Vec<_>>().join(", ");
         let publication = match self.decoder {
             Decoder::PgOutput => quote_literal(self.publication),
             Decoder::TestDecoding => "NULL".to_owned(),
         };
-        let is_selected = selects(entries, "n", "c");
+        let is_selected = selects(self.tables, "n", "c");
         Some(format!(
             "SELECT k.name AS pattern, n.oid, NOT p.pubviaroot AS names_partitions, \
              NOT p.puballtables AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d \
@@ -107,8 +171,10 @@ impl SchemaSelection<'_> {
              AND e.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
              AND d.refobjid = p.oid AND e.refobjid = n.oid) AND p.oid IS NOT NULL \
              AS is_unpublished, pg_catalog.current_setting('is_superuser') AS is_superuser, \
-             {WAL_END} AS wal_end \
-             FROM pg_catalog.unnest(ARRAY[{schemas}]::pg_catalog.text[]) k (name) \
+             {WAL_END} AS wal_end, {is_own} AS is_own \
+             FROM (SELECT pg_catalog.unnest(ARRAY[{schemas}]::pg_catalog.text[]) UNION SELECT \
+             m.nspname::pg_catalog.text FROM pg_catalog.pg_namespace m WHERE {is_matched}) \
+             k (name) \
              LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = k.name \
              LEFT JOIN pg_catalog.pg_publication p ON p.pubname = {publication} ORDER BY 1; \
              WITH RECURSIVE below (id) AS (SELECT h.inhrelid FROM pg_catalog.pg_inherits h \
@@ -131,12 +197,14 @@ impl SchemaSelection<'_> {
              JOIN pg_catalog.pg_namespace s ON s.oid = r.relnamespace \
              WHERE (s.nspname, r.relname) IN (SELECT schemaname, tablename \
              FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})) END \
-             AS has_other_root \
+             AS has_other_root, pg_catalog.pg_has_role(c.relowner, 'USAGE') AS is_owned, \
+             {is_filtered} AND (n.nspname, c.relname) NOT IN (SELECT schemaname, tablename \
+             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication}) AS is_unlisted \
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              LEFT JOIN pg_catalog.pg_depend d ON d.objid = c.oid AND d.objsubid = 0 \
              AND d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass \
              AND d.refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
-             WHERE c.relkind IN ('r', 'p') AND (n.nspname IN ({schemas}) \
+             WHERE c.relkind IN ('r', 'p') AND ({is_selected} \
              OR c.oid IN (SELECT id FROM below) \
              OR c.oid IN (SELECT pg_catalog.unnest(ARRAY[{oids}]::pg_catalog.oid[]))) ORDER BY 1"
         ))
@@ -151,17 +219,19 @@ impl SchemaSelection<'_> {
             inventory.wal_end = row.parsed("wal_end")?;
             inventory.is_superuser = row.flag("is_superuser")?;
             inventory.names_partitions = row.value("names_partitions") == Some("t");
+            inventory.is_listing = row.value("is_own") == Some("t") && self.tables.is_filtered();
             inventory.schemas.push(Schema {
                 name: row.text("pattern")?,
                 oid: row.optional("oid")?,
                 is_unpublished: row.value("is_unpublished") == Some("t"),
             });
         }
+        inventory.is_listing &= inventory.schemas.iter().all(|it| it.is_unpublished);
         let has_roots = self.decoder == Decoder::PgOutput;
-        inventory.tables = read_all("the tables of the schemas", &ours[1..], |row| {
+        let tables = read_all("the tables of the schemas", &ours[1..], |row| {
             let is = |flag| row.value(flag) == Some("t");
             let name = row.table("schema", "name")?;
-            let is_inside = self.tables.has_schema(&name.schema);
+            let is_inside = self.tables.by_pattern(&name.schema, &name.name);
             let coverage = match (is_inside, is("is_below")) {
                 _ if self.tables.lists(&name.schema, &name.name) => Coverage::Delegated,
                 (false, false) => Coverage::Outside,
@@ -171,7 +241,10 @@ impl SchemaSelection<'_> {
                 (true, _) if !is("has_other_root") => Coverage::Captured,
                 _ => Coverage::Misnamed,
             };
-            Ok(Surveyed {
+            let is_unlisted = coverage == Coverage::Captured && is("is_unlisted");
+            let is_fit = is("is_owned") && (is("can_identify") || !self.needs_identity);
+            let unlisted = (is_unlisted && inventory.is_listing).then(|| (name.clone(), is_fit));
+            let table = Surveyed {
                 oid: row.parsed("table_id")?,
                 name,
                 coverage,
@@ -179,13 +252,21 @@ impl SchemaSelection<'_> {
                 is_original: is("is_original"),
                 can_identify: is("can_identify"),
                 is_partition: is("is_below"),
-            })
+            };
+            Ok((table, unlisted))
         })?;
+        inventory.unlisted = tables.iter().filter_map(|(_, it)| it.clone()).collect();
+        inventory.tables = tables.into_iter().map(|(table, _)| table).collect();
         Ok(Some(inventory))
     }
 }
 
 impl SchemaInventory {
+    /// The schemas that an existing publication has as a whole.
+    pub fn published_schemas(&self) -> impl Iterator<Item = &str> {
+        self.schemas.iter().filter(|it| !it.is_unpublished).map(|it| it.name.as_str())
+    }
+
     /// The schema that now has the captured tables of a missing one, as after a rename.
     pub fn successor(&self, missing: &str, known: &[KnownTable]) -> Option<&str> {
         let had =
@@ -197,6 +278,17 @@ impl SchemaInventory {
     /// The finding if the publication would miss tables of the schemas.
     pub fn unpublished(&self, publication: &str) -> Option<Finding> {
         let alter = format!("ALTER PUBLICATION {}", sql_name(publication));
+        if self.is_listing {
+            let names: Vec<String> = self.unlisted.iter().map(|it| it.0.to_string()).collect();
+            let fix = Fix::from(format!(
+                "give {} a primary key, and make the capture's role a member of the role that owns \
+                 it, so that the capture can publish it and send its rows",
+                quoted(&self.unlisted.first()?.0)
+            ))
+            .or("add it to `exclude_tables`");
+            let found = format!("publication {publication:?} does not have {} yet", few(&names));
+            return Some(Finding::new(Level::Warning, "table_not_published", found, "", fix));
+        }
         let lacking = self.schemas.iter().filter(|it| it.oid.is_some() && it.is_unpublished);
         let list = |text: fn(&str) -> String| -> Vec<String> {
             lacking.clone().map(|schema| text(&schema.name)).collect()
@@ -216,10 +308,10 @@ impl SchemaInventory {
         }
         let wanted = "a publication of the whole schema, with publish_via_partition_root: any \
                       other misses tables or partitions that are created later";
-        let fix = format!(
+        let fix = Fix::sql(format!(
             "as a superuser: `{}`, and copy by hand what was written before",
             steps.join("; ")
-        );
+        ));
         (!steps.is_empty()).then(|| Finding::new(Level::Refusal, code, found, wanted, fix))
     }
 }
@@ -227,10 +319,9 @@ impl SchemaInventory {
 impl Schema {
     /// The finding if the schema does not exist.
     pub fn missing(&self, level: Level) -> Option<Finding> {
-        let fix = format!(
-            "`CREATE SCHEMA {}`; or correct its name (case counts), or leave it out of `tables` \
-             once the capture has caught up, which skips its tables from then on",
-            sql_name(&self.name)
+        let fix = Fix::sql(format!("`CREATE SCHEMA {}`", sql_name(&self.name))).or(
+            "correct its name (case counts), or leave it out of `tables` once the capture has \
+             caught up, which skips its tables from then on",
         );
         let found = format!("there is no schema {:?}", self.name);
         let wanted = "every schema in `tables`";

@@ -36,7 +36,7 @@ fn arrive(stage: &Stage, daemon: &mut Daemon, ids: &[i64]) -> Vec<Got> {
 }
 
 /// Waits until the source has surveyed the schemas as they are now.
-fn await_survey(stage: &Stage) {
+pub(super) fn await_survey(stage: &Stage) {
     let since = stage.pg.value("select now()");
     end_query_session(stage);
     let sql = format!(
@@ -60,7 +60,7 @@ fn stop(stage: &Stage, mut daemon: Daemon) {
 }
 
 #[track_caller]
-fn logs(daemon: &Daemon, code: &str, table: &str) {
+pub(super) fn logs(daemon: &Daemon, code: &str, table: &str) {
     let is_it = |line: &String| line.contains(code) && line.contains(table);
     eventually(limit(), &format!("{code} of {table}"), || when(daemon.lines().iter().any(is_it)));
 }
@@ -179,7 +179,6 @@ fn a_schema_that_is_created_again_must_be_published_again() {
 fn the_advice_of_each_refusal_leads_to_a_publication_of_later_tables() {
     let publish = |members| format!("create publication {SLOT} for table listed, {members}");
     for (sql, code) in [
-        ("drop schema sales cascade".to_owned(), "schema_missing"),
         ("create table sales.keyless (id int)".to_owned(), "replica_identity"),
         ("alter role shop nosuperuser".to_owned(), "publication_privileges"),
         (publish("sales.a"), "table_not_published"),
@@ -286,10 +285,7 @@ fn other_patterns_are_refused() {
     let mut stage = Stage::new("", "");
     let file = stage.home.config_file().display().to_string();
     for (kind, entries, words) in [
-        ("postgres_cdc", r#""sales.a*""#, "the only pattern"),
-        ("postgres_cdc", r#""*.*""#, "the only pattern"),
-        ("postgres_cdc", r#""*""#, "the only pattern"),
-        ("postgres_cdc", r#"'sales."*"'"#, "the only pattern"),
+        ("postgres_cdc", r#""*""#, "has no schema"),
         ("postgres_cdc", r#""pg_temp.*""#, "system schema"),
         ("postgres_cdc", r#""sales.a", "sales.*""#, "overlap"),
         ("postgres_poll", r#""sales.*""#, "one by one"),

@@ -56,6 +56,7 @@ struct RosterComparison {
     uncaptured: Vec<(Coverage, String)>,
     joined: Vec<String>,
     keyless: Vec<String>,
+    renamed: Vec<String>,
 }
 
 impl SchemaRoster {
@@ -146,7 +147,8 @@ impl RosterComparison {
         // Removing a schema from the configuration also forgets its tables.
         let watched = &self.watched;
         self.before.retain(|_, RosterEntry { name, .. }| {
-            tables.has_schema(&name.schema) || !watched.contains_key(&name.schema)
+            let is_excluded = !name.is_schema() && tables.excludes(&name.schema, &name.name);
+            tables.has_schema(&name.schema) && !is_excluded || !watched.contains_key(&name.schema)
         });
     }
 
@@ -162,6 +164,9 @@ impl RosterComparison {
             (Coverage::Captured, was) => {
                 match was {
                     Some(was) if was.arrival != table.arrival => self.returned.push(was),
+                    Some(was) if was.name != name => {
+                        self.renamed.push(format!("{} is now {shown}", was.name));
+                    }
                     None if watched.is_some() && has_room => {
                         self.joined.extend((!table.is_original).then(|| shown.clone()));
                         self.keyless.extend((!table.can_identify).then_some(shown));
@@ -172,9 +177,8 @@ impl RosterComparison {
             }
             (_, Some(was)) if was.arrival == AWAY => was,
             // Its schema has just been removed from the configuration.
-            (Coverage::Outside, None) if watched.is_some() && !tables.has_schema(&name.schema) => {
-                return;
-            }
+            (Coverage::Outside, None) if watched.is_some() => return,
+            (_, None) if tables.excludes(&name.schema, &name.name) => return,
             (coverage, was) => {
                 // Set-up has reported the tables of a schema that is new.
                 let is_new = was.is_none() && watched.is_none() && tables.has_schema(&name.schema);
@@ -201,6 +205,13 @@ impl RosterComparison {
                 "table_joined",
                 format!("{} may have rows from before it was captured", few(&self.joined)),
                 "unless a snapshot sends them, copy them by hand",
+            ));
+        }
+        if !self.renamed.is_empty() {
+            warnings.push(warning(
+                "table_name_changed",
+                format!("{}, and is sent and routed under that name", few(&self.renamed)),
+                "request a snapshot, if consumers need the earlier rows under the new name",
             ));
         }
         if !self.keyless.is_empty() {

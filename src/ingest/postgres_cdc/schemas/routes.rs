@@ -30,7 +30,7 @@ impl SchemaRoutes {
     /// Called before the route of a relation is bound.
     pub fn prepare(&self, producer: &mut Producer, relation: &Relation) {
         let (schema, name) = relation.configured();
-        if !self.tables.has_schema(schema) {
+        if !self.tables.by_pattern(schema, name) {
             return;
         }
         producer.forget_routing_columns(schema);

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
+
 use crate::config::TableName;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::relation::Domain;
@@ -79,6 +81,8 @@ pub struct Publication {
     pub via_root: bool,
     /// The number of transactions since the publication was created or altered.
     pub age: i64,
+    /// Whether Tidegate has created the publication, and may therefore alter it.
+    pub is_own: bool,
 }
 
 /// A table, or a partition below it.
@@ -101,6 +105,8 @@ pub struct Table {
     pub has_key: bool,
     /// Whether an index is set as the replica identity.
     pub has_index: bool,
+    /// A unique index that could become the replica identity.
+    pub unique_index: Option<String>,
     /// Up to ten inheriting tables that are not configured, separated by commas.
     pub children: Option<String>,
     /// Whether a generated column is part of the identity; `None` if it has no such column.
@@ -238,6 +244,11 @@ impl<'r> Record<'r> {
         self.value(name).map(|_| self.parsed(name)).transpose()
     }
 
+    pub fn json<T: DeserializeOwned>(&self, name: &'static str) -> Result<Option<T>, Finding> {
+        let parsed = self.value(name).map(serde_json::from_str).transpose();
+        parsed.map_err(|error| unexpected(self.what, &format!("{name} with {error}"), "JSON"))
+    }
+
     pub fn flag(&self, name: &'static str) -> Result<bool, Finding> {
         match self.value(name) {
             Some("t" | "true" | "on") => Ok(true),
@@ -336,20 +347,22 @@ impl Publication {
                 ],
                 via_root: row.flag("via_root")?,
                 age: row.parsed("age")?,
+                is_own: row.value("is_own") == Some("t"),
             })
         })
     }
 }
 
 impl Published {
+    /// A table that is published with all its rows and columns.
+    pub fn whole(table: &TableName) -> Published {
+        let (filter, unlisted, has_list, filtered) = Default::default();
+        Published { table: table.clone(), filter, unlisted, has_list, filtered }
+    }
+
     pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
-        const WHAT: &str = "published tables";
-        read_all(WHAT, answer, |row| {
-            let columns = |name| {
-                let json = row.value(name).unwrap_or("[]");
-                serde_json::from_str(json)
-                    .map_err(|_| unexpected(WHAT, json, "names of columns in JSON"))
-            };
+        read_all("published tables", answer, |row| {
+            let columns = |name| row.json::<Vec<String>>(name).map(Option::unwrap_or_default);
             Ok(Published {
                 table: row.table("schema", "name")?,
                 filter: row.value("filter").map(str::to_owned),
@@ -375,6 +388,7 @@ impl Table {
                 owned: row.flag("owned")?,
                 has_key: row.flag("has_key")?,
                 has_index: row.flag("has_index")?,
+                unique_index: row.value("unique_index").map(str::to_owned),
                 children: row.value("children").map(str::to_owned),
                 generated_identity: row.value("generated_identity").map(|flag| flag == "t"),
             })

@@ -3,14 +3,15 @@
 
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::quoted;
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
 use crate::status::advice::{sql_name, toml_text};
 
-/// Continues after missing changes.
+/// The advice for continuing although changes are missing.
 pub const ACCEPT: &str = "continue with <restart --accept-gap>, which records what is missing and \
                           does not deliver it";
 
-/// Discards the saved position.
+/// The advice for discarding the saved position.
 pub const RESET: &str = "forget the position, which can skip changes without a record, with \
                          `tidegate state reset --config <config> --source <source>`<start>";
 
@@ -41,13 +42,14 @@ impl SkipTarget {
     }
 }
 
-/// Passes a transaction that cannot be read, if nothing says which one it is.
+/// The advice for skipping a transaction that cannot be read, if nothing says which one it is.
 const SKIP: &str = "changing the row or the publication does not change the WAL: skip to its \
     end with `SELECT pg_replication_slot_advance('<slot>', pg_current_wal_lsn())` (on a standby \
     with pg_last_wal_replay_lsn(); the LSN of the transaction's commit skips less), copy the \
     skipped rows by hand, and continue with <restart --accept-gap>";
 
-/// Passes one transaction. `end` is an SQL expression for a position just behind its commit.
+/// Returns the advice for skipping one transaction. `end` is an SQL expression for a position just
+/// after its commit.
 pub fn skip_to(end: &str) -> String {
     format!(
         "changing the row or the publication does not change the WAL: skip that transaction with \
@@ -66,18 +68,18 @@ pub fn end_of_transaction(lsn: Lsn) -> String {
     )
 }
 
-/// Replaces the slot.
+/// The advice for replacing the slot by a new one.
 pub const NEW_SLOT: &str = "drop the slot with `SELECT pg_drop_replication_slot('<slot>')`, which \
                             loses its unread changes, and continue with <restart --accept-gap>, \
                             which records what is missing";
 
-/// Keeps the catalog rows that a standby's slot needs on the primary.
+/// The advice for making the primary keep the catalog rows that a standby's slot needs.
 pub const FEEDBACK: &str = "on the standby, `ALTER SYSTEM SET hot_standby_feedback = on` and \
                             `SELECT pg_reload_conf()`, with a physical slot in primary_slot_name \
                             so that the feedback outlasts a disconnect";
 
-/// Removes the cause for which the server invalidated a slot, and replaces the slot. `cause` is
-/// `invalidation_reason`, or the server's error.
+/// Returns the advice for a slot that the server has invalidated: remove the cause, and replace the
+/// slot. `cause` is the slot's `invalidation_reason`, or the server's error.
 pub fn invalidated(cause: &str) -> String {
     let has = |word| cause.contains(word);
     let prevention = if has("wal_level") {
@@ -92,24 +94,27 @@ pub fn invalidated(cause: &str) -> String {
     format!("the slot's changes are lost: {prevention}, then {NEW_SLOT}")
 }
 
-/// For a captured table that is called `now`. `has_heir`: another table has taken its name.
-pub fn renamed(tables: &Tables, was: &TableName, now: &TableName, has_heir: bool) -> String {
-    let listed = if let Tables::List(listed) = tables { listed.as_slice() } else { &[] };
+/// Returns the advice for a captured table that was renamed to `now`. `has_heir` says whether
+/// another table has taken its former name.
+pub fn renamed(tables: &Tables, was: &TableName, now: &TableName, has_heir: bool) -> Fix {
+    let listed = tables.entries().unwrap_or_default();
     let kept: Vec<&TableName> = listed.iter().filter(|it| has_heir || *it != was).collect();
     let setting = |tables: &[&TableName]| {
         let names: Vec<String> = tables.iter().map(|it| toml_text(&it.to_string())).collect();
         format!("`tables = [{}]` in [sources.<source>]", names.join(", "))
     };
-    let mut fix = format!("to capture its rows, set {}", setting(&[&kept[..], &[now]].concat()));
+    let listed = setting(&[&kept[..], &[now]].concat());
+    let mut fix = Fix::setting(format!("to capture its rows, set {listed}"));
     if has_heir {
-        return format!("{fix}; or skip them permanently: {ACCEPT}");
+        return fix.or(format!("skip them permanently: {ACCEPT}"));
     }
     if was.schema == now.schema {
         let (table, name) = (quoted(now), sql_name(&was.name));
-        fix += &format!("; or rename it back with `ALTER TABLE {table} RENAME TO {name}`");
+        fix =
+            fix.or(Fix::sql(format!("rename it back with `ALTER TABLE {table} RENAME TO {name}`")));
     }
     if !kept.is_empty() {
-        fix += &format!("; or skip them permanently with {}", setting(&kept));
+        fix = fix.or(Fix::setting(format!("skip them permanently with {}", setting(&kept))));
     }
     fix
 }

@@ -23,18 +23,11 @@ pub struct Names<'a> {
 
 /// A table whose rows no longer arrive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Missed {
+pub(crate) enum MissedTable {
     /// The server does not send the rows, or sends them under the names of partitions.
     Unpublished(Finding),
     /// The server sends the rows under a name that is not configured.
-    Renamed {
-        /// The table's OID.
-        oid: u32,
-        /// Its configured name.
-        was: TableName,
-        /// Its name now.
-        now: TableName,
-    },
+    Renamed { oid: u32, was: TableName, now: TableName },
 }
 
 impl Names<'_> {
@@ -43,20 +36,20 @@ impl Names<'_> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
         let is_owed = |table: &&KnownTable| {
             matches!(table.custody, CaptureStatus::Captured | CaptureStatus::Disputed)
-                && !self.tables.has_schema(&table.schema)
+                && !self.tables.by_pattern(&table.schema, &table.name)
         };
         let owed: Vec<&KnownTable> = known.iter().filter(is_owed).collect();
         (!owed.is_empty()).then(|| sql::names(&owed, publication))
     }
 
     /// The first table whose rows no longer arrive.
-    pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
+    pub(crate) fn first_missed(&self, answer: &[Rows]) -> Result<Option<MissedTable>, Finding> {
         let found = read_all("captured tables", answer, |row| self.validate(row))?;
         Ok(found.into_iter().flatten().next())
     }
 
     /// The tables that have the configured names now, in a log that ends at `as_of`.
-    pub fn holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
+    pub(crate) fn read_holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
         let found = read_all("captured tables", answer, |row| {
             let TableName { schema, name } = row.table("schema", "name")?;
             let (since, custody) = (as_of.0, CaptureStatus::Captured);
@@ -65,29 +58,35 @@ impl Names<'_> {
         Ok(found.into_iter().flatten().collect())
     }
 
-    fn validate(&self, row: Record<'_>) -> Result<Option<Missed>, Finding> {
+    fn validate(&self, row: Record<'_>) -> Result<Option<MissedTable>, Finding> {
         let table = row.table("schema", "name")?;
         let now = row.value("now_name").map(|_| row.table("now_schema", "now_name")).transpose()?;
         let now = now.filter(|now| !self.tables.includes(&now.schema, &now.name));
         let is_published = row.flag("is_published")?;
         let comes_as_root = is_published && self.decoder == Decoder::PgOutput;
         if row.value("is_partitioned") == Some("t") && !comes_as_root {
-            return Ok(Some(Missed::Unpublished(partitioned(&table))));
+            return Ok(Some(MissedTable::Unpublished(partitioned(&table))));
         }
         // A dropped table has no rows to miss.
         if row.value("holder").is_some() && !is_published {
-            return Ok(Some(Missed::Unpublished(self.unpublished(&table, now.as_ref()))));
+            let mut finding = self.unpublished(&table, now.as_ref());
+            // The table was dropped and created again. Set-up publishes it, or else refuses.
+            if row.value("now_name").is_none() {
+                finding.level = Level::Wait;
+            }
+            return Ok(Some(MissedTable::Unpublished(finding)));
         }
         // A table that was replaced earlier may have left the publication on purpose.
         let is_latest = row.value("is_latest") == Some("t");
         if let Some(now) = now.as_ref().filter(|_| is_latest && !is_published) {
             let mut finding = self.unpublished(now, None);
             finding.found.push_str(&format!("; it was captured as {table}"));
-            return Ok(Some(Missed::Unpublished(finding)));
+            return Ok(Some(MissedTable::Unpublished(finding)));
         }
         // pgoutput reports a new name with the first row under it.
         let now = now.filter(|_| self.decoder == Decoder::TestDecoding);
-        now.map(|now| Ok(Missed::Renamed { oid: row.parsed("id")?, was: table, now })).transpose()
+        now.map(|now| Ok(MissedTable::Renamed { oid: row.parsed("id")?, was: table, now }))
+            .transpose()
     }
 
     fn unpublished(&self, table: &TableName, now: Option<&TableName>) -> Finding {
@@ -95,7 +94,7 @@ impl Names<'_> {
         if let Some(now) = now {
             finding.found.push_str(&format!("; the table that had this name is {now} now"));
         }
-        finding.fix.push_str(", and copy by hand what was written to it in between");
+        finding.fix.append(", and copy by hand what was written to it in between");
         finding
     }
 }
@@ -110,9 +109,9 @@ fn partitioned(table: &TableName) -> Finding {
     )
 }
 
-/// Reports a configured name that no table has. The WAL may still hold rows of a table that had it.
-/// So the capture continues if the stream alone describes those rows: they come through the
-/// publication, and the table's key is not needed.
+/// Reports a configured name that no table has. If no table ever had it, the capture waits for the
+/// application's migrations. Otherwise the table was dropped or renamed, and the capture continues
+/// with its last rows and with the other tables.
 pub(super) fn missing(
     name: &TableName,
     found: &[Table],
@@ -127,13 +126,13 @@ pub(super) fn missing(
             \"quotes\"), or leave it out";
         let kind = if name.is_in_any_schema() { "logged, unpartitioned table" } else { "table" };
         let found = format!("there is no {kind} {name}");
-        return Finding::refusal("table_missing", found, expected, fix);
+        return Finding::new(Level::Wait, "table_missing", found, expected, fix);
     };
     // A name is watched only while a captured table is recorded under it.
     let is_owed = *custody == CaptureStatus::Captured
         || *custody == CaptureStatus::Disputed && !options.accept_gap;
     let is_same = options.known_by.as_ref() == Some(&options.publication);
-    let goes_on = is_owed && is_same && is_published && !options.row_keys;
+    let goes_on = is_owed && is_same && (is_published || options.decoder == Decoder::TestDecoding);
     let level = if goes_on { Level::Warning } else { Level::Refusal };
     let dropped = if goes_on {
         "leave it out"

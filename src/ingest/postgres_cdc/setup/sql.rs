@@ -6,7 +6,7 @@ use std::fmt::Write;
 use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
 use crate::batch::KnownTable;
-use crate::config::{Decoder, Operations, TableName};
+use crate::config::{Decoder, Operations, TableName, Tables};
 use crate::ingest::postgres::finding::quoted;
 use crate::ingest::postgres_cdc::columns::shapes::SHAPE;
 use crate::ingest::postgres_cdc::partitions::HAS_MOVED;
@@ -86,9 +86,10 @@ pub fn publications(names: &[String]) -> String {
     format!(
         "SELECT pubname AS name, puballtables AS all_tables, pubinsert AS insert, \
          pubupdate AS update, pubdelete AS delete, pubtruncate AS truncate, \
-         pubviaroot AS via_root, \
+         pubviaroot AS via_root, {} AS is_own, \
          pg_catalog.age(xmin) AS age FROM pg_catalog.pg_publication \
          WHERE pubname IN ({})",
+        super::is_own_sql("pg_publication"),
         literals(names)
     )
 }
@@ -125,8 +126,8 @@ pub fn published(names: &[String], version: u32) -> String {
 pub enum QueriedTables<'a> {
     /// The named tables.
     Named(&'a [TableName]),
-    /// The named tables, and those of the named schemas whose names this decoder sends.
-    Schemas(&'a [TableName], Decoder),
+    /// The named tables, and those of the patterns whose names this decoder sends.
+    Schemas(&'a Tables, Decoder),
     /// The tables of these publications.
     Published(&'a [String]),
     /// All tables outside the system schemas.
@@ -155,8 +156,9 @@ impl QueriedTables<'_> {
                     QueriedTables::Every.condition()
                 )
             }
-            QueriedTables::Schemas(entries, decoder) => {
-                let named: Vec<_> = entries.iter().filter(|it| !it.is_schema()).cloned().collect();
+            QueriedTables::Schemas(tables, decoder) => {
+                let entries = tables.entries().unwrap_or_default();
+                let named: Vec<_> = entries.iter().filter(|it| !it.is_pattern()).cloned().collect();
                 let is_named = match named.is_empty() {
                     true => "false".to_owned(),
                     false => QueriedTables::Named(&named).condition(),
@@ -168,10 +170,10 @@ impl QueriedTables<'_> {
                          FROM pg_catalog.pg_partition_ancestors(c.oid) u \
                          JOIN pg_catalog.pg_class uc ON uc.oid = u.relid AND uc.oid <> c.oid \
                          JOIN pg_catalog.pg_namespace un ON un.oid = uc.relnamespace WHERE {}))",
-                        selects(entries, "un", "uc")
+                        selects(tables, "un", "uc")
                     ),
                 };
-                let is_selected = selects(entries, "n", "c");
+                let is_selected = selects(tables, "n", "c");
                 format!("({is_named} OR {is_selected} AND c.relpersistence = 'p' AND {is_sent})")
             }
             QueriedTables::Published(names) => format!(
@@ -204,6 +206,12 @@ pub fn tables(which: QueriedTables<'_>) -> String {
          AND i.indimmediate AND i.indisvalid) AS has_key, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
          AND i.indisreplident AND i.indisvalid) AS has_index, \
+         (SELECT x.relname FROM pg_catalog.pg_index i \
+         JOIN pg_catalog.pg_class x ON x.oid = i.indexrelid WHERE i.indrelid = c.oid \
+         AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indpred IS NULL \
+         AND i.indexprs IS NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a \
+         WHERE a.attrelid = c.oid AND {IN_INDEX} AND (NOT a.attnotnull OR a.attgenerated <> '')) \
+         ORDER BY i.indnkeyatts, x.relname LIMIT 1) AS unique_index, \
          (SELECT pg_catalog.array_to_string((pg_catalog.array_agg( \
          h.inhrelid::pg_catalog.regclass ORDER BY h.inhrelid))[:10], ', ') \
          FROM pg_catalog.pg_inherits h WHERE h.inhparent = c.oid AND c.relkind = 'r' \

@@ -8,7 +8,7 @@ use super::fixture::{
     table_record,
 };
 use super::*;
-use crate::config::TableName;
+use crate::config::Tables;
 
 impl Fake {
     fn with_slot(mut self, name: &str, value: Option<&str>) -> Fake {
@@ -85,7 +85,8 @@ fn a_first_start_makes_the_publication_then_the_slot_and_saves_its_point() {
         fake.changes(),
         [
             "CREATE PUBLICATION \"pub\" FOR TABLE ONLY \"public\".\"orders\" WITH (publish = \
-             'insert, update, delete, truncate')",
+             'insert, update, delete, truncate'); COMMENT ON PUBLICATION \"pub\" IS 'Tidegate \
+             maintains this publication.'",
             "CREATE_REPLICATION_SLOT \"slot\" LOGICAL \"pgoutput\" (SNAPSHOT 'nothing')",
         ]
     );

@@ -13,8 +13,9 @@ pub use self::identity::Identities;
 use super::facts::{Publication, Published, Server, Slot, Table};
 use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
 use super::{SetupOptions, sql};
-use crate::config::{Decoder, Operations, TableName, Tables};
+use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
+use crate::ingest::postgres::fix::Fix;
 use crate::status::advice::{is_inert, sql_name};
 
 const LEAVE_OUT: &str = "leave it out of `tables`, which skips its rows";
@@ -47,7 +48,7 @@ pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
             "other_database",
             format!("the connection leads to database {:?}", server.database),
             format!("{database:?}, the database that the saved position belongs to"),
-            format!("connect to that database; or {RESET}"),
+            Fix::from("connect to that database").or(RESET),
         ));
     }
     findings.extend(encoding(&server.encoding, options.decoder));
@@ -82,9 +83,13 @@ fn wal_level(server: &Server) -> Option<Finding> {
         ("replica", true) => (
             "effective_wal_level",
             "on the primary, ALTER SYSTEM SET wal_level = 'logical'; then restart it. A logical \
-             slot on the primary has the same effect while it exists",
+             slot on the primary has the same effect while it exists"
+                .into(),
         ),
-        _ => ("wal_level", "`ALTER SYSTEM SET wal_level = 'logical'` and restart the server"),
+        _ => (
+            "wal_level",
+            Fix::sql("`ALTER SYSTEM SET wal_level = 'logical'` and restart the server"),
+        ),
     };
     let found = format!("{setting} is {:?}", server.wal_level);
     Some(Finding::refusal("wal_level", found, "\"logical\"", fix))
@@ -104,7 +109,7 @@ fn encoding(name: &str, decoder: Decoder) -> Option<Finding> {
             "encoding",
             format!("the database's encoding is {name}, and test_decoding sends text in it"),
             "UTF8: non-ASCII characters would be lost",
-            "set `decoder = \"pgoutput\"` in [sources.<source>], which converts them",
+            Fix::setting("set `decoder = \"pgoutput\"` in [sources.<source>], which converts them"),
         )),
     }
 }
@@ -129,12 +134,18 @@ fn synchronous_standby() -> Finding {
 /// Checks an existing slot.
 pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding> {
     let name = &options.slot;
-    let another = "name another slot in [sources.<source>]; or, if nobody needs this one, drop it \
-                   with `SELECT pg_drop_replication_slot('<slot>')`, which loses its unread \
-                   changes";
+    let another = &Fix::setting("name another slot in [sources.<source>]").or(Fix::sql(
+        "if nobody needs this one, drop it with `SELECT pg_drop_replication_slot('<slot>')`, which \
+         loses its unread changes",
+    ));
     let mut findings = Vec::from_iter(super::failover::slot(slot, server, options));
-    let mut refuse = |code, found: String, wanted: String, fix: &str| {
-        findings.push(Finding::refusal(code, format!("slot {name:?} {found}"), wanted, fix));
+    let mut refuse = |code, found: String, wanted: String, fix: &Fix| {
+        findings.push(Finding::refusal(
+            code,
+            format!("slot {name:?} {found}"),
+            wanted,
+            fix.clone(),
+        ));
     };
     if !slot.logical {
         refuse("slot_physical", "is a physical slot".into(), "a logical slot".into(), another);
@@ -159,11 +170,11 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
         } else {
             NEW_SLOT
         };
-        refuse("slot_two_phase", "has two_phase on".into(), "two_phase off".into(), fix);
+        refuse("slot_two_phase", "has two_phase on".into(), "two_phase off".into(), &Fix::sql(fix));
     }
     if slot.wal_status == "lost" || slot.invalid.is_some() {
         let why = slot.invalid.as_deref().unwrap_or("wal_status lost");
-        let fix = &fixes::invalidated(why);
+        let fix = &Fix::from(fixes::invalidated(why));
         refuse("slot_lost", format!("is invalidated ({why})"), "a valid slot".into(), fix);
     } else if matches!(slot.wal_status.as_str(), "unreserved" | "extended") {
         let (status, left) = (&slot.wal_status, slot.safe_wal_size.unwrap_or(0));
@@ -239,9 +250,9 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
 
 /// Checks the configured tables. `is_published` is true if their publication exists.
 pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
-    let Tables::List(wanted) = &options.tables else { return Vec::new() };
+    let Some(wanted) = options.tables.entries() else { return Vec::new() };
     let mut findings = Vec::new();
-    for name in wanted.iter().filter(|entry| !entry.is_schema()) {
+    for name in wanted.iter().filter(|entry| !entry.is_pattern()) {
         let is_it = |it: &&Table| it.is_root && name.covers(&it.table.schema, &it.table.name);
         let Some(table) = tables.iter().find(is_it) else {
             findings.push(super::names::missing(name, tables, is_published, options));
@@ -254,9 +265,9 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
                 "a table whose changes are written to the WAL",
                 match (table.kind, table.persistence) {
                     ('r', 'u') => {
-                        format!("`ALTER TABLE {} SET LOGGED`; or {LEAVE_OUT}", quoted(name))
+                        Fix::sql(format!("`ALTER TABLE {} SET LOGGED`", quoted(name))).or(LEAVE_OUT)
                     }
-                    _ => LEAVE_OUT.to_owned(),
+                    _ => LEAVE_OUT.into(),
                 },
             ));
         } else if table.kind == 'p' && options.decoder == Decoder::TestDecoding {
@@ -267,8 +278,8 @@ pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> V
                      of its partitions"
                 ),
                 "",
-                "name the partitions in `tables`; or set `decoder = \"pgoutput\"` in \
-                 [sources.<source>]",
+                Fix::from("name the partitions in `tables`")
+                    .or(Fix::setting("set `decoder = \"pgoutput\"` in [sources.<source>]")),
             ));
         } else if let Some(Table { root, .. }) =
             tables.iter().find(|it| !it.is_root && it.table == *name)
@@ -403,10 +414,10 @@ pub fn row_keys(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
                  \"identity\" a row goes to another partition whenever it changes"
             ),
             "a primary key: the changes of a row then stay in order",
-            format!(
+            identity::use_unique_index(table).or(format!(
                 "ALTER TABLE {} ADD PRIMARY KEY (...), or set partition_key_column",
                 quoted(name)
-            ),
+            )),
         )
     };
     tables.map(finding).collect()
@@ -459,7 +470,7 @@ fn membership(
     tables: &[Table],
     options: &SetupOptions,
 ) -> Vec<Finding> {
-    let Tables::List(wanted) = &options.tables else { return Vec::new() };
+    let Some(wanted) = options.tables.entries() else { return Vec::new() };
     let is_published = |name: &TableName| published.iter().any(|it| it.table == *name);
     let mut findings = Vec::new();
     let exists = |name: &TableName| tables.iter().any(|table| table.table == *name);
@@ -470,12 +481,12 @@ fn membership(
                 "partition_root",
                 format!("{} names the partitions of {name}, not {name}", names(options)),
                 "changes under the name of the root, which `tables` has",
-                format!(
+                Fix::sql(format!(
                     "`ALTER PUBLICATION {} SET (publish_via_partition_root = true)` (changes from \
                      before that keep the names of their partitions and are left out: to get \
                      them, first name the partitions in `tables` until the capture has caught up)",
                     sql_name(&options.publication)
-                ),
+                )),
             ));
             continue;
         }
@@ -504,30 +515,41 @@ pub fn unpublished(name: &TableName, publication: &str) -> Finding {
         format!("{name} is in `tables` and not in publication {publication:?}"),
         "every table in `tables`: changes made before a table is added to the publication are \
          never captured",
-        format!("`ALTER PUBLICATION {} ADD TABLE ONLY {}`", sql_name(publication), quoted(name)),
+        Fix::publication(
+            "",
+            format!("ALTER PUBLICATION {} ADD TABLE ONLY {}", sql_name(publication), quoted(name)),
+        ),
     )
 }
 
 /// Checks whether Tidegate can create the missing publication, or an operator must.
 pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     let Identities { tables, options, .. } = catalog;
-    let Tables::List(wanted) = &options.tables else {
+    let Some(wanted) = options.tables.entries() else {
         return vec![Finding::refusal(
             "publication_missing",
             format!("{} does not exist", names(options)),
-            "an existing publication, which tables = \"*\" requires",
-            format!("`CREATE PUBLICATION {} FOR ALL TABLES`", sql_name(&options.publication)),
+            "an existing publication, which tables = \"*\" requires; first give every table a \
+             replica identity, or its UPDATE and DELETE will fail in the application",
+            Fix::publication(
+                "",
+                format!("CREATE PUBLICATION {} FOR ALL TABLES", sql_name(&options.publication)),
+            ),
         )];
     };
+    // A publication that an operator creates must have the whole schema of each pattern.
+    let listed = wanted.iter().filter(|entry| !entry.is_pattern()).cloned();
+    let whole = catalog.inventory.schemas.iter().map(|it| TableName::of_schema(&it.name));
+    let members: Vec<TableName> = listed.chain(whole).collect();
     let via_root = via_root(tables);
-    let sql = sql::create_publication(&options.publication, wanted, options.operations, via_root);
+    let sql = sql::create_publication(&options.publication, &members, options.operations, via_root);
     let of_schemas = schemas::creation(catalog, server, &sql);
     if server.standby && of_schemas.is_none() {
         return vec![Finding::refusal(
             "publication_missing",
             format!("{} does not exist, and the server is a standby", names(options)),
             "a publication",
-            format!("on the primary: `{sql}`"),
+            Fix::publication("on the primary: ", sql),
         )];
     }
     let mut findings = identities(catalog, Level::Refusal);
@@ -550,8 +572,9 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
         findings.push(Finding::refusal(
             "publication_privileges",
             format!("{} must be created, and role {:?} {missing}", names(options), server.role),
-            "CREATE on the database and ownership of the tables",
-            format!("grant these privileges, or run as another role: `{sql}`"),
+            "an existing publication; the tables must keep their owner, or the application loses \
+             its access",
+            Fix::publication("as a superuser: ", sql),
         ));
     }
     findings
@@ -569,12 +592,12 @@ fn generated_identity(table: &Table) -> Option<Finding> {
                 table.table
             ),
             "a replica identity of columns that are published",
-            format!(
-                "ALTER TABLE {} REPLICA IDENTITY USING INDEX with an index that lacks the column; \
-                 or, for a stored column, create the publication manually WITH \
-                 (publish_generated_columns = stored)",
+            Fix::from(format!(
+                "ALTER TABLE {} REPLICA IDENTITY USING INDEX with an index that lacks the column",
                 quoted(&table.table)
-            ),
+            ))
+            .or("for a stored column, create the publication manually WITH \
+                 (publish_generated_columns = stored)"),
         )
     })
 }

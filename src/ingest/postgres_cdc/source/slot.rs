@@ -8,24 +8,25 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 
 use super::progress::WalProgress;
+use super::snapshots::TableSnapshots;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{CapturePlan, Decoder, TableName, Tables};
+use crate::config::{CapturePlan, Decoder, EnvelopePlan, TableName};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres::errors::{disconnected, refused};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres::released_fix;
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::migrations::Migrations;
 use crate::ingest::postgres_cdc::partitions::TablePartitions;
-use crate::ingest::postgres_cdc::schemas::{SchemaRoster, SchemaSelection};
+use crate::ingest::postgres_cdc::schemas::{NewTables, SchemaRoster, SchemaSelection};
 use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
-use crate::statefile::markers::is_publication_gap;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;
@@ -39,10 +40,14 @@ pub(super) struct SavedReplicationSlot {
     publication_members: PublicationMembers,
     tables_by_schema: SchemaRoster,
     table_partitions: TablePartitions,
+    pub migrations: Migrations,
+    /// Whether `snapshot = "initial"`, which promises consumers a complete copy of each table.
+    pub promises_copies: bool,
     /// The end of the server's WAL when set-up last ran.
     setup_wal_end: Lsn,
     /// Whether the latest catalog query found that a schema in `tables` was renamed.
     has_renamed_schema: bool,
+    new_tables: NewTables,
     /// Whether the previous catalog query found the publication empty.
     was_publication_empty: bool,
     /// Whether the saved state has a position, either from the state file or from set-up.
@@ -87,14 +92,18 @@ impl SavedReplicationSlot {
         let membership = PublicationMembers::take(&mut entry.tables);
         let roster = SchemaRoster::take(&mut entry.tables);
         let partitions = TablePartitions::take(&mut entry.tables);
+        let migrations = Migrations::take(&mut entry.tables);
         SavedReplicationSlot {
             plan,
             capture_state: entry,
             publication_members: membership,
             tables_by_schema: roster,
             table_partitions: partitions,
+            migrations,
+            promises_copies: false,
             setup_wal_end: Lsn::INVALID,
             has_renamed_schema: false,
+            new_tables: NewTables::default(),
             was_publication_empty: false,
             has_position,
             accept_gap,
@@ -129,7 +138,7 @@ impl SavedReplicationSlot {
         self.checkpoint_lsn = Lsn(self.capture_state.end_lsn);
         let mut entry = self.capture_state.clone().consistent();
         entry.tables.extend(self.publication_members.saved().chain(self.tables_by_schema.saved()));
-        entry.tables.extend(self.table_partitions.saved());
+        entry.tables.extend(self.table_partitions.saved().chain(self.migrations.saved()));
         entry
     }
 
@@ -231,6 +240,7 @@ impl SavedReplicationSlot {
         self.record_gap_of_reset(cx, done);
         self.setup_wal_end = done.wal_end;
         self.has_renamed_schema = false;
+        self.new_tables.needs_setup = false;
         if done.slot_created || self.plan.tables.schemas().next().is_none() {
             self.tables_by_schema = SchemaRoster::default();
         }
@@ -305,7 +315,8 @@ impl SavedReplicationSlot {
     /// first because its tables have changed and then because the replication stream fails, so
     /// overlapping gaps are merged into one.
     fn record_accepted_gap(&mut self, cx: &mut SourceCtx<'_>, gap: &Gap) {
-        let is_same = |saved: &mut LsnGap| is_publication_gap(saved) && saved.last > gap.first.0;
+        let members = &self.publication_members;
+        let is_same = |saved: &mut LsnGap| members.is_own_gap(saved) && saved.last > gap.first.0;
         let (mut first, mut last) = (gap.first, gap.last);
         if let Some(earlier) = self.capture_state.gaps.pop_if(is_same) {
             self.capture_state.counters.gaps = self.capture_state.counters.gaps.saturating_sub(1);
@@ -324,17 +335,20 @@ impl SavedReplicationSlot {
         let may_release = (self.accept_gap || is_replaced) && done.gap.is_none();
         let gap = may_release.then(|| self.publication_members.release(done.wal_end)).flatten();
         if is_replaced || done.slot_created {
-            self.publication_members = PublicationMembers::default();
+            self.publication_members.forget_members();
         }
         gap.map(|(first, last, why)| self.record_gap_and_count_loss(cx, first, last, why)).is_some()
     }
 
-    /// The periodic query for the members of the publication and the names of the tables.
+    /// The periodic query for the members of the publication, and for the names and definitions of
+    /// the tables.
     pub fn catalog_sql(&self) -> Option<String> {
         let names = self.table_name_query().sql(&self.capture_state.tables);
         let by_schema = lineage::by_schema(&self.capture_state.tables, &self.plan.tables);
         let inventory = self.schema_selection().sql(self.tables_by_schema.oids().chain(by_schema));
-        if self.uses_test_decoding() && inventory.is_none() {
+        let publication = (!self.uses_test_decoding()).then_some(self.plan.publication.as_str());
+        let definitions = self.can_feed_copies().then(|| self.migrations.sql(publication));
+        if self.uses_test_decoding() && inventory.is_none() && definitions.is_none() {
             return names;
         }
         let members = (!self.uses_test_decoding())
@@ -342,13 +356,44 @@ impl SavedReplicationSlot {
         let partitions =
             (!self.uses_test_decoding()).then(|| TablePartitions::sql(&self.plan.publication));
         let statements: Vec<String> =
-            [members, partitions, inventory, names].into_iter().flatten().collect();
+            [members, partitions, definitions, inventory, names].into_iter().flatten().collect();
         Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
     }
 
+    /// Whether a consumer could keep copies of the tables from these messages.
+    fn can_feed_copies(&self) -> bool {
+        self.plan.operations.update && !matches!(self.plan.envelope, EnvelopePlan::Column { .. })
+    }
+
+    /// Finds the tables whose rows a migration has changed since the previous catalog query.
+    pub fn check_migrations(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        rows: &[Rows],
+        snapshots: &mut TableSnapshots,
+    ) -> Result<(), Finding> {
+        let outcome = self.migrations.compare(rows, |table| {
+            let is_captured = self.plan.tables.includes(&table.schema, &table.name);
+            (is_captured && !snapshots.is_excluded(table)).then(|| snapshots.column_filter(table))
+        })?;
+        outcome.migrated.iter().for_each(|oid| snapshots.queue.start_over_after_migration(*oid));
+        if let Some(problem) = self.stale_copies().filter(|_| !outcome.migrated.is_empty()) {
+            cx.warn(format!("{}: {}", problem.reason.code, problem.detail));
+        }
+        if outcome.must_save {
+            cx.request(Action::Save);
+        }
+        Ok(())
+    }
+
+    fn stale_copies(&self) -> Option<Problem> {
+        self.migrations.problem(self.promises_copies).filter(|_| self.can_feed_copies())
+    }
+
     fn schema_selection(&self) -> SchemaSelection<'_> {
-        let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
-        SchemaSelection { tables, decoder: *decoder, publication }
+        let CapturePlan { tables, decoder, publication, operations, .. } = &*self.plan;
+        let needs_identity = operations.update || operations.delete;
+        SchemaSelection { tables, decoder: *decoder, publication, needs_identity }
     }
 
     /// Reports the tables that have left or joined the configured schemas. Returns the finding that
@@ -373,6 +418,7 @@ impl SavedReplicationSlot {
         if changes.must_save {
             cx.request(Action::Save);
         }
+        self.new_tables.observe(&inventory);
         let mut missing = inventory.schemas.iter().filter(|schema| schema.oid.is_none());
         self.has_renamed_schema = missing
             .clone()
@@ -391,11 +437,9 @@ impl SavedReplicationSlot {
         now: &str,
         lsn: Lsn,
     ) -> Option<SourceError> {
-        let name_in = |schema: &str| {
-            let entry = TableName::of_schema(schema).to_string();
-            Some((schema.to_owned(), was.strip_prefix(entry.strip_suffix('*')?)?.to_owned()))
-        };
-        let (schema, name) = self.plan.tables.schemas().find_map(name_in)?;
+        let TableName { schema, name } = TableName::parse(was)
+            .ok()
+            .filter(|it| self.plan.tables.by_pattern(&it.schema, &it.name))?;
         let table =
             KnownTable { oid, schema, name, since: lsn.0, custody: CaptureStatus::Captured };
         self.add_known_tables(&mut vec![table]);
@@ -428,8 +472,8 @@ impl SavedReplicationSlot {
         let is_empty = review.finding.as_ref().is_some_and(|finding| finding.code == empty.code);
         // Report an empty publication only at the second query in a row, because the last rows of
         // dropped tables may still be in the replication stream.
-        let is_early =
-            !std::mem::replace(&mut self.was_publication_empty, is_empty) && *tables != Tables::All;
+        let is_early = !std::mem::replace(&mut self.was_publication_empty, is_empty)
+            && tables.entries().is_some();
         let problem = match of_schemas.or(review.finding.filter(|_| !is_early)) {
             Some(finding) if finding.code == empty.code => finding.problem(empty),
             Some(finding) => finding.problem(reason::TABLE_UNPUBLISHED),
@@ -454,10 +498,10 @@ impl SavedReplicationSlot {
         }
     }
 
-    fn streaming_condition(&self) -> Problem {
+    pub fn streaming_condition(&self) -> Problem {
         match &self.awaited_standby {
             Some(finding) => finding.problem(reason::STANDBY_AWAITED),
-            None => (reason::RUNNING, String::new()).into(),
+            None => self.stale_copies().unwrap_or_else(|| (reason::RUNNING, String::new()).into()),
         }
     }
 
@@ -581,8 +625,9 @@ impl SavedReplicationSlot {
             }
             // A table that is renamed within a captured schema is still captured, and needs no
             // handling.
-            let is_moved =
-                |schema: &str| schema != was.schema || !self.plan.tables.has_schema(schema);
+            let is_moved = |schema: &str| {
+                schema != was.schema || !self.plan.tables.by_pattern(schema, &was.name)
+            };
             let renamed = renamed.filter(|now| is_moved(&now.schema));
             if let (CaptureStatus::Captured | CaptureStatus::Disputed, Some(now)) =
                 (was.custody, renamed)
@@ -647,7 +692,7 @@ impl SavedReplicationSlot {
         let was = TableName { schema: known[at].schema.clone(), name: known[at].name.clone() };
         let is_name_reused = known[at + 1..].iter().any(|table| was.is(&table.schema, &table.name));
         let fix = fixes::renamed(&self.plan.tables, &was, now, is_name_reused);
-        released_fix::problem(reason::TABLE_RENAMED, seen.to_owned(), &fix)
+        fix.problem(reason::TABLE_RENAMED, seen.to_owned())
     }
 
     pub fn table_name_query(&self) -> Names<'_> {
@@ -662,7 +707,7 @@ impl SavedReplicationSlot {
         wal_end: Lsn,
     ) -> Result<Vec<KnownTable>, Finding> {
         let known: HashSet<u32> = self.capture_state.tables.iter().map(|table| table.oid).collect();
-        let mut holders = Names::holders(rows, wal_end)?;
+        let mut holders = Names::read_holders(rows, wal_end)?;
         holders.retain(|holder| !known.contains(&holder.oid));
         Ok(holders)
     }
@@ -670,10 +715,15 @@ impl SavedReplicationSlot {
     /// Stops the source if a table was renamed to a name that is not configured and was then
     /// dropped, because test_decoding's lines for it may still arrive. If a configured schema was
     /// renamed, it returns an error that runs set-up again, and set-up then refuses to continue.
+    /// It also runs set-up again to publish new tables.
     pub fn check_unresolved_renames(&self) -> Result<(), SourceError> {
         if self.has_renamed_schema {
             let detail = "a schema in `tables` was renamed; the capture queries the catalog again"
                 .to_owned();
+            return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
+        }
+        if self.new_tables.needs_setup {
+            let detail = "a new table matches `tables`; the capture publishes it".to_owned();
             return Err(SourceError::Retry(reason::CAPTURE_WAITING, detail));
         }
         let disputed =
@@ -682,7 +732,7 @@ impl SavedReplicationSlot {
             Ok(()),
             |KnownTable { schema, name, .. }| {
                 let detail = format!("{schema}.{name} was renamed, and has since been dropped");
-                let problem = released_fix::problem(reason::TABLE_RENAMED, detail, fixes::ACCEPT);
+                let problem = Fix::from(fixes::ACCEPT).problem(reason::TABLE_RENAMED, detail);
                 Err(SourceError::of(SourceError::Fatal, problem))
             },
         )

@@ -98,7 +98,7 @@ impl TableSnapshots {
     pub fn restore(&mut self, mut saved: saved::Snapshots, options: &CaptureOptions) {
         self.excluded.clone_from(&options.snapshot_exclude);
         let is_excluded = |it: &saved::TableSnapshot| {
-            !it.is_requested && self.excluded.iter().any(|table| table.is(&it.schema, &it.name))
+            !it.is_requested && self.excluded.iter().any(|table| table.covers(&it.schema, &it.name))
         };
         saved.tables.retain(|table| !is_excluded(table));
         let (tables, is_initial) = (&self.plan.tables, options.has_initial_snapshot);
@@ -109,6 +109,12 @@ impl TableSnapshots {
     pub fn learn_tables(&mut self, rules: &Arc<ColumnRules>, tables: &[TableColumns]) {
         self.rules = rules.clone();
         self.filters = tables.iter().map(|it| (it.name.clone(), it.filter.clone())).collect();
+    }
+
+    /// The columns that are sent of a table.
+    pub fn column_filter(&self, table: &TableName) -> ColumnFilter {
+        let filter = self.filters.get(table).cloned();
+        filter.unwrap_or_else(|| self.rules.filter(std::slice::from_ref(table)))
     }
 
     pub fn owns(&self, conn: PgConnId) -> bool {
@@ -127,6 +133,25 @@ impl TableSnapshots {
         self.queue.request(request)?;
         cx.request(Action::Save);
         Ok(())
+    }
+
+    pub fn is_excluded(&self, table: &TableName) -> bool {
+        self.excluded.iter().any(|entry| entry.covers(&table.schema, &table.name))
+    }
+
+    /// Queues the snapshot of a table whose first rows were written before it was captured.
+    pub fn request_earlier_rows(&mut self, cx: &mut SourceCtx<'_>, table: &TableName) {
+        let request = SnapshotRequest { table: table.clone(), condition: None };
+        let outcome = match self.is_excluded(table) {
+            true => Err("snapshot_exclude has it".to_owned()),
+            false => self.request(cx, request),
+        };
+        match outcome {
+            Ok(()) => cx.info(format!("{table} is captured now, and a snapshot sends its rows")),
+            Err(why) => {
+                cx.warn(format!("table_joined: earlier rows of {table} are not sent: {why}"))
+            }
+        }
     }
 
     pub fn open_stream(&mut self, setup: &SetupDone) {
@@ -171,7 +196,7 @@ impl TableSnapshots {
             return;
         };
         tables.retain(|(_, table)| self.plan.tables.includes(&table.schema, &table.name));
-        tables.retain(|(_, table)| !self.excluded.contains(table) || self.queue.has(table));
+        tables.retain(|(_, table)| !self.is_excluded(table) || self.queue.has(table));
         let followed = self.queue.follow(&tables);
         for table in followed.dropped {
             cx.warn(format!("the snapshot of {table} ends unfinished: the table is not captured"));
@@ -358,8 +383,7 @@ impl TableSnapshots {
         if self.session.is_up() && self.session.outstanding().is_none() {
             let table = entry.table();
             let describe = catalog::describe_sql(&table, publication(&self.plan), version);
-            let filter = self.filters.get(&table).cloned();
-            let filter = filter.unwrap_or_else(|| self.rules.filter(&[table]));
+            let filter = self.column_filter(&table);
             self.session.query(cx, SnapshotQuery::Describe, describe.clone());
             self.scan = Some(Box::new(SnapshotScan::new(
                 entry.id,

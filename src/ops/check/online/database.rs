@@ -88,7 +88,7 @@ pub(super) async fn ask(
 
 /// Iggy's source reads a name without a schema in every schema, and a capture only in `public`.
 async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
-    let Tables::List(listed) = tables else { return None };
+    let listed = tables.entries()?;
     let names = listed.iter().filter(|table| table.schema == "public");
     let names: Vec<String> = names.map(|table| quote_literal(&table.name)).collect();
     let sql = format!(
@@ -121,7 +121,7 @@ async fn missing_members(
     mut members: PublicationMembers,
     link: &mut PgLink,
 ) -> Option<Finding> {
-    if plan.tables != Tables::All {
+    if plan.tables.entries().is_some() {
         return None;
     }
     let sql = members.sql(&plan.publication);
@@ -235,8 +235,9 @@ impl DatabaseSessions {
         loop {
             let question = match step {
                 Step::Ask(question) => question,
-                Step::Checked(findings) => return Database::Judged(findings),
-                Step::Refused(refusal) => return Database::Judged(vec![*refusal.0]),
+                Step::Checked(_) | Step::Refused(_) => {
+                    return Database::Judged(setup.take_findings());
+                }
                 Step::Wait { why, .. } | Step::Pending { why } => return Database::BrokenOff(why),
                 Step::Ready(_) => return Database::Judged(Vec::new()),
             };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::database::Database;
-use crate::config::{CapturePlan, Decoder, RoutedPlan, TableName, Tables};
+use crate::config::{CapturePlan, Decoder, RoutedPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::snapshot::catalog;
 use crate::pg_wire::query::Rows;
@@ -39,7 +39,8 @@ async fn judge_tables(
     let version = link.server().version_num;
     let excluded = source.capture_options().map_or(&[][..], |it| &it.snapshot_exclude);
     let tables = tables(plan, link).await?.into_iter();
-    for (table, publication) in tables.filter(|(table, _)| !excluded.contains(table)) {
+    let is_excluded = |it: &TableName| excluded.iter().any(|by| by.covers(&it.schema, &it.name));
+    for (table, publication) in tables.filter(|(table, _)| !is_excluded(table)) {
         let filter = source.delivery.columns.filter(std::slice::from_ref(&table));
         let answer = rows(link, catalog::describe_sql(&table, publication, version)).await?;
         match catalog::validate(&table, &filter, &answer) {
@@ -60,7 +61,7 @@ async fn tables<'p>(
     let publication = (plan.decoder == Decoder::PgOutput).then_some(&*plan.publication);
     let published = catalog::read_tables(&rows(link, catalog::tables_sql(publication)).await?)?;
     let mut tables: BTreeMap<_, _> = published.into_iter().map(|it| (it.1, publication)).collect();
-    if let (true, Tables::List(listed)) = (tables.is_empty(), &plan.tables) {
+    if let (true, Some(listed)) = (tables.is_empty(), plan.tables.entries()) {
         // That list has no partitioned table, and `listed` no table of a pattern.
         let all = catalog::read_tables(&rows(link, catalog::tables_sql(None)).await?)?;
         let listed = listed.iter().filter(|entry| !entry.is_in_any_schema()).cloned();

@@ -3,8 +3,9 @@
 use super::super::facts::{ColumnFact, Server};
 use super::super::{SetupOptions, sql};
 use super::{Identities, few, names};
-use crate::config::{Decoder, TableName, Tables};
+use crate::config::{Decoder, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::schemas::{Coverage, Schema, SchemaInventory, Surveyed};
 use crate::status::advice::{sql_name, toml_text};
 
@@ -16,7 +17,7 @@ pub fn missing(catalog: Identities<'_>) -> Vec<Finding> {
     let Identities { inventory, options, .. } = catalog;
     // The last rows of a schema that was dropped may still be in the WAL.
     let goes_on = options.saved.is_some() && !catalog.lacks_publication();
-    let level = if goes_on { Level::Warning } else { Level::Refusal };
+    let level = if goes_on { Level::Warning } else { Level::Wait };
     let finding = |schema: &Schema| {
         let missing = schema.missing(level)?;
         Some(renamed(&schema.name, inventory, options).unwrap_or(missing))
@@ -26,7 +27,7 @@ pub fn missing(catalog: Identities<'_>) -> Vec<Finding> {
 
 /// Refuses to pass over the rows of a missing schema whose tables still exist.
 fn renamed(was: &str, inventory: &SchemaInventory, options: &SetupOptions) -> Option<Finding> {
-    let Tables::List(entries) = &options.tables else { return None };
+    let entries = options.tables.entries()?;
     let now = inventory.successor(was, &options.known)?;
     let heir = TableName::of_schema(now);
     let kept = entries.iter().filter(|it| it.schema != was && it.schema != now).chain([&heir]);
@@ -35,32 +36,36 @@ fn renamed(was: &str, inventory: &SchemaInventory, options: &SetupOptions) -> Op
         "schema_missing",
         format!("there is no schema {was:?} any more, and its tables are in {now:?}"),
         "every schema in `tables`",
-        format!(
-            "to capture their rows, set `tables = [{}]` in [sources.<source>]; or rename it back \
-             with `ALTER SCHEMA {} RENAME TO {}`; or skip them permanently by taking the schema \
-             out of `tables`",
-            list.join(", "),
+        Fix::setting(format!(
+            "to capture their rows, set `tables = [{}]` in [sources.<source>]",
+            list.join(", ")
+        ))
+        .or(Fix::sql(format!(
+            "rename it back with `ALTER SCHEMA {} RENAME TO {}`",
             sql_name(now),
             sql_name(was)
-        ),
+        )))
+        .or("skip them permanently by taking the schema out of `tables`"),
     ))
 }
 
 /// Why the server or the role cannot create the publication of these entries. `sql` creates it.
 pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<Finding> {
     let Identities { inventory, options, .. } = catalog;
-    inventory.schemas.first()?;
+    inventory.schemas.first().filter(|_| !options.tables.is_filtered())?;
     if server.version < SCHEMA_PUBLICATIONS {
         return Some(Finding::refusal(
             "publication_missing",
             format!("{} does not exist, and Postgres 14 cannot publish a schema", names(options)),
             "Postgres 15 or later, or a publication of all tables",
-            format!(
-                "list the tables one by one; or, if every table of the database has a replica \
-                 identity, as a superuser: `CREATE PUBLICATION {} FOR ALL TABLES {}`",
-                sql_name(&options.publication),
-                sql::publication_options(options.operations, true)
-            ),
+            Fix::from("list the tables one by one").or(Fix::publication(
+                "if every table of the database has a replica identity, as a superuser: ",
+                format!(
+                    "CREATE PUBLICATION {} FOR ALL TABLES {}",
+                    sql_name(&options.publication),
+                    sql::publication_options(options.operations, true)
+                ),
+            )),
         ));
     }
     (!inventory.is_superuser && !server.standby).then(|| {
@@ -72,7 +77,7 @@ pub fn creation(catalog: Identities<'_>, server: &Server, sql: &str) -> Option<F
                 server.role
             ),
             "a superuser, because only a superuser can publish a schema",
-            format!("as a superuser: `{sql}`"),
+            Fix::publication("as a superuser: ", sql.to_owned()),
         )
     })
 }
@@ -85,7 +90,7 @@ pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     for finding in findings.iter_mut().filter(|it| is_old && it.code == "table_not_published") {
         finding.fix = "list the tables one by one; Postgres 14 cannot publish a schema, so only a \
                        publication FOR ALL TABLES covers one"
-            .to_owned();
+            .into();
     }
     let has_roots = options.decoder == Decoder::PgOutput;
     for coverage in [Coverage::Unlogged, Coverage::Misnamed] {
@@ -97,16 +102,19 @@ pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
         Some(publication) => publication.operations[1] || publication.operations[2],
         None => has_roots && (options.operations.update || options.operations.delete),
     };
+    let is_listing =
+        inventory.is_listing || options.tables.is_filtered() && publications.is_empty();
     for Schema { name, .. } in inventory.schemas.iter().filter(|it| it.oid.is_some()) {
         let is_it = |it: &&Surveyed| it.coverage == Coverage::Captured && it.name.schema == *name;
         let (entry, now) =
             (TableName::of_schema(name), shown(inventory.tables.iter().filter(is_it)));
         let now = if now.is_empty() { "no table yet".to_owned() } else { few(&now) };
-        let found = format!("{entry} captures {now}, and every table that is created there");
+        let which = if options.tables.is_filtered() { "matching table" } else { "table" };
+        let found = format!("{entry} captures {now}, and every {which} that is created there");
         findings.extend(
             options.check.then(|| Finding::new(Level::Info, "schema_tables", found, "", "")),
         );
-        findings.extend(is_changed.then(|| later_identity(name)));
+        findings.extend((is_changed && !is_listing).then(|| later_identity(name)));
     }
     findings
 }
@@ -137,7 +145,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
         let tables = columns.chunk_by(|one, other| one.table == other.table);
         let lacking = tables.filter(|table| !has(table)).map(|table| &table[0].table);
         let lacking = lacking.filter(|it| {
-            options.tables.has_schema(&it.schema) && !options.routed.fixed.contains(it)
+            options.tables.by_pattern(&it.schema, &it.name) && !options.routed.fixed.contains(it)
         });
         let lacking: Vec<String> = lacking.map(TableName::to_string).collect();
         (has(columns) && !lacking.is_empty()).then(|| {
@@ -156,8 +164,9 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::super::fixture::{Fake, rows, set};
-    use super::super::super::{Session, Setup, Step};
+    use super::super::super::{Finding, Session, Setup, Step};
     use super::*;
+    use crate::config::Tables;
 
     /// The refusal of a start with `sales.*` on Postgres 14.
     fn on_version_14(mut fake: Fake, is_unpublished: &str) -> Option<Finding> {

@@ -1,0 +1,193 @@
+//! Keeps a publication that Tidegate has created in line with `tables`.
+//!
+//! Postgres can publish a whole schema, but neither a part of one nor a table that does not exist.
+//! Set-up therefore adds the tables that have appeared, and removes the excluded ones. The rows
+//! that a table received before it was added are not in the replication stream, so the table is
+//! reported as *joined* and gets a snapshot. A publication that someone else has created is never
+//! altered.
+
+use super::facts::Table;
+use super::{LOCK_TIMEOUT, Level, Setup, SetupState, Step, sql, validate};
+use crate::config::TableName;
+use crate::ingest::postgres::finding::{Finding, quoted};
+use crate::ingest::postgres_cdc::schemas::MAX_TABLES;
+use crate::pg_wire::ServerError;
+use crate::status::advice::sql_name;
+
+/// The comment by which Tidegate recognizes a publication that it has created.
+const OWN_COMMENT: &str = "Tidegate maintains this publication.";
+
+/// The condition that Tidegate has created the row `publication` of `pg_publication`.
+pub(crate) fn is_own_sql(publication: &str) -> String {
+    format!("pg_catalog.obj_description({publication}.oid, 'pg_publication') = '{OWN_COMMENT}'")
+}
+
+/// What one set-up changes in the publication.
+#[derive(Debug, Default)]
+pub(super) struct PublicationChange {
+    /// The entries of `tables` that this or an earlier attempt has found missing.
+    awaited: Vec<TableName>,
+    added: Vec<TableName>,
+    /// The actions of `ALTER PUBLICATION` that only take unwanted tables out.
+    narrowing: Vec<String>,
+    is_planned: bool,
+}
+
+impl Setup {
+    /// Continues from attempts that waited for these entries of `tables`.
+    pub(crate) fn with_awaited(mut self, awaited: Vec<TableName>) -> Setup {
+        self.change.awaited = awaited;
+        self
+    }
+
+    /// The entries that the next attempt must be told about.
+    pub(crate) fn take_awaited(&mut self) -> Vec<TableName> {
+        std::mem::take(&mut self.change.awaited)
+    }
+
+    /// The tables that may have rows from before they were captured. A table of a pattern also
+    /// counts if the saved state lacks it, because an earlier set-up may have added it and crashed.
+    pub(crate) fn joined_tables(&self) -> impl Iterator<Item = &TableName> {
+        let known = &self.options.known;
+        let has_history = self.options.saved.is_some() && known.len() < MAX_TABLES;
+        let has_joined = move |it: &&Table| {
+            let is_new = self.is_in_list(&it.table) && known.iter().all(|was| was.oid != it.oid);
+            self.change.added.contains(&it.table) || self.is_awaited(it) || has_history && is_new
+        };
+        let roots = self.tables.iter().filter(|it| it.is_root && !self.is_unlisted(&it.table));
+        roots.filter(has_joined).map(|it| &it.table)
+    }
+
+    pub(super) fn is_unlisted(&self, table: &TableName) -> bool {
+        self.inventory.unlisted.iter().any(|(it, _)| it == table)
+    }
+
+    /// Whether a pattern selects the table, and the publication has to list it.
+    fn is_in_list(&self, table: &TableName) -> bool {
+        self.inventory.is_listing && self.options.tables.by_pattern(&table.schema, &table.name)
+    }
+
+    fn is_awaited(&self, Table { table, .. }: &Table) -> bool {
+        self.change.awaited.iter().any(|entry| entry.covers(&table.schema, &table.name))
+    }
+
+    /// Remembers the listed tables and schemas that do not exist and never did.
+    pub(super) fn record_awaited(&mut self) {
+        let entries = self.options.tables.entries().unwrap_or_default();
+        for entry in entries {
+            let exists = match entry.is_pattern() {
+                true => self
+                    .inventory
+                    .schemas
+                    .iter()
+                    .all(|it| it.name != entry.schema || it.oid.is_some()),
+                false => {
+                    self.tables.iter().any(|it| entry.covers(&it.table.schema, &it.table.name))
+                }
+            };
+            let is_known = self.options.known.iter().any(|it| entry.covers(&it.schema, &it.name));
+            if !exists && !is_known && !self.change.awaited.contains(entry) {
+                self.change.awaited.push(entry.clone());
+            }
+        }
+    }
+
+    /// Whether set-up is to add this table. A listed table is added only if it is new under its
+    /// name, because an operator may have taken any other out on purpose.
+    fn must_add(&self, root: &Table, via_root: bool) -> bool {
+        let (name, options) = (&root.table, &self.options);
+        let is_recreated =
+            options.known.iter().any(|it| name.is(&it.schema, &it.name) && it.oid != root.oid);
+        let is_new = options.tables.lists(&name.schema, &name.name)
+            && (is_recreated || self.is_awaited(root))
+            && self.published.iter().all(|it| it.table != *name);
+        // Publishing a table without a replica identity would make the application's UPDATE fail.
+        let is_safe = |it: &Table| {
+            !(options.operations.update || options.operations.delete)
+                || it.can_identify() && it.generated_identity != Some(true)
+        };
+        (is_new || self.is_unlisted(name))
+            && root.owned
+            && root.persistence == 'p'
+            && (root.kind == 'r' || root.kind == 'p' && via_root)
+            && self.tables.iter().filter(|it| it.root == *name && it.kind == 'r').all(is_safe)
+    }
+
+    /// Removes the excluded tables from a list. A whole schema is replaced by its selected tables
+    /// in the same transaction, so that those are published without a break.
+    fn narrowing(&self) -> Vec<String> {
+        let tables = &self.options.tables;
+        if !tables.is_filtered() {
+            return Vec::new();
+        }
+        let whole: Vec<&str> = self.inventory.published_schemas().collect();
+        let action = |table: &TableName| {
+            let TableName { schema, name } = table;
+            let verb = match whole.contains(&schema.as_str()) {
+                true => tables.includes(schema, name).then_some("ADD"),
+                false => {
+                    (tables.has_schema(schema) && tables.excludes(schema, name)).then_some("DROP")
+                }
+            };
+            Some(format!("{} TABLE ONLY {}", verb?, quoted(table)))
+        };
+        let schemas = whole.iter().map(|it| format!("DROP TABLES IN SCHEMA {}", sql_name(it)));
+        schemas.chain(self.published.iter().filter_map(|it| action(&it.table))).collect()
+    }
+
+    /// The step that alters the publication, if that is due. A check assumes that it has run.
+    pub(super) fn alter_publication(&mut self) -> Option<Step> {
+        let via_root = self.publications.first().filter(|it| it.is_own)?.via_root;
+        if std::mem::replace(&mut self.change.is_planned, true) {
+            return None;
+        }
+        let roots = self.tables.iter().filter(|it| it.is_root && self.must_add(it, via_root));
+        self.change.added = roots.map(|it| it.table.clone()).collect();
+        self.change.narrowing = self.narrowing();
+        if self.options.check {
+            self.inventory.unlisted.retain(|(it, _)| !self.change.added.contains(it));
+            self.published.extend(self.change.added.iter().map(super::Published::whole));
+            return None;
+        }
+        let is_due = !self.change.added.is_empty() || !self.change.narrowing.is_empty();
+        is_due.then(|| self.ask(SetupState::AlterPublication))
+    }
+
+    /// The lock waits for the transactions that have already written to a table. Their rows would
+    /// be neither in the stream nor, if they commit late, in the snapshot.
+    pub(super) fn alter_publication_sql(&self) -> String {
+        let alter = format!("ALTER PUBLICATION {}", sql_name(&self.options.publication));
+        let narrowing = self.change.narrowing.iter().map(|action| format!("; {alter} {action}"));
+        let added = self.change.added.iter().map(quoted);
+        let added =
+            added.map(|it| format!("; LOCK {it} IN SHARE MODE; {alter} ADD TABLE ONLY {it}"));
+        format!("{LOCK_TIMEOUT}{}", narrowing.chain(added).collect::<String>())
+    }
+
+    /// Handles a failure to alter the publication. The tables of patterns do not hold up the
+    /// others, because status shows them until a later set-up has added them.
+    pub(super) fn publication_unaltered(&mut self, error: &ServerError) -> Result<Step, Finding> {
+        let finding = Finding::of_error(SetupState::AlterPublication.doing(), error);
+        if std::mem::take(&mut self.change.added).iter().any(|it| !self.is_unlisted(it)) {
+            return Err(finding);
+        }
+        self.findings.push(Finding { level: Level::Warning, ..finding });
+        self.validate_tables()
+    }
+
+    pub(super) fn create_publication_sql(&self) -> String {
+        let options = &self.options;
+        let is_filtered = options.tables.is_filtered();
+        let roots = self.tables.iter().filter(|it| it.is_root).map(|it| it.table.clone());
+        let members = match is_filtered {
+            true => roots.collect(),
+            false => options.tables.entries().unwrap_or_default().to_vec(),
+        };
+        let via_root = is_filtered || validate::via_root(&self.tables);
+        format!(
+            "{}; COMMENT ON PUBLICATION {} IS '{OWN_COMMENT}'",
+            sql::create_publication(&options.publication, &members, options.operations, via_root),
+            sql_name(&options.publication)
+        )
+    }
+}

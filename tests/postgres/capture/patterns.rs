@@ -1,0 +1,211 @@
+//! One topic for each table, patterns and exclusions, and tables that come and go.
+
+use super::publications::end_query_session;
+use super::schemas::{await_survey, logs};
+use super::servers::SLOT;
+use super::switches::{once, row_ids};
+use crate::support::stage::{Stage, limit};
+use crate::support::{Daemon, eventually, when};
+
+const TEMPLATES: &str = "[sources.shop.routing]\nstream_template = \"$stream\"\n\
+                         topic_template = \"{schema}.{table}\"\n";
+const KEY: &str = "(id int primary key)";
+
+fn stage(sql: &str, keys: &str) -> Stage {
+    Stage::new(&sql.replace("$key", KEY), &format!("{keys}\n{TEMPLATES}"))
+}
+
+#[track_caller]
+fn has(stage: &Stage, daemon: &mut Daemon, topic: &str, ids: &[i64]) {
+    eventually(limit(), &format!("{ids:?} in {topic}"), || {
+        daemon.assert_running();
+        let mut got = row_ids(&once(stage.got(topic)));
+        got.sort_unstable();
+        got.dedup();
+        when(got == ids)
+    });
+}
+
+fn published(stage: &Stage) -> String {
+    stage.pg.value(
+        "select string_agg(tablename, ' ' order by tablename::text collate \"C\") \
+         from pg_publication_tables",
+    )
+}
+
+#[test]
+fn a_new_table_is_published_with_its_first_rows_and_an_excluded_one_never() {
+    let stage = stage(
+        "create table \"User\" $key; create table _log (id int); create table alog $key; \
+         create table _p $key partition by range (id); create table p1 partition of _p default",
+        "tables = [\"public.*\"]\nexclude_tables = [\"_*\"]",
+    );
+    let mut daemon = stage.streaming();
+    assert_eq!(published(&stage), "User alog");
+    stage.pg.sql(&format!(
+        "insert into \"User\" values (1); insert into _log values (-1); update _log set id = -2; \
+         create table \"a.{{schema}}\" {KEY}; insert into \"a.{{schema}}\" values (2); \
+         create table q {KEY} partition by range (id); create table q1 partition of q default; \
+         insert into q values (3); create table keyless as select 4 id"
+    ));
+    end_query_session(&stage);
+    has(&stage, &mut daemon, "public.User", &[1]);
+    has(&stage, &mut daemon, "public.a.{schema}", &[2]);
+    has(&stage, &mut daemon, "public.q", &[3]);
+    stage.degraded(&mut daemon, "shop", &["table_not_published", "public.keyless"]);
+    daemon.kill();
+    stage.pg.sql(
+        "update keyless set id = 5; alter table keyless add primary key (id); drop table alog",
+    );
+    let mut daemon = stage.streaming();
+    has(&stage, &mut daemon, "public.keyless", &[5]);
+    await_survey(&stage);
+    stage.pg.sql("alter table q rename to r; insert into r values (6)");
+    has(&stage, &mut daemon, "public.r", &[6]);
+    await_survey(&stage);
+    logs(&daemon, "table_name_changed", "public.q is now public.r");
+    assert_eq!(published(&stage), "User a.{schema} keyless r");
+    assert_eq!(stage.reason(&mut daemon, "")["capture"]["gaps"], 0);
+    assert!(stage.got("public._log").is_empty());
+}
+
+#[test]
+fn a_pattern_covers_later_schemas_and_a_later_exclusion_unpublishes() {
+    let mut stage = stage("create schema t_a", "tables = [\"t_*.ord*\"]");
+    let mut daemon = stage.streaming();
+    stage.pg.sql(&format!(
+        "create schema t_b; create table t_b.orders {KEY}; insert into t_b.orders values (1); \
+         create table t_a.ordeal {KEY}; create table t_a.other {KEY}"
+    ));
+    end_query_session(&stage);
+    has(&stage, &mut daemon, "t_b.orders", &[1]);
+    assert_eq!(published(&stage), "ordeal orders");
+    daemon.stop();
+    stage.released();
+    stage.source = format!("exclude_tables = [\"*.ordeal\"]\n{}", stage.source);
+    let mut daemon = stage.streaming();
+    stage.pg.sql("insert into t_b.orders values (2); drop schema t_a cascade");
+    has(&stage, &mut daemon, "t_b.orders", &[1, 2]);
+    await_survey(&stage);
+    assert_eq!(published(&stage), "orders");
+    assert_eq!(stage.reason(&mut daemon, "")["capture"]["gaps"], 0);
+}
+
+#[test]
+fn an_exclusion_turns_a_published_schema_into_a_list_without_a_gap() {
+    let mut stage = stage("create table a $key; create table b $key", "tables = [\"public.*\"]");
+    let daemon = stage.streaming();
+    await_survey(&stage);
+    daemon.stop();
+    stage.released();
+    stage.pg.sql("insert into a values (1); insert into b values (-1)");
+    stage.source = format!("exclude_tables = [\"b\"]\n{}", stage.source);
+    let mut daemon = stage.streaming();
+    stage
+        .pg
+        .sql(&format!("insert into a values (2); create table c {KEY}; insert into c values (3)"));
+    end_query_session(&stage);
+    has(&stage, &mut daemon, "public.c", &[3]);
+    has(&stage, &mut daemon, "public.a", &[1, 2]);
+    assert_eq!(published(&stage), "a c");
+    assert!(stage.got("public.b").is_empty());
+    assert_eq!(stage.reason(&mut daemon, "")["capture"]["gaps"], 0);
+}
+
+#[test]
+fn a_row_whose_transaction_is_open_while_its_table_is_noticed_arrives() {
+    let stage = stage("create table t_a $key", "tables = [\"t_*\"]");
+    let mut daemon = stage.streaming();
+    await_survey(&stage);
+    stage.pg.sql(&format!("create table t_b {KEY}"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| stage.pg.sql("insert into t_b values (1); select pg_sleep(6)"));
+        end_query_session(&stage);
+    });
+    // The first attempt to publish the table has timed out. Every later set-up tries again.
+    daemon.kill();
+    daemon = stage.streaming();
+    has(&stage, &mut daemon, "public.t_b", &[1]);
+}
+
+#[test]
+fn a_publication_of_an_operator_is_filtered_and_not_altered() {
+    let sql = format!(
+        "create table a $key; create table skip $key; create publication {SLOT} for tables in \
+         schema public with (publish_via_partition_root = true)"
+    );
+    for tables in ["\"*\"", "[\"public.*\"]"] {
+        let stage = stage(&sql, &format!("tables = {tables}\nexclude_tables = [\"skip\"]"));
+        let mut daemon = stage.streaming();
+        stage.pg.sql("insert into skip values (-1); create table b as select 1 id");
+        has(&stage, &mut daemon, "public.b", &[1]);
+        assert_eq!(published(&stage), "a b skip");
+        assert!(stage.got("public.skip").is_empty());
+    }
+}
+
+#[test]
+fn a_capture_waits_for_its_table_or_schema_and_sends_the_first_rows() {
+    for tables in ["app.t", "app.*"] {
+        let stage = stage("", &format!("tables = [{tables:?}]"));
+        let mut daemon = stage.start();
+        stage.reason(&mut daemon, "capture_waiting");
+        stage.pg.sql(&format!(
+            "create schema app; create table app.t {KEY}; insert into app.t values (1)"
+        ));
+        has(&stage, &mut daemon, "app.t", &[1]);
+        stage.reason(&mut daemon, "");
+    }
+}
+
+#[test]
+fn a_listed_table_can_be_dropped_and_created_again() {
+    let mut stage = stage("create table a $key; create table b $key", "tables = [\"a\", \"b\"]");
+    stage.source.push_str("partition_by = \"identity\"\n");
+    stage.streaming().stop();
+    stage.pg.sql("insert into b values (1); drop table b; insert into a values (2)");
+    let mut daemon = stage.streaming();
+    has(&stage, &mut daemon, "public.a", &[2]);
+    stage.pg.sql(&format!("create table b {KEY}; insert into b values (3)"));
+    end_query_session(&stage);
+    has(&stage, &mut daemon, "public.b", &[1, 3]);
+}
+
+#[test]
+fn a_poller_fills_the_templates_and_admission_applies() {
+    let mut stage = stage(
+        "create table a $key; create table b $key; \
+         insert into a values (1); insert into b values (2)",
+        "tables = [\"b\", \"a\"]",
+    );
+    stage.kind = "postgres_poll";
+    stage.source.push_str(
+        "admission = { mode = 'denylist', denylist = [{ stream = '*', topic = 'public.b' }] }\n",
+    );
+    let mut daemon = stage.start();
+    has(&stage, &mut daemon, "public.a", &[1]);
+    assert!(stage.got("public.b").is_empty());
+}
+
+#[test]
+fn check_explains_mistakes_in_templates_and_exclusions() {
+    let mut stage = Stage::new("", "");
+    let file = stage.home.config_file().display().to_string();
+    let by =
+        |topic: &str| format!("routing = {{ stream_template = 's', topic_template = '{topic}' }}");
+    for (tables, keys, words) in [
+        ("'a'", "stream = 's'\ntopic = '{table}'".to_owned(), "is a literal name"),
+        ("'a'", by("{tabel}"), "unknown placeholder"),
+        ("'a'", by(&"{table}".repeat(5)), "more than 255 bytes"),
+        ("'\" \"'", by("{table}"), "blanks only"),
+        ("'x.a', 'y.a'", by("{table}"), "x.a and y.a can share a topic"),
+        ("'x.a_b', 'x_a.b'", by("{schema}_{table}"), "can share a topic"),
+        ("'a'", "routing.topic_template = '{table}'".to_owned(), "add stream_template"),
+        ("'a'", format!("exclude_tables = ['a*']\n{}", by("t")), "excludes all of public.a"),
+    ] {
+        stage.source = format!("tables = [{tables}]\n{keys}");
+        std::fs::write(&file, stage.config()).expect("a configuration file");
+        let (_, out, err) = stage.home.run(&["check", "--config", &file]);
+        assert!(format!("{out}{err}").contains(words), "{keys}: {out}{err}");
+    }
+}
