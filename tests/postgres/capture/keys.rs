@@ -63,7 +63,7 @@ fn every_route_and_envelope_lets_a_consumer_rebuild_the_table() {
             eventually(limit(), source, || when(rebuilt(&stage, source) == keys));
         }
     };
-    let mut daemon = stage.all_streaming(6);
+    let daemon = stage.all_streaming(6);
     stage.pg.sql(
         "insert into t select n, 'a' from generate_series(1, 9) n; truncate t; \
          insert into t select n, 'a' from generate_series(10, 39) n; \
@@ -73,7 +73,7 @@ fn every_route_and_envelope_lets_a_consumer_rebuild_the_table() {
     expect(60..=79);
     daemon.stop();
     // After the restart, only the state file knows the topics that the column has named.
-    let mut daemon = stage.all_streaming(6);
+    let daemon = stage.all_streaming(6);
     stage.pg.sql("truncate t; insert into t select n, null from generate_series(80, 89) n");
     expect(80..=89);
     daemon.stop();
@@ -148,7 +148,7 @@ fn check_and_the_log_say_what_a_consumer_would_miss() {
     let stage = Stage::new(sql, "tables = ['t']\nstream = '$stream'\ntopic = 'a'");
     stage.pair.down.create_topic(&stage.topic("a"), 3);
     assert!(stage.checked("unordered").0.is_some());
-    let mut daemon = stage.streaming();
+    let daemon = stage.streaming();
     eventually(limit(), "a warning", || {
         when(daemon.lines().iter().any(|line| line.contains("unordered: ")))
     });
