@@ -10,6 +10,7 @@ use super::metric_writer::MetricWriter;
 use super::report::tenths;
 use crate::shard::snapshot::RoutedSnapshot;
 use crate::status::problem::Problem;
+use crate::status::reason::ROWS_MIGRATED;
 use crate::status::slot::SlotStatus;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 use crate::status::{Condition, Status, condition};
@@ -141,7 +142,8 @@ impl BlockedSince {
             more => format!("{table} and {more} more"),
         };
         let detail = format!("{tables}: {}", problem.detail);
-        if feed.condition.status == Status::Running {
+        // The remedy for migrated rows is a snapshot, so its obstacle is the more useful report.
+        if feed.condition.status == Status::Running || feed.condition.reason == ROWS_MIGRATED.code {
             feed.condition = Condition { since, ..condition(problem.reason, detail, now) };
             feed.advised_problem = Some(problem.clone());
         }

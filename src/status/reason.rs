@@ -684,6 +684,11 @@ reasons! {
     SNAPSHOT_BLOCKED = Degraded "snapshot_blocked",
         "the existing rows of a table cannot be read, while changes are still delivered" =>
         "correct the reported problem; the daemon retries";
+    /// A [migration](captures.md#migrations) has changed rows without messages. The source stays
+    /// `Running` unless it has `snapshot = "initial"`.
+    ROWS_MIGRATED = Degraded "rows_migrated",
+        "a migration has changed the rows of a table, and Postgres sends no messages for that" =>
+        "request a snapshot of the table";
     /// The file that buffers a large transaction in `state_dir` cannot be written or read.
     SPILL_FAILED = Degraded "spill_failed",
         "a large transaction cannot be buffered in <state-dir>" =>

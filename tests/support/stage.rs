@@ -139,14 +139,16 @@ impl Stage {
         daemon
     }
 
-    /// Waits until the source has this reason, `""` for running.
+    /// Waits until the source has this reason, `""` for running. A running source may mention a
+    /// migration, depending on whether it has queried the catalog since.
     #[track_caller]
     pub fn reason(&self, daemon: &mut Daemon, reason: &str) -> Value {
         eventually(limit(), &format!("reason {reason:?}"), || {
             daemon.assert_running();
             let source = self.source(daemon)?;
-            (source["reason"] == reason && (source["status"] == "Running" || !reason.is_empty()))
-                .then_some(source)
+            let has_it = source["reason"] == reason
+                || reason.is_empty() && source["reason"] == "rows_migrated";
+            (has_it && (source["status"] == "Running" || !reason.is_empty())).then_some(source)
         })
     }
 

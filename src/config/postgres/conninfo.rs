@@ -5,9 +5,8 @@
 //! parameter = value  parameter='value with blanks'                               \ escapes
 //! ```
 //!
-//! Unlike libpq, this parser refuses a parameter that is given twice. Errors quote only parameter
-//! names that are known or close to a known one, because after a missing quote any other text may
-//! be part of the password.
+//! Unlike libpq, this parser refuses a parameter that is given twice. Errors quote no values. They
+//! also omit an unknown name that may be a piece of a password which lacks its quotes or escapes.
 
 use super::parameters::{self, Parameter};
 use super::{ConnInfoError, error};
@@ -17,6 +16,8 @@ use crate::secret::Secret;
 #[derive(Default)]
 pub(super) struct Raw {
     values: Vec<(Parameter, Secret)>,
+    /// Whether the text that is read next may continue a password.
+    may_be_in_password: bool,
 }
 
 impl Raw {
@@ -33,7 +34,8 @@ impl Raw {
 
     fn set(&mut self, name: &str, value: String) -> Result<(), ConnInfoError> {
         let value = Secret::from(value);
-        let parameter = parameters::find(name)?;
+        let parameter = parameters::find(name, !self.may_be_in_password)?;
+        self.may_be_in_password |= matches!(parameter.name, "password" | "sslpassword");
         if value.expose().contains('\0') {
             return Err(error(format!("a NUL in {}", parameter.name), "text", "remove it"));
         }
@@ -138,6 +140,8 @@ fn read_uri(text: &str) -> Result<Raw, ConnInfoError> {
     // As in libpq, a `host` parameter overrides the host in the URI's authority.
     let replaced = parameters.iter().any(|(name, _)| name == "host");
     read_places(&mut raw, places, replaced, parameters.iter().any(|(name, _)| name == "port"))?;
+    // A password before the host has ended at its '@', unless another '@' follows.
+    raw.may_be_in_password = query.is_some_and(|query| query.contains('@'));
     for (name, value) in parameters {
         match (name.as_str(), value.as_str()) {
             // As JDBC writes it.

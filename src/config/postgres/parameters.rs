@@ -85,13 +85,26 @@ const REFUSED: &[(&str, &str)] = &[
     ("sslpassword", "store the key without a password, readable by tidegate's user only"),
 ];
 
+/// Parameters of Prisma, Rails and JDBC, which come with a URL copied from an application.
+const FOREIGN: &[&str] = &[
+    "schema",
+    "currentSchema",
+    "connection_limit",
+    "pgbouncer",
+    "pool",
+    "pool_timeout",
+    "socket_timeout",
+    "sslaccept",
+];
+
 /// Longest path of a Unix socket, without its NUL.
 const LONGEST_SOCKET: usize = 107;
 /// The most hosts in one connection string.
 const MOST_HOSTS: usize = 64;
 
-/// The parameter of that name.
-pub(super) fn find(name: &str) -> Result<Parameter, ConnInfoError> {
+/// The parameter of that name. An error shows an unknown name only if it cannot be a piece of the
+/// password: if it is `safe_to_show`, or resembles a known name.
+pub(super) fn find(name: &str, safe_to_show: bool) -> Result<Parameter, ConnInfoError> {
     let used = USED.iter().map(|name| Parameter { name, usage: ParameterUsage::Used });
     let fixed =
         FIXED.iter().map(|(name, values)| Parameter { name, usage: ParameterUsage::Fixed(values) });
@@ -102,15 +115,22 @@ pub(super) fn find(name: &str) -> Result<Parameter, ConnInfoError> {
     if let Some(found) = all.find(|parameter| parameter.name == name) {
         return Ok(found);
     }
-    // A name that resembles no known parameter may be part of a password, so it is not shown.
     Err(match nearest(name, USED) {
+        _ if FOREIGN.contains(&name) => error(
+            format!("the unknown parameter {name:?}"),
+            format!("one of {}", list(USED)),
+            "remove it, because it belongs to another client; write a schema in `tables`",
+        ),
         Some(near) => error(
             format!("the unknown parameter {name:?}"),
             format!("one of {}", list(USED)),
             format!("did you mean {near:?}?"),
         ),
         None => error(
-            "an unknown parameter",
+            match safe_to_show {
+                true => format!("the unknown parameter {name:?}"),
+                false => "an unknown parameter".to_owned(),
+            },
             format!("one of {}", list(USED)),
             "remove it; put a value with blanks into single quotes, and encode '&' as %26 in a URI",
         ),

@@ -202,6 +202,9 @@ fn broken_strings_say_how_to_write_it() {
         ("postgresql://u:%zz@h/d", "password: a '%' without two hexadecimal digits"),
         ("postgresql://u:%e9@h/d", "password: escapes that are not UTF-8"),
         ("postgresql://u:%00@h/d", "a NUL in password"),
+        ("postgresql://u:p@h/d?schema=public", "unknown parameter \"schema\""),
+        ("postgresql://u@h/d?password=p&pgbouncer=true", "unknown parameter \"pgbouncer\""),
+        ("postgresql://u:p@h/d?prepare_threshold=0", "unknown parameter \"prepare_threshold\""),
         ("host=h user='u", "a quoted value without its end"),
         ("host=h user", "a word without '='"),
         ("host=h user='a\nb'", "control characters in user"),
@@ -223,7 +226,8 @@ fn no_error_shows_a_value() {
         "postgresql://u:hun@ter2@h/d",
         "postgresql://u:x@hunter2:hunter2/d",
         "postgresql://u:x@h/d?sslmode=hunter2",
-        "postgresql://u:x@h/d?hunter2=1&sslmode=require",
+        "postgresql://u@h/d?password=x&hunter2=1&sslmode=require",
+        "postgresql://u:1/x?hunter2=1@h/d",
         "hunter2://u:x@h/d",
     ] {
         let text = refused(connection);

@@ -1,7 +1,7 @@
 //! Decides whether a Postgres source retries or stops after a finding or a connection error.
 
 use super::finding::{Finding, Level};
-use super::released_fix;
+use super::fix::Fix;
 use crate::config::TableName;
 use crate::fanout::route::RouteError;
 use crate::ingest::pg_io::PgConnError;
@@ -22,11 +22,12 @@ pub(crate) fn refused(finding: Finding) -> SourceError {
 /// A table has lost a column that routing reads.
 pub(crate) fn unroutable(schema: &str, name: &str, error: &RouteError) -> SourceError {
     let table = toml_text(&TableName { schema: schema.into(), name: name.into() }.to_string());
-    let fix = format!(
+    let fix = Fix::setting(format!(
         "rows that were written without the column stay without it: give them a destination with \
-         `{table} = <default>` in [sources.<source>.routing.by_table]; or change the routing"
-    );
-    let problem = released_fix::problem(reason::ROUTING_COLUMN_MISSING, error.to_string(), &fix);
+         `{table} = <default>` in [sources.<source>.routing.by_table]"
+    ));
+    let fix = fix.or("change the routing");
+    let problem = fix.problem(reason::ROUTING_COLUMN_MISSING, error.to_string());
     SourceError::of(SourceError::BadMessage, problem)
 }
 
@@ -52,6 +53,6 @@ pub(crate) fn change_lsn(context: &str) -> Option<Lsn> {
 
 /// The finding for a login that was refused because the server is full, starting or stopping, not
 /// because of the credentials.
-pub fn of_passing_login(address: &str, error: &ServerError) -> Finding {
+pub(crate) fn of_passing_login(address: &str, error: &ServerError) -> Finding {
     Finding::of_error(&format!("login to {address}"), error)
 }

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::released_fix;
+use super::fix::Fix;
 use crate::config::TableName;
 use crate::pg_wire::ServerError;
 use crate::status::advice::sql_name;
@@ -26,7 +26,7 @@ pub enum Level {
 
 /// One finding of set-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub(crate) struct Finding {
     /// A stable code for programs, such as `slot_lost`.
     pub code: &'static str,
     /// The severity.
@@ -36,36 +36,23 @@ pub struct Finding {
     /// The expected state.
     pub wanted: String,
     /// What to do. Reports fill in placeholders such as `<source>`.
-    pub fix: String,
-}
-
-/// The finding that prevents a start.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Refusal(pub Box<Finding>);
-
-impl Refusal {
-    /// Whether to try again after a while.
-    pub fn is_transient(&self) -> bool {
-        self.0.level == Level::Wait
-    }
-
-    /// Its code.
-    pub fn code(&self) -> &'static str {
-        self.0.code
-    }
+    pub fix: Fix,
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.found)?;
-        for (word, text) in [("; expected ", &self.wanted), (TO_DO, &self.fix)] {
-            if !text.is_empty() {
-                write!(f, "{word}{text}")?;
-            }
-        }
-        Ok(())
+        write_sentence(f, [&self.found, &self.wanted, &self.fix.to_string()])
     }
+}
+
+/// Writes what was found, what was expected and what to do, without the parts that are empty.
+pub(crate) fn write_sentence(
+    f: &mut fmt::Formatter<'_>,
+    [found, wanted, fix]: [&str; 3],
+) -> fmt::Result {
+    let parts = [("", found), ("; expected ", wanted), (TO_DO, fix)];
+    let mut parts = parts.into_iter().filter(|(_, text)| !text.is_empty());
+    parts.try_for_each(|(words, text)| write!(f, "{words}{text}"))
 }
 
 impl Finding {
@@ -74,7 +61,7 @@ impl Finding {
         code: &'static str,
         found: impl Into<String>,
         wanted: impl Into<String>,
-        fix: impl Into<String>,
+        fix: impl Into<Fix>,
     ) -> Finding {
         let (found, wanted, fix) = (found.into(), wanted.into(), fix.into());
         Finding { code, level, found, wanted, fix }
@@ -84,15 +71,15 @@ impl Finding {
         code: &'static str,
         found: impl Into<String>,
         wanted: impl Into<String>,
-        fix: impl Into<String>,
+        fix: impl Into<Fix>,
     ) -> Finding {
         Finding::new(Level::Refusal, code, found, wanted, fix)
     }
 
     /// The problem that status shows for this finding.
     pub(crate) fn problem(&self, reason: Reason) -> Problem {
-        let seen = Finding { fix: String::new(), ..self.clone() };
-        released_fix::problem(reason, format!("{}: {seen}", self.code), &self.fix)
+        let seen = Finding { fix: Fix::default(), ..self.clone() };
+        self.fix.problem(reason, format!("{}: {seen}", self.code))
     }
 
     /// Adjusts the finding for a standby, where a problem may clear through the primary's WAL or a
@@ -103,6 +90,13 @@ impl Finding {
             self.found.push_str(" (the server is a standby)");
         }
         self
+    }
+
+    /// The advice never hands a table to the role, because its application would lose access.
+    fn of_missing_privilege(found: String) -> Finding {
+        let fix = Fix::sql("`ALTER ROLE <role> LOGIN REPLICATION`")
+            .or("if the publication is refused, create it as a superuser or as the tables' owner");
+        Finding::refusal("privilege_missing", found, "", fix)
     }
 
     /// A query that failed while `doing`.
@@ -118,13 +112,7 @@ impl Finding {
                 "let the server take writes again (default_transaction_read_only), connect to one \
                  that does, or create the slot and the publication manually",
             ),
-            (_, "42501") => (
-                Level::Refusal,
-                "privilege_missing",
-                "`ALTER ROLE <role> LOGIN REPLICATION`; or, if the publication is refused, give \
-                 the role CREATE on the database and ownership of the tables, or create it as \
-                 another role",
-            ),
+            (_, "42501") => return Finding::of_missing_privilege(format!("{doing}: {error}")),
             (_, "53300") => {
                 (Level::Wait, "senders_exhausted", "raise max_wal_senders or end another client")
             }

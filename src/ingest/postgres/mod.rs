@@ -10,7 +10,7 @@ pub(crate) mod columns;
 pub mod envelope;
 pub(crate) mod errors;
 pub(crate) mod finding;
+pub(crate) mod fix;
 pub(crate) mod naming;
 pub mod relation;
-pub(crate) mod released_fix;
 pub mod row;

@@ -23,6 +23,7 @@ mod headroom;
 pub mod ids;
 pub mod lineage;
 pub(crate) mod membership;
+pub(crate) mod migrations;
 pub(crate) mod partitions;
 pub mod position;
 pub(crate) mod schemas;

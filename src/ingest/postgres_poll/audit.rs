@@ -29,6 +29,8 @@ const CROWDED_FOR: Duration = Duration::from_secs(5);
 pub(super) struct RowCountAudit {
     missed: u64,
     missed_at: Option<Millis>,
+    /// Whether the cursor was a random UUID when rows were last missed.
+    is_random: bool,
     is_failing: bool,
     /// Since when the journal is more than half full.
     crowded_since: Option<Millis>,
@@ -97,6 +99,7 @@ impl RowCountAudit {
         }
         let missed = cursor.handle_count(rows);
         if missed > 0 {
+            self.is_random = cursor.settled().is_some_and(CursorKey::is_random_uuid);
             (self.missed, self.missed_at) = (self.missed + missed, Some(cx.now.mono));
             cx.warn(format!("rows_missed: {}", describe(table, missed)));
             cx.record(
@@ -111,7 +114,8 @@ impl RowCountAudit {
 
     pub fn condition(&self, table: &TableName, now: Millis) -> Option<(Reason, String)> {
         let is_recent = self.missed_at.is_some_and(|at| now.since(at) < SHOWN_FOR);
-        is_recent.then(|| (reason::ROWS_MISSED, describe(table, self.missed)))
+        let reason = if self.is_random { reason::RANDOM_CURSOR } else { reason::ROWS_MISSED };
+        is_recent.then(|| (reason, describe(table, self.missed)))
     }
 }
 

@@ -10,6 +10,7 @@ use super::sql::table_name;
 use super::tracking::{HELD_ROWS, TrackingRule};
 use crate::config::{ColumnFilter, EnvelopePlan, PollPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::query::{Rows, quote_identifier, quote_literal};
 use crate::status::advice::sql_name;
 
@@ -171,7 +172,7 @@ impl PolledLayout {
                     "column_missing",
                     found,
                     "",
-                    &format!("correct {key} in [sources.<source>]"),
+                    Fix::setting(format!("correct {key} in [sources.<source>]")),
                 )
             })
         };
@@ -291,7 +292,7 @@ impl PolledLayout {
         let denied = |right: &str| {
             let found = format!("the role has no {right} privilege on {table}");
             let fix = format!("`GRANT {right} ON {} TO <role>`", quoted(table));
-            Some(refusal("privilege_missing", found, "", &fix))
+            Some(refusal("privilege_missing", found, "", Fix::sql(fix)))
         };
         let is_random = RANDOM.iter().any(|call| facts.text("default_value").contains(call));
         if let Some(right) = self.missing_select(plan) {
@@ -304,7 +305,7 @@ impl PolledLayout {
                     facts.name()
                 );
                 let fix = format!("{INCREASING}, or {NO_CURSOR}");
-                Some(refusal("tracking_order", found, "a column that increases", &fix))
+                Some(refusal("tracking_order", found, "a column that increases", fix))
             }
             _ if plan.is_destructive() && (!facts.is("is_table") || facts.is("is_standby")) => {
                 let found = format!("{table} is not a table, or its server is a standby");
@@ -498,6 +499,6 @@ fn primary_key(
     }
 }
 
-fn refusal(code: &'static str, found: String, wanted: &str, fix: &str) -> Finding {
+fn refusal(code: &'static str, found: String, wanted: &str, fix: impl Into<Fix>) -> Finding {
     Finding::new(Level::Refusal, code, found, wanted, fix)
 }

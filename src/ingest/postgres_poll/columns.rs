@@ -38,7 +38,7 @@ pub(super) fn renamed(
     let found =
         format!("the excluded column {old:?} of {former_name} was renamed to {new:?} of {table}");
     let fix = format!("exclude {new:?} of {table} too in [sources.<source>], and <reload>");
-    Some(names::refusal(found, "a name that is excluded", &fix))
+    Some(names::refusal(found, "a name that is excluded", fix))
 }
 
 /// What is wrong with the names in the rules. `tables`: those whose columns are known. With `only`,

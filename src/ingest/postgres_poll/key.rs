@@ -52,6 +52,16 @@ impl CursorKey {
         texts(&self.0).next()?.parse().ok()
     }
 
+    /// Whether the tracking value is a UUID of version 4, whatever the type of its column.
+    pub fn is_random_uuid(&self) -> bool {
+        texts(&self.0).next().is_some_and(|text| {
+            let digits = text.replace('-', "");
+            digits.len() == 32
+                && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+                && digits.as_bytes()[12] == b'4'
+        })
+    }
+
     pub fn texts(&self) -> Vec<String> {
         texts(&self.0).take(if self.is_imported() { 1 } else { usize::MAX }).collect()
     }

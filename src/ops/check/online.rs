@@ -35,6 +35,7 @@ use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ingest::postgres_cdc::migrations::Migrations;
 use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::postgres_cdc::schemas::SchemaRoster;
 use crate::ingest::source::SourceError;
@@ -140,6 +141,7 @@ fn saved_positions(
         let (mut saved, guarded) = saved_slot(plan, files).unzip();
         saved.iter_mut().for_each(|it| drop(SchemaRoster::take(&mut it.tables)));
         saved.iter_mut().for_each(|it| drop(TablePartitions::take(&mut it.tables)));
+        saved.iter_mut().for_each(|it| drop(Migrations::take(&mut it.tables)));
         let publication = plan.capture().map(|it| &it.publication);
         let members =
             saved.as_mut().map(|it| (PublicationMembers::take(&mut it.tables), &it.publication));

@@ -20,6 +20,12 @@ variants! {
         "the TLS handshake with the broker fails" =>
         "correct the broker's certificate or the files in tls; the daemon retries",
         "correct broker_url, and <reload>";
+    /// [`ROWS_MISSED`] of a table that is polled by a random UUID, which no delay puts in order.
+    RANDOM_CURSOR = ROWS_MISSED,
+        "the tracking column holds random UUIDs, so most new rows fall behind the cursor" =>
+        "track another column, such as an identity column or a timestamptz DEFAULT now(), and \
+         <reload>",
+        "read the table with a capture, which needs no cursor";
     /// [`STATE_UNREADABLE`] of a routed source.
     CHECKPOINT_UNREADABLE = STATE_UNREADABLE,
         "the saved position cannot be read" =>

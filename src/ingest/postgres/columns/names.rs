@@ -4,6 +4,7 @@
 
 use crate::config::{ColumnFilter, ColumnList, ColumnRules, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 
 const CORRECT: &str = "correct the name in [sources.<source>]; write it as the database has it, \
                        also with snake_case_columns";
@@ -22,13 +23,21 @@ pub(crate) fn unmatched(list: &ColumnList, tables: &[Described<'_>]) -> Option<F
     let covered = || tables.iter().filter(is_covered);
     if covered().next().is_none() {
         let found = format!("{list} names no table of the source");
-        return Some(refusal(found, "the name under which the table's rows are sent", CORRECT));
+        return Some(refusal(
+            found,
+            "the name under which the table's rows are sent",
+            Fix::setting(CORRECT),
+        ));
     }
     let is_absent = |name: &&String| !covered().any(|table| table.columns.contains(name));
     let found =
         format!("{list} names {:?}, which is not a column", list.columns.iter().find(is_absent)?);
     let fix = format!("{CORRECT}; if the column was dropped, remove its name and keep the entry");
-    Some(refusal(found, "existing columns, since a renamed one is not recognized", &fix))
+    Some(refusal(
+        found,
+        "existing columns, since a renamed one is not recognized",
+        Fix::setting(fix),
+    ))
 }
 
 /// Refuses a table in which another key reads a column that the `filter` excludes.
@@ -61,9 +70,12 @@ pub(crate) fn absent_labels(
     let (key, name, refuses) = id.chain(headers).find(|(_, name, _)| !has_column(name))?;
     let level = if refuses { Level::Refusal } else { Level::Warning };
     let found = format!("{key} names {name:?}, which is not a column of any table");
-    Some(Finding { level, ..refusal(found, "a column of at least one table", CORRECT) })
+    Some(Finding {
+        level,
+        ..refusal(found, "a column of at least one table", Fix::setting(CORRECT))
+    })
 }
 
-pub(crate) fn refusal(found: String, wanted: &str, fix: &str) -> Finding {
+pub(crate) fn refusal(found: String, wanted: &str, fix: impl Into<Fix>) -> Finding {
     Finding::new(Level::Refusal, "column_rule", found, wanted, fix)
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use super::guard::TableColumns;
 use crate::config::{ColumnRules, TableName};
 use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
 use crate::statefile::guarded::{GuardedColumn, GuardedName, GuardedTable};
 use crate::status::reason;
@@ -158,7 +159,7 @@ pub(crate) fn renamed(was: (&str, &TableName), verb: &str, now: (&str, &TableNam
         "the excluded column {:?} of {} {verb} {:?} of {}, which no list excludes",
         was.0, was.1, now.0, now.1
     );
-    Finding::refusal(reason::COLUMNS_CHANGED.code, found, "", FIX)
+    Finding::refusal(reason::COLUMNS_CHANGED.code, found, "", Fix::setting(FIX))
 }
 
 /// The entry of a table that `was` saved like this before.

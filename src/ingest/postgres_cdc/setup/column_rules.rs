@@ -12,6 +12,7 @@ use super::validate::Identities;
 use crate::config::{ColumnRules, Decoder, TableName};
 use crate::ingest::postgres::columns::names::{self, Described};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::history::ColumnHistory;
 use crate::ingest::postgres_cdc::columns::shapes::TableShape;
@@ -20,7 +21,7 @@ use crate::pg_wire::query::Rows;
 /// Precedes the advice for a name that matches nothing, once the slot may hold changes.
 const IF_DROPPED: &str = "if its table was dropped, keep the list, or the table's last changes are \
                           sent whole: create the table again, empty, until the capture has caught \
-                          up, and <restart>; or ";
+                          up, and <restart>";
 
 #[derive(Debug, Default)]
 pub(super) struct ColumnCheck {
@@ -85,7 +86,7 @@ impl ColumnCheck {
         let all: Vec<_> = all.iter().map(|(names, columns)| Described { names, columns }).collect();
         let first = if catalog.options.saved.is_some() { IF_DROPPED } else { "" };
         let unmatched = rules.lists.iter().filter_map(|list| names::unmatched(list, &all));
-        findings.extend(unmatched.map(|it| Finding { fix: format!("{first}{}", it.fix), ..it }));
+        findings.extend(unmatched.map(|it| Finding { fix: Fix::from(first).or(it.fix), ..it }));
         // From Postgres 18 on, a publication can add generated columns.
         let has = |name: &String| all.iter().any(|table| table.columns.contains(name));
         if !all.is_empty() {

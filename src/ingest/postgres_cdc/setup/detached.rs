@@ -8,6 +8,7 @@
 use crate::config::{ColumnRules, TableName};
 use crate::ingest::postgres::columns::names;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::columns::history::{self, ColumnHistory};
 
 /// A table that may have had partitions or children.
@@ -56,7 +57,7 @@ impl Orphan<'_> {
             let found = format!(
                 "{name} appears to have been detached from {parent}, so {hidden:?} stay excluded"
             );
-            let fix = "nothing; or give the table its own column list";
+            let fix = Fix::from("nothing").or("give the table its own column list");
             Finding { level: Level::Warning, ..names::refusal(found, "", fix) }
         });
         (ancestors, refusal.or(warning))

@@ -16,6 +16,7 @@ use crate::config::PostgresPlan;
 use crate::config::postgres::TargetSession;
 use crate::ingest::pg_io::PgConnError;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Notice;
 use crate::pg_wire::query::Rows;
 use crate::status::reason::STANDBY_AWAITED;
@@ -43,7 +44,7 @@ pub(super) fn server(server: &Server, options: &SetupOptions) -> Option<Finding>
             "failover_version",
             format!("failover = true, and the server is Postgres {}", server.version / 10_000),
             "Postgres 17 or later, whose standbys copy slots",
-            "set `failover = false` in [sources.<source>]; or upgrade the server",
+            Fix::setting("set `failover = false` in [sources.<source>]").or("upgrade the server"),
         ));
     }
     server.standby.then(|| no_primary("the server"))
@@ -58,7 +59,9 @@ pub(super) fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Opti
             "slot_synced",
             format!("slot {name:?} is a standby's copy, which cannot be read before a promotion"),
             "the primary",
-            "set `failover = true` in [sources.<source>], and list the primary in `connection`",
+            Fix::setting(
+                "set `failover = true` in [sources.<source>], and list the primary in `connection`",
+            ),
         ));
     }
     must_enable(slot, options).then(|| {
@@ -88,8 +91,8 @@ fn no_primary(standby: &str) -> Finding {
         "failover_standby",
         format!("{standby} is a standby, and no primary was reached"),
         "a primary, the only server on which a failover slot can be created or read",
-        "list the primary in `connection`; or, if it has failed, promote a standby with \
-         `SELECT pg_promote()`",
+        Fix::from("list the primary in `connection`")
+            .or(Fix::sql("if it has failed, promote a standby with `SELECT pg_promote()`")),
     )
 }
 
@@ -151,11 +154,12 @@ impl StandbySlots {
              them, and {}",
             stuck.join(", ")
         );
-        let fix = format!(
-            "start the standby with a valid physical slot of that name; or go on without that \
-             standby, whose promotion can then lose changes: on the primary, {}",
+        let without = Fix::sql(format!(
+            "go on without that standby, whose promotion can then lose changes: on the primary, {}",
             set_standby_slots(self.active())
-        );
+        ));
+        let fix =
+            Fix::from("start the standby with a valid physical slot of that name").or(without);
         Some(Finding::new(Level::Wait, STANDBY_AWAITED.code, found, "", fix))
     }
 }

@@ -5,6 +5,7 @@ use super::SetupOptions;
 use super::facts::Slot;
 use super::fixes::{ACCEPT, RESET};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::replication::Identity;
@@ -49,10 +50,8 @@ pub fn server(
             "other_system",
             format!("the server's system identifier is {}", identity.system_id),
             format!("{}, the system that the saved position {at} belongs to", saved.system_id),
-            format!(
-                "connect to that cluster; or, since the position is not valid in another cluster, \
-                 {RESET}"
-            ),
+            Fix::from("connect to that cluster")
+                .or(format!("since the position is not valid in another cluster, {RESET}")),
         );
         return Some((finding, None));
     }
@@ -64,7 +63,7 @@ pub fn server(
                 identity.timeline, saved.timeline
             ),
             format!("a server whose history has the saved position {at}"),
-            format!("connect to the server that was promoted from it; or {RESET}"),
+            Fix::from("connect to the server that was promoted from it").or(RESET),
         );
         return Some((finding, None));
     };
@@ -90,7 +89,7 @@ pub fn server(
             "ahead_of_server",
             format!("the server's WAL ends at {}", identity.wal_end),
             format!("WAL up to the saved position {at}: the database was restored"),
-            format!("{ACCEPT}; or {RESET}"),
+            Fix::from(ACCEPT).or(RESET),
         );
         let why = "the server's log ended before the position".to_owned();
         let gap = Gap { first: identity.wal_end, last: at, resume: Lsn::INVALID, why };
@@ -123,7 +122,7 @@ pub fn slot(
             "slot_missing",
             format!("there is no slot {name:?}"),
             format!("the slot that was read up to {at}: changes since then are gone"),
-            format!("{ACCEPT}; or {RESET}"),
+            Fix::from(ACCEPT).or(RESET),
         );
         let why = format!("slot {name:?} was gone");
         let last = wal_end.max(Lsn(at.0.saturating_add(1)));
@@ -141,10 +140,8 @@ pub fn slot(
         format!(
             "the saved position {at} at or after that LSN: the changes between the two are lost"
         ),
-        format!(
-            "find out who else reads the slot, and {ACCEPT}; or, if the \
-             state file is an old copy, {RESET}"
-        ),
+        Fix::from(format!("find out who else reads the slot, and {ACCEPT}"))
+            .or(format!("if the state file is an old copy, {RESET}")),
     );
     let why = format!("slot {name:?} was confirmed by another client");
     let gap = Gap { first: at, last: confirmed, resume: confirmed, why };
@@ -157,11 +154,11 @@ pub fn imported_slot_missing(options: &SetupOptions) -> Finding {
         "slot_missing",
         format!("there is no slot {:?}", options.slot),
         "the slot of the connector in import_state: a new one lacks the changes since it stopped",
-        "correct the name of the slot or of the server; or start without those changes, with \
-         <restart --accept-gap>",
+        Fix::from("correct the name of the slot or of the server")
+            .or("start without those changes, with <restart --accept-gap>"),
     );
     match options.accept_gap {
-        true => Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding },
+        true => Finding { level: Level::Warning, fix: "accepted".into(), ..finding },
         false => finding,
     }
 }
@@ -171,5 +168,5 @@ fn refuse_or_accept(finding: Finding, accept_gap: bool, gap: Gap) -> Verdict {
     if !accept_gap {
         return Some((finding, None));
     }
-    Some((Finding { level: Level::Warning, fix: "accepted".to_owned(), ..finding }, Some(gap)))
+    Some((Finding { level: Level::Warning, fix: "accepted".into(), ..finding }, Some(gap)))
 }

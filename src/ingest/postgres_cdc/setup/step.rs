@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use super::released::{Finding, Refusal};
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
     CapturePlan, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName, Tables,
 };
-use crate::ingest::postgres::finding::{Finding, Refusal};
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::test_decoding::TableFact;
 use crate::pg_wire::Lsn;

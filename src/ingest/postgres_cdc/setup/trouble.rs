@@ -4,48 +4,36 @@
 //! classification relies on the SQLSTATE and the routine.
 
 use super::fixes::{self, ACCEPT, NEW_SLOT, RESET, SkipTarget};
+use super::released;
 use crate::ingest::postgres::finding::{Finding, is_in_recovery};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::{Lsn, Notice, ServerError};
 
-/// The reaction to a stream that the server ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StreamFailure {
-    /// Connect again after a pause.
-    Retry(Finding),
-    /// An operator has to act first.
-    Stop(Finding),
-}
-
-/// Classifies the error that ended a stream of `slot`.
-pub fn of_stream_error(slot: &str, error: &ServerError) -> StreamFailure {
-    if let Some(finding) = of_encoding_error(slot, error, SkipTarget::EndOfWal) {
-        return StreamFailure::Stop(finding);
-    }
+/// The finding for an error that ended a stream of `slot`, if an operator has to act before a new
+/// stream can succeed.
+pub(crate) fn of_lasting_error(slot: &str, error: &ServerError) -> Option<Finding> {
     let server_text = error.server_text();
-    let stop = |code, wanted: &str, fix: &str| {
-        StreamFailure::Stop(Finding::refusal(code, format!("slot {slot:?}: {error}"), wanted, fix))
-    };
-    match error.code.as_str() {
-        "42704" if is_of_publication(error) => stop(
+    let (code, wanted, fix) = match error.code.as_str() {
+        "42704" if is_of_publication(error) => (
             "publication_younger",
             "a publication that is older than the changes to decode",
-            &format!("changes from before the publication was made cannot be decoded: {NEW_SLOT}"),
+            format!("changes from before the publication was made cannot be decoded: {NEW_SLOT}")
+                .into(),
         ),
-        "42704" => {
-            stop("slot_missing", "the slot that was read before", &format!("{ACCEPT}; or {RESET}"))
-        }
-        "55000" if is_lost(&server_text) => stop(
+        "42704" => ("slot_missing", "the slot that was read before", Fix::from(ACCEPT).or(RESET)),
+        "55000" if is_lost(&server_text) => (
             "slot_lost",
             "a slot whose WAL is still retained",
-            &fixes::invalidated(&server_text),
+            fixes::invalidated(&server_text).into(),
         ),
-        "42501" => stop(
+        "42501" => (
             "privilege_missing",
             "the REPLICATION attribute",
-            "`ALTER ROLE <role> REPLICATION`",
+            Fix::sql("`ALTER ROLE <role> REPLICATION`"),
         ),
-        _ => StreamFailure::Retry(Finding::of_error(&format!("slot {slot:?}"), error)),
-    }
+        _ => return of_encoding_error(slot, error, SkipTarget::EndOfWal),
+    };
+    Some(Finding::refusal(code, format!("slot {slot:?}: {error}"), wanted, fix))
 }
 
 /// The finding for a row whose text is invalid in the database's encoding, if `error` reports one.
@@ -61,7 +49,7 @@ pub(crate) fn of_encoding_error(
 }
 
 /// A notice that means lost changes: Postgres 18 skips what it cannot decode, and only warns.
-pub fn of_notice(slot: &str, notice: &Notice) -> Option<Finding> {
+pub(crate) fn of_skipped_changes(slot: &str, notice: &Notice) -> Option<Finding> {
     let skipped = notice.is("55000") && is_of_publication(notice);
     skipped.then(|| {
         Finding::refusal(
@@ -98,8 +86,8 @@ pub const POISON_TIMES: u32 = 5;
 
 impl Poison {
     /// Records that the stream ended with `error`, with nothing received after `at`.
-    pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<Finding> {
-        self.count_server_error(error, at, SkipTarget::EndOfWal)
+    pub fn failed(&mut self, error: &ServerError, at: Lsn) -> Option<released::Finding> {
+        self.count_server_error(error, at, SkipTarget::EndOfWal).map(Into::into)
     }
 
     /// Like [`Poison::failed`], with the advice to advance the slot to `skip`.
@@ -125,8 +113,8 @@ impl Poison {
     }
 
     /// Records that the data after `at` failed to decode with `error`.
-    pub fn unreadable(&mut self, error: &str, at: Lsn) -> Option<Finding> {
-        self.count_decoding_error(error, at, SkipTarget::EndOfWal)
+    pub fn unreadable(&mut self, error: &str, at: Lsn) -> Option<released::Finding> {
+        self.count_decoding_error(error, at, SkipTarget::EndOfWal).map(Into::into)
     }
 
     /// Like [`Poison::unreadable`], with the advice to advance the slot to `skip`.
@@ -145,11 +133,8 @@ impl Poison {
                     self.times
                 ),
                 "a replication stream that can be decoded",
-                format!(
-                    "check any proxy between the daemon and the server; or, if the data is the \
-                     cause, {}",
-                    skip.advice()
-                ),
+                Fix::from("check any proxy between the daemon and the server")
+                    .or(format!("if the data is the cause, {}", skip.advice())),
             )
         })
     }

@@ -1,6 +1,7 @@
 //! Monitors how much WAL the slot retains, and how close it is to being invalidated.
 
 use super::facts::records;
+use super::released;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -8,7 +9,7 @@ pub use crate::status::slot::Watch;
 
 impl Watch {
     /// Parses the query result; `None` if the slot is gone.
-    pub fn read(answer: &[Rows]) -> Result<Option<Watch>, Finding> {
+    pub fn read(answer: &[Rows]) -> Result<Option<Watch>, released::Finding> {
         let Some(row) = records("the slot's log", answer).next() else { return Ok(None) };
         let wal_end: Lsn = row.parsed("wal_end")?;
         let behind = |lsn: Option<Lsn>| lsn.map_or(0, |lsn| wal_end.bytes_since(lsn));
@@ -24,7 +25,7 @@ impl Watch {
     }
 
     /// The finding, if the slot's state is alarming.
-    pub fn finding(&self, slot: &str) -> Option<Finding> {
+    pub fn finding(&self, slot: &str) -> Option<released::Finding> {
         let (level, code) = match (self.wal_status.as_str(), &self.invalid) {
             ("lost", _) | (_, Some(_)) => (Level::Refusal, "slot_lost"),
             ("unreserved" | "extended", None) => (Level::Warning, "slot_wal_status"),
@@ -42,12 +43,13 @@ impl Watch {
             _ => "let the capture catch up, end old transactions, or raise max_slot_wal_keep_size"
                 .into(),
         };
-        Some(Finding::new(
+        let finding = Finding::new(
             level,
             code,
             format!("slot {slot:?} keeps {} bytes of WAL, {why}{left}{oldest}", self.retained),
             "reserved",
             fix,
-        ))
+        );
+        Some(finding.into())
     }
 }

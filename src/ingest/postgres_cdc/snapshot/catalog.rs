@@ -5,6 +5,7 @@
 use crate::config::{ColumnFilter, Operations, TableName};
 use crate::ingest::postgres::finding;
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::setup::LOCK_TIMEOUT;
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
 use crate::pg_wire::oid;
@@ -64,9 +65,10 @@ pub(crate) fn missed_moves(operations: Operations, table: &str) -> Option<Findin
         "capture_operations lacks UPDATE, so the snapshot of {table} misses a row whose key is \
          changed meanwhile, or any updated row if the table has no key"
     );
-    let fix = "if the application makes such updates, suspend them until the snapshot is done; or \
-               give the table a replica identity, and add UPDATE to capture_operations and to the \
-               publication";
+    let suspend = "if the application makes such updates, suspend them until the snapshot is done";
+    let fix = Fix::from(suspend)
+        .or("give the table a replica identity, and add UPDATE to capture_operations and to the \
+         publication");
     let wanted = "a capture of UPDATE, or no such updates during a snapshot";
     (!operations.update)
         .then(|| Finding::new(Level::Warning, "snapshot_without_updates", found, wanted, fix))
@@ -248,12 +250,13 @@ fn without_key(table: &TableName) -> Finding {
         format!("{table} has no key in whose order a snapshot can read it"),
         "a primary key that is not deferrable, a replica identity index, or REPLICA IDENTITY FULL \
          without a primary key",
-        format!(
+        Fix::sql(format!(
             "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
-             (<columns>);`; or give it such an identity; or name it in snapshot_exclude, which \
-             skips its existing rows",
+             (<columns>);`",
             finding::quoted(table)
-        ),
+        ))
+        .or("give it such an identity")
+        .or("name it in snapshot_exclude, which skips its existing rows"),
     )
 }
 

@@ -71,6 +71,12 @@ impl Entry {
         !self.saved.key.is_empty() && !self.cursor.is_done()
     }
 
+    /// Whether the snapshot sends all rows, or the operator has said with the condition `false`
+    /// that no consumer needs any.
+    fn renews_copy(&self) -> bool {
+        self.saved.condition.as_ref().is_none_or(|it| it.eq_ignore_ascii_case("false"))
+    }
+
     /// Adopts the table's key. Returns whether that has made the snapshot start over.
     pub fn adopt(&mut self, layout: &SnapshotLayout) -> bool {
         let (saved, key, order) = (&mut self.saved, layout.key_names(), layout.order());
@@ -362,13 +368,33 @@ impl Queue {
         }
     }
 
-    pub fn acked(&mut self, below: BatchId) {
+    /// Returns the OIDs of the tables whose copies a snapshot has now made current.
+    pub fn acked(&mut self, below: BatchId) -> Vec<u32> {
         for entry in &mut self.entries {
             while let Some((_, cursor)) = entry.sealed.pop_front_if(|(batch, _)| *batch < below) {
                 entry.saved.cursor = cursor;
             }
         }
+        let done = self.entries.iter().filter(|it| it.saved.cursor.is_done() && it.renews_copy());
+        let renewed = done.map(|entry| entry.saved.oid).collect();
         self.set_aside();
+        renewed
+    }
+
+    /// Starts the unfinished snapshot of a table over, because a migration has changed the rows
+    /// that it has read. The new id ends the current scan.
+    pub fn start_over_after_migration(&mut self, oid: u32) {
+        for entry in self.entries.iter_mut().filter(|it| it.saved.oid == oid && it.renews_copy()) {
+            self.next_id += 1;
+            entry.start_over();
+            entry.saved.key.clear();
+            entry.id = self.next_id;
+        }
+    }
+
+    /// A number that changes whenever a snapshot is queued.
+    pub fn last_id(&self) -> u64 {
+        self.next_id
     }
 
     /// The batches that are not acked are discarded.

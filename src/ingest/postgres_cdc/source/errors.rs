@@ -5,9 +5,7 @@ use crate::ingest::postgres::errors::refused;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
-use crate::ingest::postgres_cdc::setup::{
-    Poison, StreamFailure, of_encoding_error, of_stream_error,
-};
+use crate::ingest::postgres_cdc::setup::{Poison, of_encoding_error, of_lasting_error};
 use crate::ingest::source::SourceError;
 use crate::pg_wire::{Lsn, ServerError};
 use crate::status::reason::{self, Reason};
@@ -46,9 +44,10 @@ impl StreamErrorClassifier {
         if let Some(finding) = recurring.or_else(|| of_encoding_error(slot, error, skip)) {
             return unreadable_transaction_error(&finding);
         }
-        match of_stream_error(slot, error) {
-            StreamFailure::Stop(finding) => refused(finding),
-            StreamFailure::Retry(finding) => {
+        match of_lasting_error(slot, error) {
+            Some(finding) => refused(finding),
+            None => {
+                let finding = Finding::of_error(&format!("slot {slot:?}"), error);
                 SourceError::Retry(reason::UPSTREAM_ENDED_STREAM, finding.to_string())
             }
         }

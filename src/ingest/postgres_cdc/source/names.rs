@@ -1,11 +1,12 @@
 //! Handles the result of the periodic catalog query, which shows whether captured tables were
-//! renamed or have left the publication.
+//! renamed or migrated, or have left the publication.
 
 use super::replication::CaptureStream;
+use super::sessions::CaptureQueryPurpose;
 use super::{CaptureResult, QueryResult};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::errors::refused;
-use crate::ingest::postgres_cdc::setup::Missed;
+use crate::ingest::postgres_cdc::setup::MissedTable;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -16,9 +17,26 @@ pub(super) struct TableNameCheck {
     /// The position at which the table names were last verified. Nothing is read from the
     /// replication stream while it is `None`.
     pub last_verified_lsn: Option<Lsn>,
+    /// The snapshot queue's last id when the catalog was last queried for it.
+    checked_snapshot_id: u64,
+    /// Whether a snapshot has repaired a table that status still names.
+    pub is_report_outdated: bool,
 }
 
 impl TableNameCheck {
+    /// Queries the catalog ahead of its time if a snapshot was queued or has repaired a table. A
+    /// snapshot waits for the answer, so every migration that it repairs is known before it begins.
+    pub fn query_for_snapshots(&mut self, cx: &mut SourceCtx<'_>, capture: &mut CaptureStream) {
+        let (session, id) =
+            (&mut capture.sessions.query_session, capture.snapshots.queue.last_id());
+        if session.is_up() && (self.is_report_outdated || self.checked_snapshot_id != id) {
+            (self.is_report_outdated, self.checked_snapshot_id) = (false, id);
+            if let Some(sql) = capture.saved_slot_state.catalog_sql() {
+                session.query_once(cx, CaptureQueryPurpose::TableNames, sql);
+            }
+        }
+    }
+
     /// Stops the source if a captured table was renamed or has left the publication.
     pub fn handle_catalog_result(
         &mut self,
@@ -33,9 +51,15 @@ impl TableNameCheck {
             return Ok(());
         }
         let CaptureStream {
-            saved_slot_state: slot, wal_progress: progress, reader, encoder, ..
+            saved_slot_state: slot,
+            wal_progress: progress,
+            reader,
+            encoder,
+            snapshots,
+            ..
         } = capture;
         let mut read = |rows: Vec<Rows>| {
+            slot.check_migrations(cx, &rows, snapshots)?;
             slot.check_publication_members(cx, &rows)?;
             if slot.table_name_query().sql(&slot.capture_state.tables).is_none() {
                 return Ok(None);
@@ -47,7 +71,7 @@ impl TableNameCheck {
                 cx.request(Action::Save);
                 reader.stream_decoder.remember(&slot.capture_state.tables);
             }
-            slot.table_name_query().missed(&rows)
+            slot.table_name_query().first_missed(&rows)
         };
         let missed = answer.map_err(|error| error.to_string());
         let missed = match missed.and_then(|rows| read(rows).map_err(|odd| odd.to_string())) {
@@ -64,8 +88,8 @@ impl TableNameCheck {
         let position = slot.acked_position().end_lsn;
         let checked_at = self.last_verified_lsn.replace(position);
         match missed {
-            Some(Missed::Unpublished(finding)) => Err(refused(finding)),
-            Some(Missed::Renamed { oid, was, now }) => {
+            Some(MissedTable::Unpublished(finding)) => Err(refused(finding)),
+            Some(MissedTable::Renamed { oid, was, now }) => {
                 let mut detail =
                     format!("{was} was renamed to {now}, which `tables` does not name");
                 if let Some(first) = checked_at.filter(|first| *first < position) {

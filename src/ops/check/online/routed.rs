@@ -13,7 +13,6 @@ use crate::config::{
 use crate::fanout::ensure::{durability_problem, topic_options_with};
 use crate::iggy_wire::TopicInfo;
 use crate::ingest::postgres::finding::{Finding as Found, Level};
-use crate::ingest::postgres::released_fix;
 use crate::ops::check::snapshot_order;
 use crate::ops::finding::{Class, Finding};
 use crate::shard::event::{PgConnError, TlsFault};
@@ -79,7 +78,7 @@ fn judged(plan: &DeliveryPlan, found: &Found, daemon: Option<&str>) -> Option<Fi
         subject,
         seen: found.found.clone(),
         expected: found.wanted.clone(),
-        advice: released_fix::remedies_for_scripts(&found.fix),
+        advice: found.fix.for_check(),
     })
 }
 

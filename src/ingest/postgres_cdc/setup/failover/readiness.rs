@@ -3,6 +3,7 @@
 
 use super::{SINCE, STANDBY_SLOTS, StandbySlots, set, set_standby_slots};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::setup::facts::records;
 use crate::pg_wire::query::{Rows, quote_literal};
 
@@ -128,7 +129,8 @@ fn unchecked(host: &Host) -> Option<Finding> {
         "failover_unchecked",
         format!("{} was not checked, so its promotion may lose the slot: {why}", host.address),
         "an answer from every host in `connection`",
-        "start it and let the role log in there, then check again; or remove it from `connection`",
+        Fix::from("start it and let the role log in there, then check again")
+            .or("remove it from `connection`"),
     ))
 }
 

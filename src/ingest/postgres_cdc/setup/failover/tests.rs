@@ -87,7 +87,10 @@ fn each_fault_of_a_standby_has_its_remedy() {
 #[test]
 fn the_primary_must_be_the_only_one_and_wait_for_its_standby() {
     let unlisted = problem(&[primary(&[("standby_slots", Some(""))]), standby(&[])]);
-    assert!(unlisted.found.contains("run ahead") && unlisted.fix.contains("= 'b'"), "{unlisted}");
+    assert!(
+        unlisted.found.contains("run ahead") && unlisted.fix.to_string().contains("= 'b'"),
+        "{unlisted}"
+    );
     assert_eq!(problem(&[primary(&[])]).code, "failover_no_standby");
     let both = [primary(&[]), primary(&[("started", Some("dawn"))]), standby(&[])];
     assert_eq!(problem(&both).code, "failover_two_primaries");
@@ -109,5 +112,5 @@ fn only_a_failover_slot_waits_for_the_listed_slots_that_confirm_nothing() {
     let finding = awaited("t", "a, b,c, \"it's\"").expect("three slots");
     let stuck = "\"b\" is inactive, \"c\" is invalidated, \"it's\" is not a physical slot here";
     assert!(finding.found.ends_with(stuck), "{finding}");
-    assert!(finding.fix.contains("synchronized_standby_slots = 'a'`"), "{finding}");
+    assert!(finding.fix.to_string().contains("synchronized_standby_slots = 'a'`"), "{finding}");
 }

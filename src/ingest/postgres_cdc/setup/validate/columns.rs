@@ -7,6 +7,7 @@ use super::identity::capture_only;
 use super::{Identities, few};
 use crate::config::{Decoder, Operations};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::value::has_binary_codec;
 
 /// Tables that get a finding of their own for one routing column.
@@ -168,7 +169,8 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 "routing_column",
                 format!("rows are routed by {}.{name}, which is generated", column.table),
                 "a replicated column: without it every row goes to the default destination",
-                "fill it by a trigger; or, from Postgres 18 on, publish_generated_columns = stored",
+                Fix::from("fill it by a trigger")
+                    .or("from Postgres 18 on, publish_generated_columns = stored"),
             ));
         }
         let silent = own.filter(|column| !column.key && !column.full);
@@ -182,11 +184,10 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
                 ),
                 "a replica identity with that column: a DELETE carries only the identity columns, \
                  so it is routed as if the column were missing, not to the row's destination",
-                format!(
-                    "{}; or {}, which skips every deletion",
-                    catalog.widen(table, &options.routed.columns),
+                catalog.widen(table, &options.routed.columns).or(Fix::setting(format!(
+                    "{}, which skips every deletion",
                     capture_only(Operations { delete: false, ..options.operations })
-                ),
+                ))),
             ));
         }
     }

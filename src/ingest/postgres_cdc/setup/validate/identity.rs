@@ -14,6 +14,7 @@ use super::super::facts::{ColumnFact, Publication, Published, Table};
 use super::{few, quoted};
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::schemas::SchemaInventory;
 use crate::status::advice::{is_inert, sql_name};
 
@@ -92,8 +93,8 @@ impl Identities<'_> {
         })
     }
 
-    /// The steps that give a table an identity with its key and these columns.
-    pub fn widen(&self, table: &TableName, columns: &[String]) -> String {
+    /// Returns the remedies that give a table a replica identity with its key and these columns.
+    pub fn widen(&self, table: &TableName, columns: &[String]) -> Fix {
         let published = self.published.iter().find(|it| it.table == *table);
         let Some(published) = published.filter(|it| it.has_list) else {
             return match self.options.payload_column {
@@ -105,44 +106,47 @@ impl Identities<'_> {
             Some(_) => self.inserts(),
             None => self.full_without_list(published),
         };
-        match self.index(table, columns, Some(published)) {
-            Some(index) => format!("{index}; or {other}"),
-            None => other,
-        }
+        self.index(table, columns, Some(published)).unwrap_or_default().or(other)
     }
 
     /// The alternatives with which an UPDATE carries the old values of these columns. There may be
     /// none.
-    pub fn old_values(&self, table: &TableName, columns: &[String]) -> Vec<String> {
+    pub fn old_values(&self, table: &TableName, columns: &[String]) -> Fix {
         let published = self.published.iter().find(|it| it.table == *table);
         let listed = published.filter(|it| it.has_list);
         // From Postgres 18 on, FULL makes UPDATE fail if a generated column is not published.
         let generates = self.options.decoder == Decoder::PgOutput
             && self.columns_of(table).any(|it| it.generated);
         if listed.is_none() && !generates {
-            return vec![self.full(table)];
+            return self.full(table);
         }
         // An index takes no json, and makes the INSERT of a long value fail.
         let has_payload = self.options.payload_column.iter().any(|it| columns.contains(it));
         let index = self.index(table, columns, published).filter(|_| !has_payload);
         let full = listed.filter(|_| !generates).map(|it| self.full_without_list(it));
-        index.into_iter().chain(full).collect()
+        index.unwrap_or_default().or(full.unwrap_or_default())
     }
 
-    /// The alternatives for a table without any identity.
-    pub fn identify(&self, table: &Table) -> String {
+    /// Returns the remedies for a table without a replica identity. An existing index comes before
+    /// FULL, which writes more WAL. Capturing only inserts comes last, because it skips changes.
+    pub fn identify(&self, table: &Table) -> Fix {
         let name = quoted(&table.table);
-        let mut fixes = vec![self.widen(&table.table, &[]), self.inserts()];
+        let (wider, inserts) = (self.widen(&table.table, &[]), self.inserts());
         if table.has_key {
-            fixes.insert(0, format!("`ALTER TABLE {name} REPLICA IDENTITY DEFAULT`"));
-        } else {
-            // Capturing only inserts skips changes, so it comes after the other remedies.
-            let place = if fixes[0] == fixes[1] { 2 } else { 1 };
-            let add = format!("ALTER TABLE {name} ADD PRIMARY KEY with columns of your choice");
-            fixes.insert(place, add);
+            let default = Fix::sql(format!("`ALTER TABLE {name} REPLICA IDENTITY DEFAULT`"));
+            return default.or(wider).or(inserts);
         }
-        fixes.dedup();
-        fixes.join("; or ")
+        // The index may lack a column that the routing or the publication needs.
+        let is_narrowed =
+            |it: &Published| it.table == table.table && (it.has_list || it.filter.is_some());
+        let is_enough =
+            self.options.routed.columns.is_empty() && !self.published.iter().any(is_narrowed);
+        let fix = match is_enough {
+            true => use_unique_index(table).or(wider),
+            false => wider.or(use_unique_index(table)),
+        };
+        fix.or(format!("ALTER TABLE {name} ADD PRIMARY KEY with columns of your choice"))
+            .or(inserts)
     }
 
     /// Whether REPLICA IDENTITY FULL on a table would neither fail nor repeat events.
@@ -151,27 +155,28 @@ impl Identities<'_> {
             && !self.published.iter().any(|it| it.table == *table && it.has_list)
     }
 
-    /// Stops capturing and publishing what needs an identity.
-    fn inserts(&self) -> String {
+    /// Returns the remedy that stops capturing and publishing the operations that need an identity.
+    fn inserts(&self) -> Fix {
         let operations = Operations { update: false, delete: false, ..self.options.operations };
         let publish = self.publications.first().map_or_else(String::new, |it| {
             let kept = if it.operations[3] { "insert, truncate" } else { "insert" };
             format!("`ALTER PUBLICATION {} SET (publish = '{kept}')` and ", sql_name(&it.name))
         });
-        format!(
+        Fix::setting(format!(
             "if no reader of the publication needs the UPDATE or DELETE of any table, {publish}{}",
             capture_only(Operations { insert: true, ..operations })
-        )
+        ))
     }
 
-    fn full_without_list(&self, published: &Published) -> String {
+    fn full_without_list(&self, published: &Published) -> Fix {
         let (republish, full) = (self.republish(published, None), self.full(&published.table));
-        format!("publish every column with {republish}, then {full}")
+        Fix::sql(format!("publish every column with {republish}, then {full}"))
     }
 
-    fn full(&self, table: &TableName) -> String {
+    fn full(&self, table: &TableName) -> Fix {
         let alter = |it: &Table| format!("ALTER TABLE {} REPLICA IDENTITY FULL", quoted(&it.table));
-        format!("`{}` (more WAL)", self.holders(table).map(alter).collect::<Vec<_>>().join("; "))
+        let statements: Vec<String> = self.holders(table).map(alter).collect();
+        Fix::sql(format!("`{}` (more WAL)", statements.join("; ")))
     }
 
     /// A unique index of the key, the row filter's columns and `more`; `None` without a key.
@@ -180,7 +185,7 @@ impl Identities<'_> {
         table: &TableName,
         more: &[String],
         published: Option<&Published>,
-    ) -> Option<String> {
+    ) -> Option<Fix> {
         self.holders(table).find(|it| it.has_key || it.has_index)?;
         self.columns_of(table).find(|it| it.key)?;
         let is_filtered = |name| published.is_some_and(|it| it.filtered.contains(name));
@@ -211,7 +216,8 @@ impl Identities<'_> {
             let wider = self.columns_of(table).filter(|it| is_listed(it) || columns.contains(it));
             format!("{}, then ", self.republish(published, Some(sql_list(wider))))
         });
-        Some(format!("{condition}{first}`{}`", statements.join("; ")))
+        let statements = statements.join("; ");
+        Some(Fix::sql(format!("{condition}{first}`{statements}` (blocks writes while it runs)")))
     }
 
     /// Publishes a table with another column list or none. `SET TABLE` would drop the other tables.
@@ -239,6 +245,13 @@ impl Identities<'_> {
     fn columns_of(&self, table: &TableName) -> impl Iterator<Item = &ColumnFact> {
         self.columns.iter().filter(move |it| it.table == *table)
     }
+}
+
+/// Returns the remedy that makes an existing unique index the replica identity, if one is suitable.
+pub fn use_unique_index(Table { table, unique_index, .. }: &Table) -> Fix {
+    unique_index.as_deref().map(sql_name).map_or_else(Fix::default, |index| {
+        Fix::sql(format!("`ALTER TABLE {} REPLICA IDENTITY USING INDEX {index}`", quoted(table)))
+    })
 }
 
 fn sql_list<'a>(columns: impl Iterator<Item = &'a ColumnFact>) -> String {

@@ -1,0 +1,147 @@
+//! Reports the tables whose rows a migration has changed without messages.
+//!
+//! Postgres replicates no DDL. After `ADD COLUMN … DEFAULT` or `ALTER COLUMN … TYPE`, a consumer's
+//! copy of the table is therefore *stale* until a snapshot has sent the rows again. The periodic
+//! catalog query finds such tables by their [`fingerprint`]. The fingerprints are saved, so it also
+//! finds a migration that ran while the daemon was stopped.
+
+mod fingerprint;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use self::fingerprint::{CatalogTable, Fingerprint};
+use super::setup::{few, read_all};
+use crate::batch::{CaptureStatus, KnownTable};
+use crate::config::{ColumnFilter, TableName};
+use crate::ingest::postgres::finding::Finding;
+use crate::pg_wire::query::Rows;
+use crate::status::Status;
+use crate::status::advice::shell_word;
+use crate::status::problem::Problem;
+use crate::status::reason::{self, Reason};
+use crate::status::template::AdviceTemplate;
+
+/// The most tables that are watched (I5).
+const MAX_WATCHED: usize = 4096;
+/// The most commands in the advice. Status shows the next ones when these have been run.
+const MAX_COMMANDS: usize = 10;
+/// Marks an entry among the saved tables of a capture, with an LSN that no WAL reaches.
+const MARK: CaptureStatus = CaptureStatus::Succeeded(0xFFFF_FFF0 << 32);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct WatchedTable {
+    fingerprint: Fingerprint,
+    /// The table's name, as long as its copies are stale.
+    stale_name: Option<String>,
+}
+
+/// The watched tables of one capture.
+#[derive(Debug, Default)]
+pub(crate) struct Migrations {
+    tables: BTreeMap<u32, WatchedTable>,
+    /// A hash of each table's catalog rows at the last query. The next query omits the columns of a
+    /// table whose hash is among these.
+    digests: Vec<i64>,
+}
+
+/// What one catalog query has shown.
+#[derive(Debug, Default)]
+pub(crate) struct MigrationOutcome {
+    /// The OIDs of the tables whose rows have changed since the previous query.
+    pub migrated: Vec<u32>,
+    pub must_save: bool,
+}
+
+impl Migrations {
+    /// Takes the entries out of the saved tables.
+    pub fn take(saved: &mut Vec<KnownTable>) -> Migrations {
+        let entry = |KnownTable { schema, name, since, .. }| {
+            let fingerprint = Fingerprint::from_saved(&name)?;
+            let stale_name = Some(schema).filter(|it: &String| !it.is_empty());
+            Some((u32::try_from(since).ok()?, WatchedTable { fingerprint, stale_name }))
+        };
+        let tables = saved.extract_if(.., |it| it.custody == MARK).filter_map(entry).collect();
+        Migrations { tables, digests: Vec::new() }
+    }
+
+    /// The entries as they are saved. Their field `oid` is 0, so that an older release does not
+    /// take them for former names of these tables.
+    pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
+        self.tables.iter().map(|(oid, table)| KnownTable {
+            oid: 0,
+            schema: table.stale_name.clone().unwrap_or_default(),
+            name: table.fingerprint.to_saved(),
+            since: u64::from(*oid),
+            custody: MARK,
+        })
+    }
+
+    /// One statement about the tables of `publication`, or about all tables if there is none.
+    pub fn sql(&self, publication: Option<&str>) -> String {
+        fingerprint::sql(publication, &self.digests)
+    }
+
+    /// Compares the tables with an answer that includes the one to [`Migrations::sql`]. `watch`
+    /// returns the columns that are sent of a table, or `None` if the table is not to be watched.
+    pub fn compare(
+        &mut self,
+        answer: &[Rows],
+        watch: impl Fn(&TableName) -> Option<ColumnFilter>,
+    ) -> Result<MigrationOutcome, Finding> {
+        let is_ours = |rows: &Rows| rows.columns.first().is_some_and(|it| it == "digest");
+        let mut outcome = MigrationOutcome::default();
+        let Some(at) = answer.iter().position(is_ours) else { return Ok(outcome) };
+        let found = read_all("the definitions of the tables", &answer[at..=at], |row| {
+            Ok((row.parsed::<i64>("digest")?, CatalogTable::read(row)?))
+        })?;
+        self.digests = found.iter().map(|(digest, _)| *digest).collect();
+        let watched = found.into_iter().filter_map(|(_, table)| Some((watch(&table.name)?, table)));
+        let mut tables = BTreeMap::new();
+        for (filter, mut table) in watched.take(MAX_WATCHED) {
+            let before = self.tables.get(&table.oid);
+            let Some(columns) = &mut table.columns else {
+                tables.extend(before.map(|it| (table.oid, it.clone())));
+                continue;
+            };
+            columns.iter_mut().for_each(|it| it.is_sent &= filter.sends(&it.name));
+            let has_migrated = before.is_some_and(|it| table.has_migrated_since(&it.fingerprint));
+            outcome.migrated.extend(has_migrated.then_some(table.oid));
+            let is_stale = has_migrated || before.is_some_and(|it| it.stale_name.is_some());
+            let stale_name = is_stale.then(|| table.name.to_string());
+            tables.insert(table.oid, WatchedTable { fingerprint: table.fingerprint(), stale_name });
+        }
+        outcome.must_save = tables != self.tables;
+        self.tables = tables;
+        Ok(outcome)
+    }
+
+    /// Records that a snapshot has sent the rows of this table. Returns whether it was stale.
+    pub fn repair(&mut self, oid: u32) -> bool {
+        self.tables.get_mut(&oid).and_then(|table| table.stale_name.take()).is_some()
+    }
+
+    /// The report about the stale tables. It degrades the source only if the configuration
+    /// `promises_copies`, because other consumers may be interested in nothing but the changes.
+    pub fn problem(&self, promises_copies: bool) -> Option<Problem> {
+        let names = self.tables.values().filter_map(|table| table.stale_name.clone());
+        let names: Vec<String> = names.collect();
+        let command = |name: &String| {
+            let table = shell_word(name);
+            format!("`tidegate snapshot --config <config> --source <source> --table {table}`")
+        };
+        let commands: Vec<String> = names.iter().take(MAX_COMMANDS).map(command).collect();
+        let remedies = [
+            format!("send the rows again with {}<needs-admin>", commands.join(" and ")),
+            "if no consumer keeps a copy, add --where false to each command, which sends no rows"
+                .to_owned(),
+        ];
+        let status = if promises_copies { Status::Degraded } else { Status::Running };
+        (!names.is_empty()).then(|| Problem {
+            reason: Reason { status, ..reason::ROWS_MIGRATED },
+            detail: format!("a migration has changed the rows of {} without messages", few(&names)),
+            advice: Some(AdviceTemplate::from_iter(remedies)),
+        })
+    }
+}

@@ -1,0 +1,240 @@
+//! Decides from two readings of the catalog whether a migration has changed a table's rows.
+//!
+//! A new name or type shows directly, and so does a column that was added with a constant default.
+//! Every other such migration rewrites the table into new files. So do VACUUM FULL, CLUSTER and
+//! TRUNCATE, which are harmless, so a rewrite counts only together with a change of a column.
+
+use serde::Deserialize;
+use twox_hash::XxHash3_64;
+
+use crate::config::TableName;
+use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres_cdc::setup::facts::Record;
+use crate::pg_wire::query::quote_literal;
+
+/// The OIDs of table `c` and of its partitions. `pg_partition_tree` would lock them.
+const TREE: &str = "WITH RECURSIVE below (id) AS (SELECT c.oid UNION SELECT h.inhrelid FROM below \
+    JOIN pg_catalog.pg_inherits h ON h.inhparent = id AND c.relkind = 'p') \
+    SELECT pg_catalog.array_agg(id) AS ids FROM below";
+
+/// The catalog row that the last rewrite has replaced: that of the table's oldest index, which
+/// other DDL leaves alone, or else that of the table.
+const REWRITE: &str = "SELECT w.xmin AS writer, w.cmin AS command FROM pg_catalog.pg_class w \
+    WHERE w.relkind IN ('i', 'r') AND w.oid = ANY (tree.ids || ARRAY(SELECT indexrelid \
+    FROM pg_catalog.pg_index WHERE indrelid = ANY (tree.ids))) ORDER BY w.relkind, w.oid LIMIT 1";
+
+/// The columns `a` of table `c`, each with its type `t`.
+const COLUMNS: &str = "pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+    AND a.attrelid = c.oid AND a.attnum > 0";
+
+/// The labels `e` of type `t`, if that is an enum, or an array or domain of one.
+const LABELS: &str =
+    "pg_catalog.pg_enum e WHERE e.enumtypid IN (t.oid, t.typelem, t.typbasetype) ORDER BY e.oid";
+
+/// The query for [`CatalogTable`]s. It omits the columns of the tables that have these `digests`.
+/// It measures a table only if nobody has locked it, so that it never waits for a migration.
+pub(super) fn sql(publication: Option<&str>, digests: &[i64]) -> String {
+    let (tables, sends_generated) = match publication.map(quote_literal) {
+        Some(name) => (
+            format!("pg_catalog.pg_publication_tables t WHERE pubname = {name}"),
+            "pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 180000",
+        ),
+        None => (
+            "pg_catalog.pg_tables t WHERE schemaname !~ '^(pg_|information_schema$)'".to_owned(),
+            "true",
+        ),
+    };
+    let digests: Vec<String> = digests.iter().map(i64::to_string).collect();
+    format!(
+        "WITH p AS (SELECT schemaname, tablename, pg_catalog.to_jsonb(t) -> 'attnames' AS sent \
+         FROM {tables}) SELECT d.digest, c.oid, n.nspname AS schema, c.relname AS name, f.files, \
+         c.relnatts AS last_column, \
+         CASE WHEN NOT k.is_known AND c.relkind = 'r' AND c.relpages = 0 AND c.oid NOT IN \
+         (SELECT relation FROM pg_catalog.pg_locks WHERE mode = 'AccessExclusiveLock' \
+         AND relation IS NOT NULL) THEN pg_catalog.pg_relation_size(c.oid) = 0 END AS is_empty, \
+         CASE WHEN NOT k.is_known THEN (SELECT COALESCE(pg_catalog.json_agg(x \
+         ORDER BY x.number), '[]') FROM (SELECT a.attnum AS number, a.attname AS name, \
+         NOT a.attisdropped AND (p.sent ? a.attname::pg_catalog.text) IS NOT FALSE \
+         AND (a.attgenerated = '' OR {sends_generated}) AS is_sent, \
+         COALESCE(NULLIF(t.oid, 1043), 25)::pg_catalog.int8 AS type_oid, \
+         ARRAY(SELECT pg_catalog.json_build_array(e.oid::pg_catalog.int8, e.enumlabel) \
+         FROM {LABELS}) AS labels, a.xmin::pg_catalog.text AS version, \
+         pg_catalog.hashtext(pg_catalog.concat(pg_catalog.to_jsonb(a) - 'atttypmod', (SELECT oid \
+         FROM pg_catalog.pg_attrdef WHERE adrelid = c.oid AND adnum = a.attnum))) AS properties, \
+         EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE m.attrelid = ANY (tree.ids) \
+         AND m.attname = a.attname AND m.atthasmissing) AS has_fast_default, \
+         a.atthasdef OR a.attnotnull OR t.typdefault IS NOT NULL \
+         OR pg_catalog.age(a.xmin) < pg_catalog.age(c.xmin) AS may_have_had_default, \
+         (a.xmin = r.writer) IS TRUE AS is_of_rewrite, (a.cmin::pg_catalog.text::pg_catalog.int8 \
+         < r.command::pg_catalog.text::pg_catalog.int8) IS TRUE AS precedes_rewrite \
+         FROM {COLUMNS} LEFT JOIN ({REWRITE}) r ON true) x) END AS columns \
+         FROM p JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname \
+         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename \
+         CROSS JOIN LATERAL ({TREE}) tree CROSS JOIN LATERAL (SELECT pg_catalog.hashtext(\
+         pg_catalog.concat(pg_catalog.array_agg(relfilenode ORDER BY oid))) AS files \
+         FROM pg_catalog.pg_class WHERE oid = ANY (tree.ids)) f \
+         CROSS JOIN LATERAL (SELECT pg_catalog.hashtextextended(pg_catalog.concat_ws(' ', c.oid, \
+         n.nspname, c.relname, f.files, p.sent, pg_catalog.array_agg(pg_catalog.concat(a.xmin, \
+         ARRAY(SELECT e.enumlabel FROM {LABELS})) ORDER BY a.attnum)), 0) AS digest \
+         FROM {COLUMNS}) d CROSS JOIN LATERAL (SELECT \
+         d.digest = ANY ('{{{}}}'::pg_catalog.int8[]) AS is_known) k ORDER BY c.oid",
+        digests.join(",")
+    )
+}
+
+/// A column as the catalog has it now.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts from the catalog")]
+pub(super) struct CatalogColumn {
+    pub number: u32,
+    pub name: String,
+    pub is_sent: bool,
+    /// `varchar` counts as `text`, because a change between the two keeps every value.
+    pub type_oid: u32,
+    /// The OID and the text of each label of an enum.
+    pub labels: Vec<(u32, String)>,
+    /// The transaction that last wrote the column's catalog row.
+    pub version: String,
+    /// A hash of the column's settings, such as NOT NULL and its default.
+    pub properties: i32,
+    /// Whether the catalog supplies the value for the rows that are older than the column.
+    pub has_fast_default: bool,
+    /// False if the column was certainly added without a default.
+    pub may_have_had_default: bool,
+    /// Whether `version` is the transaction that last rewrote the table.
+    pub is_of_rewrite: bool,
+    /// Whether that transaction wrote the column's catalog row before it rewrote the table.
+    pub precedes_rewrite: bool,
+}
+
+impl CatalogColumn {
+    /// The column's place in a set of 32 bits, which it may share with others.
+    fn bit(&self) -> u32 {
+        1 << (self.number % u32::BITS)
+    }
+}
+
+/// A table as the catalog has it now.
+#[derive(Clone, Debug)]
+pub(super) struct CatalogTable {
+    pub oid: u32,
+    pub name: TableName,
+    /// A hash of the numbers of its data files.
+    pub files: u32,
+    pub is_empty: bool,
+    /// The number of its newest column, even if that was dropped.
+    pub last_column: u32,
+    /// `None` if nothing has changed since the previous query.
+    pub columns: Option<Vec<CatalogColumn>>,
+}
+
+/// What is remembered of a table. Its size does not depend on the number of columns. Later columns
+/// and labels have greater numbers, so the hashes can be computed again for just the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    last_column: u32,
+    last_label: u32,
+    /// The [`CatalogColumn::bit`]s of the columns with a fast default.
+    fast_defaults: u32,
+    files: u32,
+    /// The hash of the table's name, and of the names, types and labels of its columns.
+    definition: u32,
+    /// This hash and the next omit `fast_defaults`, whose catalog rows every rewrite changes.
+    versions: u32,
+    properties: u32,
+}
+
+impl Fingerprint {
+    pub fn to_saved(self) -> String {
+        let Fingerprint { last_column, last_label, fast_defaults, files, .. } = self;
+        let hashes = [files, self.definition, self.versions, self.properties];
+        let numbers = [last_column, last_label, fast_defaults].into_iter().chain(hashes);
+        numbers.map(|number| format!("{number:x}")).collect::<Vec<_>>().join(" ")
+    }
+
+    pub fn from_saved(text: &str) -> Option<Fingerprint> {
+        let mut numbers = text.split(' ').map(|number| u32::from_str_radix(number, 16).ok());
+        let mut next = || numbers.next().flatten();
+        Some(Fingerprint {
+            last_column: next()?,
+            last_label: next()?,
+            fast_defaults: next()?,
+            files: next()?,
+            definition: next()?,
+            versions: next()?,
+            properties: next()?,
+        })
+    }
+}
+
+impl CatalogTable {
+    pub fn read(row: Record<'_>) -> Result<CatalogTable, Finding> {
+        Ok(CatalogTable {
+            oid: row.parsed("oid")?,
+            name: row.table("schema", "name")?,
+            files: row.parsed::<i32>("files")?.cast_unsigned(),
+            last_column: row.parsed("last_column")?,
+            is_empty: row.value("is_empty") == Some("t"),
+            columns: row.json("columns")?,
+        })
+    }
+
+    fn sent_columns(&self) -> impl Iterator<Item = &CatalogColumn> {
+        self.columns.iter().flatten().filter(|column| column.is_sent)
+    }
+
+    pub fn fingerprint(&self) -> Fingerprint {
+        let last_label = self.sent_columns().flat_map(|it| &it.labels).map(|label| label.0).max();
+        let fast = self.sent_columns().filter(|column| column.has_fast_default);
+        let fast_defaults = fast.fold(0, |bits, column| bits | column.bit());
+        self.fingerprint_of(self.last_column, last_label.unwrap_or(0), fast_defaults)
+    }
+
+    fn fingerprint_of(&self, last_column: u32, last_label: u32, fast_defaults: u32) -> Fingerprint {
+        let hash = |omitted: u32, describe: &dyn Fn(&CatalogColumn) -> String| {
+            let columns = self.sent_columns().filter(|it| it.number <= last_column);
+            let texts: Vec<String> =
+                columns.filter(|it| it.bit() & omitted == 0).map(describe).collect();
+            XxHash3_64::oneshot(texts.join("\0").as_bytes()) as u32
+        };
+        let definition = |CatalogColumn { number, name, type_oid, labels, .. }: &CatalogColumn| {
+            let labels = labels.iter().filter(|label| label.0 <= last_label);
+            let labels: Vec<&str> = labels.map(|label| label.1.as_str()).collect();
+            format!("{} {number} {type_oid} {name} {}", self.name, labels.join("\0"))
+        };
+        Fingerprint {
+            last_column,
+            last_label,
+            fast_defaults,
+            files: self.files,
+            definition: hash(0, &definition),
+            versions: hash(fast_defaults, &|column| column.version.clone()),
+            properties: hash(fast_defaults, &|column| column.properties.to_string()),
+        }
+    }
+
+    /// Whether the rows may differ from what the messages have said since the table was `before`.
+    pub fn has_migrated_since(&self, before: &Fingerprint) -> bool {
+        let now = self.fingerprint_of(before.last_column, before.last_label, before.fast_defaults);
+        let is_rewritten = now.files != before.files;
+        let is_added = |column: &&CatalogColumn| column.number > before.last_column;
+        let is_filled = |it: &CatalogColumn| {
+            it.has_fast_default || is_rewritten && (it.may_have_had_default || it.is_of_rewrite)
+        };
+        // Messages may have carried a column that was both added and dropped since.
+        let remaining = self.columns.iter().flatten().filter(is_added).count();
+        let has_lost_column = before.last_column as usize + remaining < self.last_column as usize;
+        // VACUUM FULL also writes the catalog row of a column with a fast default, but afterwards.
+        let caused_rewrite = |it: &CatalogColumn| {
+            it.is_of_rewrite && (it.precedes_rewrite || it.bit() & before.fast_defaults == 0)
+        };
+        // `ALTER COLUMN … TYPE` with the same type writes the catalog row and changes no setting.
+        let is_retyped = now.versions != before.versions && now.properties == before.properties;
+        let is_converted = is_rewritten && (is_retyped || self.sent_columns().any(caused_rewrite));
+        !self.is_empty
+            && (now.definition != before.definition
+                || is_converted
+                || has_lost_column
+                || self.sent_columns().filter(is_added).any(is_filled))
+    }
+}

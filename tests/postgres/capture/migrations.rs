@@ -1,0 +1,148 @@
+//! Migrations that change rows without messages are reported, and harmless DDL is not.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::snapshot_writes::{INITIAL, ROWS};
+use crate::support::stage::{Stage, limit};
+use crate::support::{Advice, Daemon, eventually, when};
+
+/// In each of these, `$t` stands for a table of its own.
+const MIGRATIONS: [&str; 17] = [
+    "alter table $t add b bool default true not null; alter table $t alter b drop default",
+    "alter table $t add b int default 1; alter table $t alter b drop default; vacuum full $t",
+    "alter table $t add b uuid default gen_random_uuid(); alter table $t alter b drop default",
+    "alter table $t add b serial",
+    "alter table $t add b int; alter table $t alter b type int using n",
+    "alter table $t alter n type bigint using n * 100",
+    "alter table $t alter n type int using n * 100",
+    "alter table $t alter n type int using n * 100; vacuum full $t",
+    "begin; alter table $t alter n type int using -n; alter table $t alter n set default 1; commit",
+    "alter table $t alter old type int using old + 1",
+    "alter table $t alter at type timestamptz",
+    "alter table $t rename n to m",
+    "alter table $t drop n",
+    "alter table $t drop n; alter table $t add n int",
+    "alter table $t add b int; update $t set b = 1; alter table $t drop b",
+    "alter type $t_kind rename value 'a' to 'b'",
+    "alter table $t rename to $t_renamed",
+];
+
+const HARMLESS: [&str; 13] = [
+    "vacuum full $t",
+    "cluster $t using $t_pkey",
+    "truncate $t; insert into $t (id) values (1)",
+    "alter table $t add b int",
+    "alter table $t add b int; vacuum full $t",
+    "vacuum full $t; alter table $t add b int",
+    "alter table $t add b int; alter table $t alter b set default 1",
+    "alter table $t add b int; update $t set b = 1; alter table $t alter b set not null",
+    "alter table $t alter n set not null, alter n set default 3; vacuum full $t",
+    "alter table $t alter note type varchar(20); alter table $t alter note type text",
+    "create index on $t (n); reindex table $t; analyze $t; alter table $t replica identity full",
+    "alter type $t_kind add value 'z' before 'a'",
+    "truncate $t; alter table $t add b int default 1",
+];
+
+/// The column `old` has a default that only the catalog supplies, until the table is rewritten.
+const TABLE: &str = "create type $t_kind as enum ('a'); create table $t (id int primary key, \
+    n int, note varchar(10), at timestamp, kind $t_kind); \
+    insert into $t values (1, 2, 'x', now(), 'a'); alter table $t add old int default 7";
+
+fn named(prefix: &str, statements: &[&str]) -> String {
+    let own = |(at, sql): (usize, &&str)| sql.replace("$t", &format!("{prefix}{at:02}")) + "; ";
+    statements.iter().enumerate().map(own).collect()
+}
+
+/// The tables for which status advises a snapshot.
+pub fn advised_tables(source: &Value) -> BTreeSet<String> {
+    let steps = source["advice"].as_str().unwrap_or_default().split('`');
+    steps.filter_map(|step| Some(step.split_once("--table public.")?.1.to_owned())).collect()
+}
+
+/// Starts the capture, and waits until it has saved its initial snapshots. It has queried the
+/// definitions of the tables before those.
+fn started(stage: &Stage, tables: usize) -> Daemon {
+    let daemon = stage.streaming();
+    eventually(limit(), "the snapshots", || {
+        let saved = super::snapshot_writes::saved(stage);
+        when(saved.as_array()?.iter().filter(|it| it["done"] == true).count() == tables)
+    });
+    daemon
+}
+
+#[test]
+fn each_migration_while_the_daemon_is_down_is_reported_until_its_snapshot_is_done() {
+    let tables = named("m", &MIGRATIONS.map(|_| TABLE)) + &named("h", &HARMLESS.map(|_| TABLE));
+    let stage = Stage::new(&tables, &format!("tables = [\"public.*\"]\n{ROWS}\n{INITIAL}"));
+    started(&stage, MIGRATIONS.len() + HARMLESS.len()).stop();
+    stage.pg.sql(&(named("h", &HARMLESS) + &named("m", &MIGRATIONS)));
+    let mut daemon = stage.streaming();
+    assert_eq!(stage.reason(&mut daemon, "rows_migrated")["status"], "Degraded");
+    assert!(daemon.says("rows_migrated").contains("public.m00"));
+    daemon.stop();
+
+    let mut daemon = stage.streaming();
+    let mut reported = BTreeSet::new();
+    // Status has the commands for ten tables at a time.
+    for _ in 0..MIGRATIONS.len().div_ceil(10) {
+        let source = eventually(limit(), "further tables", || {
+            let is_new = |it: &BTreeSet<String>| !it.is_empty() && it.is_disjoint(&reported);
+            stage.source(&daemon).filter(|source| is_new(&advised_tables(source)))
+        });
+        reported.extend(advised_tables(&source));
+        Advice::of(&source).follow(&stage.home, None, None);
+    }
+    let expected = (0..MIGRATIONS.len()).map(|at| format!("m{at:02}"));
+    let reported = reported.iter().map(|name| name.replace("_renamed", ""));
+    assert_eq!(Vec::from_iter(reported), Vec::from_iter(expected));
+    assert_eq!(stage.reason(&mut daemon, "")["reason"], "");
+}
+
+#[test]
+fn only_sent_columns_count_and_only_a_whole_snapshot_or_a_dismissal_ends_the_report() {
+    let sql = "create table a (id int primary key, secret int); insert into a values (1, 1); \
+               create table p (id int primary key) partition by hash (id); \
+               create table p0 partition of p for values with (modulus 1, remainder 0); \
+               insert into p values (1)";
+    let excluded = "exclude_columns = { \"public.a\" = [\"secret\"] }";
+    let stage = Stage::new(sql, &format!("tables = [\"a\", \"p\"]\n{ROWS}\n{excluded}"));
+    let mut daemon = stage.streaming();
+    let request = |table: &str, condition: &str| {
+        let config = stage.home.config_file().display().to_string();
+        let words = ["snapshot", "shop", "--table", table, "--where", condition];
+        let (code, out, err) = stage.home.run(&[&words[..], &["--config", &config]].concat());
+        assert_eq!(code, 0, "{out}{err}");
+    };
+    // A snapshot makes the capture query the catalog first.
+    request("public.a", "true");
+    stage.wait_for(&mut daemon, "rows", 1);
+    stage.pg.sql(
+        "alter table a alter secret type text; alter table p add b int default 1; \
+         alter table p alter b drop default",
+    );
+    request("public.p", "id = 1");
+    stage.wait_for(&mut daemon, "rows", 2);
+    request("public.a", "true");
+    stage.wait_for(&mut daemon, "rows", 3);
+    stage.wait_confirmed(&mut daemon);
+    let source = stage.reason(&mut daemon, "rows_migrated");
+    assert_eq!(source["status"], "Running");
+    assert_eq!(Vec::from_iter(advised_tables(&source)), ["p"]);
+    request("public.p", "false");
+    eventually(limit(), "the end of the report", || when(stage.source(&daemon)?["reason"] == ""));
+    assert_eq!(stage.got("rows").len(), 3);
+}
+
+#[test]
+fn a_unique_index_is_advised_before_full() {
+    let sql = "create table t (code text not null, other text unique); \
+               create unique index partial on t (code) where other is null; \
+               create unique index \"By code\" on t (code)";
+    let stage = Stage::new(sql, &format!("tables = [\"t\"]\n{ROWS}"));
+    let mut daemon = stage.recover(stage.start(), "replica_identity", "");
+    assert_eq!(stage.pg.value("select relreplident from pg_class where relname = 't'"), "i");
+    stage.pg.sql("insert into t values ('a'); delete from t");
+    assert_eq!(stage.wait_for(&mut daemon, "rows", 2)[1].payload["old_data"]["code"], "a");
+}
