@@ -102,7 +102,7 @@ fn with_mirror(test: &str) -> Option<(Reader, Page)> {
 /// A reader who has set up the capture, and the rest of that guide.
 fn with_capture(test: &str) -> Option<(Reader, Page)> {
     let (mut reader, mut page) = (with_postgres(test)?, Page::open("guides/capture"));
-    let explained = reader.follow(&mut page, "Set up a capture", 3);
+    let explained = reader.follow(&mut page, "Set up a capture", 4);
     assert!(explained.contains("signup"), "{explained}");
     reader.follow(&mut page, "Set up a capture", 4);
     Some((reader, page))
@@ -143,7 +143,7 @@ fn route_a_postgres_table() {
     let heading = "An example of admission";
     reader.follow(&mut reference("captures", heading), heading, 1);
     reader.shell(&format!("tidegate check --config tidegate.toml\n{RUN}"));
-    reader.sql("INSERT INTO events VALUES (3, 'logout', 'u7', '{}')");
+    reader.sql("SET ROLE app; INSERT INTO events VALUES (3, 'logout', 'u7', '{}')");
     arrived(&reader, "shop", "logout", 1);
     assert_eq!(got_in(&*reader.brokers.pair.down, &TopicName::new("shop", "logout")).len(), 4);
     reader.stop();
@@ -253,7 +253,9 @@ fn recover_a_capture() {
     let Some((mut reader, _)) = with_capture("recover_a_capture") else { return };
     let mut page = Page::open("guides/recover-capture");
     let insert = |reader: &mut Reader, id: u32, topic: &str| {
-        reader.sql(&format!("INSERT INTO events VALUES ({id}, '{topic}', 'u7', '{{}}')"));
+        reader.sql(&format!(
+            "SET ROLE app; INSERT INTO events VALUES ({id}, '{topic}', 'u7', '{{}}')"
+        ));
     };
     reader.stop();
     eventually(limit(), "the slot's release", || {
@@ -275,7 +277,7 @@ fn recover_a_capture() {
 
     reader.follow(&mut page, "Replace a table", 1);
     insert(&mut reader, 6, "later");
-    reader.sql("DELETE FROM events");
+    reader.sql("SET ROLE app; DELETE FROM events");
     let rows = arrived(&reader, "shop", "later", 3);
     let ids: Vec<_> = rows.iter().map(|row| row.payload["data"]["id"].as_u64()).collect();
     assert_eq!(ids, [Some(4), Some(6), None]);

@@ -21,7 +21,7 @@ fn publish_by_a_captured_table_and_by_logical_message() {
 
     let heading = "An outbox of logical messages";
     let mut page = reference("postgres-messages", heading);
-    reader.follow(&mut page, heading, 1);
+    reader.follow(&mut page, heading, 2);
     reader.shell(RUN);
     reader.shell("tidegate status emitted --config tidegate.toml --wait-caught-up --timeout 1m");
     reader.follow(&mut page, heading, 1);

@@ -18,7 +18,7 @@ fn survive_a_postgres_failover() {
     for (shown, own) in addresses {
         reader.replace_address(shown, own.parse().expect("an address"));
     }
-    reader.follow(&mut Page::open("guides/capture"), "Set up a capture", 1);
+    reader.follow(&mut Page::open("guides/capture"), "Set up a capture", 2);
     standby.follow(reader.postgres());
 
     let mut page = Page::open("guides/postgres-failover");
@@ -29,7 +29,7 @@ fn survive_a_postgres_failover() {
     reader.postgres().restart();
     reader.follow(&mut page, SET_UP, 1);
     reader.source("a stream", is_running);
-    primary.sql_in("shop", "INSERT INTO events VALUES (1)");
+    primary.sql_in("shop", "SET ROLE app; INSERT INTO events VALUES (1)");
     arrived(&reader, "shop", "events", 1);
     // An idle primary and the standby's worker would take up to a minute.
     eventually(limit(), "the copy of the slot", || {
