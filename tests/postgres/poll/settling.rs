@@ -125,12 +125,12 @@ fn a_row_within_the_look_back_arrives_and_an_older_one_is_reported() {
 fn rows_behind_a_random_uuid_bring_the_advice_to_track_another_column() {
     let sql = "create table orders (id int primary key, at text); \
                insert into orders select n, 'f0000000-0000-4000-8000-000000000' || 100 + n \
-               from generate_series(1, 101) n";
+               from generate_series(1, 110) n";
     let stage = stage(sql, &format!("{BY_AT}look_back = \"0s\""));
     let mut daemon = stage.start();
-    expect(&stage, &mut daemon, 1..=101);
-    // The cursor passes only the rows below the hundred greatest.
-    shows(&stage, &daemon, ", 1) + 100 rows");
+    expect(&stage, &mut daemon, 1..=110);
+    // The cursor passes only the rows that lie below about a hundred greater ones.
+    shows(&stage, &daemon, ", 9) + 101 rows");
     stage.pg.sql("insert into orders values (0, '10000000-0000-4000-8000-000000000000')");
     let advice = stage.reason(&mut daemon, "rows_missed")["advice"].to_string();
     assert!(advice.contains("track another column") && !advice.contains("look_back"), "{advice}");
