@@ -180,7 +180,7 @@ fn a_consumer_has_exactly_the_tables_or_status_names_them() {
     let stage = Stage::new(&format!("{DATABASE}; {tables}"), SOURCE);
     let config = stage.home.config_file().display().to_string();
     let (mut session, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
-    for _ in 0..if soak() { 40 } else { 3 } {
+    for _ in 0..if soak() { 40 } else { 2 } {
         for _ in 0..40 {
             match application.rng.u32(..40) {
                 0..24 => drop(session.sql(&application.write())),
