@@ -62,7 +62,7 @@ pub(crate) fn open(
             let moves = RowMoves::of(&routed.delivery);
             let mut source = PostgresCdc::new(id, plan.clone(), saved, accept_gap);
             source.use_envelope_and_prefixes(&routed.delivery, &options.message_prefixes);
-            source.use_slot_options(options);
+            source.use_slot_options(options, routed.delivery.changes.has_row_headers);
             source.restore_snapshots(snapshots, options);
             source.use_column_rules(routed.delivery.columns.clone(), guarded);
             if routed.delivery.has_imported_slot {

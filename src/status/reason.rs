@@ -685,7 +685,7 @@ reasons! {
         "the existing rows of a table cannot be read, while changes are still delivered" =>
         "correct the reported problem; the daemon retries";
     /// A [migration](captures.md#migrations) has changed rows without messages. The source stays
-    /// `Running` unless it has `snapshot = "initial"`.
+    /// `Running` unless it has `snapshot = "initial"` and `row_headers`.
     ROWS_MIGRATED = Degraded "rows_migrated",
         "a migration has changed the rows of a table, and Postgres sends no messages for that" =>
         "request a snapshot of the table";

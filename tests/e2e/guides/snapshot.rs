@@ -26,7 +26,7 @@ fn start_with_the_existing_rows() {
 fn copy_a_whole_schema() {
     let Some(mut reader) = with_postgres("copy_a_whole_schema") else { return };
     let mut page = Page::open("guides/schema");
-    reader.follow(&mut page, "Set up", 5);
+    reader.follow(&mut page, "Set up", 6);
     reader.follow(&mut page, "After a migration", 3);
     let rows = arrived(&reader, "shop", "customers", 4);
     let ada = rows.iter().rfind(|row| row.text("tidegate_key") == "[1]").expect("a row");

@@ -72,10 +72,41 @@ fn started(stage: &Stage, tables: usize) -> Daemon {
     daemon
 }
 
+fn for_copies() -> String {
+    format!("tables = [\"public.*\"]\nrow_headers = true\n{ROWS}\n{INITIAL}")
+}
+
+#[test]
+fn a_replaced_table_is_reported_beyond_its_initial_snapshot_and_a_new_partition_is_not() {
+    let table = "create table t (id int primary key); insert into t values (1)";
+    let partition = |n: u32| format!("create table p{n} partition of p for values in ({n})");
+    let root = "create table p (id int primary key) partition by list (id)";
+    let sql = format!("begin; {table}; {root}; {}; insert into p values (0); commit", partition(0));
+    let stage = Stage::new(&sql, &for_copies());
+    started(&stage, 2).stop();
+    stage.pg.sql(&format!("drop table t; {}; create table u (id int primary key)", partition(1)));
+    let daemon = stage.streaming();
+    let is_done = |name: &str| {
+        let is_it = |it: &Value| it["done"] == true && it["table"] == name;
+        eventually(limit(), name, || {
+            when(super::snapshot_writes::saved(&stage).as_array()?.iter().any(is_it))
+        });
+    };
+    is_done("u");
+    daemon.stop();
+    stage.pg.sql(table);
+    let mut daemon = stage.streaming();
+    is_done("t");
+    let source = stage.reason(&mut daemon, "rows_migrated");
+    assert_eq!(Vec::from_iter(advised_tables(&source)), ["t"]);
+    Advice::of(&source).follow(&stage.home, None, None);
+    eventually(limit(), "the end of the report", || when(stage.source(&daemon)?["reason"] == ""));
+}
+
 #[test]
 fn each_migration_while_the_daemon_is_down_is_reported_until_its_snapshot_is_done() {
     let tables = named("m", &MIGRATIONS.map(|_| TABLE)) + &named("h", &HARMLESS.map(|_| TABLE));
-    let stage = Stage::new(&tables, &format!("tables = [\"public.*\"]\n{ROWS}\n{INITIAL}"));
+    let stage = Stage::new(&tables, &for_copies());
     started(&stage, MIGRATIONS.len() + HARMLESS.len()).stop();
     stage.pg.sql(&(named("h", &HARMLESS) + &named("m", &MIGRATIONS)));
     let mut daemon = stage.streaming();

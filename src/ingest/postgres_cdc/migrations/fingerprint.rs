@@ -142,12 +142,14 @@ pub(super) struct Fingerprint {
     /// This hash and the next omit `fast_defaults`, whose catalog rows every rewrite changes.
     versions: u32,
     properties: u32,
+    /// The hash of the table's name alone.
+    pub name: u32,
 }
 
 impl Fingerprint {
     pub fn to_saved(self) -> String {
         let Fingerprint { last_column, last_label, fast_defaults, files, .. } = self;
-        let hashes = [files, self.definition, self.versions, self.properties];
+        let hashes = [files, self.definition, self.versions, self.properties, self.name];
         let numbers = [last_column, last_label, fast_defaults].into_iter().chain(hashes);
         numbers.map(|number| format!("{number:x}")).collect::<Vec<_>>().join(" ")
     }
@@ -163,6 +165,7 @@ impl Fingerprint {
             definition: next()?,
             versions: next()?,
             properties: next()?,
+            name: next()?,
         })
     }
 }
@@ -210,6 +213,7 @@ impl CatalogTable {
             definition: hash(0, &definition),
             versions: hash(fast_defaults, &|column| column.version.clone()),
             properties: hash(fast_defaults, &|column| column.properties.to_string()),
+            name: XxHash3_64::oneshot(self.name.to_string().as_bytes()) as u32,
         }
     }
 
@@ -225,8 +229,10 @@ impl CatalogTable {
         let remaining = self.columns.iter().flatten().filter(is_added).count();
         let has_lost_column = before.last_column as usize + remaining < self.last_column as usize;
         // VACUUM FULL also writes the catalog row of a column with a fast default, but afterwards.
-        let caused_rewrite = |it: &CatalogColumn| {
-            it.is_of_rewrite && (it.precedes_rewrite || it.bit() & before.fast_defaults == 0)
+        // A new partition also changes the files, but writes no column's row.
+        let caused_rewrite = |it: &CatalogColumn| match it.bit() & before.fast_defaults {
+            0 => it.is_of_rewrite && now.versions != before.versions,
+            _ => it.is_of_rewrite && it.precedes_rewrite,
         };
         // `ALTER COLUMN … TYPE` with the same type writes the catalog row and changes no setting.
         let is_retyped = now.versions != before.versions && now.properties == before.properties;

@@ -28,9 +28,10 @@ fn watching() -> Migrations {
     let watched = |name: &str, is_stale: bool| WatchedTable {
         fingerprint: table(name).fingerprint(),
         stale_name: is_stale.then(|| table(name).name.to_string()),
+        is_replacement: is_stale,
     };
     let tables = [(16_400, watched("a", false)), (16_410, watched("B b", true))];
-    Migrations { tables: tables.into(), digests: Vec::new() }
+    Migrations { tables: tables.into(), digests: Vec::new(), promises_copies: true }
 }
 
 #[test]
@@ -47,10 +48,12 @@ fn the_saved_entries_keep_their_form_and_their_hashes() {
 #[test]
 fn the_report_has_a_command_for_each_stale_table_until_it_is_repaired() {
     let mut migrations = watching();
-    let problem = migrations.problem(true).unwrap();
+    let problem = migrations.problem().unwrap();
     assert_eq!(problem.reason.status, Status::Degraded);
     assert!(problem.to_string().contains("--table 'public.B b'`"), "{problem}");
-    assert_eq!(migrations.problem(false).unwrap().reason.status, Status::Running);
-    assert_eq!([16_400, 16_410].map(|oid| migrations.repair(oid)), [false, true]);
-    assert_eq!(migrations.problem(true), None);
+    migrations.promises_copies = false;
+    assert_eq!(migrations.problem().unwrap().reason.status, Status::Running);
+    // The first snapshot of a replacement is its initial one.
+    assert_eq!([16_400, 16_410, 16_410].map(|oid| migrations.repair(oid)), [false, false, true]);
+    assert_eq!(migrations.problem(), None);
 }

@@ -184,10 +184,11 @@ impl PostgresCdc {
         self.capture_stream.saved_slot_state.is_from_iggy_connector = true;
     }
 
-    pub fn use_slot_options(&mut self, options: &CaptureOptions) {
+    pub fn use_slot_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
         self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
         self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
-        self.capture_stream.saved_slot_state.promises_copies = options.has_initial_snapshot;
+        self.capture_stream.saved_slot_state.migrations.promises_copies =
+            options.has_initial_snapshot && has_row_headers;
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
