@@ -28,8 +28,15 @@ pub(crate) struct ChangeOptions {
 impl DeliveryPlan {
     /// Whether the `route` transform places a DELETE by the values of the deleted row.
     pub(crate) fn routes_deletes_by_old_row(&self) -> bool {
-        let has_route = self.route().is_some() || self.partition_key().is_some();
-        self.on_row_moved == OnRowMoved::DeleteOld && has_route && !self.splits()
+        self.on_row_moved == OnRowMoved::DeleteOld
+            && self.can_route_by_old_row(self.changes.has_row_headers)
+    }
+
+    /// Release 0.4.0 accepts `delete_old` beside a transform that only sets a partition key, and
+    /// ignores that key. Such a configuration keeps its messages unless it sets `row_headers`.
+    fn can_route_by_old_row(&self, has_row_headers: bool) -> bool {
+        let has_key = self.partition_key().is_some() && has_row_headers;
+        (self.route().is_some() || has_key) && !self.splits()
     }
 
     /// The setting that gives each row a partition key, as advice.
@@ -69,7 +76,7 @@ pub(in crate::config) fn read(
         truncates_every_partition: routing.choice("on_truncate", &choices).unwrap_or(false),
         lacks_partition_key: has_rows && (operations.update || operations.delete) && !has_key,
         route_columns: match deletes {
-            true => check_route(section, plan, envelope),
+            true => check_route(section, plan, envelope, has_row_headers),
             false => Vec::new(),
         },
     }
@@ -82,7 +89,13 @@ fn row_fields(dialect: Dialect) -> [&'static str; 2] {
 
 /// Checks that the `route` transform can send a DELETE after its row. Returns the columns that it
 /// reads, which the replica identity must have.
-fn check_route(section: &Section<'_>, plan: &DeliveryPlan, envelope: &EnvelopePlan) -> Vec<String> {
+fn check_route(
+    section: &Section<'_>,
+    plan: &DeliveryPlan,
+    envelope: &EnvelopePlan,
+    has_row_headers: bool,
+) -> Vec<String> {
+    let can_route_by_old_row = plan.can_route_by_old_row(has_row_headers);
     let table = section.table_or_empty("transforms").table_or_empty("route");
     let [new, old] = row_fields(plan.dialect);
     let expected = "one place for all changes of a row";
@@ -117,11 +130,12 @@ fn check_route(section: &Section<'_>, plan: &DeliveryPlan, envelope: &EnvelopePl
                 [field, column, ..] if is_record && field == new => {
                     columns.push(column.to_owned());
                     let seen = format!("a DELETE has no {selector}, and so misses its row's place");
-                    let advice = match plan.splits() {
-                        true => "remove split, or leave DELETE out of capture_operations",
-                        false => "set on_row_moved = \"delete_old\" in the source's routing",
+                    let advice = match (plan.splits(), can_route_by_old_row) {
+                        (true, _) => "remove split, or leave DELETE out of capture_operations",
+                        (_, true) => "set on_row_moved = \"delete_old\" in the source's routing",
+                        _ => "set row_headers = true, and routing.on_row_moved = \"delete_old\"",
                     };
-                    if !plan.routes_deletes_by_old_row() {
+                    if plan.on_row_moved != OnRowMoved::DeleteOld || !can_route_by_old_row {
                         table.warn_here(words(seen, expected, advice));
                     }
                 }

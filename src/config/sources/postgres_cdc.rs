@@ -36,8 +36,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let mut delivery = DeliveryPlan { dialect, ..delivery::read(table, routing)? };
     delivery.template = template::read(section, tables.as_ref()?);
     prefixes::route(section, &mut delivery, &options.message_prefixes);
-    moves::check_operations(section, &delivery, operations?);
     delivery.changes = changes::read(section, &delivery, envelope.as_ref()?, operations?);
+    moves::check_operations(section, &delivery, operations?);
     let tables = resolve_any_schema(section, tables?, decoder, &delivery.columns);
     let (slot, publication) = names?;
     let capture = CapturePlan {

@@ -13,7 +13,7 @@ pub(super) struct Numbered {
     pub ordinal: u64,
 }
 
-/// The last step of a row; borrows only what it needs.
+/// Decides whether a decoded row becomes a message, and counts the rows that do not.
 pub(super) struct RowFilter<'f> {
     pub options: &'f StreamOptions,
     pub counters: &'f mut StreamCounters,

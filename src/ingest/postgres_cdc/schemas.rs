@@ -27,6 +27,7 @@ pub(crate) struct SchemaSelection<'a> {
     pub tables: &'a Tables,
     pub decoder: Decoder,
     pub publication: &'a str,
+    pub slot: &'a str,
     /// Whether UPDATE or DELETE is captured, so that a published table needs a replica identity.
     pub needs_identity: bool,
 }
@@ -84,9 +85,11 @@ pub(crate) struct Surveyed {
     pub oid: u32,
     pub name: TableName,
     pub coverage: Coverage,
-    /// The transaction that put the table into its schema. A rename does not change it.
+    /// The id of the transaction that created the table, or last moved it into its schema. A new
+    /// value means that the table has been in another schema meanwhile.
     arrival: u32,
     /// The table was created in its schema and never rewritten, so all its rows are in the WAL.
+    /// If names decide what is captured, it was not renamed either, which changes its row type.
     is_original: bool,
     can_identify: bool,
     pub is_partition: bool,
@@ -156,7 +159,7 @@ impl SchemaSelection<'_> {
         let named = self.tables.schemas().filter(|schema| !schema.contains('*'));
         let schemas = named.map(quote_literal).collect::<Vec<_>>().join(", ");
         let is_matched = any_of(self.tables.schemas().map(|schema| schema_like("m", schema)));
-        let (is_filtered, is_own) = (self.tables.is_filtered(), is_own_sql("p"));
+        let (is_filtered, is_own) = (self.tables.is_filtered(), is_own_sql("p", self.slot));
         let oids = oids.map(|oid| oid.to_string()).collect::<Vec<_>>().join(", ");
         let publication = match self.decoder {
             Decoder::PgOutput => quote_literal(self.publication),
@@ -186,7 +189,9 @@ impl SchemaSelection<'_> {
              c.relkind = 'p' AS is_partitioned, c.relpersistence = 'p' AS is_logged, \
              c.oid IN (SELECT id FROM below) AS is_below, d.xmin AS arrival, \
              c.relfilenode IN (0, c.oid) AND d.xmin = (SELECT a.xmin \
-             FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid AND a.attnum = -1) \
+             FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = c.reltype \
+             WHERE a.attrelid = c.oid AND a.attnum = -1 \
+             AND (NOT {is_filtered} OR t.xmin = a.xmin AND t.cmin = a.cmin)) \
              AS is_original, \
              c.relkind = 'p' OR c.relreplident = 'f' OR EXISTS (SELECT FROM pg_catalog.pg_index i \
              WHERE i.indrelid = c.oid AND (i.indisreplident \

@@ -403,9 +403,9 @@ impl Setup {
     }
 
     fn selection(&self) -> SchemaSelection<'_> {
-        let SetupOptions { tables, decoder, publication, operations, .. } = &self.options;
+        let SetupOptions { tables, decoder, publication, slot, operations, .. } = &self.options;
         let needs_identity = operations.update || operations.delete;
-        SchemaSelection { tables, decoder: *decoder, publication, needs_identity }
+        SchemaSelection { tables, decoder: *decoder, publication, slot, needs_identity }
     }
 
     fn on_schemas(&mut self, rows: &[Rows]) -> StepResult {
@@ -590,7 +590,7 @@ impl Setup {
             SetupState::Identify => identify_system().to_owned(),
             SetupState::History => timeline_history_sql(self.timelines.current()),
             SetupState::Slot => sql::slot(&options.slot, version),
-            SetupState::Publications => sql::publications(&publications),
+            SetupState::Publications => sql::publications(&publications, &options.slot),
             SetupState::Published => sql::published(&publications, version),
             SetupState::Schemas => {
                 let known = lineage::by_schema(&options.known, &options.tables);

@@ -125,7 +125,8 @@ impl PostgresPoll {
         };
         let tables: Vec<PolledTableState> = plan.tables.iter().map(table).collect();
         saved.truncate(MAX_POLLED_TABLES.saturating_sub(tables.len()));
-        // Without its journal a table only repeats rows, and leaves the room to the listed ones.
+        // A table that is no longer listed keeps only its position, which leaves the checkpoint's
+        // room to the listed ones. If it is listed again, it may repeat rows but loses none.
         for table in &mut saved {
             table.cursor.clear_journal();
             table.versions.clear();

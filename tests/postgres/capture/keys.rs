@@ -145,6 +145,13 @@ fn check_and_the_log_say_what_a_consumer_would_miss() {
     let sql = "create table t (id int primary key, kind text)";
     let stage = Stage::new(sql, &format!("tables = ['t']\n{}", by_field("data.")));
     assert!(stage.checked("routing_identity").0.is_some());
+    // Release 0.4.0 runs with this configuration, and ignores the key when a row moves.
+    let released = "tables = ['t']\nstream = '$stream'\ntopic = 'a'\n\
+                    routing.on_row_moved = 'delete_old'\n\
+                    transforms.route.partition_key_field = 'data.kind'";
+    assert!(Stage::new(sql, released).checked("row_move_identity").0.is_none());
+    let with_headers = format!("{released}\nrow_headers = true");
+    assert!(Stage::new(sql, &with_headers).checked("row_move_identity").0.is_some());
     let stage = Stage::new(sql, "tables = ['t']\nstream = '$stream'\ntopic = 'a'");
     stage.pair.down.create_topic(&stage.topic("a"), 3);
     assert!(stage.checked("unordered").0.is_some());

@@ -145,6 +145,44 @@ fn a_publication_of_an_operator_is_filtered_and_not_altered() {
 }
 
 #[test]
+fn the_publication_of_another_capture_is_not_altered_and_a_table_renamed_into_it_is_named() {
+    let sql = format!(
+        "create table a $key; create table skip $key; create publication {SLOT} for tables in \
+         schema public with (publish_via_partition_root = true); \
+         comment on publication {SLOT} is 'Tidegate maintains this publication for slot other.'"
+    );
+    let stage = stage(&sql, "tables = [\"public.*\"]\nexclude_tables = [\"skip*\"]");
+    let daemon = stage.streaming();
+    assert_eq!(published(&stage), "a skip");
+    await_survey(&stage);
+    stage.pg.sql(&format!(
+        "begin; create table skip2 {KEY}; insert into skip2 values (1); \
+         alter table skip2 rename to b; create table c {KEY}; commit"
+    ));
+    await_survey(&stage);
+    logs(&daemon, "table_joined", "public.b may have rows");
+}
+
+#[test]
+fn a_root_without_a_key_or_partitions_is_not_published() {
+    let stage = stage("create table a $key", "tables = [\"public.*\"]\nexclude_tables = [\"x\"]");
+    let mut daemon = stage.streaming();
+    stage.pg.sql("create table p (id int) partition by range (id)");
+    end_query_session(&stage);
+    stage.degraded(&mut daemon, "shop", &["table_not_published", "public.p"]);
+    stage.pg.sql("create table p1 partition of p default; insert into p values (1)");
+    stage.pg.sql("update p set id = 2");
+    assert_eq!(published(&stage), "a");
+}
+
+#[test]
+fn check_warns_if_an_exclusion_would_miss_partitions() {
+    let sql = format!("create table a $key; create publication {SLOT} for all tables");
+    let stage = stage(&sql, "tables = \"*\"\nexclude_tables = [\"audit\"]");
+    assert!(stage.checked("excluded_partitions").0.is_some());
+}
+
+#[test]
 fn a_capture_waits_for_its_table_or_schema_and_sends_the_first_rows() {
     for tables in ["app.t", "app.*"] {
         let stage = stage("", &format!("tables = [{tables:?}]"));

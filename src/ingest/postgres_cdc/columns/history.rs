@@ -113,8 +113,9 @@ impl ColumnHistory {
         self.tables.extend(table.map(|table| (oid, table)));
     }
 
-    /// The columns that a table has sent, if the catalog no longer has it and it had an excluded
-    /// one. Any other column of its last changes may be that one.
+    /// For a dropped table that had excluded columns, returns the columns that it used to send.
+    /// Its remaining changes may send only those, because any other may be an excluded column under
+    /// a new name.
     pub fn sent_by_missing(&self, oid: Option<u32>, name: &TableName) -> Option<Vec<&str>> {
         let has_name = |it: &&GuardedTable| {
             it.lineage.first().is_some_and(|first| name.is(&first.schema, &first.name))

@@ -19,6 +19,7 @@ pub(crate) struct RowMoves {
     key_column: Option<String>,
     /// The columns that the `route` transform reads, as the payload or the headers name them.
     route_columns: Vec<String>,
+    routes_deletes_by_old_row: bool,
     transforms: Vec<Transform>,
 }
 
@@ -30,6 +31,7 @@ impl RowMoves {
             name_columns: stream_column.iter().chain(topic_column).cloned().collect(),
             key_column: partition_key_column.clone(),
             route_columns: plan.changes.route_columns.clone(),
+            routes_deletes_by_old_row: plan.routes_deletes_by_old_row(),
             transforms: plan.transforms.clone(),
         }
     }
@@ -138,6 +140,7 @@ impl RowMoves {
         self.name_columns.contains(&column.name) && !options.routed.fixed.contains(&column.table)
             || self.key_column.as_ref() == Some(&column.name)
             || self.is_read_by_route(column)
+                && (self.routes_deletes_by_old_row || !self.deletes_old())
             || options.row_keys && column.key
     }
 }

@@ -12,14 +12,19 @@ use crate::config::TableName;
 use crate::ingest::postgres::finding::{Finding, quoted};
 use crate::ingest::postgres_cdc::schemas::MAX_TABLES;
 use crate::pg_wire::ServerError;
+use crate::pg_wire::query::quote_literal;
 use crate::status::advice::sql_name;
 
-/// The comment by which Tidegate recognizes a publication that it has created.
-const OWN_COMMENT: &str = "Tidegate maintains this publication.";
+/// The comment by which a capture recognizes a publication that it has created, as an SQL literal.
+/// It names the slot, so that a second capture that shares the publication does not alter it.
+fn own_comment(slot: &str) -> String {
+    quote_literal(&format!("Tidegate maintains this publication for slot {slot}."))
+}
 
-/// The condition that Tidegate has created the row `publication` of `pg_publication`.
-pub(crate) fn is_own_sql(publication: &str) -> String {
-    format!("pg_catalog.obj_description({publication}.oid, 'pg_publication') = '{OWN_COMMENT}'")
+/// The condition that the capture of `slot` has created the row `publication` of `pg_publication`.
+pub(crate) fn is_own_sql(publication: &str, slot: &str) -> String {
+    let comment = own_comment(slot);
+    format!("pg_catalog.obj_description({publication}.oid, 'pg_publication') = {comment}")
 }
 
 /// What one set-up changes in the publication.
@@ -102,15 +107,17 @@ impl Setup {
             && (is_recreated || self.is_awaited(root))
             && self.published.iter().all(|it| it.table != *name);
         // Publishing a table without a replica identity would make the application's UPDATE fail.
-        let is_safe = |it: &Table| {
-            !(options.operations.update || options.operations.delete)
-                || it.can_identify() && it.generated_identity != Some(true)
-        };
+        // The key of a root without partitions is what its later partitions will have.
+        let needs_identity =
+            self.publications.iter().any(|it| it.operations[1] || it.operations[2]);
+        let is_safe = |it: &Table| it.can_identify() && it.generated_identity != Some(true);
+        let leaves = || self.tables.iter().filter(|it| it.root == *name && it.kind == 'r');
+        let has_identity = leaves().all(is_safe) && (root.has_key || leaves().next().is_some());
         (is_new || self.is_unlisted(name))
             && root.owned
             && root.persistence == 'p'
             && (root.kind == 'r' || root.kind == 'p' && via_root)
-            && self.tables.iter().filter(|it| it.root == *name && it.kind == 'r').all(is_safe)
+            && (has_identity || !needs_identity)
     }
 
     /// Removes the excluded tables from a list. A whole schema is replaced by its selected tables
@@ -185,9 +192,10 @@ impl Setup {
         };
         let via_root = is_filtered || validate::via_root(&self.tables);
         format!(
-            "{}; COMMENT ON PUBLICATION {} IS '{OWN_COMMENT}'",
+            "{}; COMMENT ON PUBLICATION {} IS {}",
             sql::create_publication(&options.publication, &members, options.operations, via_root),
-            sql_name(&options.publication)
+            sql_name(&options.publication),
+            own_comment(&options.slot)
         )
     }
 }

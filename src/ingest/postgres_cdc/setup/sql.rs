@@ -81,15 +81,15 @@ pub fn slot(name: &str, version: u32) -> String {
     )
 }
 
-/// About publications by name.
-pub fn publications(names: &[String]) -> String {
+/// About publications by name, and whether the capture of `slot` has created them.
+pub fn publications(names: &[String], slot: &str) -> String {
     format!(
         "SELECT pubname AS name, puballtables AS all_tables, pubinsert AS insert, \
          pubupdate AS update, pubdelete AS delete, pubtruncate AS truncate, \
          pubviaroot AS via_root, {} AS is_own, \
          pg_catalog.age(xmin) AS age FROM pg_catalog.pg_publication \
          WHERE pubname IN ({})",
-        super::is_own_sql("pg_publication"),
+        super::is_own_sql("pg_publication", slot),
         literals(names)
     )
 }

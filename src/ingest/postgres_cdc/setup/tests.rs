@@ -86,7 +86,7 @@ fn a_first_start_makes_the_publication_then_the_slot_and_saves_its_point() {
         [
             "CREATE PUBLICATION \"pub\" FOR TABLE ONLY \"public\".\"orders\" WITH (publish = \
              'insert, update, delete, truncate'); COMMENT ON PUBLICATION \"pub\" IS 'Tidegate \
-             maintains this publication.'",
+             maintains this publication for slot slot.'",
             "CREATE_REPLICATION_SLOT \"slot\" LOGICAL \"pgoutput\" (SNAPSHOT 'nothing')",
         ]
     );

@@ -241,6 +241,7 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
         found.extend(super::names::disputes(catalog.tables, options));
     }
     found.extend(schemas::contents(catalog, server));
+    found.extend(schemas::excluded_partitions(catalog));
     found.extend(row_keys(catalog.tables, options));
     found.extend(narrowed(published, options));
     found.extend(children(catalog.tables));

@@ -41,8 +41,6 @@ pub(super) struct SavedReplicationSlot {
     tables_by_schema: SchemaRoster,
     table_partitions: TablePartitions,
     pub migrations: Migrations,
-    /// Whether `snapshot = "initial"`, which promises consumers a complete copy of each table.
-    pub promises_copies: bool,
     /// The end of the server's WAL when set-up last ran.
     setup_wal_end: Lsn,
     /// Whether the latest catalog query found that a schema in `tables` was renamed.
@@ -100,7 +98,6 @@ impl SavedReplicationSlot {
             tables_by_schema: roster,
             table_partitions: partitions,
             migrations,
-            promises_copies: false,
             setup_wal_end: Lsn::INVALID,
             has_renamed_schema: false,
             new_tables: NewTables::default(),
@@ -387,13 +384,13 @@ impl SavedReplicationSlot {
     }
 
     fn stale_copies(&self) -> Option<Problem> {
-        self.migrations.problem(self.promises_copies).filter(|_| self.can_feed_copies())
+        self.migrations.problem().filter(|_| self.can_feed_copies())
     }
 
     fn schema_selection(&self) -> SchemaSelection<'_> {
-        let CapturePlan { tables, decoder, publication, operations, .. } = &*self.plan;
+        let CapturePlan { tables, decoder, publication, slot, operations, .. } = &*self.plan;
         let needs_identity = operations.update || operations.delete;
-        SchemaSelection { tables, decoder: *decoder, publication, needs_identity }
+        SchemaSelection { tables, decoder: *decoder, publication, slot, needs_identity }
     }
 
     /// Reports the tables that have left or joined the configured schemas. Returns the finding that

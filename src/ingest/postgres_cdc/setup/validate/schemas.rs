@@ -119,6 +119,26 @@ pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
     findings
 }
 
+/// Warns if partitions arrive under their own names, which the exclusion of a root does not match.
+pub fn excluded_partitions(catalog: Identities<'_>) -> Option<Finding> {
+    let Identities { options, publications, .. } = catalog;
+    let names_partitions =
+        options.decoder == Decoder::TestDecoding || publications.iter().any(|it| !it.via_root);
+    let has_patterns =
+        options.tables.entries().is_none_or(|all| all.iter().any(TableName::is_pattern));
+    (names_partitions && has_patterns && options.tables.exclusions().next().is_some()).then(|| {
+        Finding::new(
+            Level::Warning,
+            "excluded_partitions",
+            "the changes of a partition arrive under its own name, so excluding a partitioned \
+             table does not exclude its rows",
+            "",
+            "if you exclude such a table, also name its partitions in exclude_tables, as in \
+             \"audit*\"",
+        )
+    })
+}
+
 fn shown<'a>(tables: impl Iterator<Item = &'a Surveyed>) -> Vec<String> {
     tables.map(|table| table.name.to_string()).collect()
 }

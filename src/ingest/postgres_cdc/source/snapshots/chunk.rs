@@ -197,7 +197,8 @@ impl SnapshotChunk {
                            shorten one of them";
                 return Err(ScanEnd::failed(why));
             }
-            // A chunk of keys counts only as a whole.
+            // The time limit counts from the first row if the chunk can end after any row. A chunk
+            // that reads given keys again cannot, so its limit counts from its latest progress.
             None if self.count > 0 && self.keys == 0 && held == 0 => {
                 self.first_row_at.unwrap_or(now)
             }
