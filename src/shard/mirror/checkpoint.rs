@@ -397,6 +397,21 @@ impl MirrorCheckpoint {
         self.save_before_send(ctx);
     }
 
+    /// Counts the uncopied messages below `upstream_end` as a gap, because their history has ended.
+    /// They get no gap record, which would cover the messages that reuse their offsets.
+    pub fn count_purged_backlog(&mut self, upstream_end: u64, destination_end: u64) {
+        let first = self.position();
+        // A send whose ack was lost has taken the destination beyond its expected end.
+        let expected_end = self.expected_destination_end().unwrap_or(destination_end);
+        let unacked = destination_end.saturating_sub(expected_end);
+        let count = upstream_end.saturating_sub(first).saturating_sub(unacked);
+        if self.has_position && count > 0 && !self.has_current_gap_at(first) {
+            self.record_error(format!("upstream lost {count} messages before they were copied"));
+            self.state_entry.counters.gaps += 1;
+            self.state_entry.counters.gap_messages += count;
+        }
+    }
+
     /// The gap of [`MirrorCheckpoint::record_deleted_backlog`], if the current upstream topic has
     /// one. Unlike any other gap, it begins at the position, and the offset map does not skip it.
     pub fn deleted_backlog(&self) -> Option<Gap> {

@@ -178,7 +178,7 @@ impl Feed {
         if history.topic_created_at() > checkpoint.state_entry().upstream_created_at {
             // The gap is dated before the new topic, so that it never counts as one of that topic.
             let deleted_by = now.min(history.topic_created_at() - 1);
-            checkpoint.record_deleted_backlog(ctx, history.confirmed_end, deleted_by);
+            checkpoint.record_deleted_backlog(ctx, history.known_end.highest(), deleted_by);
         } else if history.is_partition_deleted(ctx.now.mono) && self.stage != FeedStage::Resuming {
             checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end(), now);
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::event::SavedStartOffset;
+use super::known_end::KnownEnd;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
@@ -45,9 +46,7 @@ pub(super) struct UpstreamHistory {
     pub tried_message_before_start: bool,
     /// Whether the topic, which a pattern had matched, was deleted upstream.
     pub is_topic_deleted: bool,
-    /// The latest end offset that certainly belongs to the copied topic. The end in a poll's reply
-    /// may be that of a new topic with the same name.
-    pub confirmed_end: u64,
+    pub known_end: KnownEnd,
     /// Since when the lookups of a resume have not shown the partition.
     partition_missing_since: Option<Millis>,
     /// The topic's creation time at the latest lookup, in microseconds.
@@ -72,7 +71,7 @@ impl UpstreamHistory {
             fixed_start: None,
             tried_message_before_start: false,
             is_topic_deleted: false,
-            confirmed_end: 0,
+            known_end: KnownEnd::default(),
             partition_missing_since: None,
             topic_created_at: spec.upstream_created_at,
             message_count: 0,
@@ -269,6 +268,7 @@ pub(super) fn check_upstream(
         row.is_none().then(|| history.partition_missing_since.unwrap_or(ctx.now.mono));
     let other = history.check_topic_creation_time(ctx, &parts.checkpoint, info)?;
     if let Some(row) = row.filter(|_| other.is_none()) {
+        history.known_end.check_for_shrinking(row.end());
         parts.checkpoint.withdraw_deleted_backlog(row);
     }
     if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
@@ -282,6 +282,13 @@ pub(super) fn check_upstream(
         parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
     }
     parts.upstream.history_mut().check_partition(info, parts.config.partition)
+}
+
+/// Counts what a purge has taken of the copied history, and forgets its end. The copy of the next
+/// history begins at `destination_end`.
+pub(super) fn end_history(parts: &mut MirrorFeedComponents, destination_end: u64) {
+    let known_end = std::mem::take(&mut parts.upstream.history_mut().known_end);
+    parts.checkpoint.count_purged_backlog(known_end.before_shrinking(), destination_end);
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

@@ -28,6 +28,7 @@ mod findings;
 mod gap;
 mod health;
 pub(crate) mod history;
+mod known_end;
 mod leader;
 mod leader_discovery;
 mod locate;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::ack_check::AckCheck;
 use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
-use super::history::{NewCopyCause, check_upstream, describe_older_topic};
+use super::history::{NewCopyCause, check_upstream, describe_older_topic, end_history};
 use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
 use super::lookups::SharedTopicLookup;
@@ -756,7 +756,7 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
-            parts.upstream.history_mut().confirmed_end = 0;
+            end_history(parts, end);
             parts.checkpoint.mark_outdated_gaps(upstream);
             parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             parts.checkpoint.set_message_before_start(anchor);

@@ -119,7 +119,7 @@ impl StaleLagLookups {
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
                 let end = reader.reported_end();
-                feed.parts.upstream.history_mut().confirmed_end = end;
+                feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
                 feed.parts.track_progress(cx.now, false);
             }
         }

@@ -129,7 +129,7 @@ impl Upstream {
     pub fn confirm_end_if_read(&mut self, has_queued_records: bool) {
         let cursor = self.reader.cursor();
         if std::mem::replace(&mut self.previous_cursor, cursor) != cursor && has_queued_records {
-            self.history.confirmed_end = self.reader.end();
+            self.history.known_end.confirm_by_read(self.reader.end());
         }
     }
 

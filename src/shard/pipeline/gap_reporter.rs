@@ -34,10 +34,12 @@ impl GapReporter {
     }
 }
 
-/// The loss of `count` messages in the latest gap of `entry`.
+/// The loss of `count` messages in the latest gap of `entry`. A purged backlog has no gap record,
+/// and those of an earlier topic do not describe it.
 pub(crate) fn loss_of_last_gap(entry: &FeedState, count: u64, now: UnixMicros) -> Loss {
     let subject = format!("{} partition {}", entry.upstream, entry.partition);
-    let range = entry.gaps.last().map(|gap| format!("offsets {} to {}", gap.first, gap.last));
+    let gap = entry.gaps.last().filter(|gap| gap.found_at >= entry.upstream_created_at);
+    let range = gap.map(|gap| format!("offsets {} to {}", gap.first, gap.last));
     let range = range.as_deref().unwrap_or("some messages");
     let cause = format!("{range} of the upstream partition are not in {}", entry.downstream);
     Loss::new("gap", &subject, count, &cause, now)

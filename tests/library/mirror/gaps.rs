@@ -191,3 +191,25 @@ fn a_topic_that_is_recreated_at_once_leaves_its_backlog_as_a_gap_and_nothing_els
         }
     }
 }
+
+#[test]
+fn a_purged_backlog_is_counted_without_a_record_that_covers_the_new_history() {
+    for (backlog, new) in [(20, 3), (20, 40), (0, 3), (0, 100)] {
+        let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
+        let mut w = world_with(restart, 1);
+        copy(&mut w, 30);
+        w.cut(false, false);
+        if backlog > 0 {
+            w.write(true, 0, 30, backlog);
+            w.until("the lag", |w| w.feed(0).lag_messages == backlog);
+        }
+        w.up.core.log("orders", "events", 0).unwrap().clear();
+        w.write(true, 0, 7000, new);
+        w.run(10 * SECOND);
+        w.cut(false, true);
+        w.run(300 * SECOND);
+        let feed = w.feed(0);
+        assert_eq!((feed.counters.gap_messages, feed.gaps.len()), (backlog, 0), "{new} new");
+        assert_eq!(w.read(false, 0).len() as u64, 30 + new);
+    }
+}
