@@ -5,6 +5,8 @@
 //! of a partition, so a span is intact if its last message is. Older spans are merged, which keeps
 //! the list short: a span is at most [`SPAN_GROWTH`] times as long as its distance from the newest
 //! ack. The lists are saved with the positions, because the daemon may die with the server.
+//!
+//! The same entry of the state file holds the upstream end of each mirror feed that has a backlog.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +25,8 @@ const SPAN_GROWTH: u64 = 3;
 /// A state file holds at most this many lists, and merges their spans if there are more of those.
 /// That keeps the entry below its limit of 1 MiB (I5).
 const MAX_SAVED_SPANS: usize = 8192;
+/// The most ends of backlogs in a state file. Each takes at most 20 bytes of that limit.
+const MAX_SAVED_ENDS: usize = 8192;
 
 /// Consecutive acks of one destination partition. This layout is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -105,13 +109,16 @@ pub(crate) fn short_fingerprint(message: &Fingerprint) -> u32 {
     (id ^ message.hash) as u32
 }
 
-/// The acks in a source's state files, by [`entry_key`].
+/// The acks and the ends of backlogs in a source's state files, by [`entry_key`].
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct SavedAcks(Arc<BTreeMap<u64, BalancedAcks>>);
+pub(crate) struct SavedAcks {
+    acks: Arc<BTreeMap<u64, BalancedAcks>>,
+    backlog_ends: Arc<BTreeMap<u64, u64>>,
+}
 
 impl SavedAcks {
-    /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have no
-    /// acks.
+    /// Reads the files of all shards, because a feed may have moved. Returns `None` if they have
+    /// neither acks nor ends.
     pub fn read(files: &StateFiles, source: &str) -> Option<SavedAcks> {
         let of_source = files.iter().filter(|file| *file.source == *source);
         SavedAcks::of_entries(of_source.flat_map(|file| files.opaque(source, file.shard)))
@@ -120,16 +127,28 @@ impl SavedAcks {
     /// The acks among these entries of state files, unless there are none.
     pub fn of_entries<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> Option<SavedAcks> {
         let entries = entries.into_iter().filter(|entry| entry.checkpoint.is_mirror_acks());
-        let lists = entries.filter_map(|entry| {
-            postcard::from_bytes::<Vec<(u64, BalancedAcks)>>(&entry.checkpoint.bytes).ok()
-        });
-        let all: BTreeMap<_, _> = lists.flatten().collect();
-        (!all.is_empty()).then(|| SavedAcks(Arc::new(all)))
+        let (mut acks, mut ends) = (BTreeMap::new(), BTreeMap::new());
+        for entry in entries {
+            let bytes = &entry.checkpoint.bytes;
+            let Ok((lists, rest)) = postcard::take_from_bytes::<Vec<(u64, BalancedAcks)>>(bytes)
+            else {
+                continue;
+            };
+            acks.extend(lists);
+            ends.extend(postcard::from_bytes::<Vec<(u64, u64)>>(rest).unwrap_or_default());
+        }
+        let is_empty = acks.is_empty() && ends.is_empty();
+        (!is_empty).then(|| SavedAcks { acks: Arc::new(acks), backlog_ends: Arc::new(ends) })
     }
 
     /// The acks that were saved together with `entry`.
     pub(crate) fn of(&self, entry: &FeedState) -> BalancedAcks {
-        self.0.get(&entry_key(entry)).cloned().unwrap_or_default()
+        self.acks.get(&entry_key(entry)).cloned().unwrap_or_default()
+    }
+
+    /// The upstream end offset that was saved together with `entry`, if its feed had a backlog.
+    pub(crate) fn backlog_end_of(&self, entry: &FeedState) -> Option<u64> {
+        self.backlog_ends.get(&entry_key(entry)).copied()
     }
 
     /// Encodes a state file that feeds have moved to, together with their acks.
@@ -139,17 +158,30 @@ impl SavedAcks {
 
     /// A state file with the feeds of `state` and the acks that belong to them.
     pub fn file(saved: Option<&SavedAcks>, state: SourceState) -> StateFile {
-        let with_acks = |entry| Some((entry, saved?.0.get(&entry_key(entry))?));
-        let acks = SavedAcks::encode(state.feeds.iter().filter_map(with_acks));
-        StateFile::new(state, acks)
+        let no_acks = BalancedAcks::default();
+        let entry = saved.and_then(|saved| {
+            SavedAcks::encode(state.feeds.iter().map(|entry| {
+                let acks = saved.acks.get(&entry_key(entry)).unwrap_or(&no_acks);
+                (entry, acks, saved.backlog_end_of(entry))
+            }))
+        });
+        StateFile::new(state, entry)
     }
 
-    /// The entry of a state file that holds the acks of these feeds, unless they have none.
+    /// The entry of a state file that holds the acks of these feeds and the ends of their backlogs,
+    /// unless they have neither.
     pub fn encode<'a>(
-        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>,
+        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks, Option<u64>)>,
     ) -> Option<RoutedState> {
+        let mut with_acks: Vec<(&FeedState, &BalancedAcks)> = Vec::new();
+        let mut ends: Vec<(u64, u64)> = Vec::new();
+        for (entry, acks, end) in feeds {
+            with_acks.extend((!acks.0.is_empty()).then_some((entry, acks)));
+            ends.extend(end.map(|end| (entry_key(entry), end)));
+        }
+        ends.truncate(MAX_SAVED_ENDS);
         let mut lists = 0;
-        let feeds = feeds.filter(|(_, acks)| !acks.0.is_empty()).take_while(|(_, acks)| {
+        let feeds = with_acks.into_iter().take_while(|(_, acks)| {
             lists += acks.0.len();
             lists <= MAX_SAVED_SPANS
         });
@@ -158,13 +190,17 @@ impl SavedAcks {
         let step = spans.div_ceil(MAX_SAVED_SPANS);
         let saved: Vec<_> =
             feeds.iter().map(|(entry, acks)| (entry_key(entry), acks.coarsened(step))).collect();
-        (!saved.is_empty()).then(|| RoutedState {
+        let bytes = match (saved.is_empty(), ends.is_empty()) {
+            (true, true) => return None,
+            (false, true) => postcard::to_allocvec(&saved),
+            (_, false) => postcard::to_allocvec(&(saved, ends)),
+        };
+        Some(RoutedState {
             delivery: DeliveryState::default(),
             checkpoint: Checkpoint::Opaque(OpaqueCheckpoint {
                 kind: RESET_KIND.to_owned(),
                 version: MIRROR_ACKS_VERSION,
-                bytes: postcard::to_allocvec(&saved)
-                    .expect("serializing into memory does not fail"),
+                bytes: bytes.expect("serializing into memory does not fail"),
                 display: "the latest acks of a balanced mirror".to_owned(),
             }),
         })
@@ -211,6 +247,14 @@ mod tests {
     }
 
     fn bytes_of<'a>(feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>) -> Vec<u8> {
+        bytes_with_end(feeds, None)
+    }
+
+    fn bytes_with_end<'a>(
+        feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks)>,
+        end: Option<u64>,
+    ) -> Vec<u8> {
+        let feeds = feeds.map(|(entry, acks)| (entry, acks, end));
         let Checkpoint::Opaque(saved) = SavedAcks::encode(feeds).unwrap().checkpoint else {
             panic!("the acks are no slot")
         };
@@ -243,5 +287,11 @@ mod tests {
     #[test]
     fn the_format_is_frozen() {
         assert_eq!(bytes_of([(&entry(), &acks_of(2))].into_iter()), GOLDEN);
+    }
+
+    #[test]
+    fn the_format_with_the_end_of_a_backlog_is_frozen() {
+        let golden = include_bytes!("../../tests/golden/state/v1.mirror_backlog");
+        assert_eq!(bytes_with_end([(&entry(), &acks_of(2))].into_iter(), Some(55)), golden);
     }
 }

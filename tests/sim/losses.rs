@@ -10,7 +10,7 @@ use crate::shard::snapshot::RoutedSnapshot;
 use crate::status::{Status, reason};
 
 use crate::sim::run::Sim;
-use crate::sim::scenario::{Policy, STREAM, Scenario, WEST};
+use crate::sim::scenario::{EAST, Policy, STREAM, Scenario, WEST};
 use crate::sim::shadow::Line;
 use crate::sim::workload::number;
 
@@ -260,4 +260,30 @@ fn a_purge_that_a_busy_feed_fills_at_once_makes_no_idle_feed_send_its_history_ag
         assert_eq!(copies, Vec::from_iter(first..first + 5), "seed {seed}");
     }
     assert!(filled_in_time > 0);
+}
+
+#[test]
+fn a_backlog_that_is_deleted_while_the_daemon_is_down_is_a_gap() {
+    for (seed, is_balanced) in [(0, false), (1, true)] {
+        let mut sim = start(seed, Policy::Stop, is_balanced, false, 5);
+        sim.write(0, 5);
+        sim.run_for(4000);
+        let mirror = sim.feeds()[0].source.clone();
+        sim.pause(&mirror, true);
+        sim.run_for(1000);
+        sim.write(0, 50);
+        sim.run_for(VERDICT);
+        assert_eq!(sim.feeds().iter().map(|it| it.lag_messages).sum::<u64>(), 50);
+        sim.kill();
+        assert!(sim.world.clusters[EAST].core.forget_topic(COPY.0, COPY.1));
+        sim.pause(&mirror, false);
+        for _ in 0..2 {
+            sim.start();
+            sim.run_for(VERDICT);
+            let feeds = sim.feeds();
+            let lost: u64 = feeds.iter().map(|it| it.counters.gap_messages).sum();
+            assert_eq!(lost, 50, "{feeds:#?}");
+            sim.kill();
+        }
+    }
 }

@@ -61,7 +61,7 @@ pub(crate) struct MirrorTask {
     /// That of the configuration which started the source. A reload does not move it.
     pub(crate) placement: crate::control::placement::Placement,
     pub(crate) first_topic: usize,
-    /// The acks of a balanced mirror that its state files held at its start.
+    /// The acks and the ends of backlogs that the mirror's state files held at its start.
     pub(in crate::control) saved_acks: RefCell<Option<SavedAcks>>,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.

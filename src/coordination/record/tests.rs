@@ -156,13 +156,22 @@ fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
 }
 
 #[test]
+fn the_end_of_a_backlog_follows_the_record_of_its_partition() {
+    let (state, acks) = (shard_file(0, entries()).state, BalancedAcks::default());
+    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, Some(5000))));
+    let files = files_of(&[StateFile::new(state, saved)], &control());
+    let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
+    assert!(entries().iter().all(|entry| joined.backlog_end_of(entry) == Some(5000)));
+}
+
+#[test]
 fn the_acks_of_a_balanced_mirror_follow_the_record_of_their_partition() {
     let mut acks = BalancedAcks::default();
     let span =
         AckedSpan { first_upstream_offset: 1, last_offset: 2, len: 3, fingerprint: 4, acked_at: 5 };
     acks.record(6, span);
     let state = shard_file(0, entries()).state;
-    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks)));
+    let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, None)));
     let files = files_of(&[StateFile::new(state, saved)], &control());
     let joined = SavedAcks::read(&through_etcd(&files).1, "orders").unwrap();
     assert!(entries().iter().all(|entry| joined.of(entry) == acks));

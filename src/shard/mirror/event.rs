@@ -11,8 +11,8 @@ pub(crate) enum MirrorEvent {
     /// starts, and the cause and detail of a stop that is not resolved yet. The event is sent
     /// before the feed is added.
     Recalled { start: Option<SavedStartOffset>, stop: Option<(StopCause, String)> },
-    /// Where the destination has stored the copies of a balanced mirror, according to its state
-    /// files. The event is sent before the feed is added.
+    /// The ends of backlogs, and where the destination has stored the copies of a balanced mirror,
+    /// according to the state files. The event is sent before the feed is added.
     SavedAcks(SavedAcks),
     /// The upstream topic is itself a copy of the destination, so mirroring it would create a loop.
     /// The feed stops with this detail.

@@ -14,6 +14,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
+use super::known_end::KnownEnd;
 use super::parts::{
     FeedConfig, FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
 };
@@ -105,6 +106,11 @@ impl Feed {
         &self.parts.checkpoint.balanced_acks
     }
 
+    /// The upstream end offset to save with the entry, unless the feed keeps up.
+    pub fn backlog_end(&self) -> Option<u64> {
+        self.parts.upstream.history().known_end.saved_beyond(self.parts.checkpoint.position())
+    }
+
     pub fn is_ended(&self) -> bool {
         self.stage == FeedStage::Ended
     }
@@ -118,8 +124,12 @@ impl Feed {
         &self.poller.buffer_wait
     }
 
-    pub fn set_balanced_acks(&mut self, acks: BalancedAcks) {
+    /// Takes over what was saved together with the feed's entry.
+    pub fn restore(&mut self, acks: BalancedAcks, backlog_end: Option<u64>) {
         self.parts.checkpoint.balanced_acks = acks;
+        if let Some(end) = backlog_end {
+            self.parts.upstream.history_mut().known_end = KnownEnd::restored(end);
+        }
     }
 
     /// When the feed must next check that the destination returns an acked message.
@@ -152,6 +162,7 @@ impl Feed {
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
         self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
+        self.save_backlog_end(ctx);
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
         let is_settled = self.stage == FeedStage::Copying
@@ -161,6 +172,15 @@ impl Feed {
             || matches!(self.stage, FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended)
         {
             self.parts.destination.leader_mut().release_other_node_conns(ctx);
+        }
+    }
+
+    /// Requests a regular save for a new end of the backlog. A feed that drains has a last save.
+    fn save_backlog_end(&mut self, ctx: &mut Ctx<'_>) {
+        let Some(position) = self.entry().map(|entry| entry.position) else { return };
+        let known_end = &mut self.parts.upstream.history_mut().known_end;
+        if known_end.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
+            self.parts.checkpoint.mark_changed(ctx);
         }
     }
 
@@ -175,11 +195,18 @@ impl Feed {
             return;
         }
         let (history, now) = (upstream.history(), ctx.now.wall.0);
-        if history.topic_created_at() > checkpoint.state_entry().upstream_created_at {
-            // The gap is dated before the new topic, so that it never counts as one of that topic.
-            let deleted_by = now.min(history.topic_created_at() - 1);
-            checkpoint.record_deleted_backlog(ctx, history.known_end.highest(), deleted_by);
+        let (created_at, known_end) = (history.topic_created_at(), history.known_end.highest());
+        let entry = checkpoint.state_entry();
+        if created_at > entry.upstream_created_at {
+            // After `from` and `to` were swapped, the newer topic is the copy, and none is deleted.
+            if !entry.is_reversed(created_at) {
+                // The gap is dated before the new topic, so that it never counts as one of its own.
+                checkpoint.record_deleted_backlog(ctx, known_end, now.min(created_at - 1));
+            }
         } else if history.is_partition_deleted(ctx.now.mono) && self.stage != FeedStage::Resuming {
+            if known_end > upstream.reader().reported_end().max(entry.position) {
+                upstream.reader_mut().saw_end(known_end);
+            }
             checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end(), now);
         }
     }
@@ -623,7 +650,9 @@ impl Feed {
                     stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
             }
             MirrorEvent::SavedAcks(saved) => {
-                self.parts.checkpoint.balanced_acks = saved.of(self.parts.checkpoint.state_entry())
+                let entry = self.parts.checkpoint.state_entry();
+                let (acks, backlog_end) = (saved.of(entry), saved.backlog_end_of(entry));
+                self.restore(acks, backlog_end);
             }
             MirrorEvent::DestinationPartitions(count) => {
                 self.parts.destination.partition_count = count

@@ -3,6 +3,16 @@
 //!
 //! A purge keeps the topic's creation time, so an end that a lookup shows may already be that of
 //! the next history. A backlog therefore counts as purged only if the log was seen to shrink.
+//!
+//! The end of a backlog is saved with the position, because upstream may remove the messages while
+//! the daemon is down. A feed that keeps up saves none.
+
+use std::time::Duration;
+
+use crate::time::Millis;
+
+/// A feed keeps up if its position reaches each confirmed end within this time.
+const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct KnownEnd {
@@ -11,9 +21,20 @@ pub(super) struct KnownEnd {
     confirmed: u64,
     /// The highest confirmed end that a later lookup has not shown any more, or 0.
     before_shrinking: u64,
+    /// An end that the position has not reached yet, and since when it is known.
+    awaited: Option<(u64, Millis)>,
+    /// Whether a lookup has confirmed the end since the last [`KnownEnd::update_saved`].
+    is_from_lookup: bool,
+    /// The end that was last chosen for the state file, or 0.
+    saved: u64,
 }
 
 impl KnownEnd {
+    /// Continues with an end that was saved.
+    pub fn restored(end: u64) -> KnownEnd {
+        KnownEnd { confirmed: end, saved: end, ..KnownEnd::default() }
+    }
+
     pub fn highest(&self) -> u64 {
         self.confirmed.max(self.before_shrinking)
     }
@@ -31,6 +52,7 @@ impl KnownEnd {
     pub fn confirm_by_lookup(&mut self, end: u64) {
         self.check_for_shrinking(end);
         self.confirmed = end;
+        self.is_from_lookup = true;
     }
 
     /// Compares the confirmed end with the `end` that a lookup of the same topic shows.
@@ -38,5 +60,41 @@ impl KnownEnd {
         if end < self.confirmed {
             self.before_shrinking = self.highest();
         }
+    }
+
+    /// The end to save together with `position`, if there is a backlog.
+    pub fn saved_beyond(&self, position: u64) -> Option<u64> {
+        Some(self.saved.min(self.highest())).filter(|end| *end > position)
+    }
+
+    /// Chooses the current end for the state file if the feed does not keep up, or if it stops with
+    /// a backlog. Returns whether that has changed the end to save.
+    pub fn update_saved(&mut self, now: Millis, position: u64, is_stopping: bool) -> bool {
+        let (end, is_from_lookup) = (self.highest(), std::mem::take(&mut self.is_from_lookup));
+        self.awaited.take_if(|(awaited, _)| end.min(*awaited) <= position);
+        if end <= position {
+            return false;
+        }
+        let (_, since) = *self.awaited.get_or_insert((end, now));
+        let is_behind = is_from_lookup || is_stopping || now.since(since) >= MAX_CATCH_UP_TIME;
+        is_behind && std::mem::replace(&mut self.saved, end) != end
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_feed_that_falls_behind_saves_its_end() {
+        let mut known = KnownEnd::default();
+        for position in 0..100 {
+            known.confirm_by_read(position + 2);
+            assert!(!known.update_saved(Millis(100 * position), position, false));
+            assert_eq!(known.saved_beyond(position), None);
+        }
+        assert!(known.update_saved(Millis(11_000), 99, false));
+        assert!(!known.update_saved(Millis(12_000), 99, false));
+        assert_eq!((known.saved_beyond(99), known.saved_beyond(101)), (Some(101), None));
     }
 }

@@ -121,6 +121,10 @@ impl StaleLagLookups {
                 let end = reader.reported_end();
                 feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
                 feed.parts.track_progress(cx.now, false);
+                if end > feed.parts.checkpoint.position() {
+                    // The feed saves the end of its backlog in its turn.
+                    cx.ready_feeds.push_back(feed.parts.config.id);
+                }
             }
         }
     }

@@ -400,13 +400,13 @@ impl Pipeline {
     fn add_feed(&mut self, now: Now, mut spec: FeedSpec, out: &mut Vec<Output>) {
         let id = spec.id;
         let key = spec.plan.key.clone();
-        let kept_acks = self
+        let kept = self
             .find_or_add_mirror_source(&spec.plan, spec.generation)
             .move_kept_entry_to_spec(&mut spec);
         self.insert_feed(now, id, key, out, |ctx| AnyFeed::Mirror(Box::new(Feed::new(spec, ctx))));
         if let Some(feed) = self.feeds.mirror_mut(id) {
-            if let Some(acks) = kept_acks {
-                feed.set_balanced_acks(acks);
+            if let Some((acks, backlog_end)) = kept {
+                feed.restore(acks, backlog_end);
             }
             self.idle_topic_watches.add_feed(&feed.as_idle_feed_view());
         }

@@ -24,6 +24,9 @@ use crate::status::bottleneck::Bottleneck;
 use crate::status::{Condition, condition, reason};
 use crate::time::{Millis, Now};
 
+/// The acks of a mirror feed, and the end of its backlog.
+type AcksAndEnd = (BalancedAcks, Option<u64>);
+
 /// The state that the feeds of one source share on this shard.
 pub(crate) struct ShardSource {
     /// Decides when the source's state file is saved.
@@ -42,8 +45,8 @@ pub(crate) struct ShardSource {
     /// The state file's entries for partitions that have no running feed. Every save writes them
     /// unchanged, so that a topic which returns to the configuration keeps its position.
     mirror_entries_without_feed: BTreeMap<(TopicName, TopicName, u32), FeedState>,
-    /// The acks that removed feeds of a balanced mirror have left with those entries.
-    acks_without_feed: BTreeMap<(TopicName, TopicName, u32), BalancedAcks>,
+    /// What removed feeds have left with those entries.
+    acks_without_feed: BTreeMap<(TopicName, TopicName, u32), AcksAndEnd>,
     /// The entries of a routed source that no running feed owns, such as that of a replication slot
     /// which the source used before. Every save writes them unchanged.
     pub routed_entries_without_feed: Vec<RoutedState>,
@@ -131,10 +134,11 @@ impl ShardSource {
         mirrors.extend(self.mirror_entries_without_feed.values().cloned());
         routed.extend_from_slice(&self.routed_entries_without_feed);
         let running = self.feeds.iter().filter_map(|id| feeds.mirror(*id));
-        let running = running.filter_map(|feed| Some((feed.entry()?, feed.balanced_acks())));
-        let removed = self.acks_without_feed.iter();
-        let removed = removed
-            .filter_map(|(key, acks)| Some((self.mirror_entries_without_feed.get(key)?, acks)));
+        let running = running
+            .filter_map(|feed| Some((feed.entry()?, feed.balanced_acks(), feed.backlog_end())));
+        let removed = self.acks_without_feed.iter().filter_map(|(key, (acks, end))| {
+            Some((self.mirror_entries_without_feed.get(key)?, acks, *end))
+        });
         routed.extend(SavedAcks::encode(running.chain(removed)));
         let source = key.clone();
         let saved_at = now.wall.0;
@@ -150,7 +154,8 @@ impl ShardSource {
         let mut entries = Vec::new();
         feed.append_state_entry(&mut entries, &mut self.routed_entries_without_feed);
         if let (AnyFeed::Mirror(feed), [entry]) = (&feed, &entries[..]) {
-            self.acks_without_feed.insert(partition_key(entry), feed.balanced_acks().clone());
+            let kept = (feed.balanced_acks().clone(), feed.backlog_end());
+            self.acks_without_feed.insert(partition_key(entry), kept);
         }
         self.keep_entries_without_feed(entries);
     }
@@ -163,8 +168,8 @@ impl ShardSource {
     /// Hands the state file entry that was kept for a partition without a feed to that partition's
     /// new feed. If the partition had a feed on this shard before, the kept entry is newer than the
     /// one that the control thread read at start-up, and replaces it. The result is then the acks
-    /// that belong to the kept entry.
-    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) -> Option<BalancedAcks> {
+    /// and the end of the backlog that belong to the kept entry.
+    pub fn move_kept_entry_to_spec(&mut self, spec: &mut FeedSpec) -> Option<AcksAndEnd> {
         let topic = &spec.plan.topics[spec.topic];
         let key = (topic.upstream.clone(), topic.downstream.clone(), spec.partition);
         let acks = self.acks_without_feed.remove(&key);
