@@ -207,7 +207,7 @@ impl Announcer {
                 target: LOG_TARGET,
                 source = %feed.source, topic = %feed.upstream, partition = feed.partition,
                 first = gap.first, last = gap.last, missing = gap.len(),
-                "gap: retention removed messages before they were copied"
+                "gap: messages were not copied, because they were removed or skipped"
             );
         }
     }

@@ -18,6 +18,7 @@ use crate::iggy_wire::{Reply, ServerError, TopicInfo};
 use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_reversed;
+use crate::shard::mirror::stop::destination_lost_reason;
 use crate::status::reason::{self, Reason};
 use crate::time::Now;
 
@@ -243,7 +244,8 @@ impl ProvisionRounds {
                 self.typos.handle_missing(&topic.name.upstream);
                 self.retry(now, topic, reason::WAITING_UPSTREAM, detail);
             }
-            _ => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
+            _ if is_new => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
+            _ => self.retry(now, topic, reason::TOPIC_GONE, detail),
         }
     }
 
@@ -270,7 +272,7 @@ impl ProvisionRounds {
                 self.outputs.push(Output::LookAgain { topic: topic.index, created_at: 0 });
             }
             let reason = match self.plan.on_destination_lost {
-                OnDestinationLost::Fail => reason::DESTINATION_LOST,
+                OnDestinationLost::Fail => destination_lost_reason(&self.plan),
                 OnDestinationLost::Refill => reason::WAITING_DESTINATION,
             };
             return self.retry(now, topic, reason, detail);
@@ -324,7 +326,8 @@ impl ProvisionRounds {
         }
         let is_balanced = self.plan.partitions == Partitions::Balanced;
         if fails_on_loss && let Some(detail) = topic.lost(info, !is_old && !is_balanced) {
-            return self.retry(now, topic, reason::DESTINATION_LOST, detail);
+            let reason = destination_lost_reason(&self.plan);
+            return self.retry(now, topic, reason, detail);
         }
         // An idle feed would not notice a purge before its next message.
         if info.created_at == topic.downstream_created_at {

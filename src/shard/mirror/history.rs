@@ -177,9 +177,11 @@ impl UpstreamHistory {
         let row = info.and_then(|info| info.partition(partition));
         let Some(row) = row else {
             let detail = format!("upstream {} has no partition {partition}", self.topic);
-            let is_removed = info.is_some_and(|info| info.partitions_count <= partition);
-            let reason =
-                if is_removed { reason::PARTITION_REMOVED } else { reason::WAITING_UPSTREAM };
+            let reason = match info {
+                None => reason::TOPIC_GONE,
+                Some(info) if info.partitions_count <= partition => reason::PARTITION_REMOVED,
+                Some(_) => reason::WAITING_UPSTREAM,
+            };
             return retry_later(reason, detail);
         };
         self.message_count = row.messages_count;

@@ -9,7 +9,7 @@ use std::ops::ControlFlow::Continue;
 
 use super::history::NewCopyCause;
 use super::parts::{FeedConfig, Flow, MirrorFeedComponents, fail_with_cause};
-use crate::config::OnDestinationLost;
+use crate::config::{MirrorPlan, OnDestinationLost, Partitions};
 use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason::{self, Reason};
 
@@ -56,12 +56,18 @@ pub(crate) fn divergence_reason(divergence: Divergence, is_balanced: bool) -> Re
     }
 }
 
+pub(crate) fn destination_lost_reason(plan: &MirrorPlan) -> Reason {
+    let is_balanced = plan.partitions == Partitions::Balanced;
+    if is_balanced { reason::BALANCED_COPY_LOST } else { reason::DESTINATION_LOST }
+}
+
 /// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
 /// upstream's first message.
 pub(super) fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
     match parts.config.plan.on_destination_lost {
         OnDestinationLost::Fail => {
-            return fail_with_cause(StopCause::DestinationLost, reason::DESTINATION_LOST, detail);
+            let reason = destination_lost_reason(&parts.config.plan);
+            return fail_with_cause(StopCause::DestinationLost, reason, detail);
         }
         OnDestinationLost::Refill => {
             parts.upstream.history_mut().new_copy_cause = Some(NewCopyCause::Refill)

@@ -76,6 +76,18 @@ variants! {
         "partition <partition> was removed on <from>, and <to> keeps its copy" =>
         "to forget its position, <pause>run `tidegate state reset --config <config> --source \
          <source> --topic <topic> --partition <partition>`<resume>";
+    /// [`WAITING_UPSTREAM`] for a topic that the mirror has seen before.
+    TOPIC_GONE = WAITING_UPSTREAM,
+        "<from> no longer has <topic>, and <to> keeps what was copied" =>
+        "no action is needed if <from> is still starting; the daemon retries",
+        "if the topic was deleted and include lists it, remove that entry from \
+         [sources.<source>] and <reload>";
+    /// [`DESTINATION_LOST`] of a mirror with balanced partitions, whose state cannot be rebuilt.
+    BALANCED_COPY_LOST = DESTINATION_LOST,
+        "the copy of <topic> on <to> was deleted, replaced or purged" =>
+        "copy everything that <from> still has: set `on_destination_lost = \"refill\"` in \
+         [sources.<source>] and <reload>",
+        "restore the copy from a backup, and <restart>";
     /// This and the next three are for a routed mirror, whose state cannot be rebuilt.
     ROUTED_HISTORY_LOST = HISTORY_LOST,
         "the topic on <from> was purged, or lost messages in a crash" =>

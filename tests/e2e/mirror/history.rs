@@ -181,7 +181,7 @@ fn what_retention_took_becomes_one_gap_that_everybody_sees() {
     let metrics = daemon.get("/metrics").expect("metrics").1;
     let counted = "tidegate_mirror_gap_messages_total{source=\"mirror\"} 200\n";
     assert!(metrics.contains(counted), "{metrics}");
-    daemon.says("retention removed messages");
+    daemon.says("gap: messages were not copied");
     daemon.stop();
     let copy = rig.pair.down.seen(&rig.topic, 0, 100);
     let report = compare_logs(&rig.pair.up.seen(&rig.topic, 0, 0), &copy);

@@ -61,3 +61,22 @@ fn a_copy_that_cannot_be_read_back_stops_until_it_is_refilled() {
     rig.copied(&mut daemon);
     rig.assert_exact();
 }
+
+/// Carries out the first remedy of BALANCED_COPY_LOST.
+#[test]
+fn a_lost_balanced_copy_is_refilled_and_never_rebuilt() {
+    let Some(brokers) = loopbacks("a lost balanced copy") else { return };
+    let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("partitions", "balanced"));
+    let mut daemon = rig.start();
+    ready(&mut daemon);
+    rig.write(0, 0..10);
+    rig.ends_at(&mut daemon, 0, 10);
+    rig.pair.down.delete_topic(&rig.topic);
+    let feed = rig.reason(&mut daemon, 0, "destination_lost");
+    assert!(!text(&feed["advice"]).contains("rebuild"), "{feed}");
+    let advice = Advice::of(&feed).choose("copy everything");
+    let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.reason(&mut daemon, 0, "");
+    rig.ends_at(&mut daemon, 0, 10);
+    daemon.stop();
+}

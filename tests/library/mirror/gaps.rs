@@ -213,3 +213,15 @@ fn a_purged_backlog_is_counted_without_a_record_that_covers_the_new_history() {
         assert_eq!(w.read(false, 0).len() as u64, 30 + new);
     }
 }
+
+#[test]
+fn the_advice_for_a_deleted_topic_does_not_doubt_its_name() {
+    let mut w = world(1);
+    copy(&mut w, 30);
+    w.kill();
+    assert!(w.up.core.forget_topic("orders", "events"));
+    w.start(1);
+    w.until("missing", |w| w.feed(0).condition.reason == "waiting_upstream");
+    let advice = w.feed(0).condition.advice;
+    assert!(advice.contains("was deleted") && !advice.contains("name is wrong"), "{advice}");
+}

@@ -16,7 +16,7 @@ use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::ops::finding::{Class, Finding};
 use crate::shard::event::ConnFailure;
-use crate::shard::mirror::stop::divergence_reason;
+use crate::shard::mirror::stop::{destination_lost_reason, divergence_reason};
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, StopCause};
 use crate::status::advice::AdviceNames;
@@ -258,7 +258,7 @@ impl<'a> TopicValidator<'a> {
                 Some(StopCause::DestinationLost)
                     if source.on_destination_lost == OnDestinationLost::Fail =>
                 {
-                    reason::DESTINATION_LOST
+                    destination_lost_reason(source)
                 }
                 Some(StopCause::HistoryLost)
                     if source.on_history_changed == OnHistoryChanged::Fail =>
@@ -419,7 +419,7 @@ impl<'a> TopicValidator<'a> {
 
     fn lost_destination(&self) -> &'static str {
         match self.source.on_destination_lost {
-            OnDestinationLost::Fail => reason::DESTINATION_LOST.advice,
+            OnDestinationLost::Fail => destination_lost_reason(self.source).advice,
             OnDestinationLost::Refill => {
                 "nothing if that is intended: everything that upstream still has is copied again \
                  (on_destination_lost = \"refill\")"
