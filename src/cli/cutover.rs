@@ -81,6 +81,9 @@ fn perform(args: &CutoverArgs) -> Result<Exit, CommandError> {
         return Ok(Exit::Ok);
     }
     let summary = cutover::cut_over(&config, &request)?;
+    if let (false, Some((_, why))) = (args.json, &summary.failure) {
+        report::complain(&format!("error: {why}"));
+    }
     report::out(&if args.json { summary.json(source).to_string() } else { summary.text(source) });
     Ok(summary.exit())
 }

@@ -286,7 +286,6 @@ impl CutoverSummary {
         self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.is_forced { "forced: " } else { "refused: " };
         self.all_obstacles().for_each(|(_, _, why)| add(label, why));
-        self.failure.iter().for_each(|(_, why)| add("error: ", why));
         let only = if self.topics.is_empty() { String::new() } else { few(&self.topics) + ": " };
         let target = if self.is_cut_over && self.failure.is_none() { &*self.to } else { "" };
         add(&only, &format!("{}{target}", self.result().1));

@@ -198,7 +198,6 @@ impl FailbackSummary {
         self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.progress == FailbackStage::Done { "forced: " } else { "refused: " };
         self.obstacles.iter().for_each(|(_, why)| add(label, why));
-        self.failure.iter().for_each(|(_, why)| add("error: ", why));
         add("", &self.result().1);
         lines.join("\n")
     }

@@ -103,7 +103,10 @@ fn a_group_that_a_member_keeps_from_its_offset_is_an_obstacle() {
     down.leave(&rig.topic, "held");
     rig.says(&cutover(&["--rewind-groups"]), 4, &["moved", "stop its members there"]);
     let mistyped = cutover(&["--rewind-groups", "--keep-group", "movd"]);
-    rig.says(&mistyped, 2, &["no consumer group \"movd\"", "did you mean \"moved\"?"]);
+    let file = rig.config_file();
+    let (code, out, err) = rig.home.run(&[&mistyped[..], &["--config", &file]].concat());
+    assert!(code == 2 && !out.contains("movd"), "{code}: {out}");
+    assert!(err.contains("group \"movd\"") && err.contains("did you mean \"moved\"?"), "{err}");
     rig.says(&cutover(&["--keep-group", "moved"]), 0, &["2 of 2 consumer groups"]);
     assert_eq!(down.offset(&rig.topic, "held", 0), Some(4));
 }
