@@ -216,6 +216,8 @@ impl AdminCommands {
     }
 
     fn mark_paused(&self, control: &Control, key: &SourceKey, paused: bool) -> Answer {
+        // A forced cutover adds its stranded messages to the file before it sends this command.
+        control.local_ledgers.load(control.state_dir.path(), key);
         // A pause is safe whatever the list says.
         hold_topics(control, key)
             .or_else(|why| paused.then_some(()).ok_or(Refused::Failed(why)))?;

@@ -81,7 +81,7 @@ impl LocalLedger {
 }
 
 impl LocalLedgers {
-    /// Reads the file of a source that starts, which `state export` may have replaced.
+    /// Reads the file of a source again, because `state export` or `cutover` may have replaced it.
     pub fn load(&self, dir: &Path, source: &SourceKey) {
         let mut ledgers = self.0.borrow_mut();
         if !ledgers.get(source).is_some_and(|it| it.is_unsaved) {

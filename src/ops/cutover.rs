@@ -174,10 +174,30 @@ impl Cutover<'_> {
             // The marks can be removed only if the destination answers.
             self.count_marked().map_err(peer)?;
             let failback = self.config.direction(&self.source.key).map(|it| it.reversed());
+            self.record_stranded()?;
             self.mirror.stop_for_good(failback.as_ref())?;
             self.summary.is_cut_over = true;
         }
         Ok(())
+    }
+
+    /// Records the messages that `--force` leaves behind as losses. The backlog of a deleted topic
+    /// is one already.
+    fn record_stranded(&mut self) -> Result<(), CommandFailure> {
+        if !self.args.force || self.summary.missing.is_empty() {
+            return Ok(());
+        }
+        let (_, saved) = self.read_state()?;
+        let is_gap = |missing: &Missing| {
+            saved.values().flat_map(BTreeMap::values).any(|entry| {
+                (&entry.upstream, entry.partition) == (&missing.topic, missing.partition)
+                    && entry.gaps.last().is_some_and(|gap| Some(gap.first) == missing.from)
+            })
+        };
+        let stranded = self.summary.missing.iter().filter(|missing| !is_gap(missing));
+        let losses: Vec<_> =
+            stranded.filter_map(|missing| missing.loss(&self.source.from.key, wall())).collect();
+        if losses.is_empty() { Ok(()) } else { self.mirror.record_losses(&losses) }
     }
 
     fn finish(&mut self) -> Result<(), CommandFailure> {

@@ -20,6 +20,7 @@ use crate::shard::driver::clock::wall;
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
 use crate::status::group::GroupStatus;
+use crate::status::losses::Loss;
 use crate::status::member_report::combine;
 
 pub(super) struct GroupMirror<'a> {
@@ -123,6 +124,15 @@ impl Mirror for GroupMirror<'_> {
     fn resume(&mut self) -> Result<(), CommandFailure> {
         self.source.unlock();
         Ok(())
+    }
+
+    fn record_losses(&mut self, new: &[Loss]) -> Result<(), CommandFailure> {
+        // A cutover of single topics does not hold the lock between its steps.
+        self.source.lock("cutover")?;
+        self.source.set_header(|mut header| {
+            new.iter().for_each(|loss| header.losses.record(loss.clone()));
+            Some(header)
+        })
     }
 
     /// The header comes first, because a marker alone would stop one member only.

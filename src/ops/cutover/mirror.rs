@@ -11,12 +11,13 @@ use super::{CommandFailure, CutoverRequest};
 use crate::batch::{Direction, TopicName};
 use crate::config::Config;
 use crate::control::cut_over::Pauses;
-use crate::control::held_topics;
+use crate::control::{held_topics, losses};
 use crate::ops::exit::Exit;
 use crate::ops::running_source::RunningSource;
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::driver::files::{FileFaults, LockError};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::status::losses::Loss;
 use crate::status::reason::CUTTING_OVER;
 
 /// How long a daemon may take to complete its sends and save, and the pause between two looks.
@@ -51,6 +52,9 @@ pub(super) trait Mirror {
     fn pause(&mut self) -> Result<(), CommandFailure>;
 
     fn resume(&mut self) -> Result<(), CommandFailure>;
+
+    /// Adds to the source's unacknowledged losses. A daemon reads them at its next command.
+    fn record_losses(&mut self, new: &[Loss]) -> Result<(), CommandFailure>;
 
     /// The source must be paused, so that a release that does not know the marker stops too.
     fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure>;
@@ -173,6 +177,13 @@ impl Mirror for LocalMirror<'_> {
             Some(daemon) => daemon.command("resume"),
             None => self.markers().set_paused(self.key, false).map_err(|error| self.failed(error)),
         }
+    }
+
+    fn record_losses(&mut self, new: &[Loss]) -> Result<(), CommandFailure> {
+        let dir = &self.config.daemon.state_dir;
+        let mut ledger = losses::read(dir, self.key);
+        new.iter().for_each(|loss| ledger.record(loss.clone()));
+        losses::write(dir, self.key, &ledger).map_err(|error| (Exit::State, error.to_string()))
     }
 
     fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure> {

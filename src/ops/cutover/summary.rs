@@ -16,7 +16,9 @@ use crate::ops::tail::export::ExportCommand;
 use crate::ops::verify::outcome::{Verified, VerifyVerdict, topic_json};
 use crate::statefile::control::ControlState;
 use crate::status::failover::LossReport;
+use crate::status::losses::Loss;
 use crate::status::readiness::{CutoverReadiness, kind};
+use crate::time::UnixMicros;
 
 /// The most names in one line.
 const MOST_NAMED: usize = 3;
@@ -81,6 +83,19 @@ impl Missing {
             })
         });
         missing.filter(|it| it.to.is_none() || it.from < it.to).collect()
+    }
+
+    /// What a forced cutover loses by leaving these messages on `cluster`, unless there are none.
+    pub(super) fn loss(&self, cluster: &str, now: UnixMicros) -> Option<Loss> {
+        let cause = format!("a forced cutover did not copy {}", self.text(cluster));
+        match (self.from, self.to) {
+            (_, Some(0)) => None,
+            (Some(from), Some(to)) => {
+                let subject = format!("{} partition {}", self.topic, self.partition);
+                Some(Loss::new("stranded", &subject, to.saturating_sub(from), &cause, now))
+            }
+            _ => Some(Loss::suspected("possibly_stranded", &cause, now)),
+        }
     }
 
     /// `cluster` is the name of upstream.

@@ -17,6 +17,7 @@ use crate::ops::clusters::with_clusters;
 use crate::ops::exit::Exit;
 use crate::ops::{topics, verify};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
+use crate::status::losses::Loss;
 
 /// What a run of the command is about.
 pub(super) struct CutoverScope<'a> {
@@ -177,6 +178,10 @@ impl Mirror for TopicsMirror<'_> {
 
     fn resume(&mut self) -> Result<(), CommandFailure> {
         self.set(None)
+    }
+
+    fn record_losses(&mut self, new: &[Loss]) -> Result<(), CommandFailure> {
+        self.source.record_losses(new)
     }
 
     fn stop_for_good(&mut self, _: Option<&Direction>) -> Result<(), CommandFailure> {

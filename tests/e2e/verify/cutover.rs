@@ -294,6 +294,20 @@ fn a_forced_cutover_is_failed_back_with_the_old_state_or_a_named_offset() {
 }
 
 #[test]
+fn the_messages_that_a_forced_cutover_strands_are_one_loss() {
+    let rig = Rig::copied(&Pair::start(), 1, 20);
+    let mut daemon = rig.start();
+    rig.catch_up(&mut daemon);
+    rig.says(&["pause", "mirror"], 0, &[]);
+    daemon.wait_for_reason(LIMIT, &rig.topic, 0, "paused");
+    rig.write(&*rig.pair.up, 0, 20..50);
+    for _ in 0..2 {
+        rig.says(&cutover(&["--force"]), 0, &["offsets 20 to 49 on up"]);
+    }
+    rig.says(&["acknowledge", "mirror"], 0, &["acknowledged 30 lost (stranded)"]);
+}
+
+#[test]
 fn a_lost_upstream_is_reported_and_needs_force() {
     let Some(brokers) = Loopbacks::start("cutover without upstream") else { return };
     let rig = Rig::new(&brokers.pair, 1, 10);
