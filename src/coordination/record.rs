@@ -82,8 +82,8 @@ impl Record {
         } else if seen < known {
             return Err(Fault::BadBody(format!("its version is {seen}, expected {known}")));
         }
-        let ((_, parts), rest): ((u8, [Option<&[u8]>; 2]), &[u8]) =
-            postcard::take_from_bytes(bytes).map_err(|error| Fault::BadBody(error.to_string()))?;
+        let ((_, parts), rest) = postcard::take_from_bytes::<(u8, [Option<&[u8]>; 2])>(bytes)
+            .map_err(|error| Fault::BadBody(error.to_string()))?;
         let [control, file] = parts.map(|part| part.map(format::with_padding));
         let fault = |error: format::FormatError| error.fault;
         let control = control.map(|it| ControlState::decode(&it, "")).transpose().map_err(fault)?;

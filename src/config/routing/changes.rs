@@ -144,11 +144,13 @@ fn check_route(
                     let advice = format!("read {new}, and set on_row_moved = \"delete_old\"");
                     table.warn_here(words(seen, expected, advice));
                 }
-                [name] if PARTS_OF_A_CHANGE.contains(&name) && plan.route().is_some() => {
-                    if plan.on_row_moved == OnRowMoved::DeleteOld {
-                        let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
-                        table.fail_here(words(seen, expected, "remove on_row_moved"));
-                    }
+                [name]
+                    if PARTS_OF_A_CHANGE.contains(&name)
+                        && plan.route().is_some()
+                        && plan.on_row_moved == OnRowMoved::DeleteOld =>
+                {
+                    let seen = format!("on_row_moved = \"delete_old\" next to {selector}");
+                    table.fail_here(words(seen, expected, "remove on_row_moved"));
                 }
                 _ => {}
             }
