@@ -350,7 +350,7 @@ fn one_destination_at_a_time_keeps_the_order_across_destinations() {
 #[test]
 fn named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_other() {
     let test = "named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_other";
-    let stage = Stage::new(
+    let mut stage = Stage::new(
         "create table orders (id bigint primary key, kind text)",
         "tables = [\"public.orders\"]\n[sources.shop.routing]\ntopic_column = \"kind\"\n\
          default_topic = \"unknown\"\ndefault_stream = \"$stream\"\n\
@@ -371,7 +371,10 @@ fn named_topics_are_made_before_the_first_row_and_one_that_cannot_be_delays_no_o
     }
     daemon.stop();
     // Nothing can be made: streaming begins all the same, and it is said which are not ready.
-    stage.pair.down.delete_stream(&stage.stream);
+    // The stream is a new one, because a topic that is made again would be reported as a loss.
+    let new_stream = format!("{}2", stage.stream);
+    stage.source = stage.source.replace(&stage.stream, &new_stream);
+    stage.stream = new_stream;
     control.fault(Fault::Reject { code: 41, applied: false }, Scope::others(), Times::UntilCleared);
     let mut daemon = stage.streaming();
     let told = |topic: &str| {
