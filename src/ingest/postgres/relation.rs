@@ -456,8 +456,9 @@ impl RelationColumn {
     }
 }
 
-/// The names that the key columns among `known` have in a description with these `columns`, each a
-/// name and a type OID. It is `None` if the description lacks one of them.
+/// Finds the key columns of the catalog, `known`, among the `columns` that the replication stream
+/// has described by name and type OID. Returns their names in the stream, where a column may have
+/// another name because of a rename, or `None` if one of them is missing.
 fn key_names(known: &[FactColumn], columns: &[(&str, u32)]) -> Option<Vec<String>> {
     let described_name = |(place, fact): (usize, &FactColumn)| {
         let renamed = columns.get(place).filter(|column| {

@@ -136,7 +136,7 @@ impl PublicationMembers {
         self.members.clear();
     }
 
-    /// Whether this is the latest gap that was recorded because the publication lacked a member.
+    /// Whether `gap` is the latest one that arose because a table or schema was not published.
     pub fn is_own_gap(&self, gap: &LsnGap) -> bool {
         self.gap_end == Some(Lsn(gap.last))
     }

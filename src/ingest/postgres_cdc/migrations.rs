@@ -94,7 +94,8 @@ impl Migrations {
         })
     }
 
-    /// One statement about the tables of `publication`, or about all tables if there is none.
+    /// The query that reads the definitions of the tables in `publication`. Without a publication,
+    /// as with `test_decoding`, it reads those of all tables.
     pub fn sql(&self, publication: Option<&str>) -> String {
         fingerprint::sql(publication, &self.digests)
     }

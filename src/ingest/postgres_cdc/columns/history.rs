@@ -113,7 +113,7 @@ impl ColumnHistory {
         self.tables.extend(table.map(|table| (oid, table)));
     }
 
-    /// For a dropped table that had excluded columns, returns the columns that it used to send.
+    /// For a dropped table that had excluded columns, returns the columns that are not excluded.
     /// Its remaining changes may send only those, because any other may be an excluded column under
     /// a new name.
     pub fn sent_by_missing(&self, oid: Option<u32>, name: &TableName) -> Option<Vec<&str>> {

@@ -12,8 +12,9 @@ use crate::ingest::source::SourceError;
 use crate::status::reason;
 
 const WHAT: &str = "a table's primary key";
-/// The server can stream a transaction before other sessions see it. The query is then repeated
-/// after 50 ms, at most this often, because the commit might be waiting for the capture itself.
+/// The most repeats of the query, 50 ms apart, while it cannot see the table's transaction yet. The
+/// server can stream a commit before other sessions see it. The wait has a limit, because with
+/// synchronous replication that commit may itself be waiting for the capture.
 const MAX_REPEATS: u32 = 100;
 
 #[derive(Default)]
