@@ -1,7 +1,6 @@
 //! Limits the bytes in flight to and from each cluster, so that TCP is kept busy but is not asked
 //! for far too much. Polls and sends, with or without a gateway, follow the rule of BBR:
-//!
-//! **budget = gain × highest recent delivery rate × least recent round trip**
+//! **budget = gain × highest recent delivery rate × least recent round trip**.
 //!
 //! * The highest rate expires within seconds, but only while the path holds the requests back.
 //! * The round trip is the latency of a small request, or 50 ms on a short path. After ten seconds,
@@ -12,7 +11,8 @@
 //! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
 //!
 //! The shards that have a backlog share the budget equally, and spread the starts of their requests
-//! over one or two round trips. `connections` chooses how many connections carry a backlog.
+//! over one or two round trips. A burst of live traffic is spread too, at about the highest rate,
+//! if its replies queue behind each other. `connections` chooses how many carry a backlog.
 
 mod connections;
 mod controller;
@@ -89,6 +89,9 @@ pub(crate) struct Grant {
     /// The shard spreads the starts of the requests that fill its share over this time. It is zero
     /// on a short path.
     pub stagger_period: Duration,
+    /// Set while bursts that stay within the budget build a queue, to the bytes per second at which
+    /// the shard begins its requests. A full queue would drop packets, which delays them longer.
+    pub burst_rate: Option<u64>,
     /// Set while the path is drained. The shard then makes only requests of the smallest size, and
     /// reports their latency with this number.
     pub drain_number: Option<u32>,
