@@ -8,7 +8,7 @@
 //! Each step to the right costs a round trip, and repeating a step costs traffic. The watcher
 //! therefore repeats only the request for what has changed lately, and leaves the rest to the step
 //! before it. For example, a quiet stream is covered by the summary. A stream that changes all the
-//! time is listed again and again, and its busiest topics are looked up together with the listing.
+//! time is listed again and again, and its busiest topics are looked up after each listing.
 //!
 //! The result is only a hint that makes a feed poll. The watcher performs no I/O. The control
 //! thread runs one for all shards of a mirror, and a shard runs its own while that one is silent.

@@ -155,7 +155,7 @@ impl WatchedStream {
             let stream = self.name.clone();
             outputs.requests.push_back(WatchRequest::Listing { stream, max_reply_bytes });
         }
-        for topic in self.topics.values_mut().filter(|it| is_due(it) && (!lists || it.is_hot())) {
+        for topic in self.topics.values_mut().filter(|it| !lists && is_due(it)) {
             topic.look_up_in_round(now, outputs);
             awaited_replies += 1;
         }
@@ -265,9 +265,9 @@ impl WatchedStream {
         }
     }
 
-    /// The pause after a round. On a long path it is a round trip, because a message needs one and
-    /// a half of them anyway, and more rounds would mostly add traffic. If lookups add a further
-    /// round trip to that delay, the shortest pause makes up for a part of it.
+    /// The pause after a round. It is longer on a long path, because a message needs one and a half
+    /// round trips anyway, and more rounds would mostly add traffic. If lookups add a further round
+    /// trip to that delay, the shortest pause makes up for a part of it.
     fn pause_after(&self, round: &Round) -> Duration {
         if round.has_failed {
             return self.pace.interval();
@@ -275,7 +275,7 @@ impl WatchedStream {
         let least = self.pace.watch_pause();
         let usual = match self.topics.values().any(WatchedTopic::has_many_partitions) {
             true => least,
-            false => self.round_trip.clamp(least, 2 * least),
+            false => self.round_trip.clamp(least, least * 3 / 2),
         };
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
         (usual * pauses).min(self.pace.longest_watch_pause())

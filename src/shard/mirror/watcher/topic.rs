@@ -12,9 +12,9 @@ use crate::time::Millis;
 
 /// A topic that changes twice within this time is *active* for the same time afterwards.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
-/// A topic that has changed in this many checks in a row is *hot*. It will probably change again,
-/// so its lookup does not wait for the listing.
-const HOT_CHANGE_STREAK: u8 = 3;
+/// A topic that has changed in this many of its latest 16 checks is *hot*. It will probably change
+/// again, so it is looked up after every listing, and only its changed partitions are polled.
+const HOT_CHANGE_COUNT: u32 = 12;
 /// If a listing shows a change in a topic with at most this many partitions, all of them are
 /// polled. The polls that find nothing cost as much as a lookup, and save its round trip.
 const MAX_PARTITIONS_WITHOUT_LOOKUP: usize = 3;
@@ -97,7 +97,8 @@ pub(super) struct WatchedTopic {
     inconsistent_since: Option<Millis>,
     /// Every change before this time has been reported.
     seen_at: Option<Millis>,
-    change_streak: u8,
+    /// One bit for each of the latest checks, which is set if that check has found a change.
+    recent_changes: u16,
     changed_at: Option<Millis>,
     active_until: Millis,
 }
@@ -112,7 +113,7 @@ impl WatchedTopic {
             was_looked_up: false,
             inconsistent_since: None,
             seen_at: None,
-            change_streak: 0,
+            recent_changes: 0,
             changed_at: None,
             active_until: Millis(0),
         }
@@ -148,7 +149,7 @@ impl WatchedTopic {
     }
 
     pub fn is_hot(&self) -> bool {
-        self.change_streak >= HOT_CHANGE_STREAK && self.partitions.len() > 1
+        self.recent_changes.count_ones() >= HOT_CHANGE_COUNT && self.partitions.len() > 1
     }
 
     /// Makes the current round wait for a lookup, which is requested unless one is pending. Returns
@@ -179,7 +180,10 @@ impl WatchedTopic {
     ) -> bool {
         let totals = TopicTotals::of(entry);
         let has_changed = self.reported.is_some_and(|reported| reported != totals);
-        if self.pending_lookup.is_some() {
+        // A hot topic is looked up now instead of with the listing, so that its polls do not share
+        // a burst with those of the other topics. Such a burst could overflow a slow link's queue.
+        if self.pending_lookup.is_some() || self.is_hot() {
+            self.look_up(period.end, outputs);
             return has_changed;
         }
         self.count_check(period.end, has_changed);
@@ -209,7 +213,7 @@ impl WatchedTopic {
         let changed = self.changed_partitions(totals, &partitions);
         let has_news = changed.as_ref().is_none_or(|changed| !changed.is_empty());
         let has_changed = has_news && self.reported.is_some();
-        if lookup.is_in_round {
+        if lookup.is_in_round || self.is_hot() {
             self.count_check(now, has_changed);
         }
         let is_new_total = self.reported != Some(totals);
@@ -264,10 +268,10 @@ impl WatchedTopic {
 
     /// Updates what is known of the topic's activity.
     fn count_check(&mut self, now: Millis, has_changed: bool) {
+        self.recent_changes = (self.recent_changes << 1) | u16::from(has_changed);
         if !has_changed {
-            return self.change_streak = 0;
+            return;
         }
-        self.change_streak = self.change_streak.saturating_add(1);
         if self.changed_at.replace(now).is_some_and(|before| now.since(before) < ACTIVE_PERIOD) {
             self.active_until = now + ACTIVE_PERIOD;
         }
