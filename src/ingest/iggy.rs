@@ -5,8 +5,8 @@
 //!
 //! After a reconnect, an empty reply or a long pause, a poll must prove that the log has not been
 //! replaced. It starts one message early, and that *overlap* must equal the last message read. If
-//! that message is large, the poll asks instead for everything that was appended after it. Every
-//! message of a replaced log is newer, so the reply would then begin before the cursor.
+//! that message is large, or the partition is distant and quiet, the poll asks instead for all that
+//! was appended later. A replaced log is newer, so the reply would then begin before the cursor.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
@@ -23,7 +23,7 @@ use self::continuity::Continuity;
 pub(crate) use self::hint::ChangeHint;
 use self::hint::PendingHints;
 pub(crate) use self::read_ahead::ReadAheadReply;
-use super::history::{end_of_log_read, fingerprint, time_after_large_message};
+use super::history::{AfterLastMessage, end_of_log_read, fingerprint};
 use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
@@ -113,10 +113,8 @@ pub struct Reader {
     /// Whether the next poll must read the last message again, to check that the log has not been
     /// replaced.
     must_reread_last_message: bool,
-    /// If the last message read is large and was the last of the log, the time just after its
-    /// append. A poll from this time on replaces the overlap. The time is only used on the
-    /// connection that has shown it, because the clock of a restarted server may have gone back.
-    time_after_last_message: Option<UnixMicros>,
+    /// Set if the last message read was the last of the log, and came over the current connection.
+    after_last_message: Option<AfterLastMessage>,
     can_poll_by_time: bool,
     continuity: Continuity,
     /// The poll in flight.
@@ -162,7 +160,7 @@ impl Reader {
             last_read_fingerprint: None,
             awaits_initial_offset: false,
             must_reread_last_message: false,
-            time_after_last_message: None,
+            after_last_message: None,
             can_poll_by_time: false,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
@@ -195,7 +193,7 @@ impl Reader {
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
         self.must_reread_last_message = last.is_some();
-        self.time_after_last_message = None;
+        self.after_last_message = None;
         self.continuity = Continuity::Unknown;
         self.poll_in_flight = None;
         self.timer.make_due();
@@ -212,7 +210,7 @@ impl Reader {
     pub fn reconnected(&mut self) {
         self.poll_in_flight = None;
         self.must_reread_last_message = self.last_read_fingerprint.is_some();
-        self.time_after_last_message = None;
+        self.after_last_message = None;
         self.continuity = Continuity::Unknown;
         self.timer.make_due();
         self.timer.wake_after_back_off();
@@ -561,7 +559,7 @@ impl Reader {
     pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) -> Option<UnixMicros> {
         self.poll_sent_at = now;
         self.asked(ask);
-        let since = self.usable_time_after_last_message().filter(|_| self.needs_proof(now));
+        let since = self.time_instead_of_overlap(now).filter(|_| self.needs_proof(now));
         self.is_polling_by_time = since.is_some();
         since
     }
@@ -629,7 +627,7 @@ impl Reader {
         };
         if self.is_polling_by_time && !self.continues_at_cursor(&polled, run.as_ref()) {
             // The log may have been replaced. A poll with an overlap will show what has happened.
-            (self.time_after_last_message, self.must_reread_last_message) = (None, true);
+            (self.after_last_message, self.must_reread_last_message) = (None, true);
             self.timer.make_due();
             return Outcome::Idle;
         }
@@ -653,12 +651,12 @@ impl Reader {
         outcome
     }
 
-    /// Lets a poll by time replace the overlap if the last message is large. Such a poll would skip
-    /// the rest of a record, so the whole log must have been read.
+    /// Lets a poll by time replace the overlap. Such a poll would skip the rest of a record, so the
+    /// whole log must have been read.
     fn remember_last_append(&mut self, (appended_at, message_len): (u64, usize)) {
         let is_whole = self.reported_end_offset == self.cursor;
-        self.time_after_last_message =
-            time_after_large_message(UnixMicros(appended_at), message_len).filter(|_| is_whole);
+        self.after_last_message =
+            is_whole.then(|| AfterLastMessage::new(UnixMicros(appended_at), message_len));
     }
 
     fn move_cursor_past(&mut self, run: &Run) {
@@ -713,7 +711,7 @@ impl Reader {
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
-        (self.time_after_last_message, self.must_reread_last_message) = (None, true);
+        (self.after_last_message, self.must_reread_last_message) = (None, true);
         self.continuity = Continuity::Unknown;
         Some(run)
     }
@@ -732,13 +730,18 @@ impl Reader {
             && self.cursor > 0
     }
 
-    fn usable_time_after_last_message(&self) -> Option<UnixMicros> {
-        self.time_after_last_message.filter(|_| self.can_poll_by_time)
+    /// The time at which a poll starts, if that is cheaper than an overlap. It saves traffic but
+    /// costs the server more work. For a small message it is therefore used only on a long path,
+    /// and only when a watcher wakes a quiet partition, so that such polls remain few.
+    fn time_instead_of_overlap(&self, now: Millis) -> Option<UnixMicros> {
+        let after = self.after_last_message.filter(|_| self.can_poll_by_time)?;
+        let is_woken = self.pending_hints.is_some() && self.timer.is_distant_and_quiet(now);
+        (after.is_large || is_woken).then_some(after.time)
     }
 
     /// Whether the next poll has an overlap, that is, reads the last message again.
     pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
-        self.needs_proof(now) && self.usable_time_after_last_message().is_none()
+        self.needs_proof(now) && self.time_instead_of_overlap(now).is_none()
     }
 
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
@@ -990,6 +993,34 @@ mod tests {
             reader.replied(Millis(80), reply(0..3, 3, b"a"));
             assert!(reader.is_idle());
             assert_eq!(poll(&mut reader, now), (PollFrom::Offset(from), false));
+        }
+    }
+
+    #[test]
+    fn a_small_last_message_is_read_again_unless_a_distant_and_quiet_partition_is_woken() {
+        let distant = Some(Duration::from_millis(80));
+        for (round_trip, is_woken, now, expected) in [
+            (distant, true, 5_000, (PollFrom::Offset(3), true)),
+            (distant, true, 2_000, (PollFrom::Offset(2), false)),
+            (distant, false, 5_000, (PollFrom::Offset(2), false)),
+            (None, true, 5_000, (PollFrom::Offset(2), false)),
+        ] {
+            let mut reader = Reader::new(Verify::Full);
+            reader.set_can_poll_by_time(true);
+            reader.set_long_round_trip(round_trip);
+            let first = PollRequest { from: PollFrom::Offset(0), count: 8, reserve: RESERVE_LEAST };
+            reader.poll_sent_at(Millis(0), first);
+            reader.replied(Millis(80), reply(0..3, 3, b"a"));
+            if is_woken {
+                let hint = ChangeHint { end: None, messages: 1, bytes: 100, unseen_since: None };
+                reader.handle_hint(hint);
+            }
+            assert_eq!(poll(&mut reader, now), expected, "{round_trip:?} {is_woken} {now}");
+
+            // Either kind of poll refuses a log that was purged and has grown past the cursor.
+            let first = if expected.1 { 0 } else { 2 };
+            let outcome = reader.replied(Millis(now + 80), reply(first..5, 5, b"b"));
+            assert!(!matches!(outcome, Outcome::Records(_)) && reader.cursor() == 3);
         }
     }
 

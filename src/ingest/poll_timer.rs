@@ -13,13 +13,16 @@ use crate::time::Millis;
 const POLLS_BETWEEN_ARRIVALS: u32 = 3;
 /// On a short path, a reply with this many messages is followed by the next poll at once.
 const MIN_MESSAGES_TO_POLL_AT_ONCE: u32 = 8;
-/// On a long path, that takes this many records, because the next poll then probably finds more.
-const MIN_RECORDS_TO_POLL_AT_ONCE: usize = 3;
+/// On a long path, that takes this many records, so that the headers of the additional polls are a
+/// small part of the traffic.
+const MIN_RECORDS_TO_POLL_AT_ONCE: usize = 8;
 /// This many bytes suffice too, because a poll in vain adds only 4 % to them.
 const MIN_BYTES_TO_POLL_AT_ONCE: u64 = 16 << 10;
 /// On a short path, a partition that has just become idle is polled once more after this time. That
 /// finds a purge early even if the same number of messages and bytes has followed it.
 const FIRST_IDLE_POLL_DELAY: Duration = Duration::from_secs(5);
+/// A partition without messages for this long counts as *quiet*.
+const QUIET_AFTER: Duration = Duration::from_millis(2_500);
 
 /// What a reply with new messages has brought.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +50,11 @@ pub(super) struct PollTimer {
 impl PollTimer {
     pub fn is_idle(&self) -> bool {
         self.pause >= IDLE_LONGEST
+    }
+
+    /// Whether the path is long, and the partition has had no messages for [`QUIET_AFTER`].
+    pub fn is_distant_and_quiet(&self, now: Millis) -> bool {
+        self.long_round_trip.is_some() && now.since(self.messages_arrived_at) >= QUIET_AFTER
     }
 
     /// Whether no messages are expected, so that the next poll only checks for any.

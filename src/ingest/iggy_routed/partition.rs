@@ -11,7 +11,7 @@
 
 use super::position::{Basis, PartitionCursor};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::{end_of_log_read, end_of_reply, time_after_large_message};
+use crate::ingest::history::{AfterLastMessage, end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
@@ -45,7 +45,7 @@ struct OffsetJump {
     lacks_last: bool,
 }
 
-/// The end of a log whose last message is large. See [`time_after_large_message`].
+/// The end of a log whose last message is large. See [`AfterLastMessage`].
 #[derive(Clone, Copy, Debug)]
 struct DatedEnd {
     offset: u64,
@@ -113,7 +113,8 @@ impl DatedEnd {
         let record = records.last().filter(|record| record.next_offset() == end)?;
         let last = record.messages().last()?;
         let len = last.payload.len() + last.user_headers.len();
-        let time = time_after_large_message(record.appended_at(), len)?;
+        let after = AfterLastMessage::new(record.appended_at(), len);
+        let time = after.is_large.then_some(after.time)?;
         Some(DatedEnd { offset: end, time, connection })
     }
 }
