@@ -287,3 +287,66 @@ fn a_backlog_that_is_deleted_while_the_daemon_is_down_is_a_gap() {
         }
     }
 }
+
+/// Returns how many messages a mirror counts as lost if its copy loses some after upstream has
+/// deleted the topic, and how many the copy has lost.
+fn loss_of_kept_copy(seed: u64, way: Way, is_daemon_down: bool, is_balanced: bool) -> (u64, u64) {
+    let mut sim = start(seed, Policy::Stop, is_balanced, false, 5);
+    for _ in 0..20 {
+        (0..2).for_each(|line| sim.write(line, 5));
+        sim.run_for(300);
+    }
+    sim.run_for(4000);
+    assert!(sim.has_every_copy(), "seed {seed}");
+    assert!(sim.world.clusters[EAST].core.forget_topic(COPY.0, COPY.1));
+    sim.run_for(VERDICT);
+    if is_daemon_down {
+        sim.kill();
+    }
+    sim.remove_messages(way, COPY);
+    if is_daemon_down {
+        sim.start();
+    } else if way != Way::Purge {
+        sim.cut(WEST);
+    }
+    let counted = |sim: &mut Sim| {
+        sim.run_for(2 * VERDICT);
+        sim.feeds().iter().map(|it| it.counters.gap_messages).sum::<u64>()
+    };
+    let first = counted(&mut sim);
+    sim.kill();
+    sim.start();
+    assert_eq!(counted(&mut sim), first, "a restart has changed the loss: {way:?}, seed {seed}");
+    (first, 200 - sim.copies().len() as u64)
+}
+
+#[test]
+fn what_the_copy_of_a_deleted_topic_loses_is_reported_once() {
+    // Each row tells whether there is a loss while the daemon runs, and then while it is down.
+    let table = [
+        (Way::CrashWithoutLoss, [false, false]),
+        (Way::CrashSkipsOffsets, [true, true]),
+        (Way::CrashReusesOffsets, [true, true]),
+        (Way::CrashTakesEverything, [true, true]),
+        (Way::Retention, [false, false]),
+        (Way::OldSegmentsDeleted, [false, false]),
+        // A daemon that was down cannot tell a purge from a crash, so its report names both.
+        (Way::Purge, [false, true]),
+    ];
+    let mut wrong = Vec::new();
+    for (seed, (way, expected)) in (0..).zip(table) {
+        for (is_daemon_down, is_loss) in [false, true].into_iter().zip(expected) {
+            for is_balanced in [false, true] {
+                let (counted, gone) = loss_of_kept_copy(seed, way, is_daemon_down, is_balanced);
+                let is_right = match (is_loss, is_balanced) {
+                    (false, _) => counted == 0,
+                    (true, false) => counted == gone,
+                    // A balanced mirror knows only the span in which the loss begins.
+                    (true, true) => (gone..=200).contains(&counted),
+                };
+                wrong.extend((!is_right).then_some((way, is_daemon_down, is_balanced, counted)));
+            }
+        }
+    }
+    assert_eq!(wrong, []);
+}

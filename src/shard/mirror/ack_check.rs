@@ -5,6 +5,8 @@
 //! It polls the last message of its newest span ([`AckedSpan`]) in each partition
 //! instead. If that message is lost, it tries the span before. Finally the feed's position goes
 //! back to the oldest lost span, which may repeat messages that other partitions have kept.
+//!
+//! [`super::kept_copy`] runs the same check for an exact copy, whose only span is its last message.
 
 use std::ops::ControlFlow::Continue;
 
@@ -30,24 +32,39 @@ pub(super) struct AckCheck {
     missing_since: Option<Millis>,
     /// The lowest upstream offset in a lost span, with the verdict on that span.
     oldest_loss: Option<(u64, Verdict)>,
+    /// Whether a follower's reply must not count as a loss. A resume leaves this unset, because a
+    /// false loss then causes only duplicates, which a balanced copy allows.
+    pub may_lag: bool,
 }
 
 impl AckCheck {
     /// Polls the next span. If none is left, it moves the position back to the oldest loss and
     /// returns true.
     pub fn advance(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
-        if let Some((partition, span)) = self.next_span(parts) {
-            self.poll(parts, ctx, partition, PollFrom::Offset(span.last_offset));
+        if self.poll_next(parts, ctx) {
             return false;
         }
-        if let Some((position, verdict)) = std::mem::take(self).oldest_loss {
-            let cause = match verdict {
-                Verdict::Lost => "the destination lost its tail",
-                _ => "the destination lost its tail, or an operator removed its messages",
-            };
+        if let Some((position, cause)) = self.finish() {
             parts.checkpoint.resend_balanced_from(ctx, position, cause);
         }
         true
+    }
+
+    /// Polls the next span. Returns false if none is left.
+    pub fn poll_next(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
+        let Some((partition, span)) = self.next_span(parts) else { return false };
+        self.poll(parts, ctx, partition, PollFrom::Offset(span.last_offset));
+        true
+    }
+
+    /// Ends the check. Returns the lowest upstream offset in a lost span, and the cause.
+    pub fn finish(&mut self) -> Option<(u64, &'static str)> {
+        let (position, verdict) = std::mem::take(self).oldest_loss?;
+        let cause = match verdict {
+            Verdict::Lost => "the destination lost its tail",
+            _ => "the destination lost its tail, or an operator removed its messages",
+        };
+        Some((position, cause))
     }
 
     /// Handles the reply to the latest poll. Returns true if [`AckCheck::advance`] must follow.
@@ -84,30 +101,29 @@ impl AckCheck {
             Evidence::Unwritten => parts.config.plan.reset_grace,
             _ => parts.settle_time(ctx),
         };
-        // A follower that lags for longer than that causes duplicates, which are allowed here.
         let circumstances = Circumstances {
             may_have_crashed,
             may_have_expired,
             is_durable: durability_problem(info).is_none(),
             has_lasted: self.missing_since.is_some_and(|at| ctx.now.mono.since(at) >= patience),
-            ..Circumstances::NO_EXCUSE
+            may_lag: self.may_lag,
         };
-        self.apply(parts, ctx.now.mono, (partition, span), judge(evidence, circumstances))?;
+        self.apply(parts, ctx, (partition, span), judge(evidence, circumstances))?;
         Continue(true)
     }
 
     fn apply(
         &mut self,
         parts: &mut MirrorFeedComponents,
-        now: Millis,
+        ctx: &mut Ctx<'_>,
         (partition, span): (u32, AckedSpan),
         verdict: Verdict,
     ) -> Flow {
         let AckedSpan { first_upstream_offset: first, last_offset: offset, .. } = span;
         match verdict {
-            Verdict::Intact => {}
-            Verdict::Pending | Verdict::Unknown => {
-                self.missing_since.get_or_insert(now);
+            Verdict::Intact | Verdict::Unknown => {}
+            Verdict::Pending => {
+                self.missing_since.get_or_insert(ctx.now.mono);
                 let detail = format!(
                     "partition {partition} of the destination does not return the message that it \
                      acked at offset {offset}"
@@ -115,8 +131,9 @@ impl AckCheck {
                 return report_and_recheck(reason::DESTINATION_NOT_READY, detail);
             }
             Verdict::Expired | Verdict::Removed => {
-                let acks = &mut parts.checkpoint.balanced_acks;
-                acks.retain(|id, span| id != partition || span.last_offset > offset);
+                let checkpoint = &mut parts.checkpoint;
+                checkpoint.retain_acks(|id, span| id != partition || span.last_offset > offset);
+                checkpoint.mark_changed(ctx);
             }
             Verdict::Lost | Verdict::LostOrRemoved => {
                 if self.oldest_loss.is_none_or(|(oldest, _)| first < oldest) {
@@ -130,7 +147,7 @@ impl AckCheck {
 
     fn next_span(&self, parts: &MirrorFeedComponents) -> Option<(u32, AckedSpan)> {
         let (partition, offset) = self.done_until.unwrap_or((0, u64::MAX));
-        parts.checkpoint.balanced_acks.newest_below(partition, offset)
+        parts.checkpoint.newest_ack_below(partition, offset)
     }
 
     fn poll(

@@ -363,6 +363,68 @@ impl MirrorCheckpoint {
         self.balanced_acks.record(partition, span);
     }
 
+    /// See [`BalancedAcks::newest_below`]. The only span of an exact copy is its last message.
+    pub fn newest_ack_below(&self, partition: u32, offset: u64) -> Option<(u32, AckedSpan)> {
+        if !self.maps_offsets {
+            return self.balanced_acks.newest_below(partition, offset);
+        }
+        let (id, last) = (self.state_entry.partition, self.state_entry.last?);
+        let span = AckedSpan {
+            first_upstream_offset: last.offset,
+            last_offset: self.map.downstream(last.offset)?,
+            len: last.fingerprint.payload_len.saturating_add(last.fingerprint.headers_len),
+            fingerprint: short_fingerprint(&last.fingerprint),
+            acked_at: last.fingerprint.origin_timestamp / 1_000_000,
+        };
+        (id > partition || (id == partition && span.last_offset < offset)).then_some((id, span))
+    }
+
+    /// Keeps only the spans for which `is_wanted` is true. Its first argument is the partition.
+    pub fn retain_acks(&mut self, is_wanted: impl Fn(u32, &AckedSpan) -> bool) {
+        if !self.maps_offsets {
+            self.balanced_acks.retain(is_wanted);
+        } else if self.newest_ack_below(0, u64::MAX).is_some_and(|(id, it)| !is_wanted(id, &it)) {
+            self.state_entry.last = None;
+        }
+    }
+
+    /// The upstream offset of the first message that was copied to destination offset `end` or
+    /// above.
+    pub fn first_copied_from(&self, end: u64) -> u64 {
+        let mut ranges = self.map.shared(self.position());
+        let range = ranges.find(|it| it.downstream.saturating_add(it.len) > end);
+        range.map_or(self.position(), |it| it.upstream + end.saturating_sub(it.downstream))
+    }
+
+    /// Moves the position back to upstream offset `first`, because the destination has lost the
+    /// copies from there on. Upstream has deleted them too, so they join the deleted backlog.
+    pub fn record_lost_copies(&mut self, ctx: &mut Ctx<'_>, first: u64, cause: &str) {
+        let (position, has_backlog) = (self.position(), self.deleted_backlog().is_some());
+        let ends = self.map.downstream(first).zip(self.expected_destination_end());
+        if first >= position {
+            return;
+        }
+        let count = ends.map_or(position - first, |(end, expected)| self.map.count(end, expected));
+        match ends.filter(|_| self.maps_offsets) {
+            Some((end, _)) => self.adopt_compared_position(ctx, first, end, None),
+            None => self.resend_balanced_from(ctx, first, cause),
+        }
+        let FeedState { gaps, counters, .. } = &mut self.state_entry;
+        if let Some(gap) = gaps.last_mut().filter(|_| has_backlog) {
+            gap.first = first;
+            counters.gap_messages += count;
+        } else {
+            let gap = Gap { first, last: position - 1, found_at: ctx.now.wall.0 };
+            self.state_entry.record_gap(gap, count);
+        }
+        self.count_copied(count.min(self.messages_lost_after_ack));
+        self.record_epoch_cause(format!(
+            "{cause}: messages from upstream offset {first} to {} cannot be sent again",
+            position - 1
+        ));
+        self.save_before_send(ctx);
+    }
+
     /// Moves the position of a balanced copy back to upstream offset `first`, in a new epoch. The
     /// destination may have kept some of the later messages, so they get a repeat record.
     pub fn resend_balanced_from(&mut self, ctx: &Ctx<'_>, first: u64, cause: &str) {

@@ -14,6 +14,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
+use super::kept_copy::KeptCopyCheck;
 use super::known_end::KnownEnd;
 use super::parts::{
     FeedConfig, FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
@@ -49,6 +50,8 @@ enum FeedStage {
     /// Is ready to resume since this time, and waits to borrow memory from the shard's reserve.
     Queued(Millis),
     Resuming,
+    /// Checks the copy between two resumes, because upstream has deleted the partition.
+    CheckingKeptCopy,
     /// Waits for the control thread to create the destination topic again.
     Recreating,
     /// Waits until the state file of this generation is on disk, and then starts copying.
@@ -68,6 +71,7 @@ pub(crate) struct Feed {
     stage: FeedStage,
     parts: MirrorFeedComponents,
     resume: Resume,
+    kept_copy: KeptCopyCheck,
     poller: FeedPoller,
     read_back: ReadBack,
     /// The position in the latest state file that is on disk.
@@ -89,6 +93,7 @@ impl Feed {
             stage: FeedStage::Waiting,
             parts,
             resume,
+            kept_copy: KeptCopyCheck::default(),
             poller: FeedPoller::default(),
             read_back: ReadBack::default(),
             durable_position,
@@ -109,6 +114,11 @@ impl Feed {
     /// The upstream end offset to save with the entry, unless the feed keeps up.
     pub fn backlog_end(&self) -> Option<u64> {
         self.parts.upstream.history().known_end.saved_beyond(self.parts.checkpoint.position())
+    }
+
+    /// Why the newest gap is missing, if the destination has just been found to have lost it.
+    pub fn take_gap_cause(&mut self) -> Option<&'static str> {
+        self.kept_copy.gap_cause.take()
     }
 
     pub fn is_ended(&self) -> bool {
@@ -253,7 +263,10 @@ impl Feed {
                 send::turn(&mut self.parts, ctx)?;
                 self.poller.turn(&mut self.parts, ctx)?;
             }
-            FeedStage::Saving(_) | FeedStage::WaitingForPermit | FeedStage::Recreating => {}
+            FeedStage::Saving(_)
+            | FeedStage::WaitingForPermit
+            | FeedStage::Recreating
+            | FeedStage::CheckingKeptCopy => {}
         }
         Continue(())
     }
@@ -287,9 +300,16 @@ impl Feed {
             parts.set_status(ctx, reason::RESUMING, detail);
             self.stage = FeedStage::Queued(asked_at);
         } else {
-            parts.set_status(ctx, reason::RESUMING, "");
-            self.stage = FeedStage::Resuming;
-            let flow = self.resume.begin(parts, ctx, asked_at);
+            // A stop has already told the operator that the copy is not intact.
+            let has_stopped = self.resume.unresolved_stop.is_some();
+            let flow = if !has_stopped && self.kept_copy.is_due(parts, ctx.now.mono) {
+                self.stage = FeedStage::CheckingKeptCopy;
+                self.kept_copy.begin(parts, ctx, &mut self.resume.purge_detector, asked_at)
+            } else {
+                parts.set_status(ctx, reason::RESUMING, "");
+                self.stage = FeedStage::Resuming;
+                self.resume.begin(parts, ctx, asked_at)
+            };
             ctx.request_turn_at(flow.is_break().then_some(ctx.now.mono));
             self.apply_transition(ctx, flow);
         }
@@ -430,6 +450,7 @@ impl Feed {
         parts.buffers.release_permit(ctx);
         self.poller.start(parts.checkpoint.position());
         self.read_back.handle_resumed(parts);
+        self.kept_copy = KeptCopyCheck::default();
         self.stage =
             parts.checkpoint.handle_resumed(ctx).map_or(FeedStage::Copying, FeedStage::Saving);
     }
@@ -469,6 +490,7 @@ impl Feed {
         }
         if conn == self.parts.destination.conn() {
             self.resume.restart_grace_periods();
+            self.kept_copy = KeptCopyCheck::default();
         }
     }
 
@@ -501,7 +523,7 @@ impl Feed {
         self.parts.release_abandoned_memory(ctx);
     }
 
-    /// Passes a reply to the step that requested it.
+    /// Notes what a reply shows about its connection, and passes it to the step that requested it.
     fn dispatch_reply(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -509,8 +531,8 @@ impl Feed {
         purpose: RequestPurpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
-        use RequestPurpose::{DownstreamTopic, Earliest, Identity, UpstreamTopic};
-        let Feed { parts, poller, resume, .. } = self;
+        use RequestPurpose::Earliest;
+        let Feed { parts, poller, .. } = self;
         if reply.is_ok() {
             ctx.conns.proven(conn);
         }
@@ -543,7 +565,28 @@ impl Feed {
             let is_copying = self.stage == FeedStage::Copying;
             parts.set_status(ctx, if is_copying { reason::RUNNING } else { reason::RESUMING }, "");
         }
+        self.pass_reply_to_step(ctx, conn, purpose, reply)
+    }
+
+    fn pass_reply_to_step(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        purpose: RequestPurpose,
+        reply: Result<Reply, Failure>,
+    ) -> Flow {
+        use RequestPurpose::{DownstreamTopic, Earliest, Identity, UpstreamTopic};
+        let Feed { parts, poller, resume, kept_copy, .. } = self;
+        let is_checking_copy = self.stage == FeedStage::CheckingKeptCopy;
         match (purpose, reply) {
+            (DownstreamTopic, Ok(Reply::Topic(info))) if is_checking_copy => {
+                let (lookup, purges) =
+                    (parts.share_lookup(ctx, purpose, info), &mut resume.purge_detector);
+                kept_copy.handle_lookup(parts, ctx, purges, lookup.info.as_ref())
+            }
+            (RequestPurpose::CompareSaved, Ok(Reply::Polled(polled))) if is_checking_copy => {
+                kept_copy.handle_poll(parts, ctx, &mut resume.purge_detector, &polled)
+            }
             (RequestPurpose::Tail, reply) if parts.buffers.is_checking_destination() => {
                 self.control_findings.handle_emptiness_check_reply(parts, ctx, &reply)
             }
@@ -590,6 +633,7 @@ impl Feed {
         if conn == self.parts.destination.conn() {
             self.resume.handle_conn_down(cause.is_unintended_close());
             self.read_back.has_caused_resume = false;
+            self.kept_copy = KeptCopyCheck::default();
         }
         if self.is_ended() {
             return;

@@ -5,7 +5,7 @@
 //!
 //! * [`resume`] reads the destination's log to find the position from which it is safe to send. Its
 //!   steps are [`leader_discovery`], [`tail`], and then [`locate`] or [`compare`]. With balanced
-//!   partitions, [`ack_check`] takes their place.
+//!   partitions, [`ack_check`] takes their place. [`kept_copy`] covers deleted upstream topics.
 //! * The copy phase reads upstream in [`poll`] and writes to the destination in [`send`]. [`gap`]
 //!   explains missing offsets, [`bad_record`] skips a message that cannot be copied, and
 //!   [`throttle`] limits the rate. For a distant cluster, [`read_ahead`] and [`send_claims`] spread
@@ -28,6 +28,7 @@ mod findings;
 mod gap;
 mod health;
 pub(crate) mod history;
+mod kept_copy;
 mod known_end;
 mod leader;
 mod leader_discovery;

@@ -98,7 +98,7 @@ pub(super) struct Resume {
     /// Whether this resume checks the acks although the server cannot have crashed.
     suspects_purge: bool,
     ack_check: AckCheck,
-    purge_detector: PurgeDetector,
+    pub purge_detector: PurgeDetector,
 }
 
 impl Resume {

@@ -135,8 +135,13 @@ impl ScheduledFeed {
         let report = |change| Output::ToControl(ShardMessage::Loss(self.source.clone(), change));
         match &mut self.feed {
             AnyFeed::Mirror(feed) => {
-                let change =
+                let mut change =
                     feed.entry().and_then(|it| self.gap_reporter.poll_change(it, now.wall));
+                if let Some(LedgerChange::Record(loss)) = &mut change
+                    && let Some(cause) = feed.take_gap_cause()
+                {
+                    loss.last_cause = format!("{}, because {cause}", loss.last_cause);
+                }
                 out.extend(change.map(Box::new).map(report));
             }
             AnyFeed::Routed(feed) => {
