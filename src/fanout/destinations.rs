@@ -89,6 +89,8 @@ pub struct Destination {
     /// The topic's creation time at the last lookup. If it changes, the topic was deleted and
     /// created again.
     pub created_at: Option<u64>,
+    /// Whether the topic has acked a message, in this run or an earlier one.
+    pub(crate) has_acked: bool,
     /// Whether the topic is refused because it acks messages before they are on disk, which
     /// `require_durable` forbids.
     pub is_volatile: bool,
@@ -329,6 +331,7 @@ impl Destinations {
             last_error: None,
             kept: VecDeque::new(),
             created_at: None,
+            has_acked: false,
             is_volatile: false,
             turn: 0,
             most_record: MAX_REQUEST - frame_overhead,

@@ -41,7 +41,7 @@ pub(crate) struct DeliveryState {
     pub counters: DeliveryCounters,
     /// When a batch was last abandoned, in microseconds since the Unix epoch; 0 for never.
     pub last_abandon_at: u64,
-    /// The creation time of each destination topic, to notice one that was created again.
+    /// The creation time of each topic that has acked messages, to notice one that was recreated.
     pub destinations: BTreeMap<TopicName, u64>,
 }
 

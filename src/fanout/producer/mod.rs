@@ -559,15 +559,10 @@ impl Producer {
         }
     }
 
-    /// Detects topics that were recreated while the daemon was stopped. It calls `saved` with the
-    /// creation time of each topic that was newly found or recreated, and `saved` returns the time
-    /// in the state file. Returns whether a save is needed, because a pair differed or because a
-    /// saved ack has been purged.
-    pub fn compare_topics(
-        &mut self,
-        now: Millis,
-        saved: impl FnMut(&TopicName, u64) -> Option<u64>,
-    ) -> bool {
+    /// Detects topics that were recreated while the daemon was stopped. `saved` has the creation
+    /// times in the state file. Returns whether a save is needed, because those have changed or
+    /// because a saved ack has been purged.
+    pub fn compare_topics(&mut self, now: Millis, saved: &mut BTreeMap<TopicName, u64>) -> bool {
         let (lookups, mut cx) = self.topic_lookups(now);
         let has_differed = lookups.detect_recreated_topics(&mut cx, saved);
         std::mem::take(&mut self.acked_tails.needs_save) || has_differed
@@ -653,6 +648,9 @@ impl Producer {
         entry.counters.messages += acked.messages;
         entry.counters.bytes += acked.bytes;
         entry.counters.sends += 1;
+        if !std::mem::replace(&mut entry.has_acked, true) {
+            self.topic_lookups.handle_first_ack(acked.dest);
+        }
         let place = TopicPartition { topic: entry.topic.clone(), partition: acked.partition };
         let tail = AckedTail {
             topic_created_at: entry.created_at.unwrap_or(0),

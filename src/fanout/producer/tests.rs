@@ -315,6 +315,26 @@ fn a_topic_that_vanishes_is_made_again_and_is_a_loss_only_after_a_lost_connectio
 }
 
 #[test]
+fn a_topic_that_is_recreated_between_two_runs_is_a_loss_only_if_it_had_acked() {
+    let mut saved = BTreeMap::new();
+    // Each row is one run, with the topic's creation time, whether it acks, and the losses.
+    let runs = [(5, false, 0), (6, true, 0), (6, false, 0), (7, false, 1), (8, false, 0)];
+    for (created_at, acks, lost) in runs {
+        let mut world = World::new(&routed(""));
+        world.created_at = created_at;
+        world.batch(&[(1, "a")]);
+        while let Some(ask) = world.producer.next(world.now)
+            && (acks || !matches!(ask.token, Token::Send(..)))
+        {
+            let answer = world.answer_to(&ask.request);
+            world.producer.answer(world.now, ask.token, answer, &mut world.rng);
+            world.producer.compare_topics(world.now, &mut saved);
+        }
+        assert_eq!(world.producer.counters().lost_tails, lost, "created at {created_at}");
+    }
+}
+
+#[test]
 fn a_reused_offset_is_a_loss_only_if_a_crash_can_explain_it() {
     // The topic is durable, so no crash can have emptied it.
     for (is_cut, kept, lost) in [(true, 1, 1), (true, 0, 0), (false, 1, 0), (false, 0, 0)] {

@@ -18,6 +18,7 @@ use crate::fanout::ensure::{Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::Reply;
+use crate::statefile::routed::record_destination;
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
@@ -239,20 +240,30 @@ impl TopicLookups {
         }
     }
 
-    /// Detects topics that were recreated while the daemon was stopped, by comparing each topic's
-    /// creation time with the one that `saved` returns from the state file. Returns whether any
-    /// differed, so that a save is needed.
+    /// Has the topic recorded in the state file, because it now has a message to lose.
+    pub fn handle_first_ack(&mut self, dest: DestId) {
+        self.unchecked_creation_times.push((dest, false));
+    }
+
+    /// Detects topics that were recreated while the daemon was stopped, and updates `saved`, which
+    /// has the creation time of each topic that has acked a message. Returns whether it changed.
     pub fn detect_recreated_topics(
         &mut self,
         cx: &mut LookupCtx<'_>,
-        mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
+        saved: &mut BTreeMap<TopicName, u64>,
     ) -> bool {
         let mut has_changed = false;
         for (dest, is_first) in self.unchecked_creation_times.drain(..) {
-            let entry = cx.destinations.at(dest);
+            let entry = cx.destinations.at_mut(dest);
             let Some(created_at) = entry.created_at else { continue };
-            let before = saved(&entry.topic, created_at);
-            has_changed |= before != Some(created_at);
+            let before = saved.get(&entry.topic).copied();
+            entry.has_acked |= before == Some(created_at);
+            if entry.has_acked {
+                record_destination(saved, &entry.topic, created_at);
+            } else {
+                saved.remove(&entry.topic);
+            }
+            has_changed |= before != entry.has_acked.then_some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
                 handle_recreated_topic(cx, dest, true);
             }
@@ -294,7 +305,7 @@ impl TopicLookups {
         let may_have_crashed = self.seen_since_disconnect.insert(dest);
         if before != Some(facts.created_at) {
             self.unchecked_creation_times.push((dest, before.is_none()));
-            if before.is_some() {
+            if before.is_some() && cx.destinations.at(dest).has_acked {
                 handle_recreated_topic(cx, dest, may_have_crashed);
             }
         }

@@ -15,7 +15,7 @@ use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
-use crate::statefile::routed::{DeliveryState, RoutedState, record_destination};
+use crate::statefile::routed::{DeliveryState, RoutedState};
 use crate::status::reason;
 use crate::time::{Millis, Now};
 
@@ -229,8 +229,7 @@ impl FeedDelivery {
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
-        let record = |topic: &_, created_at| record_destination(known, topic, created_at);
-        if self.producer.compare_topics(ctx.now.mono, record) && self.has_state_file_entry {
+        if self.producer.compare_topics(ctx.now.mono, known) && self.has_state_file_entry {
             self.request_save(ctx);
         }
         self.log_notices(ctx);
