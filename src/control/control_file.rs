@@ -21,13 +21,15 @@ pub(crate) fn write(dir: &Path, source: &str, state: &ControlState) -> Result<()
 /// Durably replaces any file with `image`, or removes it if there is none.
 pub(super) fn write_or_remove(file: &Path, image: Option<&[u8]>) -> Result<(), SaveError> {
     let written = image.map_or_else(|| remove(file), |image| replace(file, image));
-    written.and_then(|()| sync_directory(file)).map_err(|error| {
-        let (step, path) = ("write", file.display().to_string());
-        match error.raw_os_error() {
-            Some(libc::ENOSPC | libc::EDQUOT) => SaveError::DiskFull { step, path },
-            _ => SaveError::Io { step, path, why: error.to_string() },
-        }
-    })
+    written.and_then(|()| sync_directory(file)).map_err(|error| write_error(file, &error))
+}
+
+pub(super) fn write_error(file: &Path, error: &io::Error) -> SaveError {
+    let (step, path) = ("write", file.display().to_string());
+    match error.raw_os_error() {
+        Some(libc::ENOSPC | libc::EDQUOT) => SaveError::DiskFull { step, path },
+        _ => SaveError::Io { step, path, why: error.to_string() },
+    }
 }
 
 /// Replaces any file, and syncs its directory.

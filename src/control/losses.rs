@@ -14,6 +14,7 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::source_lock::SourceLock;
 use super::stopping::POLL_INTERVAL;
 use super::{Control, control_file};
 use crate::batch::SourceKey;
@@ -56,24 +57,53 @@ pub(crate) fn write(dir: &Path, source: &str, ledger: &LossLedger) -> Result<(),
     control_file::write_or_remove(&path(dir, source), (!ledger.is_unused()).then_some(&image[..]))
 }
 
+/// Adds losses to the file, which a running daemon may write too.
+pub(crate) fn record(dir: &Path, source: &str, new: &[Loss]) -> Result<(), SaveError> {
+    let _lock = lock(dir, source)?;
+    let mut ledger = read(dir, source);
+    new.iter().for_each(|loss| ledger.record(loss.clone()));
+    write(dir, source, &ledger)
+}
+
+/// Keeps other processes from changing the file between a read and a write.
+fn lock(dir: &Path, source: &str) -> Result<SourceLock, SaveError> {
+    let path = dir.join(format!("{source}.losses.lock"));
+    let held = || io::Error::other("another process holds the lock");
+    let lock = SourceLock::take_file(path.clone()).and_then(|lock| lock.ok_or_else(held));
+    lock.map_err(|error| control_file::write_error(&path, &error))
+}
+
 /// The ledgers in `state_dir`. That of a shared source is a copy of the one in etcd.
 #[derive(Default)]
 pub(super) struct LocalLedgers(RefCell<BTreeMap<SourceKey, LocalLedger>>);
 
+#[derive(Clone)]
 struct LocalLedger {
     ledger: LossLedger,
+    /// What the file held when it was last read or written.
+    stored: LossLedger,
     /// The file lacks a change, because writing it has failed.
     is_unsaved: bool,
 }
 
 impl LocalLedger {
     fn read(dir: &Path, source: &str) -> LocalLedger {
-        LocalLedger { ledger: read(dir, source), is_unsaved: false }
+        let stored = read(dir, source);
+        LocalLedger { ledger: stored.clone(), stored, is_unsaved: false }
     }
 
+    /// Writes the ledger, together with the losses that a command has added to the file meanwhile.
     fn save(&mut self, dir: &Path, source: &str) -> Result<(), SaveError> {
         if self.is_unsaved {
+            let _lock = lock(dir, source)?;
+            let found = read(dir, source);
+            // A write that failed after the rename has left this very ledger in the file.
+            if found != self.ledger {
+                self.ledger.record_additions(&self.stored, &found);
+            }
+            self.stored = found;
             write(dir, source, &self.ledger)?;
+            self.stored = self.ledger.clone();
             self.is_unsaved = false;
         }
         Ok(())
@@ -127,7 +157,7 @@ impl Control {
         for (source, ledger) in shared.filter(|(_, ledger)| !ledger.is_unused()) {
             self.local_ledgers.with(dir, &source, |local| {
                 if local.ledger != ledger {
-                    *local = LocalLedger { ledger, is_unsaved: true };
+                    (local.ledger, local.is_unsaved) = (ledger, true);
                 }
             });
         }
@@ -191,10 +221,10 @@ impl Control {
         let Some(group) = self.group_of(source) else {
             let dir = self.state_dir.path();
             return self.local_ledgers.with(dir, source, |local| {
-                let mut ledger = local.ledger.clone();
-                ledger.apply(&change);
-                write(dir, source, &ledger).map_err(|it| Refused::Failed(it.to_string()))?;
-                *local = LocalLedger { ledger, is_unsaved: false };
+                let mut changed = LocalLedger { is_unsaved: true, ..local.clone() };
+                changed.ledger.apply(&change);
+                changed.save(dir, source).map_err(|it| Refused::Failed(it.to_string()))?;
+                *local = changed;
                 Ok(())
             });
         };
@@ -226,4 +256,27 @@ fn describe(losses: &[&Loss]) -> String {
         count => format!("{count} lost ({reason})"),
     };
     Vec::from_iter(counts.into_iter().map(text)).join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_daemon_and_a_command_keep_each_others_losses() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, loss) = (dir.path(), |reason, count| Loss::new(reason, "", count, "", wall()));
+        record(dir, "dr", &[loss("stranded", 1)]).unwrap();
+        let mut daemon = LocalLedger::read(dir, "dr");
+        let mut save = |change| {
+            daemon.ledger.apply(&change);
+            daemon.is_unsaved = true;
+            daemon.save(dir, "dr").unwrap();
+            Vec::from_iter(read(dir, "dr").losses.iter().map(|loss| loss.count))
+        };
+        record(dir, "dr", &[loss("stranded", 10)]).unwrap();
+        assert_eq!(save(LedgerChange::Record(loss("gap", 100))), [100, 11]);
+        record(dir, "dr", &[loss("stranded", 1000)]).unwrap();
+        assert_eq!(save(LedgerChange::Acknowledge(3)), [1000]);
+    }
 }

@@ -45,7 +45,12 @@ pub(crate) fn is_held(dir: &Path, source: &str) -> bool {
 impl SourceLock {
     /// `None` if another command holds it.
     pub fn take(dir: &Path, source: &str) -> io::Result<Option<SourceLock>> {
-        let (path, mut options) = (path(dir, source), OpenOptions::new());
+        SourceLock::take_file(path(dir, source))
+    }
+
+    /// Like [`SourceLock::take`], but for the lock file at `path`.
+    pub fn take_file(path: PathBuf) -> io::Result<Option<SourceLock>> {
+        let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).mode(MODE).custom_flags(libc::O_NOFOLLOW);
         for _ in 0..ATTEMPTS {
             let file = options.open(&path)?;

@@ -151,6 +151,15 @@ impl LossLedger {
         }
     }
 
+    /// Records the losses that another process has added to the ledger `before`, giving `after`.
+    pub fn record_additions(&mut self, before: &LossLedger, after: &LossLedger) {
+        for loss in after.losses.iter().filter(|loss| loss.number > before.last_number) {
+            let known = before.losses.iter().find(|known| known.has_place_of(loss));
+            let count = loss.count.saturating_sub(known.map_or(0, |known| known.count));
+            self.record(Loss { count, ..loss.clone() });
+        }
+    }
+
     /// Lowers the numbers above `last_stored` to it. Another member may give them to its own losses
     /// first, which an acknowledgement through such a number would then remove unseen.
     pub fn hide_provisional_numbers(&mut self, last_stored: u64) {

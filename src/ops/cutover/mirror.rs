@@ -181,9 +181,7 @@ impl Mirror for LocalMirror<'_> {
 
     fn record_losses(&mut self, new: &[Loss]) -> Result<(), CommandFailure> {
         let dir = &self.config.daemon.state_dir;
-        let mut ledger = losses::read(dir, self.key);
-        new.iter().for_each(|loss| ledger.record(loss.clone()));
-        losses::write(dir, self.key, &ledger).map_err(|error| (Exit::State, error.to_string()))
+        losses::record(dir, self.key, new).map_err(|error| (Exit::State, error.to_string()))
     }
 
     fn stop_for_good(&mut self, failback: Option<&Direction>) -> Result<(), CommandFailure> {

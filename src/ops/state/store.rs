@@ -144,8 +144,7 @@ impl StateStore<'_> {
         match self {
             _ if new.is_empty() => Ok(()),
             StateStore::Directory(source) => {
-                let ledger = with_new(losses::read(source.dir, key));
-                losses::write(source.dir, key, &ledger).map_err(|it| (Exit::State, it.to_string()))
+                losses::record(source.dir, key, new).map_err(|it| (Exit::State, it.to_string()))
             }
             StateStore::Etcd(source) => {
                 source.set_header(|it| Some(Header { losses: with_new(it.losses), ..it }))
