@@ -21,8 +21,10 @@ use crate::batch::SourceKey;
 use crate::shard::admin_command::{Answer, Refused};
 use crate::shard::driver::clock::wall;
 use crate::shard::mailbox::{ShardCommand, SharedSave};
+use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::store::SaveError;
 use crate::status::losses::{LedgerChange, Loss, LossLedger};
+use crate::status::reason;
 
 /// The most bytes that are read of a ledger's file. A full ledger has less than half of that.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -177,6 +179,32 @@ impl Control {
             }),
         }
         self.changed();
+    }
+
+    /// Decides about the messages that a forced cutover has stranded, once one of these feeds
+    /// copies their partition again. If it reads the cluster that has them, the cutover was undone.
+    pub(super) fn review_stranded(&self, feeds: &[FeedSnapshot]) {
+        let ledgers = self.ledgers().into_iter();
+        for (source, ledger) in ledgers.filter(|(_, ledger)| !ledger.losses.is_empty()) {
+            let Some(mirror) = self.mirror(&source) else { continue };
+            for loss in ledger.losses {
+                let Some(cluster) = loss.stranded_on.as_deref() else { continue };
+                let is_copied = |feed: &FeedSnapshot| {
+                    let topic = (!loss.subject.is_empty()).then_some(&feed.upstream);
+                    feed.source == source
+                        && feed.condition.reason == reason::RUNNING.code
+                        && topic.is_none_or(|topic| loss.is_of_partition(topic, feed.partition))
+                        && !mirror.is_held(topic)
+                };
+                if feeds.iter().any(is_copied) {
+                    let change = match *mirror.plan.from.key == *cluster {
+                        true => LedgerChange::Retract(loss),
+                        false => LedgerChange::Confirm(loss),
+                    };
+                    self.handle_loss(&source, change);
+                }
+            }
+        }
     }
 
     /// Lets a shard write its state file once etcd has the state, or once the source's losses are

@@ -441,6 +441,7 @@ impl Control {
         match message {
             ShardMessage::Status(mut status) => {
                 self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
+                self.review_stranded(&status.shard.feeds);
                 if self.shards.handle_status(shard, *status) {
                     self.changed();
                 }

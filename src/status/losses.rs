@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::outcomes::printable;
 use super::reason;
+use crate::batch::TopicName;
 use crate::time::UnixMicros;
 
 /// The most entries of a ledger that name a subject. Older ones are summed up by their reason.
@@ -66,6 +67,15 @@ pub(crate) struct Loss {
     pub first_at: u64,
     pub last_at: u64,
     pub last_cause: String,
+    /// The cluster on which a forced cutover has left the messages, as long as undoing the cutover
+    /// would copy them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stranded_on: Option<String>,
+}
+
+/// The [`Loss::subject`] for an upstream partition of a mirror.
+pub(crate) fn partition_subject(topic: &TopicName, partition: u32) -> String {
+    format!("{topic} partition {partition}")
 }
 
 impl Loss {
@@ -79,6 +89,7 @@ impl Loss {
             first_at: now.0,
             last_at: now.0,
             last_cause: printable(cause),
+            stranded_on: None,
         }
     }
 
@@ -87,8 +98,14 @@ impl Loss {
         Loss { kind: LossKind::Suspected, ..Loss::new(reason, "", 0, cause, now) }
     }
 
+    pub fn is_of_partition(&self, topic: &TopicName, partition: u32) -> bool {
+        self.subject == printable(&partition_subject(topic, partition))
+    }
+
     fn has_place_of(&self, other: &Loss) -> bool {
-        self.reason == other.reason && self.subject == other.subject
+        self.reason == other.reason
+            && self.subject == other.subject
+            && self.stranded_on == other.stranded_on
     }
 
     /// The sum of this loss and an `earlier` one.
@@ -101,8 +118,10 @@ impl Loss {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LedgerChange {
     Record(Loss),
-    /// A mirror sends messages after all that it had recorded as skipped.
+    /// A mirror sends messages after all that it had recorded as skipped or stranded.
     Retract(Loss),
+    /// A failback has turned the mirror around, so it will never copy these stranded messages.
+    Confirm(Loss),
     /// An operator has seen the losses up to and including this number.
     Acknowledge(u64),
 }
@@ -134,6 +153,12 @@ impl LossLedger {
                 known.count = known.count.saturating_sub(loss.count);
                 known.count > 0
             }),
+            LedgerChange::Confirm(loss) => {
+                if let Some(at) = self.losses.iter().position(|known| known.has_place_of(loss)) {
+                    let known = self.losses.remove(at);
+                    self.insert(Loss { stranded_on: None, ..known });
+                }
+            }
             LedgerChange::Acknowledge(through) => self.losses.retain(|it| it.number > *through),
         }
     }

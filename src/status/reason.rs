@@ -179,7 +179,7 @@ reasons! {
     /// [undo it](cutover.md#undo-a-cutover).
     CUT_OVER = Stopped "cut_over",
         "the mirror was cut over, so it no longer copies from <from> to <to>" =>
-        "no action is needed",
+        "no action is needed, unless status also lists a loss",
         "to copy from <to> back to <from>, run `tidegate failback --config <config> --source \
          <source>`",
         "if no client has written to <to>, copy as before: delete the marker file, then resume \
@@ -193,7 +193,7 @@ reasons! {
     /// `cutover --topic` has stopped one topic for good, and the others are copied.
     TOPIC_CUT_OVER = Running "topic_cut_over",
         "<topic> was cut over, and the other topics are still copied" =>
-        "no action is needed",
+        "no action is needed, unless status also lists a loss",
         "to copy the topic again, run `tidegate cutover --config <config> --source <source> \
          --topic <topic> --undo`";
     /// The pause marker or the list of cut-over topics in `state_dir` cannot be read.

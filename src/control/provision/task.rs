@@ -129,6 +129,12 @@ impl MirrorTask {
         MirrorTask { shared: Some((RefCell::default(), generation)), ..self }
     }
 
+    /// Whether a pause or a cutover holds this upstream topic, or with `None` any topic.
+    pub(in crate::control) fn is_held(&self, topic: Option<&TopicName>) -> bool {
+        let held = &self.held.borrow().0;
+        self.paused.get() || topic.map_or(!held.is_empty(), |topic| held.of(topic).is_some())
+    }
+
     /// Makes every task of the source return.
     pub(crate) fn end(&self) {
         self.ending.set();

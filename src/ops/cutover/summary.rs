@@ -16,7 +16,7 @@ use crate::ops::tail::export::ExportCommand;
 use crate::ops::verify::outcome::{Verified, VerifyVerdict, topic_json};
 use crate::statefile::control::ControlState;
 use crate::status::failover::LossReport;
-use crate::status::losses::Loss;
+use crate::status::losses::{Loss, partition_subject};
 use crate::status::readiness::{CutoverReadiness, kind};
 use crate::time::UnixMicros;
 
@@ -88,14 +88,15 @@ impl Missing {
     /// What a forced cutover loses by leaving these messages on `cluster`, unless there are none.
     pub(super) fn loss(&self, cluster: &str, now: UnixMicros) -> Option<Loss> {
         let cause = format!("a forced cutover did not copy {}", self.text(cluster));
-        match (self.from, self.to) {
-            (_, Some(0)) => None,
+        let loss = match (self.from, self.to) {
+            (_, Some(0)) => return None,
             (Some(from), Some(to)) => {
-                let subject = format!("{} partition {}", self.topic, self.partition);
-                Some(Loss::new("stranded", &subject, to.saturating_sub(from), &cause, now))
+                let subject = partition_subject(&self.topic, self.partition);
+                Loss::new("stranded", &subject, to.saturating_sub(from), &cause, now)
             }
-            _ => Some(Loss::suspected("possibly_stranded", &cause, now)),
-        }
+            _ => Loss::suspected("possibly_stranded", &cause, now),
+        };
+        Some(Loss { stranded_on: Some(cluster.to_owned()), ..loss })
     }
 
     /// `cluster` is the name of upstream.

@@ -5,7 +5,7 @@
 //! recorded them.
 
 use crate::statefile::FeedState;
-use crate::status::losses::{LedgerChange, Loss};
+use crate::status::losses::{LedgerChange, Loss, partition_subject};
 use crate::time::UnixMicros;
 
 /// The counters of a feed's gaps, as far as they have been reported.
@@ -37,7 +37,7 @@ impl GapReporter {
 /// The loss of `count` messages in the latest gap of `entry`. A purged backlog has no gap record,
 /// and those of an earlier topic do not describe it.
 pub(crate) fn loss_of_last_gap(entry: &FeedState, count: u64, now: UnixMicros) -> Loss {
-    let subject = format!("{} partition {}", entry.upstream, entry.partition);
+    let subject = partition_subject(&entry.upstream, entry.partition);
     let gap = entry.gaps.last().filter(|gap| gap.found_at >= entry.upstream_created_at);
     let range = gap.map(|gap| format!("offsets {} to {}", gap.first, gap.last));
     let range = range.as_deref().unwrap_or("some messages");

@@ -78,3 +78,22 @@ fn the_number_shown_for_a_queued_loss_does_not_cover_that_of_another_member() {
     stored.apply(&LedgerChange::Acknowledge(shown.losses[1].number));
     assert_eq!(stored.losses, [Loss { number: 2, ..lost_in("of another member") }]);
 }
+
+#[test]
+fn undoing_a_cutover_retracts_nothing_that_an_earlier_failback_has_confirmed() {
+    let stranded = |count| Loss {
+        stranded_on: Some("east".into()),
+        ..Loss::new("stranded", "s/t partition 0", count, "left", UnixMicros(1))
+    };
+    let mut ledger = LossLedger::default();
+    ledger.record(stranded(30));
+    let golden = include_str!("../../../tests/golden/state/v1.stranded_losses");
+    assert_eq!(serde_json::to_string(&ledger).unwrap(), golden);
+    assert_eq!(serde_json::from_str::<LossLedger>(golden).unwrap(), ledger);
+
+    ledger.apply(&LedgerChange::Confirm(stranded(30)));
+    ledger.record(stranded(5));
+    let undone = ledger.losses[1].clone();
+    ledger.apply(&LedgerChange::Retract(undone));
+    assert_eq!(ledger.losses, [Loss { number: 1, stranded_on: None, ..stranded(30) }]);
+}

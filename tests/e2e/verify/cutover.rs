@@ -308,6 +308,28 @@ fn the_messages_that_a_forced_cutover_strands_are_one_loss() {
 }
 
 #[test]
+fn undoing_a_forced_cutover_retracts_its_loss() {
+    for is_whole in [true, false] {
+        let rig = Rig::copied(&Pair::start(), 1, 20);
+        rig.write(&*rig.pair.up, 0, 20..50);
+        let name = rig.topic.to_string();
+        let scope = if is_whole { vec!["--force"] } else { vec!["--force", "--topic", &name] };
+        rig.says(&cutover(&scope), 0, &["offsets 20 to 49 on up"]);
+        let daemon = rig.start();
+        let losses = || Some(daemon.status()?["sources"][0]["losses"].as_array()?.len());
+        eventually(LIMIT, "the loss", || when(losses()? == 1));
+        if is_whole {
+            std::fs::remove_file(rig.home.state_dir().join("mirror.cutover")).unwrap();
+            rig.says(&["resume", "mirror"], 0, &[]);
+        } else {
+            rig.says(&cutover(&["--topic", &name, "--undo"]), 0, &["is undone"]);
+        }
+        eventually(LIMIT, "the copies", || when(rig.pair.down.end(&rig.topic, 0) == 50));
+        eventually(LIMIT, "no loss", || when(losses()? == 0));
+    }
+}
+
+#[test]
 fn a_lost_upstream_is_reported_and_needs_force() {
     let Some(brokers) = Loopbacks::start("cutover without upstream") else { return };
     let rig = Rig::new(&brokers.pair, 1, 10);
