@@ -290,7 +290,7 @@ pub(super) fn check_upstream(
 /// history begins at `destination_end`.
 pub(super) fn end_history(parts: &mut MirrorFeedComponents, destination_end: u64) {
     let known_end = std::mem::take(&mut parts.upstream.history_mut().known_end);
-    parts.checkpoint.count_purged_backlog(known_end.before_shrinking(), destination_end);
+    parts.checkpoint.count_purged_backlog(known_end.before_purge(), destination_end);
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

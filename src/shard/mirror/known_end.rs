@@ -2,7 +2,8 @@
 //! uncopied messages can be counted after upstream has removed them.
 //!
 //! A purge keeps the topic's creation time, so an end that a lookup shows may already be that of
-//! the next history. A backlog therefore counts as purged only if the log was seen to shrink.
+//! the next history. Such an end therefore counts as purged only if the log was seen to shrink,
+//! whereas an end that came with copied records always does.
 //!
 //! The end of a backlog is saved with the position, because upstream may remove the messages while
 //! the daemon is down. A feed that keeps up saves none.
@@ -21,6 +22,8 @@ pub(super) struct KnownEnd {
     confirmed: u64,
     /// The highest confirmed end that a later lookup has not shown any more, or 0.
     before_shrinking: u64,
+    /// The latest end that came with records which continue the copied log.
+    read: u64,
     /// An end that the position has not reached yet, and since when it is known.
     awaited: Option<(u64, Millis)>,
     /// Whether a lookup has confirmed the end since the last [`KnownEnd::update_saved`].
@@ -39,13 +42,14 @@ impl KnownEnd {
         self.confirmed.max(self.before_shrinking)
     }
 
-    pub fn before_shrinking(&self) -> u64 {
-        self.before_shrinking
+    /// The end that the copied history had certainly reached before a purge.
+    pub fn before_purge(&self) -> u64 {
+        self.before_shrinking.max(self.read)
     }
 
     /// Takes the end that came with records which continue the copied log.
     pub fn confirm_by_read(&mut self, end: u64) {
-        (self.confirmed, self.before_shrinking) = (end, 0);
+        (self.confirmed, self.read, self.before_shrinking) = (end, end, 0);
     }
 
     /// Takes the end from a lookup for a feed that does not poll.
@@ -84,6 +88,16 @@ impl KnownEnd {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_purge_takes_the_end_that_was_read_even_if_the_log_is_never_seen_to_shrink() {
+        for (later_ends, before_purge) in [([60, 100], 50), ([60, 3], 60), ([3, 100], 50)] {
+            let mut known = KnownEnd::default();
+            known.confirm_by_read(50);
+            later_ends.into_iter().for_each(|end| known.confirm_by_lookup(end));
+            assert_eq!(known.before_purge(), before_purge, "{later_ends:?}");
+        }
+    }
 
     #[test]
     fn only_a_feed_that_falls_behind_saves_its_end() {
