@@ -107,6 +107,7 @@ pub(super) fn etcd_seeds() -> Vec<Vec<u8>> {
         r#"{"profile":{"name":"a","home":"h:/s"},"sources":{"orders":{"digest":"d"}}}"#,
     ]);
     seeds.push(include_bytes!("../../tests/golden/state/v1.losses").to_vec());
+    seeds.push(include_bytes!("../../tests/golden/state/v1.stranded_losses").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.report").to_vec());
     seeds.push(include_bytes!("../../tests/golden/state/v1.record").to_vec());
     let golden = include_bytes!("../../tests/golden/state/v7.state");
