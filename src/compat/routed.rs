@@ -1,8 +1,10 @@
 //! Keeps the Postgres capture's interface from earlier releases, and implements it on top of the
 //! routed feed that runs every kind of source.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::batch::TopicName;
 use crate::config::{CapturePlan, DeliveryPlan, RowFormat, Sample, TableName};
 use crate::fanout::admission::{Reason, dead_letter_headers};
 use crate::fanout::destinations::Destinations;
@@ -19,7 +21,7 @@ use crate::statefile::CaptureCounters;
 use crate::statefile::routed::{DeliveryCounters, RoutedState};
 use crate::status::problem::TO_DO;
 use crate::status::slot::SlotStatus;
-use crate::time::Now;
+use crate::time::{Millis, Now};
 
 /// Explains a row of `table`, given as a JSON object; `key` names its key columns in the table's
 /// order. The error says what is wrong with the row.
@@ -39,6 +41,23 @@ impl Producer {
     /// A producer for the destinations of a Postgres capture.
     pub fn new(plan: Arc<CapturePlan>) -> Producer {
         Producer::with_plan(DeliveryPlan::of(&plan))
+    }
+
+    /// Detects topics that were recreated while the daemon was stopped. It calls `saved` with the
+    /// creation time of each topic that was newly found or recreated, and `saved` returns the time
+    /// in the state file. Returns whether a save is needed.
+    pub fn compare_topics(
+        &mut self,
+        now: Millis,
+        mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
+    ) -> bool {
+        let (mut known, mut has_differed) = (BTreeMap::new(), false);
+        for (topic, created_at) in self.unchecked_topics() {
+            let before = saved(&topic, created_at);
+            has_differed |= before != Some(created_at);
+            known.extend(before.map(|before| (topic, before)));
+        }
+        self.update_saved_topics(now, &mut known) || has_differed
     }
 
     /// The user headers of a dead letter: the reason and the intended destination.

@@ -562,10 +562,21 @@ impl Producer {
     /// Detects topics that were recreated while the daemon was stopped. `saved` has the creation
     /// times in the state file. Returns whether a save is needed, because those have changed or
     /// because a saved ack has been purged.
-    pub fn compare_topics(&mut self, now: Millis, saved: &mut BTreeMap<TopicName, u64>) -> bool {
+    pub(crate) fn update_saved_topics(
+        &mut self,
+        now: Millis,
+        saved: &mut BTreeMap<TopicName, u64>,
+    ) -> bool {
         let (lookups, mut cx) = self.topic_lookups(now);
         let has_differed = lookups.detect_recreated_topics(&mut cx, saved);
         std::mem::take(&mut self.acked_tails.needs_save) || has_differed
+    }
+
+    /// The topics that the next [`Producer::update_saved_topics`] compares, with their creation
+    /// times.
+    pub(crate) fn unchecked_topics(&self) -> Vec<(TopicName, u64)> {
+        let entries = self.topic_lookups.unchecked_topics().map(|dest| self.destinations.at(dest));
+        entries.filter_map(|entry| Some((entry.topic.clone(), entry.created_at?))).collect()
     }
 
     /// Whether the latest request for this destination creates its stream.

@@ -328,7 +328,7 @@ fn a_topic_that_is_recreated_between_two_runs_is_a_loss_only_if_it_had_acked() {
         {
             let answer = world.answer_to(&ask.request);
             world.producer.answer(world.now, ask.token, answer, &mut world.rng);
-            world.producer.compare_topics(world.now, &mut saved);
+            world.producer.update_saved_topics(world.now, &mut saved);
         }
         assert_eq!(world.producer.counters().lost_tails, lost, "created at {created_at}");
     }

@@ -245,6 +245,10 @@ impl TopicLookups {
         self.unchecked_creation_times.push((dest, false));
     }
 
+    pub fn unchecked_topics(&self) -> impl Iterator<Item = DestId> {
+        self.unchecked_creation_times.iter().map(|(dest, _)| *dest)
+    }
+
     /// Detects topics that were recreated while the daemon was stopped, and updates `saved`, which
     /// has the creation time of each topic that has acked a message. Returns whether it changed.
     pub fn detect_recreated_topics(

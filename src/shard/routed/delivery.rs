@@ -229,7 +229,7 @@ impl FeedDelivery {
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
-        if self.producer.compare_topics(ctx.now.mono, known) && self.has_state_file_entry {
+        if self.producer.update_saved_topics(ctx.now.mono, known) && self.has_state_file_entry {
             self.request_save(ctx);
         }
         self.log_notices(ctx);
