@@ -113,6 +113,12 @@ impl RowRenderer {
             headers.set_table(table, sent);
         }
     }
+
+    fn forget_table(&mut self) {
+        if let Some(headers) = &mut self.row_headers {
+            headers.forget_table();
+        }
+    }
 }
 
 impl RowEncoder {
@@ -188,6 +194,7 @@ impl RowEncoder {
             || Box::new(ColumnSelector::new(rules.clone(), self.decoder_reports_oids, saved));
         self.column_selector = (!rules.is_empty()).then(selector);
         self.column_rules = rules;
+        self.renderer.forget_table();
     }
 
     /// Records the table definitions that set-up read at the WAL position `as_of`. Returns whether
@@ -203,6 +210,7 @@ impl RowEncoder {
         // Cached routes refer to indexes among the columns that are sent, and those may have
         // changed.
         self.routes_by_relation_version.clear();
+        self.renderer.forget_table();
         selector.record_table_definitions(tables, as_of, acked)
     }
 

@@ -25,6 +25,8 @@ const MAX_KEPT_BYTES: usize = 4096;
 pub(super) struct RowHeaders {
     /// The transforms that keep fields from Iggy.
     hiding_transforms: Vec<Transform>,
+    /// The relation version of the current table.
+    table_version: Option<u32>,
     /// Why the rows of the current table have no key header, if they have none.
     no_key_reason: Option<&'static str>,
     key_json: Vec<u8>,
@@ -33,13 +35,21 @@ pub(super) struct RowHeaders {
 impl RowHeaders {
     pub fn new(transforms: &[Transform]) -> RowHeaders {
         let hiding_transforms = transforms.iter().filter(|it| it.hides_fields()).cloned().collect();
-        RowHeaders { hiding_transforms, no_key_reason: None, key_json: Vec::new() }
+        RowHeaders {
+            hiding_transforms,
+            table_version: None,
+            no_key_reason: None,
+            key_json: Vec::new(),
+        }
     }
 
     /// Prepares for a row of `table`, of which only the columns of `sent` are not excluded. A key
     /// with a hidden column is left out altogether, because the rest of it would not identify the
     /// row, and a hash would reveal the value to anyone who can guess it.
     pub fn set_table(&mut self, table: &Relation, sent: &Relation) {
+        if self.table_version.replace(table.version) == Some(table.version) {
+            return;
+        }
         let is_shown = |column: &&RelationColumn| {
             // The JSON key is `,"name":`, and may have the name in snake case.
             let in_payload =
@@ -53,6 +63,12 @@ impl RowHeaders {
             0 => Some("none"),
             count => (shown < count).then_some("excluded"),
         };
+    }
+
+    /// Makes the next [`RowHeaders::set_table`] examine its table, even if that is the current one.
+    /// This is needed when the same version of a table may get other excluded columns.
+    pub fn forget_table(&mut self) {
+        self.table_version = None;
     }
 
     /// Whether `update` gives its row another key header than `old`, its old row, has.
