@@ -70,6 +70,12 @@ pub(super) struct RowEncoder {
     /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
     /// skipped.
     pub abandoned_commit_lsn: Option<Lsn>,
+    pub appender: RowAppender,
+}
+
+/// Appends the messages of rows to a batch, and records what became of the rows.
+#[derive(Default)]
+pub(super) struct RowAppender {
     /// The transaction of the last row that was appended, and the row's index in that transaction.
     pub last_appended_row: Option<(TxHead, u64)>,
     /// The number of rows that yielded no message, because their `payload_column` had no value.
@@ -143,9 +149,7 @@ impl RowEncoder {
             has_new_routes: false,
             unsaved_new_tables: Vec::new(),
             abandoned_commit_lsn: None,
-            last_appended_row: None,
-            rows_without_payload: 0,
-            warned_no_payload_causes: HashSet::new(),
+            appender: RowAppender::default(),
         }
     }
 
@@ -265,15 +269,7 @@ impl RowEncoder {
         }
         let Some((_, route)) = &self.current_route else { return Ok(()) };
         let message = RowMessage::new(row, &mut self.renderer);
-        if let Some(size) = oversized_bytes {
-            batch.refuse_oversized(route, message, size as usize);
-        } else if let Err(declined) = batch.append(route, message) {
-            self.handle_missing_payload(batch, row, declined)?;
-        }
-        // This is reached only on success. A row that stops the source is not recorded, and so is
-        // read again.
-        self.last_appended_row = Some((row.tx, row.ordinal));
-        Ok(())
+        self.appender.append(batch, route, row, message, oversized_bytes)
     }
 
     /// Appends a row of a source with options that the fast path lacks, such as `exclude_columns`
@@ -294,13 +290,7 @@ impl RowEncoder {
             };
             let route = pinned.as_ref().unwrap_or(&*route);
             let message = encoder.renderer.message(row, labels, false);
-            if let Some(size) = oversized_bytes {
-                batch.refuse_oversized(route, message, size as usize);
-            } else if let Err(declined) = batch.append(route, message) {
-                encoder.handle_missing_payload(batch, row, declined)?;
-            }
-            encoder.last_appended_row = Some((row.tx, row.ordinal));
-            Ok(())
+            encoder.appender.append(batch, route, row, message, oversized_bytes)
         })
     }
 
@@ -318,9 +308,9 @@ impl RowEncoder {
             let route = encoder.route_for_row(batch, row)?;
             let message = encoder.renderer.message(row, labels, false);
             if let Err(declined) = batch.append_to_every_partition(&route, message) {
-                encoder.handle_missing_payload(batch, row, declined)?;
+                encoder.appender.handle_missing_payload(batch, row, declined)?;
             }
-            encoder.last_appended_row = Some((row.tx, row.ordinal));
+            encoder.appender.last_appended_row = Some((row.tx, row.ordinal));
             Ok(())
         })
     }
@@ -415,7 +405,7 @@ impl RowEncoder {
         if let Err(declined) = batch.append(old_route, self.renderer.message(&row, labels, true)) {
             // Ignore an old value that does not fit `payload_format`. It was never sent, and must
             // not block the UPDATE that corrects it.
-            self.handle_missing_payload(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
+            self.appender.handle_missing_payload(batch, &row, declined.or(Ok(NoPayload::NoRow)))?;
         }
         Ok(())
     }
@@ -449,9 +439,10 @@ impl RowEncoder {
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
         warn_if_moved_without_value(batch, update);
-        let (last, ordinal) = (self.last_appended_row, update.ordinal | MOVED_ROW_ORDINAL_BIT);
+        let (last, ordinal) =
+            (self.appender.last_appended_row, update.ordinal | MOVED_ROW_ORDINAL_BIT);
         self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
-        self.last_appended_row = last;
+        self.appender.last_appended_row = last;
         self.append(batch, &Row { op: Op::Insert, ..*update }, None)
     }
 
@@ -512,6 +503,29 @@ impl RowEncoder {
             ));
         }
         Ok(route)
+    }
+}
+
+impl RowAppender {
+    /// Appends `message`, which presents `row`, or refuses it if `oversized_bytes` is given.
+    #[inline(always)]
+    fn append(
+        &mut self,
+        batch: &mut BatchWriter<'_>,
+        route: &BoundRoute,
+        row: &Row<'_, '_>,
+        message: impl SourceMessage<Error = Result<NoPayload, EnvelopeError>>,
+        oversized_bytes: Option<u32>,
+    ) -> Result<(), SourceError> {
+        if let Some(size) = oversized_bytes {
+            batch.refuse_oversized(route, message, size as usize);
+        } else if let Err(declined) = batch.append(route, message) {
+            self.handle_missing_payload(batch, row, declined)?;
+        }
+        // This is reached only on success. A row that stops the source is not recorded, and so is
+        // read again.
+        self.last_appended_row = Some((row.tx, row.ordinal));
+        Ok(())
     }
 
     /// Handles a row for which the envelope wrote no payload. A missing value is counted, with one

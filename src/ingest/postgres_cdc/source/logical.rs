@@ -162,7 +162,7 @@ impl LogicalMessageRouter {
                         message.describe()
                     ));
                 }
-                encoder.rows_without_payload += 1;
+                encoder.appender.rows_without_payload += 1;
             }
             None => {
                 let Ok(()) = batch.append(route, message);
@@ -175,7 +175,7 @@ impl LogicalMessageRouter {
                 has_rows: true,
             }));
         }
-        encoder.last_appended_row = last;
+        encoder.appender.last_appended_row = last;
         Ok(oversized_bytes.map(|_| NonRowEvent::Oversized))
     }
 }

@@ -636,7 +636,7 @@ impl Source for PostgresCdc {
     fn unsealed(&self) -> Unsealed {
         let CaptureStream { wal_progress: progress, reader, encoder, snapshots, .. } =
             &self.capture_stream;
-        let has_moved = encoder.last_appended_row.is_some()
+        let has_moved = encoder.appender.last_appended_row.is_some()
             || progress.has_commit_since_last_batch()
             || snapshots.queue.has_moved();
         Unsealed {
@@ -657,6 +657,7 @@ impl Source for PostgresCdc {
         let CaptureStream { wal_progress: progress, reader, encoder, .. } =
             &mut self.capture_stream;
         let last = encoder
+            .appender
             .last_appended_row
             .take()
             .and_then(|(tx, row)| reader.stream_decoder.index_among_rows_and_messages(tx, row));
@@ -710,7 +711,7 @@ impl Source for PostgresCdc {
     fn rewind(&mut self, cx: &mut SourceCtx<'_>) {
         let capture = &mut self.capture_stream;
         capture.cancel_abandon(cx, "the source begins again from its saved position");
-        capture.encoder.last_appended_row = None;
+        capture.encoder.appender.last_appended_row = None;
         capture.snapshots.rewind(cx);
         capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
         if let Some(setup) = &self.last_setup_result {
@@ -793,7 +794,7 @@ fn capture_status(capture: &CaptureStream, now: Millis) -> SourceStatus {
         wal: sessions.latest_slot_status(now),
         wal_headroom: sessions.slot_invalidation_estimate(now),
         stream: reader.stream_decoder.counters(),
-        without_payload: encoder.rows_without_payload,
+        without_payload: encoder.appender.rows_without_payload,
         odd_values: encoder.malformed_value_count(),
         gaps: entry.gaps.clone(),
         transactions: entry.counters.transactions,

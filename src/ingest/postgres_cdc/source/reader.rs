@@ -388,7 +388,7 @@ fn append_row_or_return_event(
         Item::TransactionEnd { end_lsn, final_lsn, .. } => Some(NonRowEvent::Commit {
             final_lsn,
             end_lsn,
-            has_rows: encoder.last_appended_row.take().is_some(),
+            has_rows: encoder.appender.last_appended_row.take().is_some(),
         }),
         Item::Keepalive { wal_end, reply_requested } => {
             Some(NonRowEvent::Keepalive { wal_end, reply_requested })

@@ -264,7 +264,7 @@ impl SnapshotChunk {
         (encoder, entry): (&mut RowEncoder, &mut Entry),
     ) -> Result<(), SourceError> {
         // These rows may stand between those of a transaction, whose count they must not change.
-        let last_change = encoder.last_appended_row;
+        let last_change = encoder.appender.last_appended_row;
         let (cursor, mut last_key, mut result) = (entry.advance(), None, Ok(()));
         for body in bodies {
             let mut values = Values::new(body.get(2..).unwrap_or_default());
@@ -311,7 +311,7 @@ impl SnapshotChunk {
         if last_key.is_some() {
             self.first_row_at.get_or_insert(cx.now.mono);
         }
-        encoder.last_appended_row = last_change;
+        encoder.appender.last_appended_row = last_change;
         rows.tuple.clear();
         result
     }
