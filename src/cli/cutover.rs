@@ -81,9 +81,7 @@ fn perform(args: &CutoverArgs) -> Result<Exit, CommandError> {
         return Ok(Exit::Ok);
     }
     let summary = cutover::cut_over(&config, &request)?;
-    if let (false, Some((_, why))) = (args.json, &summary.failure) {
-        report::complain(&format!("error: {why}"));
-    }
+    report::summary_failure(args.json, summary.failure.as_ref());
     report::out(&if args.json { summary.json(source).to_string() } else { summary.text(source) });
     Ok(summary.exit())
 }

@@ -53,9 +53,7 @@ pub(super) fn run(args: &FailbackArgs) -> Exit {
     if let (false, None, Some((exit, why))) = (args.json, &summary.direction, &summary.failure) {
         return report::fail(false, *exit, why);
     }
-    if let (false, Some((_, why))) = (args.json, &summary.failure) {
-        report::complain(&format!("error: {why}"));
-    }
+    report::summary_failure(args.json, summary.failure.as_ref());
     report::out(&if args.json { summary.json().to_string() } else { summary.text() });
     summary.exit()
 }

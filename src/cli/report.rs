@@ -10,7 +10,7 @@ use super::Exit;
 #[deprecated]
 pub use crate::compat::finding::*;
 use crate::config::{ConfigError, ConfigErrors};
-use crate::ops::exit::CommandError;
+use crate::ops::exit::{CommandError, CommandFailure};
 pub use crate::ops::finding::Class;
 use crate::ops::text::printable;
 pub use crate::ops::text::{complain, table, utc};
@@ -45,6 +45,14 @@ pub fn fail(json: bool, exit: Exit, message: &str) -> Exit {
         complain(&format!("error: {message}"));
     }
     exit
+}
+
+/// Reports the failure that ended a command, before its summary is printed. A summary in JSON
+/// contains the failure, so nothing is printed then.
+pub(super) fn summary_failure(json: bool, failure: Option<&CommandFailure>) {
+    if let (false, Some((_, why))) = (json, failure) {
+        complain(&format!("error: {why}"));
+    }
 }
 
 /// Reports a refused configuration, and returns the exit code.
