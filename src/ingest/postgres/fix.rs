@@ -24,13 +24,14 @@ enum Change {
     Unknown,
 }
 
+/// One remedy of a finding. Its text still lacks the reload or restart that applies the change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Remedy {
+struct ProposedChange {
     text: String,
     change: Change,
 }
 
-impl Remedy {
+impl ProposedChange {
     /// The whole text, with a statement about a publication between these `quotes`.
     fn render(&self, quotes: &str) -> String {
         match &self.change {
@@ -42,11 +43,11 @@ impl Remedy {
 
 /// The remedies for a finding, with the best first. A plain text converts to a single remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fix(Vec<Remedy>);
+pub(crate) struct Fix(Vec<ProposedChange>);
 
 impl Fix {
     fn of(change: Change, text: impl Into<String>) -> Fix {
-        Fix(vec![Remedy { text: text.into(), change }])
+        Fix(vec![ProposedChange { text: text.into(), change }])
     }
 
     /// A remedy that edits the configuration.
