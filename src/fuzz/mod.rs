@@ -9,6 +9,7 @@ mod gateway;
 pub(crate) mod payloads;
 mod sources;
 mod stored;
+mod templates;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +18,7 @@ use crate::config::{Config, RoutedPlan, SystemSecrets};
 /// The name, the function, and inputs that it accepts.
 pub type Target = (&'static str, fn(&[u8]) -> bool, fn() -> Vec<Vec<u8>>);
 
-/// Every target.
+/// The first targets. The length is part of this released type, so `targets` adds the others.
 pub const TARGETS: [Target; 9] = [
     ("plugin_replies", sources::plugin, sources::plugin_seeds),
     ("poller_replies", sources::poller, sources::poller_seeds),
@@ -30,6 +31,13 @@ pub const TARGETS: [Target; 9] = [
     ("gateway_handshake", gateway::handshake, gateway::handshake_seeds),
 ];
 
+/// Every target.
+fn targets() -> impl Iterator<Item = Target> {
+    let others: [Target; 1] =
+        [("table_templates", templates::destination, templates::destination_seeds)];
+    TARGETS.into_iter().chain(others)
+}
+
 /// Gives `data` to the target with this name.
 pub fn run(name: &str, data: &[u8]) {
     let (_, check, _) = target(name);
@@ -37,7 +45,7 @@ pub fn run(name: &str, data: &[u8]) {
 }
 
 fn target(name: &str) -> Target {
-    TARGETS.into_iter().find(|it| it.0 == name).expect("the name of a target")
+    targets().find(|it| it.0 == name).expect("the name of a target")
 }
 
 /// The first routed source of a configuration.
@@ -46,12 +54,17 @@ fn first_source(text: &str) -> RoutedPlan {
     config.unwrap_or_else(|errors| panic!("{errors}")).routed.remove(0)
 }
 
-/// A source with these keys.
-fn source(keys: &str) -> RoutedPlan {
-    first_source(&format!(
+/// A configuration whose only source, `x`, has these keys.
+fn configuration(keys: &str) -> String {
+    format!(
         "[daemon]\nstate_dir = '/s'\n[clusters.c]\naddress = '127.0.0.1:1'\ntoken = 't'\n\
          [sources.x]\nto = 'c'\n{keys}"
-    ))
+    )
+}
+
+/// A source with these keys.
+fn source(keys: &str) -> RoutedPlan {
+    first_source(&configuration(keys))
 }
 
 /// A source with these keys and a fixed destination.

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{TARGETS, run, target};
+use super::{run, target, targets};
 
 fn fuzz(name: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -32,7 +32,7 @@ fn fuzz(name: &str) {
 #[test]
 #[ignore = "writes .fuzz/corpus"]
 fn recordings_are_written_out() {
-    for (name, _, seeds) in TARGETS {
+    for (name, _, seeds) in targets() {
         runner::write_corpus(name, &seeds());
     }
 }
@@ -80,4 +80,9 @@ fn gateway_blocks() {
 #[test]
 fn gateway_handshake() {
     fuzz("gateway_handshake");
+}
+
+#[test]
+fn table_templates() {
+    fuzz("table_templates");
 }
