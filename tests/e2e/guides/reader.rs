@@ -258,6 +258,10 @@ impl Reader {
         self.daemon.take().expect("a daemon").stop();
     }
 
+    pub fn stop_gateway(&mut self) {
+        drop(self.gateway.take().expect("a gateway"));
+    }
+
     pub fn kill(&mut self) {
         self.daemon.take().expect("a daemon").kill();
     }
