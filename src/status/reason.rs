@@ -5,7 +5,7 @@
 //! [`Audience`]. [`super::advice`] explains the placeholders.
 //!
 //! The tables of `docs/reference/reasons.md` are generated from the comments, so a link in a
-//! comment starts at that page. `docs/internals/findings.md` is generated from the other texts.
+//! comment starts at that page. `tests/golden/findings.md` is generated from the other texts.
 
 #[macro_use]
 mod macros;

@@ -1,4 +1,4 @@
-//! Generates `docs/internals/findings.md`, which shows what `status` prints for every reason.
+//! Generates `tests/golden/findings.md`, which shows what `status` prints for every reason.
 
 use serde_json::json;
 
@@ -30,8 +30,8 @@ topic = "events"
 
 const INTRODUCTION: &str = "# Findings
 
-This page shows what `tidegate status` prints for every [reason](../reference/reasons.md). It is
-[generated](testing.md#generated-tables) for a mirror `dr` from `east` to `west`, which is behind a
+This page shows what `tidegate status` prints for every reason, so that a change of the advice
+can be reviewed. It is generated for a mirror `dr` from `east` to `west`, which is behind a
 gateway, and for a routed source `app`. Real output also has a line `seen:` with the error or the
 figures of the case. Most problems of a Postgres source have remedies with their own SQL instead
 of the general ones here, and a poller also offers to correct a held row.
@@ -71,7 +71,7 @@ fn the_manual_has_the_output_of_every_reason() {
         page += &format!("\n## Reasons: {section}\n\n```text\n{}\n```\n", blocks.join("\n\n"));
     }
     assert!(variants.is_empty() && !page.contains('<') && !page.contains("the detail"), "{page}");
-    crate::manual::check_page("../internals/findings.md", &page);
+    crate::manual::check_page("../../tests/golden/findings.md", &page);
 }
 
 #[test]
