@@ -129,7 +129,7 @@ impl Exposition {
                 ([("source", &*source.info.key), ("status", status.as_str())], is.count() as u64)
             })
         });
-        out.gauge("tidegate_feeds", "Feeds (upstream partitions) by status", feeds)?;
+        out.gauge("tidegate_feeds", "Feeds of a mirror by status", feeds)?;
         let reasons: Vec<_> = sources.iter().flat_map(reasons_of).collect();
         let help = "Number of feeds, captures and topics that report this reason";
         out.gauge("tidegate_conditions", help, reasons.into_iter())

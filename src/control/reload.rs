@@ -10,6 +10,9 @@
 //! Between reloads, the same task retries the sources that could not start, with the running
 //! configuration. Such a source goes through the last three steps above, and so does a source that
 //! a command asks the daemon to reopen ([`source_lock`]).
+//!
+//! If a mirror gains or loses a listed topic, the sources whose routing columns could name its copy
+//! restart too, because they must not write there.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,6 +6,10 @@
 //! gives up a failing unit once another member has been more eligible for the grace time. A fault
 //! that all members share therefore moves no unit if the probe shows it, and otherwise moves a unit
 //! at most once to each member.
+//!
+//! The probe does not cover Elasticsearch, InfluxDB, MQTT or plug-ins. A member gives up units only
+//! for failures of connections, TLS, permissions, spill files and plug-ins. A partition with an
+//! `Error` stays with its owner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

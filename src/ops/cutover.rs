@@ -8,6 +8,9 @@
 //! The last look at upstream follows the pause, so a message that arrives after the wait is either
 //! copied or reported. The command can be repeated after any failure. Once the marker file exists,
 //! the cutover is final, and a repetition only removes the marks from the copies.
+//!
+//! A cutover that fails its last checks leaves the consumer offsets synced. With `--force`, a
+//! consumer group whose offsets cannot be synced is left as it is.
 #![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
 
 mod destination;

@@ -7,6 +7,10 @@
 //!    └── discovery_interval
 //! ```
 //! A topic that was added stays until the process ends, also if it is deleted upstream.
+//!
+//! If two sources want the same destination topic, the one with saved positions keeps it. Copies
+//! that a pattern skips count toward `max_topics`, and topics with saved positions resume even
+//! above that limit.
 
 mod destinations;
 mod listing;

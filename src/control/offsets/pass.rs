@@ -3,6 +3,10 @@
 //!
 //! Each offset of a consumer is read and stored by one sequence of requests, and a pass ends only
 //! after its last reply. An older reply can therefore never overwrite a newer one.
+//!
+//! A pass reads each group's offset in each partition on both clusters, twice on 0.10, and sends
+//! four more requests per topic. Up to 128 requests are in flight to each cluster, so 1,200 offsets
+//! take about 15 round trips to upstream.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -10,6 +10,9 @@
 //! that sees such a mark before it has feeds removes its own and tries again later, so that one of
 //! the two runs. Marks that appear later are read when the upstream topic grows, because an idle
 //! topic cannot feed a loop.
+//!
+//! If a server refuses to list or create consumer groups, a listed topic is copied with a warning,
+//! and a topic that matches a pattern waits.
 
 use std::collections::BTreeSet;
 use std::iter::once;

@@ -3,6 +3,11 @@
 //! A lower limit deletes messages, and a lagging upstream node may show an old one. It is therefore
 //! applied only after upstream has shown it for `reset_grace`. Each request changes one option, so
 //! that a refusal holds back no other.
+//!
+//! With `"append"` or `"balanced"`, limits are only raised. Nothing is updated while the copy holds
+//! another writer's messages, or after the upstream topic was replaced. Servers fix the segment
+//! size, the durability and the thresholds for saving when a topic is created, so these are never
+//! updated.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,9 @@
 //! Decides what a mirror saves in its control file. The file holds the offset at which each
 //! partition's copy starts, which is fixed when upstream is first seen. It also holds the errors
 //! that have stopped a partition until an operator acts, so that a restart does not clear them.
+//!
+//! A saved position overrules `initial_offset`, even if its topic leaves `include` and returns. A
+//! topic that is created or replaced while the mirror waits starts at its first message.
 
 use std::collections::BTreeSet;
 

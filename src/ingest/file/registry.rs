@@ -7,6 +7,9 @@
 //! A file that belongs to no entry gets a new one, starting at offset 0, if it matches a glob or is
 //! a new *sibling* (a rotated file of a matched log; see `rotation`). An entry is kept as long as a
 //! sibling has its content, so that the sibling is not sent again.
+//!
+//! A file is recognized by its inode, its creation time, its first 1 KiB and the 256 bytes before
+//! the position.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;

@@ -5,6 +5,8 @@
 //! The source does know when the queue can have grown: while it was not connected, and while it
 //! held acknowledgements back. Such a period is first a suspicion. It is reported if messages
 //! follow it, and forgotten if the queue turns out to be empty.
+//!
+//! A burst that fills a window of the broker's own, smaller than `receive_maximum`, goes unnoticed.
 
 use std::time::Duration;
 

@@ -7,6 +7,9 @@
 //!
 //! A time series index of Elasticsearch 9.4 has no sequence numbers, and refuses to sort by them.
 //! After such a refusal they are left out of the sort, which only makes the groups larger.
+//!
+//! A search that times out or lacks a shard is discarded and retried. A message id is a hash of the
+//! source's name, and of the document's index, id and content.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;

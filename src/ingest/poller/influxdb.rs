@@ -5,6 +5,9 @@
 //!
 //! If the server refuses to scan a long time range, the source adds an end time to the query. This
 //! window is halved after each refusal, and doubled after it has been read successfully.
+//!
+//! InfluxDB 3 Core refuses more than about three days of data. Rows with the same time must fit
+//! into one reply together with the next row of each series, or the source stops.
 
 mod flux;
 mod sql;

@@ -9,6 +9,9 @@
 //!
 //! Every step polls both sides. The polls for messages follow from the offsets alone, so several
 //! are in flight while the replies to the earlier ones are compared.
+//!
+//! Messages that are missing at the start of the copy count as expired if its retention can have
+//! removed them, or if upstream lacks them too and not only upstream's retention removes messages.
 
 mod earlier;
 mod logs;
