@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::source_lock::SourceLock;
 use super::stopping::POLL_INTERVAL;
 use super::{Control, control_file};
-use crate::batch::SourceKey;
+use crate::batch::{SourceKey, TopicName};
 use crate::shard::admin_command::{Answer, Refused};
 use crate::shard::driver::clock::wall;
 use crate::shard::mailbox::{ShardCommand, SharedSave};
@@ -181,26 +181,18 @@ impl Control {
         self.changed();
     }
 
-    /// Decides about the messages that a forced cutover has stranded, once one of these feeds
-    /// copies their partition again. If it reads the cluster that has them, the cutover was undone.
+    /// Decides about the messages that a forced cutover has stranded, once these feeds copy again.
     pub(super) fn review_stranded(&self, feeds: &[FeedSnapshot]) {
         let ledgers = self.ledgers().into_iter();
         for (source, ledger) in ledgers.filter(|(_, ledger)| !ledger.losses.is_empty()) {
             let Some(mirror) = self.mirror(&source) else { continue };
             for loss in ledger.losses {
-                let Some(cluster) = loss.stranded_on.as_deref() else { continue };
-                let is_copied = |feed: &FeedSnapshot| {
-                    let topic = (!loss.subject.is_empty()).then_some(&feed.upstream);
-                    feed.source == source
-                        && feed.condition.reason == reason::RUNNING.code
-                        && topic.is_none_or(|topic| loss.is_of_partition(topic, feed.partition))
-                        && !mirror.is_held(topic)
+                let copies = |feed: &&FeedSnapshot| {
+                    feed.source == source && feed.condition.reason == reason::RUNNING.code
                 };
-                if feeds.iter().any(is_copied) {
-                    let change = match *mirror.plan.from.key == *cluster {
-                        true => LedgerChange::Retract(loss),
-                        false => LedgerChange::Confirm(loss),
-                    };
+                let partitions = feeds.iter().filter(copies).map(|it| (&it.upstream, it.partition));
+                let is_held = |topic: Option<&TopicName>| mirror.is_held(topic);
+                if let Some(change) = loss.review(&mirror.plan.from.key, partitions, is_held) {
                     self.handle_loss(&source, change);
                 }
             }

@@ -98,8 +98,25 @@ impl Loss {
         Loss { kind: LossKind::Suspected, ..Loss::new(reason, "", 0, cause, now) }
     }
 
-    pub fn is_of_partition(&self, topic: &TopicName, partition: u32) -> bool {
-        self.subject == printable(&partition_subject(topic, partition))
+    /// What becomes of stranded messages now that their mirror copies these `partitions` from the
+    /// cluster `from`. `is_held` tells whether a pause or a cutover holds a topic, or else any.
+    pub fn review<'a>(
+        self,
+        from: &str,
+        mut partitions: impl Iterator<Item = (&'a TopicName, u32)>,
+        is_held: impl Fn(Option<&TopicName>) -> bool,
+    ) -> Option<LedgerChange> {
+        if self.stranded_on.as_deref()? != from {
+            // Any partition proves the failback, which may have reversed a rename of the topic.
+            return partitions.next().map(|_| LedgerChange::Confirm(self));
+        }
+        let is_undone = partitions.any(|(topic, partition)| match self.subject.as_str() {
+            "" => !is_held(None),
+            subject => {
+                subject == printable(&partition_subject(topic, partition)) && !is_held(Some(topic))
+            }
+        });
+        is_undone.then_some(LedgerChange::Retract(self))
     }
 
     fn has_place_of(&self, other: &Loss) -> bool {

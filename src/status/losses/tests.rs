@@ -97,3 +97,19 @@ fn undoing_a_cutover_retracts_nothing_that_an_earlier_failback_has_confirmed() {
     ledger.apply(&LedgerChange::Retract(undone));
     assert_eq!(ledger.losses, [Loss { number: 1, stranded_on: None, ..stranded(30) }]);
 }
+
+#[test]
+fn a_failback_confirms_stranded_messages_even_if_their_topic_was_renamed() {
+    let loss = Loss {
+        stranded_on: Some("east".into()),
+        ..Loss::new("stranded", "s/t partition 0", 30, "left", UnixMicros(1))
+    };
+    let review = |from: &str, stream: &str, is_held: bool| {
+        let topic = TopicName::new(stream, "t");
+        loss.clone().review(from, [(&topic, 0)].into_iter(), |_| is_held)
+    };
+    assert_eq!(review("west", "copy", false), Some(LedgerChange::Confirm(loss.clone())));
+    assert_eq!(review("east", "s", false), Some(LedgerChange::Retract(loss.clone())));
+    assert_eq!(review("east", "s", true), None);
+    assert_eq!(review("east", "other", false), None);
+}
