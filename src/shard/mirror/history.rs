@@ -282,6 +282,8 @@ pub(super) fn check_upstream(
             UnixMicros(parts.checkpoint.state_entry().upstream_created_at)
         );
         parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
+        // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
+        return Break(FeedTransition::ResumeAgain);
     }
     parts.upstream.history_mut().check_partition(info, parts.config.partition)
 }

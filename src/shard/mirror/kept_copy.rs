@@ -1,4 +1,4 @@
-//! Checks the copy of a partition that upstream has deleted.
+//! Checks the copy of a partition that upstream has deleted, and may have created again.
 //!
 //! No resume gets past the missing upstream partition, so none would notice that the destination
 //! has lost acked messages. This check therefore takes turns with the resumes. It looks up the copy
@@ -6,11 +6,13 @@
 //! are sent again, and they become part of the deleted backlog's gap.
 //!
 //! The check is repeated every `discovery_interval`, because a purge can be told from a crash only
-//! until the next lost connection. A copy that was deleted is no loss.
+//! until the next lost connection. A copy that was deleted is no loss. If the topic is recreated,
+//! the check runs once more before the copy of the new history begins.
 
 use std::ops::ControlFlow::{Break, Continue};
 
 use super::ack_check::AckCheck;
+use super::history::NewCopyCause;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, records_of, retry_later};
 use super::purge::PurgeDetector;
 use crate::fanout::verdict::is_counted;
@@ -42,9 +44,12 @@ pub(super) struct KeptCopyCheck {
 
 impl KeptCopyCheck {
     pub fn is_due(&self, parts: &MirrorFeedComponents, now: Millis) -> bool {
+        let (history, entry) = (parts.upstream.history(), parts.checkpoint.state_entry());
+        let is_deleted = history.is_partition_deleted(now) && !parts.is_new_copy();
+        let is_recreated = history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
+            && history.topic_created_at() != entry.upstream_created_at;
         now >= self.due
-            && parts.upstream.history().is_partition_deleted(now)
-            && !parts.is_new_copy()
+            && (is_deleted || is_recreated)
             && parts.checkpoint.newest_ack_below(0, u64::MAX).is_some()
     }
 

@@ -84,6 +84,25 @@ fn another_log_in_place_of_a_stopped_one_is_upstreams_change_not_the_destination
 }
 
 #[test]
+fn a_lost_tail_of_the_old_copy_is_counted_before_a_recreated_topic_is_copied() {
+    for (killed, lost) in [(false, 0), (false, 7), (true, 0), (true, 7)] {
+        let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
+        let mut w = world_with(restart, 1);
+        copy(&mut w, 100);
+        meanwhile(&mut w, killed, |w| {
+            w.up.core.forget_topic("orders", "events");
+            w.create(true, "orders", "events", 1);
+            w.write(true, 0, 7000, 10);
+            w.down.core.log("orders", "events", 0).unwrap().lose_tail(lost);
+            w.cut(false, true);
+        });
+        w.until("restarted", |w| w.feed(0).epoch > 0 && copied(w, 0, 10));
+        let seen = (w.feed(0).counters.gap_messages, w.read(false, 0).len() as u64);
+        assert_eq!(seen, (lost, 110 - lost), "killed: {killed}");
+    }
+}
+
+#[test]
 fn a_recreated_upstream_topic_is_another_history() {
     for more in [10, 100, 500] {
         let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
