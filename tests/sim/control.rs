@@ -315,6 +315,7 @@ impl Control {
             }
             ShardMessage::Loss(source, change) => {
                 world.story.tell(|| format!("{source}: {change:?}"));
+                world.losses.apply(&change);
             }
             ShardMessage::Drained => self.drained += 1,
             ShardMessage::Note { source, text, .. } => {

@@ -52,7 +52,11 @@ fn start(seed: u64, policy: Policy, is_balanced: bool, exactly_once: bool, count
          topic = \"routed\"\ninterval = \"100ms\"\nmessages_range = [5, 5]\nmax_count = {count}\n\
          retry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\nexactly_once = {exactly_once}\n"
     );
-    let mut sim = Sim::with_scenario(seed, Scenario::plain(policy, is_balanced, routed));
+    start_scenario(seed, Scenario::plain(policy, is_balanced, routed), is_balanced)
+}
+
+fn start_scenario(seed: u64, scenario: Scenario, is_balanced: bool) -> Sim {
+    let mut sim = Sim::with_scenario(seed, scenario);
     let create = |(stream, topic): (&str, &str)| Request::CreateTopic {
         stream: stream.into(),
         topic: topic.into(),
@@ -349,4 +353,27 @@ fn what_the_copy_of_a_deleted_topic_loses_is_reported_once() {
         }
     }
     assert_eq!(wrong, []);
+}
+
+#[test]
+fn a_cluster_whose_copy_of_a_deleted_topic_stays_short_is_suspected_once() {
+    for (way, reports) in [(Way::CrashWithoutLoss, 0), (Way::CrashReusesOffsets, 1)] {
+        let mut scenario = Scenario::plain(Policy::Stop, false, String::new());
+        scenario.nodes = 3;
+        let mut sim = start_scenario(0, scenario, false);
+        sim.write(0, 20);
+        sim.run_for(VERDICT);
+        assert!(sim.has_every_copy());
+        assert!(sim.world.clusters[EAST].core.forget_topic(COPY.0, COPY.1));
+        sim.remove_messages(way, COPY);
+        sim.cut(WEST);
+        for _ in 0..2 {
+            sim.run_for(VERDICT);
+            let ledger = &sim.world.losses;
+            assert_eq!(ledger.last_number, reports, "{way:?}: {ledger:?}");
+            assert!(ledger.losses.iter().all(|loss| loss.reason == "possibly_lost_tail"));
+            sim.kill();
+            sim.start();
+        }
+    }
 }

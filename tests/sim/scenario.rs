@@ -54,7 +54,7 @@ pub struct Scenario {
     /// The mirror discovers its topics.
     pub has_patterns: bool,
     is_balanced: bool,
-    nodes: usize,
+    pub nodes: usize,
     /// Those that the configuration names.
     named: &'static [usize],
     state_interval: u64,

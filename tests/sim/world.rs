@@ -7,6 +7,7 @@ use crate::loopback::core::Core;
 use crate::shard::admin_command::Answer;
 use crate::statefile::control::ControlState;
 use crate::statefile::model_disk::Direct;
+use crate::status::losses::LossLedger;
 
 use crate::sim::agenda::{Agenda, Due};
 use crate::sim::blame::Blame;
@@ -49,6 +50,8 @@ pub struct World {
     pub shared: BTreeSet<(TopicName, u32)>,
     /// The mirror's feeds share the destination's partitions, each with sends of its own.
     pub has_balanced_mirror: bool,
+    /// The losses that all sources have reported.
+    pub losses: LossLedger,
     /// The topics whose failures justify an open breaker.
     pub blame: Blame,
     /// The results of admin commands to captures, by number.
@@ -80,6 +83,7 @@ impl World {
             replaced: BTreeMap::new(),
             shared: BTreeSet::new(),
             has_balanced_mirror: false,
+            losses: LossLedger::default(),
             blame: Blame::default(),
             answers: Vec::new(),
             struck: Vec::new(),

@@ -35,6 +35,9 @@ pub(super) struct AckCheck {
     /// Whether a follower's reply must not count as a loss. A resume leaves this unset, because a
     /// false loss then causes only duplicates, which a balanced copy allows.
     pub may_lag: bool,
+    /// The partition and offset of a missing message that only a lagging follower would excuse. Its
+    /// span has been forgotten, so the caller must take this and report it.
+    pub suspected_loss: Option<(u32, u64)>,
 }
 
 impl AckCheck {
@@ -99,6 +102,7 @@ impl AckCheck {
         };
         let patience = match evidence {
             Evidence::Unwritten => parts.config.plan.reset_grace,
+            _ if self.may_lag => parts.config.plan.reset_grace.max(parts.settle_time(ctx)),
             _ => parts.settle_time(ctx),
         };
         let circumstances = Circumstances {
@@ -108,7 +112,12 @@ impl AckCheck {
             has_lasted: self.missing_since.is_some_and(|at| ctx.now.mono.since(at) >= patience),
             may_lag: self.may_lag,
         };
-        self.apply(parts, ctx, (partition, span), judge(evidence, circumstances))?;
+        let verdict = judge(evidence, circumstances);
+        let without_lag = judge(evidence, Circumstances { may_lag: false, ..circumstances });
+        if verdict == Verdict::Unknown && without_lag.is_loss() {
+            self.suspected_loss = Some((partition, offset));
+        }
+        self.apply(parts, ctx, (partition, span), verdict)?;
         Continue(true)
     }
 
@@ -121,7 +130,7 @@ impl AckCheck {
     ) -> Flow {
         let AckedSpan { first_upstream_offset: first, last_offset: offset, .. } = span;
         match verdict {
-            Verdict::Intact | Verdict::Unknown => {}
+            Verdict::Intact => {}
             Verdict::Pending => {
                 self.missing_since.get_or_insert(ctx.now.mono);
                 let detail = format!(
@@ -130,7 +139,7 @@ impl AckCheck {
                 );
                 return report_and_recheck(reason::DESTINATION_NOT_READY, detail);
             }
-            Verdict::Expired | Verdict::Removed => {
+            Verdict::Expired | Verdict::Removed | Verdict::Unknown => {
                 let checkpoint = &mut parts.checkpoint;
                 checkpoint.retain_acks(|id, span| id != partition || span.last_offset > offset);
                 checkpoint.mark_changed(ctx);

@@ -38,6 +38,7 @@ use crate::statefile::FeedState;
 use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
+use crate::status::losses::Loss;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now};
 
@@ -119,6 +120,10 @@ impl Feed {
     /// Why the newest gap is missing, if the destination has just been found to have lost it.
     pub fn take_gap_cause(&mut self) -> Option<&'static str> {
         self.kept_copy.gap_cause.take()
+    }
+
+    pub fn take_suspected_loss(&mut self) -> Option<Loss> {
+        self.kept_copy.suspected_loss.take()
     }
 
     pub fn is_ended(&self) -> bool {

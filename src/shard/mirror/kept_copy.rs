@@ -20,6 +20,7 @@ use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::holes::LastBelow;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::losses::{Loss, LossKind, partition_subject};
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -40,6 +41,8 @@ pub(super) struct KeptCopyCheck {
     ack_check: AckCheck,
     /// Why the gap that the check has just recorded is missing, until the loss is reported.
     pub gap_cause: Option<&'static str>,
+    /// A loss that the check can only suspect, until it is reported.
+    pub suspected_loss: Option<Loss>,
 }
 
 impl KeptCopyCheck {
@@ -112,6 +115,9 @@ impl KeptCopyCheck {
                 let may_have_crashed = !purge_detector.rules_out_server_crash(is_one_node);
                 self.ack_check.may_lag = !is_one_node;
                 let flow = self.ack_check.handle_reply(parts, ctx, info, polled, may_have_crashed);
+                if let Some(place) = self.ack_check.suspected_loss.take() {
+                    self.suspected_loss = Some(suspected_loss_at(parts, ctx, place));
+                }
                 if matches!(flow, Break(FeedTransition::ReportAndRecheck(..))) {
                     // The verdict is pending, so the next attempt continues the check.
                     self.due = ctx.now.mono;
@@ -172,4 +178,22 @@ impl KeptCopyCheck {
         parts.checkpoint.record_lost_copies(ctx, first, cause);
         self.gap_cause = Some(cause);
     }
+}
+
+/// The loss to report if a node of a cluster has long lacked the message at this destination
+/// partition and offset.
+fn suspected_loss_at(
+    parts: &MirrorFeedComponents,
+    ctx: &Ctx<'_>,
+    (partition, offset): (u32, u64),
+) -> Loss {
+    let entry = parts.checkpoint.state_entry();
+    let cause = format!(
+        "partition {partition} of {} lacks the acked offset {offset}: the cluster lost its tail, \
+         an operator removed it, or the node lags",
+        entry.downstream
+    );
+    let subject = partition_subject(&entry.upstream, entry.partition);
+    let loss = Loss::new("possibly_lost_tail", &subject, 0, &cause, ctx.now.wall);
+    Loss { kind: LossKind::Suspected, ..loss }
 }
