@@ -146,6 +146,15 @@ impl DeliveryState {
     }
 }
 
+/// Forgets the oldest topics until a state file can hold the others and `room` further ones.
+pub(crate) fn keep_newest_destinations(known: &mut BTreeMap<TopicName, u64>, room: usize) {
+    while known.len() + room > MAX_DESTINATIONS
+        && let Some((oldest, _)) = known.iter().min_by_key(|(_, created_at)| **created_at)
+    {
+        known.remove(&oldest.clone());
+    }
+}
+
 /// Records when a destination was created and returns the time known before. At
 /// [`MAX_DESTINATIONS`] the oldest topic is forgotten.
 pub(crate) fn record_destination(
@@ -153,11 +162,7 @@ pub(crate) fn record_destination(
     topic: &TopicName,
     created_at: u64,
 ) -> Option<u64> {
-    if known.len() >= MAX_DESTINATIONS && !known.contains_key(topic) {
-        let oldest = known.iter().min_by_key(|(_, created_at)| **created_at);
-        if let Some(oldest) = oldest.map(|(topic, _)| topic.clone()) {
-            known.remove(&oldest);
-        }
-    }
+    let room = usize::from(!known.contains_key(topic));
+    keep_newest_destinations(known, room);
     known.insert(topic.clone(), created_at)
 }

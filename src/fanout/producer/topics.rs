@@ -18,7 +18,6 @@ use crate::fanout::ensure::{Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
 use crate::iggy_wire::Reply;
-use crate::statefile::routed::record_destination;
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
@@ -263,7 +262,7 @@ impl TopicLookups {
             let before = saved.get(&entry.topic).copied();
             entry.has_acked |= before == Some(created_at);
             if entry.has_acked {
-                record_destination(saved, &entry.topic, created_at);
+                saved.insert(entry.topic.clone(), created_at);
             } else {
                 saved.remove(&entry.topic);
             }

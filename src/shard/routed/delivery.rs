@@ -15,7 +15,7 @@ use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
-use crate::statefile::routed::{DeliveryState, RoutedState};
+use crate::statefile::routed::{DeliveryState, RoutedState, keep_newest_destinations};
 use crate::status::reason;
 use crate::time::{Millis, Now};
 
@@ -229,7 +229,9 @@ impl FeedDelivery {
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
-        if self.producer.update_saved_topics(ctx.now.mono, known) && self.has_state_file_entry {
+        let needs_save = self.producer.update_saved_topics(ctx.now.mono, known);
+        keep_newest_destinations(known, 0);
+        if needs_save && self.has_state_file_entry {
             self.request_save(ctx);
         }
         self.log_notices(ctx);
