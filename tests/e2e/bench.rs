@@ -272,7 +272,8 @@ const RELAY_SIDE: [&str; 9] = [
 fn check_relay_side(side: &Value, size: f64) {
     let mut names = keys(side);
     let of_link = ["download_share_percent", "link_bytes_per_message", "neighbour_round_trip_ms"];
-    names.retain(|name| !of_link.contains(name));
+    let of_phases = ["seconds", "start_megabytes", "steady_megabytes_per_second"];
+    names.retain(|name| !of_link.contains(name) && !of_phases.contains(name));
     assert_eq!(names, RELAY_SIDE);
     let of = |name: &str| number(&side[name]);
     let near = |a: f64, b: f64| (a - b).abs() <= 0.002 + b.abs() * 0.01;
@@ -432,10 +433,10 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
         let size = number(&row["size"]);
         let measured = row["link"]["measured_round_trip_ms"].as_f64().unwrap_or(0.0);
         assert!(measured >= number(&row["round_trip_ms"]), "{row:#}");
-        let small = if row["link"].is_null() { 12_000 } else { 8_000 };
+        assert!(row["link"].is_null() || row["servers"] == "real", "{row:#}");
         let is_thin = row["link"]["bits_per_second"].as_u64().is_some_and(|it| it < 100_000_000);
         let large = if is_thin { 1_000 } else { 2_000 };
-        assert_eq!(row["messages"], if row["size"] == 100 { small } else { large });
+        assert_eq!(row["messages"], if row["size"] == 100 { 12_000 } else { large });
         check_relay_side(&row["ours"], size);
         check_relay_side(&row["peer"], size);
         let rate = |side: &str| number(&row[side]["messages_per_second"]);

@@ -42,8 +42,15 @@ fn a_message_takes_at_least_the_delay_of_a_lossy_link() {
         assert!(number(&report["ours"]["p50_us"]) >= 5_000.0, "one way: {report:#}");
         assert!(number(&report["peer"]["messages_per_second"]) > 0.0, "{report:#}");
         assert_eq!(link["congestion_control"], "cubic");
-        for limits in [&link["tcp_rmem"], &link["tcp_wmem"]] {
-            assert_eq!(limits.as_str().map(|it| it.split(' ').count()), Some(3), "{link:#}");
+        assert_eq!(link["tcp_rmem"], "4096 131072 6291456");
+        assert_eq!(link["tcp_wmem"], "4096 16384 4194304");
+        let limit = std::fs::read_to_string("/proc/sys/net/core/wmem_max").ok();
+        assert_eq!(link["wmem_max"].as_str(), limit.as_deref().map(str::trim));
+        for side in [&report["ours"], &report["peer"]] {
+            // Every message counts, because the time runs from the launch.
+            let messages = number(&side["messages_per_second"]) * number(&side["seconds"]);
+            assert!((messages - 2_000.0).abs() < 100.0, "{side:#}");
+            assert!(number(&side["start_megabytes"]) <= 0.4, "{side:#}");
         }
     }
 }

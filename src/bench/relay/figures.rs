@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::RUNS_WORTH;
 use super::link::LinkUse;
+use super::timeline::RunPhases;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
 use crate::bench::pace::Latencies;
 use crate::cli::report;
@@ -13,10 +14,12 @@ use crate::cli::report;
 /// One run.
 #[derive(Clone, Copy, Debug)]
 pub struct RelayRun {
-    /// The messages acked after the first observed ack.
+    /// The messages acked after the first observed ack, or across a link after the launch.
     pub counted: u64,
     /// The time in which `counted` messages were acked.
     pub elapsed: Duration,
+    /// `None` without a link.
+    pub(super) phases: Option<RunPhases>,
     /// All acked messages.
     pub messages: u64,
     /// Sends for `messages`; 0 with a real server.
@@ -40,6 +43,18 @@ impl RelayRun {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }
 
+    fn link_seconds(&self) -> Option<f64> {
+        self.phases.map(|_| self.elapsed.as_secs_f64())
+    }
+
+    fn start_messages(&self) -> Option<f64> {
+        self.phases.map(|phases| phases.start_messages as f64)
+    }
+
+    fn steady_rate(&self) -> Option<f64> {
+        self.phases?.steady_rate
+    }
+
     fn link_bytes_per_message(&self) -> Option<f64> {
         self.link.map(|link| link.bytes as f64 / self.messages.max(1) as f64)
     }
@@ -61,6 +76,9 @@ impl RelayRun {
             self.cpu_per_million(),
             self.messages.checked_div(self.sends).unwrap_or(0),
         );
+        if let Some(messages) = self.start_messages() {
+            line += &format!(", {:.1} MB in the first 4 s", messages * f64::from(size) / 1e6);
+        }
         if let Some(bytes) = self.link_bytes_per_message() {
             line += &format!(", {bytes:.0} bytes on the link for each");
         }
@@ -173,11 +191,12 @@ impl RelayFigures {
             let side = |runs: &SideRuns| or_dash(runs.latency(percent));
             vec![format!("due to acked, p{percent} us"), side(&self.ours), side(&self.theirs)]
         };
-        let of_link = |what: &str, of: fn(&RelayRun) -> Option<f64>| {
-            self.ours
-                .of_link(of)
-                .map(|_| line(what, 1, &|runs| runs.of_link(of).unwrap_or_default()))
+        let optional = |what: &str, of: &dyn Fn(&SideRuns) -> Option<Spread>| {
+            let theirs = or_dash(self.peer.and_then(|_| of(&self.theirs)).map(|it| it.shown(1)));
+            of(&self.ours).map(|ours| vec![what.to_owned(), ours.shown(1), theirs])
         };
+        let of_link =
+            |what: &str, of: fn(&RelayRun) -> Option<f64>| optional(what, &|runs| runs.of_link(of));
         let mut lines = vec![
             line("messages a second", 0, &SideRuns::rate),
             line("MB a second", 1, &|runs| runs.megabytes_per_second(self.size)),
@@ -188,6 +207,9 @@ impl RelayFigures {
             latency(50.0),
             latency(99.0),
         ];
+        lines.extend(of_link("seconds from the launch", RelayRun::link_seconds));
+        lines.extend(optional("MB in the first 4 s", &|runs| runs.start_megabytes(self.size)));
+        lines.extend(optional("MB a second after them", &|runs| runs.steady_megabytes(self.size)));
         lines.extend(of_link("bytes on the link per message", RelayRun::link_bytes_per_message));
         lines.extend(of_link("neighbour's round trip, ms", RelayRun::neighbour_millis));
         lines.extend(of_link("downloads' share of the link, %", RelayRun::download_percent));
@@ -227,6 +249,15 @@ impl SideRuns {
         self.rate().times(f64::from(size) / 1e6)
     }
 
+    fn start_megabytes(&self, size: u32) -> Option<Spread> {
+        Some(self.of_link(RelayRun::start_messages)?.times(f64::from(size) / 1e6))
+    }
+
+    /// The megabytes per second after the start.
+    fn steady_megabytes(&self, size: u32) -> Option<Spread> {
+        Some(self.of_link(RelayRun::steady_rate)?.times(f64::from(size) / 1e6))
+    }
+
     fn cpu_per_gb(&self, size: u32) -> Spread {
         self.cpu_per_million().times(1e3 / f64::from(size.max(1)))
     }
@@ -254,14 +285,17 @@ impl SideRuns {
         self.megabytes_per_second(size).add_to(&mut side, "megabytes_per_second");
         self.cpu_per_gb(size).add_to(&mut side, "cpu_seconds_per_gb");
         self.cpu_per_million().add_to(&mut side, "cpu_seconds_per_million");
-        if let Some(bytes) = self.of_link(RelayRun::link_bytes_per_message) {
-            bytes.add_to(&mut side, "link_bytes_per_message");
-        }
-        if let Some(millis) = self.of_link(RelayRun::neighbour_millis) {
-            millis.add_to(&mut side, "neighbour_round_trip_ms");
-        }
-        if let Some(percent) = self.of_link(RelayRun::download_percent) {
-            percent.add_to(&mut side, "download_share_percent");
+        for (name, spread) in [
+            ("seconds", self.of_link(RelayRun::link_seconds)),
+            ("start_megabytes", self.start_megabytes(size)),
+            ("steady_megabytes_per_second", self.steady_megabytes(size)),
+            ("link_bytes_per_message", self.of_link(RelayRun::link_bytes_per_message)),
+            ("neighbour_round_trip_ms", self.of_link(RelayRun::neighbour_millis)),
+            ("download_share_percent", self.of_link(RelayRun::download_percent)),
+        ] {
+            if let Some(spread) = spread {
+                spread.add_to(&mut side, name);
+            }
         }
         side
     }
@@ -275,6 +309,7 @@ mod tests {
         RelayRun {
             counted: 900_000,
             elapsed: Duration::from_millis(millis),
+            phases: None,
             messages: 1_000_000,
             sends: 1_000,
             cpu: Duration::from_millis(cpu),
@@ -300,6 +335,21 @@ mod tests {
         assert_eq!(json["ratio"], json!({ "messages_per_second": 0.5, "cpu_per_gb": 2.0 }));
         assert!(json["note"].as_str().is_some_and(|note| note.starts_with("3 runs")));
         assert!(figures.text().contains("ratio: messages a second 0.5, CPU 2"));
+    }
+
+    #[test]
+    fn a_run_across_a_link_reports_its_start() {
+        let mut figures = RelayFigures::new(1_000, Some("sdk"));
+        for (column, steady_rate) in [(ReportColumn::Ours, Some(5e4)), (ReportColumn::Peer, None)] {
+            let phases = Some(RunPhases { start_messages: 100_000, steady_rate });
+            figures.add(column, RelayRun { phases, ..run(20_000, 600) });
+        }
+        let json = figures.json(&json!("m"));
+        assert_eq!(json["ours"]["seconds"], 20.0);
+        assert_eq!(json["peer"]["start_megabytes"], 100.0);
+        assert_eq!(json["ours"]["steady_megabytes_per_second"], 50.0);
+        assert_eq!(json["peer"].get("steady_megabytes_per_second"), None);
+        assert!(figures.text().contains("MB in the first 4 s"));
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod matrix;
 mod payloads;
 mod side;
 pub mod strain;
+mod timeline;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,6 +42,7 @@ use self::link::{EmulatedLink, LinkOptions, Meter, Path};
 use self::payloads::{PayloadOptions, Payloads};
 pub(crate) use self::side::Overrides;
 pub use self::side::{CopierKind, Side};
+use self::timeline::AckTimeline;
 use super::client::ServerLogin;
 use super::error::BenchError;
 use super::pace::{self, Pace};
@@ -63,8 +65,10 @@ const USUAL_BYTES: u64 = 2_000_000_000;
 const USUAL_MESSAGES: u64 = 4_000_000;
 /// The same bytes if every message is different, so that all of them are kept in memory.
 const USUAL_DIFFERENT_BYTES: u64 = 500_000_000;
-/// On a link with a rate, a run by default has what the link carries in this many seconds.
-const USUAL_LINK_SECONDS: f64 = 20.0;
+/// The usual length of a run across a link, most of which is then at the steady rate.
+const LINK_RUN: Duration = Duration::from_secs(20);
+/// Through a gateway, a link carries up to about this many times as many events.
+const GATEWAY_GAIN: f64 = 6.0;
 /// A run may take this many times as long as its link needs.
 const LINK_PATIENCE: f64 = 5.0;
 /// With `--duration` the upstream topic is kept this many bytes ahead.
@@ -76,8 +80,11 @@ const RATE: u32 = 10_000;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 How the figures are measured:
-  messages_per_second      messages acked between the first ack and the last one, over that time
+  messages_per_second      messages acked between the first ack and the last one, over that time;
+                           across a link, all acked messages over the time since the launch
   megabytes_per_second     their payload bytes over that time, in 10^6 bytes
+  start_megabytes          across a link, the payload acked within 4 s of the launch
+  steady_megabytes_per_second  the rate after that start, if the run lasts longer
   cpu_seconds_per_gb       user and system time of the process from start to end, all threads and
                            the kernel's workers among them, per 10^9 payload bytes acked
   cpu_seconds_per_million  the same per million messages
@@ -112,7 +119,8 @@ pub struct RelayArgs {
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
     /// Messages per run; the default is 2 GB or 4 million messages, whichever is less, 500 MB of
-    /// different payloads, or what a link with a rate carries in 20 s
+    /// different payloads, or what a link with a rate carries in 20 s. With --gateway, a run then
+    /// ends after 20 s
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
     /// Whether tidegate verifies the checksum of every message
@@ -172,9 +180,9 @@ pub(crate) struct RelayOptions {
     /// Compare default settings with both peers at each size and distance that has a target, and
     /// print a Markdown table with missed targets in bold, which do not change the exit code.
     /// Progress goes to standard error, and --json has the figures under `rows` and the table under
-    /// `table`. It takes minutes; --runs and --messages (1,000,000) set the length. --up and --down
-    /// add the rows of real servers, --link-congestion and --payloads apply, and other flags are
-    /// refused
+    /// `table`. It takes minutes; --runs and --messages (by default 1,000,000, or enough for 20 s
+    /// across a link) set the length. --up and --down add the rows of real servers, and serve every
+    /// row with a link. --link-congestion and --payloads apply, and other flags are refused
     #[arg(long, value_name = "ROWS", value_enum, ignore_case = true, num_args = 0..=1,
           default_missing_value = "all", group = "linked", conflicts_with_all = [
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
@@ -408,9 +416,6 @@ fn link_allowance(path: Option<Path>, messages: u64, size: u32) -> Duration {
     Duration::from_secs((seconds * LINK_PATIENCE).min(u32::MAX.into()) as u64)
 }
 
-/// A number of acked messages, and when it was first seen.
-type AckedAt = (u64, Instant);
-
 /// The settings shared by all runs.
 #[derive(Clone)]
 struct Bench {
@@ -426,7 +431,7 @@ struct Bench {
     tls: bool,
     messages: u64,
     duration: Option<Duration>,
-    /// A run that has not copied all messages this long after its first ack ends there.
+    /// A run that has not copied all messages when it has been timed for this long ends there.
     cut_off: Option<Duration>,
     waiter: ConditionWaiter,
 }
@@ -445,8 +450,8 @@ impl Bench {
         let usual_bytes = if payloads.is_some() { USUAL_DIFFERENT_BYTES } else { USUAL_BYTES };
         let usual = (usual_bytes / u64::from(size.max(1))).min(USUAL_MESSAGES);
         let path = options.link.path();
-        let carried =
-            |rate: f64| ((rate * USUAL_LINK_SECONDS) as u64 / stored_size).clamp(1, usual);
+        let seconds = LINK_RUN.as_secs_f64() * if options.gateway { GATEWAY_GAIN } else { 1.0 };
+        let carried = |rate: f64| ((rate * seconds) as u64 / stored_size).clamp(1, usual);
         let messages = match args.duration {
             Some(_) => AHEAD_BYTES / stored_size,
             None => {
@@ -479,7 +484,7 @@ impl Bench {
             payloads,
             uses_gateway: options.gateway,
             messages,
-            cut_off: None,
+            cut_off: (options.gateway && args.messages.is_none()).then_some(LINK_RUN),
             duration: args.duration.map(Duration::from_secs),
             waiter: ConditionWaiter::for_bench(limit)?,
         })
@@ -518,26 +523,22 @@ impl Bench {
         let meter =
             self.link.as_deref().map(|link| Meter::start(link, &self.waiter)).transpose()?;
         let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
-        let begun = Instant::now();
         let expected = upstream.messages();
-        let (first, last) = self.await_copy(&mut side, upstream, &mut destination, begun)?;
+        let timeline = self.await_copy(&mut side, upstream, &mut destination)?;
         let peak_memory = side.peak_memory();
         let ended = side.stop()?;
         let link = meter.map(Meter::finish);
         let gateway_cpu = gateway.map(Gateway::stop).transpose()?.map(|ended| ended.cpu);
         let acked = destination.acked()?;
-        if self.duration.is_none() && last.0 >= expected {
+        if self.duration.is_none() && timeline.messages() >= expected {
             let what = format!("messages copied by {}", who.name());
             BenchError::check_count(&what, acked.messages, expected)?;
         }
-        let (before, from) = match first {
-            Some(first) if first.0 < last.0 => first,
-            // All messages arrived between two checks, so time from the start of the process.
-            _ => (0, begun),
-        };
+        let timed = timeline.timed();
         Ok(RelayRun {
-            counted: last.0 - before,
-            elapsed: (last.1 - from).max(Duration::from_micros(1)),
+            counted: timed.messages,
+            elapsed: timed.elapsed,
+            phases: timeline.phases(),
             messages: acked.messages,
             sends: acked.sends,
             cpu: ended.cpu + gateway_cpu.unwrap_or_default(),
@@ -546,16 +547,15 @@ impl Bench {
         })
     }
 
-    /// Waits until the run is over. Returns the first and the latest progress that it has seen.
+    /// Waits until the run of a copier that has just been launched is over.
     fn await_copy(
         &self,
         side: &mut Side,
         upstream: &mut Upstream,
         destination: &mut Destination,
-        begun: Instant,
-    ) -> Result<(Option<AckedAt>, AckedAt), BenchError> {
-        let expected = upstream.messages();
-        let (mut first, mut last) = (None, (0, begun));
+    ) -> Result<AckTimeline, BenchError> {
+        let (launched, expected) = (Instant::now(), upstream.messages());
+        let mut timeline = AckTimeline::new(self.link.is_some());
         let mut polls = 0_u64;
         side.until(&self.waiter, "the last message at the destination", || {
             polls += 1;
@@ -563,23 +563,18 @@ impl Bench {
                 return Ok(false);
             }
             let seen = destination.acked()?.messages;
-            let now = Instant::now();
-            if seen > last.0 {
-                last = (seen, now);
-                first.get_or_insert(last);
-            }
+            let elapsed = launched.elapsed();
+            timeline.record(seen, elapsed);
             let Some(duration) = self.duration else {
-                // A rate needs two acks.
-                let is_over =
-                    |((count, at), limit): ((u64, Instant), _)| seen > count && now - at >= limit;
-                return Ok(seen >= expected || first.zip(self.cut_off).is_some_and(is_over));
+                let is_cut = self.cut_off.is_some_and(|limit| timeline.has_lasted(limit, elapsed));
+                return Ok(seen >= expected || is_cut);
             };
             if seen + self.messages / 2 > upstream.messages() {
                 upstream.fill(upstream.messages() + self.messages / 2)?;
             }
-            Ok(first.is_some_and(|(_, at)| now - at >= duration))
+            Ok(timeline.has_lasted(duration, elapsed))
         })?;
-        Ok((first, last))
+        Ok(timeline)
     }
 
     /// Measures latency at a steady rate.

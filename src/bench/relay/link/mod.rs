@@ -40,6 +40,9 @@ pub(super) const FAR: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 const PAYLOAD_SHARE: f64 = 1_448.0 / 1_500.0;
 /// By default the queue holds one round trip of packets, as routers commonly do, and at least this.
 const SHORTEST_QUEUE_MILLIS: u64 = 20;
+/// The TCP buffers of both ends are those of a stock Debian 12, whatever the host has.
+const TCP_BUFFERS: [(&str, &str); 2] =
+    [("tcp_rmem", "4096 131072 6291456"), ("tcp_wmem", "4096 16384 4194304")];
 const DEVICE: &str = "link0";
 /// The round trip is measured as the shortest of this many handshakes.
 const HANDSHAKES: usize = 3;
@@ -227,6 +230,10 @@ impl EmulatedLink {
         conditions["jitter_ms"] = path.jitter_millis.into();
         conditions["queue_ms"] = path.longest_wait_millis().into();
         conditions["downloads"] = path.downloads.into();
+        // These limit the buffers that a program requests. A namespace cannot have its own.
+        for name in ["rmem_max", "wmem_max"] {
+            conditions[name] = sysctl(&format!("core/{name}")).into();
+        }
         conditions["far"] = name_of(path.far).into();
         let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
         Ok(EmulatedLink {
@@ -263,10 +270,12 @@ fn create_end(own: Ipv4Addr, other: Ipv4Addr, congestion: &str) -> io::Result<(N
         // Unlike the namespace's sysctl, a route takes any algorithm that the kernel has.
         ip(&format!("route add {other} dev {DEVICE} congctl {congestion}"))?;
         // No run may profit or suffer from what TCP has learnt in the one before.
-        fs::write("/proc/sys/net/ipv4/tcp_no_metrics_save", "1").map_err(advised(
-            "the kernel refuses net.ipv4.tcp_no_metrics_save in the new namespace",
-            "/proc/sys must be writable",
-        ))?;
+        for (name, value) in [("tcp_no_metrics_save", "1")].into_iter().chain(TCP_BUFFERS) {
+            fs::write(format!("/proc/sys/net/ipv4/{name}"), value).map_err(advised(
+                "the kernel refuses a sysctl of net.ipv4 in the new namespace",
+                "/proc/sys must be writable",
+            ))?;
+        }
         Ok(device)
     })?;
     Ok((namespace, device))
@@ -293,17 +302,19 @@ fn probe(listener: &TcpListener) -> io::Result<Value> {
         round_trip = round_trip.min(begun.elapsed());
         congestion = SockRef::from(&stream).tcp_congestion()?;
     }
-    let sysctl = |name: &str| {
-        let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).ok()?;
-        Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
-    };
     Ok(json!({
         "measured_round_trip_ms": rounded(round_trip.as_secs_f64() * 1e3),
         "congestion_control": String::from_utf8_lossy(&congestion).trim_end_matches('\0'),
-        "tcp_available_congestion_control": sysctl("tcp_available_congestion_control"),
-        "tcp_rmem": sysctl("tcp_rmem"),
-        "tcp_wmem": sysctl("tcp_wmem"),
+        "tcp_available_congestion_control": sysctl("ipv4/tcp_available_congestion_control"),
+        "tcp_rmem": sysctl("ipv4/tcp_rmem"),
+        "tcp_wmem": sysctl("ipv4/tcp_wmem"),
     }))
+}
+
+/// Reads a setting below `/proc/sys/net`, as this thread's namespace has it.
+fn sysctl(name: &str) -> Option<String> {
+    let text = fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
+    Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 fn advised(what: &'static str, advice: &'static str) -> impl Fn(io::Error) -> io::Error {

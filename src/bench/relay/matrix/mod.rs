@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use self::report::MeasuredRow;
-use self::rows::{MESSAGES, MatrixRow, Network, ROWS, RowPeer};
+use self::rows::{MatrixRow, Network, ROWS, RowPeer};
 use super::figures::{RelayFigures, ReportColumn};
 use super::link::{Congestion, EmulatedLink};
 use super::payloads::Payloads;
@@ -39,6 +39,8 @@ pub(crate) enum MatrixRows {
     Local,
     /// The rows with a link
     Distant,
+    /// The same without the rows that are variants of another
+    Essential,
 }
 
 /// Measures every row that can run here, and returns the report.
@@ -50,22 +52,25 @@ pub(super) fn perform(
 ) -> Result<String, BenchError> {
     // A missing part fails now, and not after minutes of other rows.
     sdk_program()?;
-    let is_wanted = |row: &MatrixRow| {
-        wanted == MatrixRows::All || row.path().is_some() == (wanted == MatrixRows::Distant)
+    let is_wanted = |row: &MatrixRow| match wanted {
+        MatrixRows::All => true,
+        MatrixRows::Local => row.path().is_none(),
+        MatrixRows::Distant => row.path().is_some(),
+        MatrixRows::Essential => row.is_essential(),
     };
     let rows: Vec<MatrixRow> =
         ROWS.into_iter().filter(is_wanted).map(|row| row.with_events(events)).collect();
     let open = |path| EmulatedLink::open(path, congestion).map(Arc::new);
     let no_link = match rows.iter().find_map(MatrixRow::path).map(open) {
-        Some(Err(error)) if wanted == MatrixRows::Distant => return Err(error),
+        Some(Err(error)) if wanted != MatrixRows::All => return Err(error),
         trial => trial.and_then(Result::err).map(|error| error.to_string()),
     };
     args.up.iter().chain(&args.down).try_for_each(check_login)?;
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
-    let large = args.messages.unwrap_or(MESSAGES);
     let limit = |row: &MatrixRow| {
-        wait_limit(row.messages(large)) + link_allowance(row.path(), row.messages(large), row.size)
+        let messages = row.messages(args.messages);
+        wait_limit(messages) + link_allowance(row.path(), messages, row.size)
     };
     let waiter = ConditionWaiter::for_bench(rows.iter().map(limit).max().unwrap_or_default())?;
     let (mut all, mut skipped) = (Vec::new(), Vec::new());
@@ -114,20 +119,20 @@ fn measure(
     args: &RelayArgs,
     waiter: &ConditionWaiter,
 ) -> Result<MeasuredRow, BenchError> {
-    let large = args.messages.unwrap_or(MESSAGES);
+    let is_real = args.up.is_some() && matches!(row.network, Network::Real | Network::Link(_));
     let shape = Shape { size: row.size, record: args.record, partitions: row.partitions };
     let bench = |shards| Bench {
         setting: Setting { shape: shape.clone(), ..Setting::usual() },
         overrides: Overrides { shards, ..Overrides::default() },
-        real: args.up.clone().zip(args.down.clone()).filter(|_| row.network == Network::Real),
+        real: args.up.clone().zip(args.down.clone()).filter(|_| is_real),
         round_trip: Duration::ZERO,
         link: link.clone(),
         payloads: payloads.clone(),
         uses_gateway: false,
         tls: row.network == Network::Tls,
-        messages: row.messages(large),
+        messages: row.messages(args.messages),
         duration: None,
-        cut_off: row.cut_off(large),
+        cut_off: row.cut_off(args.messages),
         waiter: waiter.clone(),
     };
     let (ours, peer, theirs) = match row.peer {
@@ -158,5 +163,5 @@ fn measure(
     }
     let link = link.map(|link| link.conditions.clone());
     let payloads = payloads.as_ref().map(Payloads::json);
-    Ok(MeasuredRow { row, messages: upstream.messages(), figures, link, payloads })
+    Ok(MeasuredRow { row, is_real, messages: upstream.messages(), figures, link, payloads })
 }

@@ -37,6 +37,8 @@ fn link_targets(path: Path) -> [Option<RatioTarget>; 3] {
 /// A row and its runs.
 pub struct MeasuredRow {
     pub row: MatrixRow,
+    /// The servers were those of `--up` and `--down`.
+    pub is_real: bool,
     /// Messages of each run.
     pub messages: u64,
     pub figures: RelayFigures,
@@ -167,7 +169,7 @@ impl MeasuredRow {
     }
 
     pub fn json(&self) -> Value {
-        let MeasuredRow { row, messages, figures, link, payloads } = self;
+        let MeasuredRow { row, is_real, messages, figures, link, payloads } = self;
         let mut ratios = json!({});
         for ((name, _), ratio) in RATIOS.into_iter().zip(self.ratios()) {
             ratios[name] = ratio.map(Ratio::json).into();
@@ -186,7 +188,7 @@ impl MeasuredRow {
             "round_trip_ms": row.round_trip_millis(),
             "link": link,
             "tls": row.network == Network::Tls,
-            "servers": if row.network == Network::Real { "real" } else { "loopback" },
+            "servers": if *is_real { "real" } else { "loopback" },
             "messages": messages,
             "ours": figures.side_json(ReportColumn::Ours),
             "peer": figures.side_json(ReportColumn::Peer),
@@ -242,7 +244,16 @@ mod tests {
                 let (counted, sends, peak_memory) = (messages, 1, 0);
                 figures.add(
                     column,
-                    RelayRun { counted, elapsed, messages, sends, cpu, peak_memory, link: None },
+                    RelayRun {
+                        counted,
+                        elapsed,
+                        phases: None,
+                        messages,
+                        sends,
+                        cpu,
+                        peak_memory,
+                        link: None,
+                    },
                 );
             }
         }
@@ -253,7 +264,7 @@ mod tests {
             network: Network::link(5, 0.01, Far::Up),
             peer,
         };
-        MeasuredRow { row, messages, figures, link: None, payloads: None }
+        MeasuredRow { row, is_real: false, messages, figures, link: None, payloads: None }
     }
 
     /// Builds the first row that has a limited link with this many downloads.
@@ -273,10 +284,19 @@ mod tests {
             let (counted, messages, sends, peak_memory) = (80_000, 80_000, 1, 0);
             figures.add(
                 column,
-                RelayRun { counted, elapsed, messages, sends, cpu, peak_memory, link },
+                RelayRun {
+                    counted,
+                    elapsed,
+                    phases: None,
+                    messages,
+                    sends,
+                    cpu,
+                    peak_memory,
+                    link,
+                },
             );
         }
-        MeasuredRow { row, messages: 80_000, figures, link: None, payloads: None }
+        MeasuredRow { row, is_real: false, messages: 80_000, figures, link: None, payloads: None }
     }
 
     #[test]

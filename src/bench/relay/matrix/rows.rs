@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::bench::relay::LINK_RUN;
 use crate::bench::relay::link::{Far, Path};
 use crate::bench::relay::payloads::Payloads;
 
@@ -17,16 +18,19 @@ const SMALL_PER_LARGE: u64 = 6;
 const SHARDED_PARTITIONS: u32 = 8;
 /// The large messages of a run. Both sides of a row copy the same number, so that their start-up
 /// weighs the same. A gigabyte takes about a second at best.
-pub const MESSAGES: u64 = 1_000_000;
+const MESSAGES: u64 = 1_000_000;
 /// The round trip between regions, and the loss in percent of the rows that have one.
 const LONG_MILLIS: u64 = 80;
 const LOSS: f64 = 0.01;
-/// One partition on a long link is copied for this long, per [`MESSAGES`]. The slowest side would
-/// need minutes for them.
-const CUT_OFF: Duration = Duration::from_secs(4);
-/// The other rows with a link copy this share of the messages, which keeps them to seconds. With 32
-/// partitions that is two full polls of the SDK loop for each.
-const LINK_PERCENT: u64 = 64;
+/// The same for a row that ends by time. They last for [`LINK_RUN`] at 300 MB/s, and as events
+/// through a gateway.
+const BACKLOG: u64 = 6_000_000;
+/// Payloads that all differ are kept in memory, so a backlog of long ones has only this many bytes,
+/// unless that is fewer than [`MESSAGES`].
+const BACKLOG_BYTES: u64 = 1_000_000_000;
+/// The messages of many partitions on a link without a limit. With 32 partitions that is five full
+/// polls of the SDK loop for each, which take about as long as [`LINK_RUN`].
+const PARTITIONED_MESSAGES: u64 = 1_600_000;
 /// The rates of the limited links in Mbit/s. The faster one carries as many events as another row
 /// has large messages, which takes about 17 s, and the thin one as many as take the same time.
 const LIMITED_MBIT: u64 = 100;
@@ -108,7 +112,7 @@ pub enum RowContent {
 pub enum Network {
     /// Built-in brokers over plain TCP.
     Direct,
-    /// Built-in brokers, of which one is behind a link.
+    /// The servers of `--up` and `--down`, or else built-in brokers. One is behind a link.
     Link(Path),
     /// Built-in brokers over TLS.
     Tls,
@@ -204,22 +208,47 @@ impl MatrixRow {
         self.path().map_or(0, |path| path.round_trip_millis)
     }
 
-    /// The time after its first ack at which a run ends early. Many partitions are copied to the
-    /// end, because the SDK loop has 10 MB of each in flight, which would not count.
-    pub fn cut_off(&self, large: u64) -> Option<Duration> {
-        let scale = (large as f64 / MESSAGES as f64).max(1.0);
-        (self.round_trip_millis() == LONG_MILLIS && self.partitions == 1)
-            .then(|| CUT_OFF.mul_f64(scale))
+    /// Whether the row has a link, and is more than a variant of another such row. The variants are
+    /// the short links, loss towards the destination, and the gateway on any other path.
+    pub fn is_essential(&self) -> bool {
+        self.path().is_some_and(|path| {
+            let (is_long, is_up) = (path.round_trip_millis == LONG_MILLIS, path.far == Far::Up);
+            match self.peer {
+                RowPeer::Sdk { .. } => is_long && (is_up || path.loss_percent == 0.0),
+                RowPeer::NoGateway { .. } => is_long && is_up,
+                _ => true,
+            }
+        })
     }
 
-    /// The messages of a run, if a run of large messages has `large`.
-    pub fn messages(&self, large: u64) -> u64 {
-        if let Some(bits) = self.path().and_then(|path| path.bits_per_second) {
+    /// Whether a run ends by time, because its slower side could need minutes for the messages.
+    /// Against the SDK loop, several partitions are copied to the end, because the loop has 10,000
+    /// messages of each in flight, which would not count.
+    fn is_timed(&self) -> bool {
+        self.path().is_some()
+            && (self.partitions == 1 || matches!(self.peer, RowPeer::NoGateway { .. }))
+    }
+
+    /// The time after its launch at which a run ends early. `given` is the value of `--messages`.
+    pub fn cut_off(&self, given: Option<u64>) -> Option<Duration> {
+        let scale = (given.unwrap_or(BACKLOG) as f64 / BACKLOG as f64).max(1.0);
+        self.is_timed().then(|| LINK_RUN.mul_f64(scale))
+    }
+
+    /// The messages of a run. `given` is the number for a run of large messages.
+    pub fn messages(&self, given: Option<u64>) -> u64 {
+        let limit = self.path().map(|path| path.bits_per_second);
+        let large = given.unwrap_or(match limit {
+            _ if self.is_timed() && self.content == RowContent::Repeated => BACKLOG,
+            _ if self.is_timed() => {
+                (BACKLOG_BYTES / u64::from(self.size.max(1))).clamp(MESSAGES, BACKLOG)
+            }
+            Some(None) => PARTITIONED_MESSAGES,
+            _ => MESSAGES,
+        });
+        if let Some(bits) = limit.flatten() {
             return large.saturating_mul(bits / 1_000_000).div_ceil(LIMITED_MBIT);
         }
-        let is_reduced = self.path().is_some() && self.cut_off(large).is_none();
-        let large =
-            if is_reduced { large.saturating_mul(LINK_PERCENT).div_ceil(100) } else { large };
         if self.size == SMALL && self.content == RowContent::Repeated {
             large.saturating_mul(SMALL_PER_LARGE)
         } else {
@@ -280,5 +309,35 @@ impl RowPeer {
             RowPeer::Copy { .. } => "copy",
             RowPeer::OneShard { .. } => "1 shard",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_across_a_link_ends_by_time_or_fills_the_link_for_long() {
+        for row in ROWS {
+            let (messages, cut_off) = (row.messages(None), row.cut_off(None));
+            match (row.path(), cut_off) {
+                (None, _) => assert_eq!(cut_off, None, "{row:?}"),
+                (Some(_), Some(limit)) => assert!(limit == LINK_RUN && messages > MESSAGES),
+                (Some(path), None) => {
+                    // An event is stored in about 200 bytes.
+                    let seconds = path.payload_rate().map(|rate| messages as f64 * 200.0 / rate);
+                    assert!(seconds.map_or(messages > MESSAGES, |it| it > 15.0), "{row:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_essential_rows_have_every_kind_of_link() {
+        let paths: Vec<Path> =
+            ROWS.iter().filter(|row| row.is_essential()).filter_map(MatrixRow::path).collect();
+        assert_eq!(paths.len(), 11);
+        assert!(paths.contains(&JITTERY) && paths.contains(&BUSY));
+        assert!(paths.contains(&Path::new(LONG_MILLIS, Far::Down)));
     }
 }
