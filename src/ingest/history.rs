@@ -7,8 +7,8 @@ use crate::iggy_wire::{MessageView, Polled, Record};
 use crate::time::UnixMicros;
 
 /// A last message of up to this size is usually read again as the overlap, because it is no larger
-/// than the headers of a poll. Polling by time instead costs a 0.9 server a read from its disk, and
-/// about five times the CPU time.
+/// than the headers of a poll. In a long log, polling by time instead costs a 0.9 server a read
+/// from its disk, and about five times the CPU time.
 const MAX_OVERLAP_BYTES: usize = 600;
 
 /// The time from which a poll can start instead of reading the last message of a log again. Every

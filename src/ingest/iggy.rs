@@ -5,8 +5,8 @@
 //!
 //! After a reconnect, an empty reply or a long pause, a poll must prove that the log has not been
 //! replaced. It starts one message early, and that *overlap* must equal the last message read. If
-//! that message is large, or the partition is distant and quiet, the poll asks instead for all that
-//! was appended later. A replaced log is newer, so the reply would then begin before the cursor.
+//! that message is large, or the log is distant and short, the poll asks instead for all that was
+//! appended later. A replaced log is newer, so the reply would then begin before the cursor.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
@@ -45,6 +45,9 @@ pub const STALL: Duration = Duration::from_secs(1);
 /// Replaces [`STALL`] for a partition that has become idle without an empty reply, as a distant one
 /// does. It is the pause of a watcher, so a partition that grows in every round counts as busy.
 const MAX_UNPROVEN_SLEEP: Duration = Duration::from_millis(100);
+/// A log of fewer messages is easily purged and refilled past the cursor within a long round trip,
+/// so every poll proves it. The server finds a time in so few messages at little cost.
+const SHORT_LOG_MESSAGES: u64 = 1_024;
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the number of messages per poll grows after a reply that had as many
@@ -559,7 +562,8 @@ impl Reader {
     pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) -> Option<UnixMicros> {
         self.poll_sent_at = now;
         self.asked(ask);
-        let since = self.time_instead_of_overlap(now).filter(|_| self.needs_proof(now));
+        let needs_proof = self.needs_proof(now) || self.is_log_distant_and_short();
+        let since = self.time_instead_of_overlap().filter(|_| needs_proof);
         self.is_polling_by_time = since.is_some();
         since
     }
@@ -621,11 +625,17 @@ impl Reader {
         };
         self.replied_at = now;
         let size = polled.records.len() as u64;
+        // If the log has ended at the cursor, the next message of the same log begins a record.
+        let is_inside_record = asked == self.cursor
+            && self.after_last_message.is_some()
+            && polled.first_base_offset().is_some_and(|base| base < self.cursor);
         let run = match polled.take_scanned(self.record_verification, scanned) {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
-        if self.is_polling_by_time && !self.continues_at_cursor(&polled, run.as_ref()) {
+        if is_inside_record
+            || (self.is_polling_by_time && !self.continues_at_cursor(&polled, run.as_ref()))
+        {
             // The log may have been replaced. A poll with an overlap will show what has happened.
             (self.after_last_message, self.must_reread_last_message) = (None, true);
             self.timer.make_due();
@@ -730,18 +740,19 @@ impl Reader {
             && self.cursor > 0
     }
 
-    /// The time at which a poll starts, if that is cheaper than an overlap. It saves traffic but
-    /// costs the server more work. For a small message it is therefore used only on a long path,
-    /// and only when a watcher wakes a quiet partition, so that such polls remain few.
-    fn time_instead_of_overlap(&self, now: Millis) -> Option<UnixMicros> {
+    fn is_log_distant_and_short(&self) -> bool {
+        self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES
+    }
+
+    /// The time at which a poll starts to prove the log, if that is cheaper than an overlap.
+    fn time_instead_of_overlap(&self) -> Option<UnixMicros> {
         let after = self.after_last_message.filter(|_| self.can_poll_by_time)?;
-        let is_woken = self.pending_hints.is_some() && self.timer.is_distant_and_quiet(now);
-        (after.is_large || is_woken).then_some(after.time)
+        (after.is_large || self.is_log_distant_and_short()).then_some(after.time)
     }
 
     /// Whether the next poll has an overlap, that is, reads the last message again.
     pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
-        self.needs_proof(now) && self.time_instead_of_overlap(now).is_none()
+        self.needs_proof(now) && self.time_instead_of_overlap().is_none()
     }
 
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
@@ -996,32 +1007,45 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_small_last_message_is_read_again_unless_a_distant_and_quiet_partition_is_woken() {
-        let distant = Some(Duration::from_millis(80));
-        for (round_trip, is_woken, now, expected) in [
-            (distant, true, 5_000, (PollFrom::Offset(3), true)),
-            (distant, true, 2_000, (PollFrom::Offset(2), false)),
-            (distant, false, 5_000, (PollFrom::Offset(2), false)),
-            (None, true, 5_000, (PollFrom::Offset(2), false)),
-        ] {
-            let mut reader = Reader::new(Verify::Full);
-            reader.set_can_poll_by_time(true);
-            reader.set_long_round_trip(round_trip);
-            let first = PollRequest { from: PollFrom::Offset(0), count: 8, reserve: RESERVE_LEAST };
-            reader.poll_sent_at(Millis(0), first);
-            reader.replied(Millis(80), reply(0..3, 3, b"a"));
-            if is_woken {
-                let hint = ChangeHint { end: None, messages: 1, bytes: 100, unseen_since: None };
-                reader.handle_hint(hint);
-            }
-            assert_eq!(poll(&mut reader, now), expected, "{round_trip:?} {is_woken} {now}");
+    /// A reader that has just read the last three messages of a log of small ones.
+    fn busy_reader(end: u64, round_trip: Option<Duration>) -> Reader {
+        let mut reader = Reader::new(Verify::FramingOnly);
+        reader.seek(end - 3, None);
+        reader.set_can_poll_by_time(true);
+        reader.set_long_round_trip(round_trip);
+        let from = PollFrom::Offset(end - 3);
+        reader.poll_sent_at(Millis(0), PollRequest { from, count: 8, reserve: RESERVE_LEAST });
+        reader.replied(Millis(80), reply(end - 3..end, end, b"a"));
+        reader
+    }
 
-            // Either kind of poll refuses a log that was purged and has grown past the cursor.
-            let first = if expected.1 { 0 } else { 2 };
-            let outcome = reader.replied(Millis(now + 80), reply(first..5, 5, b"b"));
-            assert!(!matches!(outcome, Outcome::Records(_)) && reader.cursor() == 3);
+    #[test]
+    fn every_poll_of_a_distant_and_short_log_proves_it_by_time() {
+        let distant = Some(Duration::from_millis(80));
+        for (end, round_trip, now, from, is_by_time) in [
+            (3, distant, 150, 3, true),
+            (3, distant, 5_000, 3, true),
+            (5_000, distant, 150, 5_000, false),
+            (5_000, distant, 5_000, 4_999, false),
+            (3, None, 5_000, 2, false),
+        ] {
+            let seen = poll(&mut busy_reader(end, round_trip), now);
+            assert_eq!(seen, (PollFrom::Offset(from), is_by_time), "{end} {round_trip:?} {now}");
         }
+    }
+
+    #[test]
+    fn a_reply_that_begins_inside_a_record_at_the_former_end_is_dropped() {
+        // The log was purged, and one record of seven messages has taken it past the cursor.
+        let mut reader = busy_reader(4, None);
+        assert_eq!(poll(&mut reader, 90), (PollFrom::Offset(4), false));
+        let (whole, rest) = (reply(0..7, 7, b"b"), reply(4..7, 7, b"b"));
+        let frames = &whole.records[whole.records.len() - (rest.records.len() - 256)..];
+        let mut cut = [&rest.records[..256], frames].concat();
+        cut[8..16].copy_from_slice(&0u64.to_le_bytes());
+        let refill = Polled { records: cut.into(), ..rest };
+        assert!(matches!(reader.replied(Millis(91), refill), Outcome::Idle));
+        assert_eq!(poll(&mut reader, 91), (PollFrom::Offset(3), false));
     }
 
     #[test]

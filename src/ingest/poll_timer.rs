@@ -21,8 +21,6 @@ const MIN_BYTES_TO_POLL_AT_ONCE: u64 = 16 << 10;
 /// On a short path, a partition that has just become idle is polled once more after this time. That
 /// finds a purge early even if the same number of messages and bytes has followed it.
 const FIRST_IDLE_POLL_DELAY: Duration = Duration::from_secs(5);
-/// A partition without messages for this long counts as *quiet*.
-const QUIET_AFTER: Duration = Duration::from_millis(2_500);
 
 /// What a reply with new messages has brought.
 #[derive(Clone, Copy, Debug)]
@@ -50,11 +48,6 @@ pub(super) struct PollTimer {
 impl PollTimer {
     pub fn is_idle(&self) -> bool {
         self.pause >= IDLE_LONGEST
-    }
-
-    /// Whether the path is long, and the partition has had no messages for [`QUIET_AFTER`].
-    pub fn is_distant_and_quiet(&self, now: Millis) -> bool {
-        self.long_round_trip.is_some() && now.since(self.messages_arrived_at) >= QUIET_AFTER
     }
 
     /// Whether no messages are expected, so that the next poll only checks for any.
