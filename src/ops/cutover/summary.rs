@@ -244,11 +244,26 @@ impl CutoverSummary {
         self.export.line(&missing.topic, missing.partition, missing.from.unwrap_or(0), end)
     }
 
+    fn missing_counts(&self) -> impl Iterator<Item = Option<u64>> {
+        self.missing.iter().map(|part| Some(part.to?.saturating_sub(part.from?)))
+    }
+
+    fn known_missing(&self) -> u64 {
+        self.missing_counts().flatten().fold(0, u64::saturating_add)
+    }
+
+    /// The daemon's estimate of a failover's loss, which must not be below what was counted here.
+    fn estimated_loss(&self) -> Option<LossReport> {
+        let mut loss = self.failover_loss?;
+        let estimate = loss.failover_loss_messages;
+        loss.failover_loss_messages = estimate.map(|count| count.max(self.known_missing()));
+        Some(loss)
+    }
+
     /// The sum of `missing`, unless it is empty.
     fn total_loss(&self) -> Option<String> {
-        let counts = self.missing.iter().map(|part| Some(part.to?.saturating_sub(part.from?)));
-        let known = counts.clone().flatten().fold(0, u64::saturating_add);
-        let is_exact = !self.may_have_grown() && counts.clone().all(|count| count.is_some());
+        let known = self.known_missing();
+        let is_exact = !self.may_have_grown() && self.missing_counts().all(|it| it.is_some());
         let least = if is_exact { "" } else { "at least " };
         match known {
             _ if self.missing.is_empty() => None,
@@ -286,7 +301,7 @@ impl CutoverSummary {
         self.left_out.iter().for_each(|entry| add("left out: ", &entry.text()));
         self.total_loss().iter().for_each(|total| add("", total));
         self.upstream_seen_at.iter().for_each(|at| add("", &self.coverage(at)));
-        self.failover_loss.iter().for_each(|loss| add("", &loss.text()));
+        self.estimated_loss().iter().for_each(|loss| add("", &loss.text()));
         if let Some(tails) = &self.tails {
             tails.details().iter().chain([&tails.summary()]).for_each(|it| add("tails: ", it));
         }
@@ -323,7 +338,7 @@ impl CutoverSummary {
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
             "failover_loss_seconds": self.failover_loss.and_then(|it| it.failover_loss_seconds),
-            "failover_loss_messages": self.failover_loss.and_then(|it| it.failover_loss_messages),
+            "failover_loss_messages": self.estimated_loss().and_then(|it| it.failover_loss_messages),
             "warnings": self.all_warnings(),
             "readiness": self.offsets.as_ref().map(|_| &self.readiness),
             "tails": self.tails.as_ref().map(Verified::json),
@@ -463,6 +478,9 @@ mod tests {
         assert!(text.contains("apart from gaps, west has everything else that"), "{text}");
         summary.missing.push(missing(Some(3), None));
         assert!(summary.text("dr").contains("dr: at least 7 messages exist only on east"));
+        let (failover_loss_seconds, failover_loss_messages) = (Some(0.4), Some(3));
+        summary.failover_loss = Some(LossReport { failover_loss_seconds, failover_loss_messages });
+        assert!(summary.text("dr").contains("the last 0.4s, about 7 messages"));
     }
 
     #[test]
