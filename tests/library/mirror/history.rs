@@ -96,7 +96,7 @@ fn a_lost_tail_of_the_old_copy_is_counted_before_a_recreated_topic_is_copied() {
             w.down.core.log("orders", "events", 0).unwrap().lose_tail(lost);
             w.cut(false, true);
         });
-        w.until("restarted", |w| w.feed(0).epoch > 0 && copied(w, 0, 10));
+        w.until("restarted", |w| w.feed(0).epoch > 0 && w.feed(0).position == 10);
         let seen = (w.feed(0).counters.gap_messages, w.read(false, 0).len() as u64);
         assert_eq!(seen, (lost, 110 - lost), "killed: {killed}");
     }
