@@ -275,7 +275,7 @@ impl WatchedStream {
         let least = self.pace.watch_pause();
         let usual = match self.topics.values().any(WatchedTopic::has_many_partitions) {
             true => least,
-            false => self.round_trip.clamp(least, least * 3 / 2),
+            false => self.round_trip.clamp(least, least * 4 / 3),
         };
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
         (usual * pauses).min(self.pace.longest_watch_pause())
