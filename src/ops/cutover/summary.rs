@@ -324,6 +324,7 @@ impl CutoverSummary {
     }
 
     pub fn json(&self, source: &str) -> Value {
+        let loss = self.estimated_loss().unwrap_or_default();
         let obstacles =
             self.all_obstacles().map(|(kind, _, why)| json!({"kind": kind, "detail": why}));
         let missing = self.missing.iter().map(|range| range.json(&self.export_command(range)));
@@ -337,8 +338,8 @@ impl CutoverSummary {
             "missing": Vec::from_iter(missing),
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
-            "failover_loss_seconds": self.failover_loss.and_then(|it| it.failover_loss_seconds),
-            "failover_loss_messages": self.estimated_loss().and_then(|it| it.failover_loss_messages),
+            "failover_loss_seconds": loss.failover_loss_seconds,
+            "failover_loss_messages": loss.failover_loss_messages,
             "warnings": self.all_warnings(),
             "readiness": self.offsets.as_ref().map(|_| &self.readiness),
             "tails": self.tails.as_ref().map(Verified::json),
