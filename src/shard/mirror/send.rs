@@ -213,13 +213,16 @@ fn record_acked_batch(
         .insert(partition, AckedSample { partition, offset, len, misses: 0 });
     parts.checkpoint.record_balanced_ack(ctx, batch.first_offset(), partition, offset);
     parts.rtt.handle_ack(batch.records(), batch.len() as u64);
+    // A refusal has kept the status from becoming `Running`, and no further poll may follow.
+    let was_refusing = parts.destination.is_refusing();
     parts.destination.handle_ack(ctx, &parts.config.plan.key);
     parts.health.record_progress(ctx.now.mono);
     parts.health.clear_failures();
     *ctx.source_last_acked_at = Some(ctx.now.mono);
     ctx.budget.acked(&mut parts.buffers.poll_reservation, batch.next_offset());
     parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
-    if parts.destination.end_outage() || parts.health.has_reason(reason::NOT_ACCEPTED) {
+    let was_in_outage = parts.destination.end_outage();
+    if was_in_outage || was_refusing || parts.health.has_reason(reason::NOT_ACCEPTED) {
         parts.set_status(ctx, reason::RUNNING, "");
     }
     Continue(())
