@@ -162,7 +162,10 @@ impl KeptCopyCheck {
             }
             self.record_loss(parts, ctx, first, cause);
         }
-        purge_detector.handle_resumed();
+        // A resume that follows at once must still allow for a server that is starting.
+        if parts.upstream.history().new_copy_cause.is_none() {
+            purge_detector.handle_resumed();
+        }
         Break(FeedTransition::ResumeAgain)
     }
 
