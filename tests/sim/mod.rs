@@ -72,6 +72,15 @@ const REGRESSIONS: [u64; 19] = [
     20133, // `latest_starts_after_a_single_message`
 ];
 
+/// These seeds have found a send to a destination that was still starting, two feeds that kept an
+/// outdated status after refused sends, and a lag that was never renewed.
+#[test]
+fn seeds_that_have_found_faults_pass() {
+    for seed in [2_302, 4_273, 18_361, 19_569] {
+        run::run(seed, false);
+    }
+}
+
 #[test]
 fn every_seed_ends_with_nothing_lost_and_nothing_twice() {
     if let Some(seed) = seeds::variable("SEED") {

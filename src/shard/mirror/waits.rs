@@ -193,7 +193,13 @@ impl IdleLongPolls {
             cx.out.push(Output::Wait(conn, WaitCommand::Cancel(id)));
         }
         let is_usable = cx.conns.is_up(conn) && !cx.draining;
-        group.wake_feeds_unless(cx, &key, |_, feed| is_usable && feed.can_await_messages(now));
+        // A long poll that is replaced again and again has no reply, and so confirms no end.
+        let max_age = group.pace.poll();
+        group.wake_feeds_unless(cx, &key, |_, feed| {
+            let confirmed_at = feed.parts.upstream.reader().end_confirmed_at();
+            let is_outdated = confirmed_at.is_some_and(|at| now.since(at) > max_age);
+            is_usable && !is_outdated && feed.can_await_messages(now)
+        });
         let Some(limit) = group.reserve_memory(cx) else {
             group.wake_feeds_unless(cx, &key, |_, _| false);
             self.place_count_by_conn.entry(conn).and_modify(|count| *count -= 1);
