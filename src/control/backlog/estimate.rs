@@ -9,8 +9,8 @@
 //! What a failover would lose needs an upper bound instead. A message was appended after the last
 //! time at which upstream was seen to end before it.
 //!
-//! The retention headroom is the sooner of two times: `message_expiry` less the age, and the time
-//! in which the backlog reaches the partition's share of `max_topic_size` at the recent write rate.
+//! The *retention headroom* is the time until upstream deletes an uncopied message. That happens
+//! when the message expires, or when the backlog fills the partition's share of `max_topic_size`.
 
 use std::collections::VecDeque;
 use std::time::Duration;

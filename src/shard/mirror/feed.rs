@@ -117,7 +117,7 @@ impl Feed {
         self.parts.upstream.history().known_end.saved_beyond(self.parts.checkpoint.position())
     }
 
-    /// Why the newest gap is missing, if the destination has just been found to have lost it.
+    /// Returns the cause of the newest gap once, if the destination has lost those messages.
     pub fn take_gap_cause(&mut self) -> Option<&'static str> {
         self.kept_copy.gap_cause.take()
     }

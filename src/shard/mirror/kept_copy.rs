@@ -39,7 +39,8 @@ pub(super) struct KeptCopyCheck {
     step: KeptCopyStep,
     due: Millis,
     ack_check: AckCheck,
-    /// Why the gap that the check has just recorded is missing, until the loss is reported.
+    /// The cause of the loss that the check has just recorded as a gap. It is kept here until the
+    /// shard reports that loss.
     pub gap_cause: Option<&'static str>,
     /// A loss that the check can only suspect, until it is reported.
     pub suspected_loss: Option<Loss>,
