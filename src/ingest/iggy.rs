@@ -3,10 +3,8 @@
 //! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position. It
 //! never accepts a jump in the offsets by itself, because only further polls can explain it.
 //!
-//! After a reconnect, an empty reply or a long pause, a poll must prove that the log has not been
-//! replaced. It starts one message early, and that *overlap* must equal the last message read. If
-//! that message is large, or the log is distant and short, the poll asks instead for all that was
-//! appended later. A replaced log is newer, so the reply would then begin before the cursor.
+//! Each poll proves that the log has not been replaced since the previous one, in one of the ways
+//! that `proof` describes. The usual one is the *overlap*: the poll starts one message early.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
@@ -15,6 +13,7 @@
 
 mod continuity;
 mod hint;
+mod proof;
 mod read_ahead;
 
 use std::time::Duration;
@@ -22,8 +21,9 @@ use std::time::Duration;
 use self::continuity::Continuity;
 pub(crate) use self::hint::ChangeHint;
 use self::hint::PendingHints;
+use self::proof::{Proof, ProofChoice, ProvenReply};
 pub(crate) use self::read_ahead::ReadAheadReply;
-use super::history::{AfterLastMessage, end_of_log_read, fingerprint};
+use super::history::{end_of_log_read, fingerprint};
 use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
@@ -39,14 +39,11 @@ use crate::time::{Millis, UnixMicros};
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// If the latest reply is older than this, the next poll reads the last message again, to check
-/// that the log has not been replaced meanwhile.
+/// If the latest reply is older than this, the next poll does not rely on the age of a backlog to
+/// check that the log has not been replaced meanwhile.
 pub const STALL: Duration = Duration::from_secs(1);
-/// Replaces [`STALL`] for a partition that has become idle without an empty reply, as a distant one
-/// does. It is the pause of a watcher, so a partition that grows in every round counts as busy.
-const MAX_UNPROVEN_SLEEP: Duration = Duration::from_millis(100);
-/// A log of fewer messages is easily purged and refilled past the cursor within a long round trip,
-/// so every poll proves it. The server finds a time in so few messages at little cost.
+/// A server finds a time in a log of fewer messages at little cost. A distant one is therefore
+/// polled by time, which saves the bytes of the overlap.
 const SHORT_LOG_MESSAGES: u64 = 1_024;
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
@@ -113,16 +110,16 @@ pub struct Reader {
     last_read_fingerprint: Option<Fingerprint>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
-    /// Whether the next poll must read the last message again, to check that the log has not been
-    /// replaced.
-    must_reread_last_message: bool,
-    /// Set if the last message read was the last of the log, and came over the current connection.
-    after_last_message: Option<AfterLastMessage>,
+    proofs: ProofChoice,
+    /// Whether the latest reply had room for the overlap alone. The next poll then has no proof, or
+    /// a message that fills a whole reply could never be read.
+    has_read_overlap_alone: bool,
     can_poll_by_time: bool,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
-    is_polling_by_time: bool,
+    /// Its proof, unless that is an overlap, which its start shows.
+    proof_in_flight: Option<Proof>,
     pending_hints: Option<PendingHints>,
     /// Whether the server truncates a reply to the reserved bytes.
     server_caps_reply_bytes: bool,
@@ -162,12 +159,12 @@ impl Reader {
             cursor: 0,
             last_read_fingerprint: None,
             awaits_initial_offset: false,
-            must_reread_last_message: false,
-            after_last_message: None,
+            proofs: ProofChoice::default(),
+            has_read_overlap_alone: false,
             can_poll_by_time: false,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
-            is_polling_by_time: false,
+            proof_in_flight: None,
             pending_hints: None,
             server_caps_reply_bytes: false,
             keeps_partial_records: false,
@@ -195,8 +192,7 @@ impl Reader {
         self.dropped_reply = DroppedReply::default();
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
-        self.must_reread_last_message = last.is_some();
-        self.after_last_message = None;
+        self.require_overlap();
         self.continuity = Continuity::Unknown;
         self.poll_in_flight = None;
         self.timer.make_due();
@@ -212,8 +208,7 @@ impl Reader {
     /// Forgets the outstanding poll after a reconnect.
     pub fn reconnected(&mut self) {
         self.poll_in_flight = None;
-        self.must_reread_last_message = self.last_read_fingerprint.is_some();
-        self.after_last_message = None;
+        self.require_overlap();
         self.continuity = Continuity::Unknown;
         self.timer.make_due();
         self.timer.wake_after_back_off();
@@ -347,7 +342,6 @@ impl Reader {
     /// Records that a long poll was sent, which [`Reader::can_begin_long_poll`] must have allowed.
     pub(crate) fn begin_long_poll(&mut self, now: Millis) {
         (self.continuity, self.poll_sent_at) = (Continuity::InLongPoll, now);
-        self.must_reread_last_message = true;
     }
 
     /// Whether a long poll is in flight, and the reader has not polled or moved since it began.
@@ -383,8 +377,7 @@ impl Reader {
         self.move_cursor_past(&run);
         self.saw_end(polled.current_offset.saturating_add(1).max(self.cursor));
         self.update_size_estimate(polled.count, size);
-        self.must_reread_last_message = false;
-        self.remember_last_append(run.last_append_time_and_message_len());
+        self.proofs.handle_reply(self.describe_reply(&run, size));
         self.sleep_until(now + IDLE_LONGEST);
         if self.reported_end_offset > self.cursor {
             self.timer.make_due();
@@ -551,7 +544,8 @@ impl Reader {
 
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
-        (self.poll_in_flight, self.is_polling_by_time) = (Some(ask), false);
+        (self.poll_in_flight, self.proof_in_flight) = (Some(ask), None);
+        self.has_read_overlap_alone = false;
         self.continuity = Continuity::Unknown;
         self.pending_hints.iter_mut().for_each(PendingHints::handle_poll_sent);
     }
@@ -560,12 +554,13 @@ impl Reader {
     /// the log had no later message at that time. If this returns a time, the poll must start at
     /// that time instead of its offset.
     pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) -> Option<UnixMicros> {
-        self.poll_sent_at = now;
+        let proof = self.next_proof(now).filter(|proof| *proof != Proof::Overlap);
         self.asked(ask);
-        let needs_proof = self.needs_proof(now) || self.is_log_distant_and_short();
-        let since = self.time_instead_of_overlap().filter(|_| needs_proof);
-        self.is_polling_by_time = since.is_some();
-        since
+        (self.poll_sent_at, self.proof_in_flight) = (now, proof);
+        match proof {
+            Some(Proof::StartTime(time)) => Some(time),
+            _ => None,
+        }
     }
 
     /// Handles a reply that exceeded its reservation: lowers the count and raises the size
@@ -625,19 +620,19 @@ impl Reader {
         };
         self.replied_at = now;
         let size = polled.records.len() as u64;
-        // If the log has ended at the cursor, the next message of the same log begins a record.
-        let is_inside_record = asked == self.cursor
-            && self.after_last_message.is_some()
-            && polled.first_base_offset().is_some_and(|base| base < self.cursor);
+        let first_appended_at = polled.first_appended_at().map(UnixMicros);
         let run = match polled.take_scanned(self.record_verification, scanned) {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
-        if is_inside_record
-            || (self.is_polling_by_time && !self.continues_at_cursor(&polled, run.as_ref()))
-        {
+        let has_failed_proof = match self.proof_in_flight {
+            Some(Proof::StartTime(_)) => !self.continues_at_cursor(&polled, run.as_ref()),
+            Some(Proof::AppendedBefore(time)) => first_appended_at.is_none_or(|at| at >= time),
+            Some(Proof::Overlap) | None => false,
+        };
+        if has_failed_proof {
             // The log may have been replaced. A poll with an overlap will show what has happened.
-            (self.after_last_message, self.must_reread_last_message) = (None, true);
+            self.require_overlap();
             self.timer.make_due();
             return Outcome::Idle;
         }
@@ -648,25 +643,32 @@ impl Reader {
         self.reported_end_offset = self
             .corrected_end_offset(polled.current_offset.saturating_add(1))
             .max(run.next_offset());
-        let last_append = run.last_append_time_and_message_len();
+        let reply = self.describe_reply(&run, size);
         let run = match self.check_reply_continuity(asked, run) {
             Ok(run) => run,
             Err(outcome) => return outcome,
         };
-        // A poll that has proven the log to be unchanged need not be followed by another such.
-        self.must_reread_last_message &= asked == self.cursor && !self.is_polling_by_time;
+        self.has_read_overlap_alone = run.is_none() && self.reported_end_offset > self.cursor;
         let outcome = self.advance_cursor(now, ask, polled.count, run, size);
-        self.remember_last_append(last_append);
+        if reply.next_offset == self.cursor {
+            self.proofs.handle_reply(reply);
+        }
         self.handle_confirming_reply();
         outcome
     }
 
-    /// Lets a poll by time replace the overlap. Such a poll would skip the rest of a record, so the
-    /// whole log must have been read.
-    fn remember_last_append(&mut self, (appended_at, message_len): (u64, usize)) {
-        let is_whole = self.reported_end_offset == self.cursor;
-        self.after_last_message =
-            is_whole.then(|| AfterLastMessage::new(UnixMicros(appended_at), message_len));
+    fn describe_reply(&self, run: &Run, bytes: u64) -> ProvenReply {
+        let (appended_at, last_message_len) = run.last_append_time_and_message_len();
+        ProvenReply {
+            asked_at: self.poll_sent_at,
+            arrived_at: self.replied_at,
+            next_offset: run.next_offset(),
+            log_end: self.reported_end_offset,
+            records: run.record_count(),
+            bytes,
+            last_appended_at: UnixMicros(appended_at),
+            last_message_len,
+        }
     }
 
     fn move_cursor_past(&mut self, run: &Run) {
@@ -721,7 +723,7 @@ impl Reader {
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
-        (self.after_last_message, self.must_reread_last_message) = (None, true);
+        self.require_overlap();
         self.continuity = Continuity::Unknown;
         Some(run)
     }
@@ -731,32 +733,32 @@ impl Reader {
         if self.timer.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
     }
 
-    /// Whether the next poll must prove that the log has not been replaced.
-    fn needs_proof(&self, now: Millis) -> bool {
-        let longest = if self.timer.is_idle() { MAX_UNPROVEN_SLEEP } else { STALL };
-        let stalled = now.since(self.replied_at) > longest;
-        (self.must_reread_last_message || stalled)
-            && self.last_read_fingerprint.is_some()
-            && self.cursor > 0
+    /// The proof that the next poll makes, if any is possible.
+    fn next_proof(&self, now: Millis) -> Option<Proof> {
+        self.last_read()?;
+        let is_stalled = now.since(self.replied_at) > STALL;
+        if self.has_read_overlap_alone && !is_stalled {
+            return None;
+        }
+        let prefers_time = self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
+        let start_time = self.proofs.start_time(prefers_time).filter(|_| self.can_poll_by_time);
+        let unreplaced_at = self.proofs.unreplaced_at().filter(|_| !is_stalled);
+        let by_time = start_time.map(Proof::StartTime).or(unreplaced_at.map(Proof::AppendedBefore));
+        by_time.or(Some(Proof::Overlap))
     }
 
-    fn is_log_distant_and_short(&self) -> bool {
-        self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES
-    }
-
-    /// The time at which a poll starts to prove the log, if that is cheaper than an overlap.
-    fn time_instead_of_overlap(&self) -> Option<UnixMicros> {
-        let after = self.after_last_message.filter(|_| self.can_poll_by_time)?;
-        (after.is_large || self.is_log_distant_and_short()).then_some(after.time)
+    fn require_overlap(&mut self) {
+        self.proofs.require_overlap();
+        self.has_read_overlap_alone = false;
     }
 
     /// Whether the next poll has an overlap, that is, reads the last message again.
     pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
-        self.needs_proof(now) && self.time_instead_of_overlap().is_none()
+        self.next_proof(now) == Some(Proof::Overlap)
     }
 
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
-        self.must_reread_last_message = true;
+        self.proofs.doubt_backlog();
         self.timer.handle_empty_reply(now);
         // A poll that reads the last message again must return at least that message. Only a poll
         // that starts at the cursor may come back empty.
@@ -851,7 +853,6 @@ impl Reader {
                 self.timer.make_due();
                 return Outcome::Idle;
             }
-            self.must_reread_last_message = true;
             self.timer.handle_empty_reply(now);
             return Outcome::Idle;
         };
@@ -919,14 +920,14 @@ mod tests {
         reader.accept_read_ahead_reply(fetched).map(|run| run.first_offset()..run.next_offset())
     }
 
-    /// A reader that has read all of a log with ten large messages, and has had no reply since for
-    /// so long that its next poll needs a proof.
+    /// A reader that has read the last two of a log's ten large messages.
     fn caught_up_reader() -> Reader {
         let mut reader = Reader::new(Verify::Full);
         reader.set_can_poll_by_time(true);
-        let poll = PollRequest { from: PollFrom::Offset(0), count: 16, reserve: RESERVE_LEAST };
+        reader.seek(8, None);
+        let poll = PollRequest { from: PollFrom::Offset(8), count: 16, reserve: RESERVE_LEAST };
         reader.poll_sent_at(Millis(0), poll);
-        reader.replied(Millis(1), reply(0..10, 10, &[b'a'; 1000]));
+        reader.replied(Millis(1), reply(8..10, 10, &[b'a'; 1000]));
         reader
     }
 
@@ -994,19 +995,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_distant_partition_that_has_slept_after_its_messages_proves_its_log() {
-        for (now, from) in [(150, 3), (400, 2)] {
-            let mut reader = Reader::new(Verify::Full);
-            reader.set_long_round_trip(Some(Duration::from_millis(80)));
-            let first = PollRequest { from: PollFrom::Offset(0), count: 8, reserve: RESERVE_LEAST };
-            reader.poll_sent_at(Millis(0), first);
-            reader.replied(Millis(80), reply(0..3, 3, b"a"));
-            assert!(reader.is_idle());
-            assert_eq!(poll(&mut reader, now), (PollFrom::Offset(from), false));
-        }
-    }
-
     /// A reader that has just read the last three messages of a log of small ones.
     fn busy_reader(end: u64, round_trip: Option<Duration>) -> Reader {
         let mut reader = Reader::new(Verify::FramingOnly);
@@ -1020,32 +1008,58 @@ mod tests {
     }
 
     #[test]
-    fn every_poll_of_a_distant_and_short_log_proves_it_by_time() {
+    fn every_poll_at_the_end_of_a_log_proves_it() {
         let distant = Some(Duration::from_millis(80));
         for (end, round_trip, now, from, is_by_time) in [
             (3, distant, 150, 3, true),
             (3, distant, 5_000, 3, true),
-            (5_000, distant, 150, 5_000, false),
+            (5_000, distant, 150, 4_999, false),
             (5_000, distant, 5_000, 4_999, false),
-            (3, None, 5_000, 2, false),
+            (3, None, 150, 2, false),
         ] {
             let seen = poll(&mut busy_reader(end, round_trip), now);
             assert_eq!(seen, (PollFrom::Offset(from), is_by_time), "{end} {round_trip:?} {now}");
         }
     }
 
+    /// A reply from a log of 1,000 messages, whose record was appended at this millisecond.
+    fn backlog_reply(offsets: Range<u64>, appended_at: u64, history: &[u8]) -> Polled {
+        let message =
+            |offset: u64| Message { id: offset.into(), payload: history, ..Message::default() };
+        let batch = build_record(&offsets.clone().map(message).collect::<Vec<_>>()).unwrap();
+        let records = batch.stored(0, offsets.start, appended_at * 1000);
+        Polled { partition: 0, current_offset: 999, count: batch.count(), records }
+    }
+
     #[test]
-    fn a_reply_that_begins_inside_a_record_at_the_former_end_is_dropped() {
-        // The log was purged, and one record of seven messages has taken it past the cursor.
-        let mut reader = busy_reader(4, None);
-        assert_eq!(poll(&mut reader, 90), (PollFrom::Offset(4), false));
-        let (whole, rest) = (reply(0..7, 7, b"b"), reply(4..7, 7, b"b"));
-        let frames = &whole.records[whole.records.len() - (rest.records.len() - 256)..];
-        let mut cut = [&rest.records[..256], frames].concat();
-        cut[8..16].copy_from_slice(&0u64.to_le_bytes());
-        let refill = Polled { records: cut.into(), ..rest };
-        assert!(matches!(reader.replied(Millis(91), refill), Outcome::Idle));
-        assert_eq!(poll(&mut reader, 91), (PollFrom::Offset(3), false));
+    fn a_backlog_needs_no_overlap_while_its_messages_are_older_than_the_previous_poll() {
+        for (appended_at, is_accepted) in [(149, true), (150, false), (400, false)] {
+            let mut reader = Reader::new(Verify::Full);
+            assert_eq!(poll(&mut reader, 1_000).0, PollFrom::Offset(0));
+            reader.replied(Millis(1_010), backlog_reply(0..1, 100, b"a"));
+            assert_eq!(poll(&mut reader, 1_110).0, PollFrom::Offset(0), "its age is unknown");
+            reader.replied(Millis(1_120), backlog_reply(0..9, 100, b"a"));
+
+            // Message 8 was known for 100 ms before the previous poll, half of which counts.
+            assert_eq!(poll(&mut reader, 1_300).0, PollFrom::Offset(9));
+            reader.replied(Millis(1_310), backlog_reply(9..20, appended_at, b"b"));
+            assert_eq!(reader.cursor(), if is_accepted { 20 } else { 9 });
+            if !is_accepted {
+                assert_eq!(poll(&mut reader, 1_310).0, PollFrom::Offset(8));
+                let outcome = reader.replied(Millis(1_320), backlog_reply(8..20, 400, b"b"));
+                assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_message_that_does_not_fit_beside_the_overlap_is_read_alone() {
+        let mut reader = reader();
+        assert_eq!(poll(&mut reader, 1_001).0, PollFrom::Offset(9));
+        reader.replied(Millis(1_002), reply(9..10, 100, b"a"));
+        assert_eq!(poll(&mut reader, 1_002).0, PollFrom::Offset(10));
+        reader.replied(Millis(1_003), reply(10..11, 100, b"a"));
+        assert_eq!(reader.cursor(), 11);
     }
 
     #[test]
@@ -1086,7 +1100,7 @@ mod tests {
         let (mut reader, now, target, size) = (reader(), Millis(1002), 10 << 20, 5 << 20);
         reader.raise_messages_per_poll(50);
         let first = reader.ask(now, target).unwrap();
-        assert!(first.count == 50 && first.reserve < size, "{first:?}");
+        assert!(first.count == 51 && first.reserve < size, "{first:?}");
         reader.poll_sent_at(now, first);
         reader.too_large(size);
         reader.reconnected();

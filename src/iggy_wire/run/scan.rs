@@ -4,7 +4,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{Run, SMALL_RECORD, TrailingRecord, UnsentRecord};
-use crate::iggy_wire::blob::{BATCH_HEADER_LEN, BatchHeader};
+use crate::iggy_wire::blob::BATCH_HEADER_LEN;
 use crate::iggy_wire::check::{CheckedRecord, RecordChecker};
 use crate::iggy_wire::checksum::Lanes;
 use crate::iggy_wire::command::Polled;
@@ -158,12 +158,6 @@ impl Scan {
 }
 
 impl Polled {
-    /// The offset at which the reply's first record was appended. It is below that of the reply's
-    /// first message if the poll began inside the record.
-    pub(crate) fn first_base_offset(&self) -> Option<u64> {
-        self.records.first_chunk().map(|header| BatchHeader::read(header).base_offset)
-    }
-
     /// Validates the reply's records and moves them into a [`Run`], up to the first gap in their
     /// offsets. The reply's other fields stay. Returns `None` if there are no records.
     pub fn take_run(&mut self, verify: Verify) -> Result<Option<Run>, RecordError> {
