@@ -10,6 +10,7 @@
 //! faster. Times of the type `f64` are in seconds. A constant that names no source is fixed by a
 //! test in `model`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::connections::ConnectionCount;
@@ -41,6 +42,9 @@ const SHORT_PATH_ROUND_TRIP: f64 = 0.05;
 const UNSATURATED_FLOOR_BYTES: u64 = 256 << 10;
 /// The round trip is measured again after this time, as in BBR (`MinRTTFilterLen`).
 const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
+/// Requests must have been held back for this long before the path counts as saturated or is
+/// drained. A burst of live traffic is over by then, and both measures would only prolong it.
+const MIN_BACKLOG_DURATION: Duration = Duration::from_millis(1500);
 /// The longest time by which the gain may extend the latency of a request beyond two round trips.
 const MAX_EXTRA_LATENCY: f64 = 4.0;
 
@@ -141,6 +145,8 @@ pub(crate) struct PathController {
     round_trip: RoundTrip,
     shares: ShardShares,
     connections: ConnectionCount,
+    /// The latest period in which requests were held back without a break.
+    held_back: Range<Millis>,
     /// Until this time requests count as waiting for the link or for the server.
     saturated_until: Millis,
     /// Until this time TCP's packets count as queued.
@@ -158,6 +164,7 @@ impl PathController {
             round_trip: RoundTrip::default(),
             shares: ShardShares::new(shards),
             connections: ConnectionCount::default(),
+            held_back: Millis(0)..Millis(0),
             saturated_until: Millis(0),
             link_saturated_until: Millis(0),
             link_load: 0.0,
@@ -274,16 +281,29 @@ impl PathController {
         if has_queue {
             self.link_saturated_until = valid_until;
         }
+        let (rate, is_tcp_slow) = (self.rate.get(), is_slow && now >= self.link_saturated_until);
+        self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
+        if self.extend_held_back(now, latency) < MIN_BACKLOG_DURATION {
+            return;
+        }
         if has_queue || is_slow {
             self.saturated_until = valid_until;
         }
-        let (rate, is_tcp_slow) = (self.rate.get(), is_slow && now >= self.link_saturated_until);
-        self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
         // A shard waits for its own requests to end. If the shards must take turns during the
         // drain, the first to do so would still meet the bytes of the others.
         let part = self.budget(now) / REQUESTS_PER_BUDGET as u64;
         let wait = if self.shares.must_take_turns(now, part) { latency } else { 0.0 };
         self.round_trip.drain_if_outdated(now, rate, now + secs(wait));
+    }
+
+    /// Records that requests with this `latency` were held back. Returns for how long that has gone
+    /// on. A break of up to one latency does not count, because a single request leaves one.
+    fn extend_held_back(&mut self, now: Millis, latency: f64) -> Duration {
+        if now.since(self.held_back.end) > secs(2.0 * latency) {
+            self.held_back.start = Millis(now.0.saturating_sub((latency * 1000.0) as u64));
+        }
+        self.held_back.end = now;
+        now.since(self.held_back.start)
     }
 
     /// The queueing delay that TCP has measured, on the scale of [`PathController::link_load`].
@@ -346,6 +366,23 @@ mod tests {
         assert_eq!(burst_rate(0.1, 0.105, false), None, "the link is fast enough");
         assert_eq!(burst_rate(0.16, 0.22, false), None, "other traffic fills the queue");
         assert_eq!(burst_rate(0.1, 0.16, true), None, "the budget paces a backlog");
+    }
+
+    #[test]
+    fn a_burst_neither_drains_nor_saturates_the_path_but_a_backlog_does() {
+        let mut controller = PathController::new(1);
+        controller.handle_report(Millis(0), 0, report(1e6, false));
+        let mut slow = TransferReport { was_limited_by_budget: true, ..TransferReport::default() };
+        slow.latency.add(0.25, MIN_REQUEST_BYTES);
+        let mut hold_back = |millis: Range<u64>| {
+            let times = millis.clone().step_by(100).map(Millis);
+            times.for_each(|now| controller.handle_report(now, 0, slow));
+            let grant = controller.grant(Millis(millis.end), 0);
+            (grant.is_path_saturated, grant.drain_number.is_some())
+        };
+        assert_eq!(hold_back(20_000..21_000), (false, false));
+        assert_eq!(hold_back(22_000..23_000), (false, false));
+        assert_eq!(hold_back(23_000..23_500), (true, true));
     }
 
     #[test]
