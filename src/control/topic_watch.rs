@@ -123,8 +123,8 @@ impl<'a> WatchSession<'a> {
                 }
                 watcher.handle_timeout(self.now(), |topic| topics.contains(topic));
                 while let Some(request) = watcher.pop_request() {
-                    let call = Call::Plain(request.to_request());
-                    in_flight.push(async move { (request, self.link.call(&call).await) });
+                    let (call, at) = (Call::Plain(request.to_request()), self.control.clock.now());
+                    in_flight.push(async move { (request, at, self.link.call(&call).await) });
                 }
                 self.report(watcher);
                 watcher.poll_timeout().unwrap_or(Millis::NEVER)
@@ -138,12 +138,13 @@ impl<'a> WatchSession<'a> {
             } else if let Either::Left((first, _)) = future::select(in_flight.next(), timer).await {
                 ended = first;
             }
-            while let Some((request, answer)) = ended {
+            while let Some((request, asked_at, answer)) = ended {
                 let reply = match answer.map(Answer::into_reply) {
                     Ok(reply) => Ok(reply),
                     Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure),
                     Err(_) => return,
                 };
+                self.source.handle_watch_reply(asked_at, &request, reply.as_ref().ok());
                 self.watcher.borrow_mut().handle_reply(self.now(), &request, reply);
                 ended = in_flight.next().now_or_never().flatten();
             }

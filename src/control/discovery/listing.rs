@@ -27,6 +27,8 @@ pub(crate) struct TopicListing {
     pub(super) selection: Selection,
     streams: BTreeMap<Arc<str>, ListedStream>,
     pass: u64,
+    /// The topics of the streams that the next pass need not list.
+    listed: BTreeMap<Arc<str>, Vec<TopicInfo>>,
     /// What upstream has refused to list in the current pass.
     pub(super) problems: Vec<ListingProblem>,
     /// The grant whose lack is the first of `problems`.
@@ -57,9 +59,15 @@ impl TopicListing {
             selection,
             streams: BTreeMap::new(),
             pass: 0,
+            listed: BTreeMap::new(),
             problems: Vec::new(),
             missing_grant: None,
         }
+    }
+
+    /// Lets the next pass use these topics instead of listing their stream.
+    pub fn use_listed(&mut self, stream: Arc<str>, topics: Vec<TopicInfo>) {
+        self.listed.insert(stream, topics);
     }
 
     /// Makes one pass. What an incomplete one has learned is kept.
@@ -73,6 +81,7 @@ impl TopicListing {
 
     async fn list(&mut self, upstream: &impl ClusterAdmin) -> Result<(), ListingProblem> {
         let unexpected = || AdminError::unexpected_reply(upstream.key());
+        let listed = std::mem::take(&mut self.listed);
         let mut due: Vec<Arc<str>> =
             named_streams(&self.selection).into_iter().map(Arc::from).collect();
         if self.selection.patterns.iter().any(|include| include.pattern.stream.literal().is_none())
@@ -83,6 +92,9 @@ impl TopicListing {
             }
         }
         let lists = each_side_by_side(&due, async |stream| {
+            if let Some(topics) = listed.get(stream) {
+                return Ok(topics.clone());
+            }
             match upstream.ask(Request::Topics { stream: stream.clone() }).await? {
                 Reply::Topics(topics) => Ok(topics),
                 _ => Err(unexpected()),

@@ -165,6 +165,11 @@ impl Discovery {
         Some(self.listing.clone())
     }
 
+    /// Records that the current pass uses a listing that was requested at this earlier time.
+    pub fn antedate_pass(&mut self, asked_at: UnixMicros) {
+        self.began_at = self.began_at.min(Some(asked_at));
+    }
+
     pub fn handle_listed(&mut self, now: Now, ListingResult { listing, failure }: ListingResult) {
         self.listing = listing;
         self.is_listing = false;

@@ -296,3 +296,17 @@ fn a_new_topic_does_not_wait_for_the_rounds_of_the_old_ones() {
     upstream.topics.insert(name("s/z"), 2);
     assert_eq!(daemon.run(at(10), &mut upstream, 10), [("s/z".to_owned(), 0)]);
 }
+
+#[test]
+fn a_listing_of_the_watcher_replaces_one_request_and_keeps_its_date() {
+    let mut rig = Rig::new(&config("b", "include = [{ stream = \"s\", topic = \"*\" }]"));
+    let mut upstream = Upstream::of(&["s/a", "s/b"]);
+    let mut listing = rig.discovery.poll_listing(at(2)).unwrap();
+    listing.use_listed("s".into(), vec![info("a", 1)]);
+    rig.discovery.antedate_pass(at(1).wall);
+    rig.discovery.handle_listed(at(2), upstream.refresh(listing));
+    let changes = rig.discovery.poll_changes(at(2), &mut rig.destinations).unwrap();
+    assert_eq!((changes.added.len(), upstream.lists), (1, 0));
+    assert_eq!(rig.discovery.listed_at(), Some(at(1).wall));
+    assert_eq!(rig.added(&mut upstream), ["s/b"]);
+}

@@ -32,6 +32,7 @@ pub(super) mod task;
 mod tests;
 mod topic;
 mod typos;
+mod watched;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -47,6 +48,7 @@ pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
+use self::watched::WatchedReplies;
 use super::discovery::{Destinations, Discovery, DiscoveryChanges, ListingResult, TopicListing};
 use super::placement::discovered_number;
 use crate::batch::{FeedId, TopicName};
@@ -85,6 +87,7 @@ pub struct Provisioner {
     /// The topics without feeds that upstream has not answered for yet.
     unseen: VecDeque<TopicPlan>,
     in_flight: TopicRequests,
+    watched: WatchedReplies,
     /// Set while the operator has paused the source.
     paused: Option<Condition>,
 }
@@ -130,6 +133,7 @@ impl Provisioner {
             due: Vec::new(),
             unseen: VecDeque::new(),
             in_flight: TopicRequests::default(),
+            watched: WatchedReplies::default(),
             paused: None,
         };
         provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
@@ -155,7 +159,18 @@ impl Provisioner {
 
     /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
     pub(crate) fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
-        self.active_discovery()?.poll_listing(now)
+        let mut listing = self.active_discovery()?.poll_listing(now)?;
+        let watched = self.watched.take_listings(now, self.plan.discovery_interval);
+        for (stream, (asked_at, topics)) in watched {
+            self.discovery.as_mut()?.antedate_pass(asked_at.wall);
+            listing.use_listed(stream, topics);
+        }
+        Some(listing)
+    }
+
+    /// Takes the replies of the mirror's watcher, which replace requests of periodic rounds.
+    pub(crate) fn watched_replies(&mut self) -> &mut WatchedReplies {
+        &mut self.watched
     }
 
     /// A paused source still lists once, to fix which topics `initial_offset` applies to.
@@ -353,6 +368,7 @@ impl Provisioner {
 
     /// Looks for a topic or its new partitions now, because another member has found them.
     pub(crate) fn hurry(&mut self, now: Now, name: &TopicPlan) {
+        self.watched.discard(now);
         match self.topics.get_mut(name) {
             Some(topic) if topic.condition.status == Status::Running => {
                 topic.due = topic.due.min(now.mono);
@@ -364,6 +380,7 @@ impl Provisioner {
 
     /// Looks for new topics, and for new partitions of every running topic, now.
     pub(crate) fn hurry_all(&mut self, now: Now) {
+        self.watched.discard(now);
         self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
         let topics = self.topics.values_mut();
         for topic in topics.filter(|topic| topic.condition.status == Status::Running) {
@@ -459,6 +476,7 @@ impl Provisioner {
 
     /// Starts a new round for these topics, except those with a request in flight.
     fn look_again(&mut self, now: Now, of: impl Fn(ProvisionStep) -> bool) {
+        self.watched.discard(now);
         for topic in self.topics.values_mut() {
             if !self.in_flight.has(&topic.name) && of(topic.step) {
                 topic.begin_again(now.mono);
@@ -562,10 +580,27 @@ impl Provisioner {
     /// flight, and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
         let listing_due = self.active_discovery().map_or(NEVER, |discovery| discovery.due());
-        match self.next_topic(now.mono) {
-            Ok((key, request)) => self.ask(key, request),
-            Err(until) => NextCall::Sleep(until.min(listing_due)),
+        loop {
+            match self.next_topic(now.mono) {
+                Ok((key, _)) if self.use_watched_lookup(now, &key) => {}
+                Ok((key, request)) => return self.ask(key, request),
+                Err(until) => return NextCall::Sleep(until.min(listing_due)),
+            }
         }
+    }
+
+    /// Begins a periodic round with the watcher's lookup. Returns false if the round needs its own.
+    fn use_watched_lookup(&mut self, now: Now, key: &TopicPlan) -> bool {
+        let topic = self.topics.get_mut(key).expect("a topic of this source");
+        let Some(known) = topic.upstream.as_ref().filter(|_| topic.awaits_periodic_round()) else {
+            return false;
+        };
+        let interval = self.plan.discovery_interval;
+        let watched = self.watched.take_unchanged_lookup(now, (&key.upstream, known), interval);
+        let Some((asked_at, info)) = watched else { return false };
+        self.rounds.upstream(now, topic, &info);
+        topic.watched_at = Some(asked_at.wall);
+        true
     }
 
     /// When the topic's next request may be made.

@@ -162,7 +162,7 @@ impl ProvisionRounds {
         topic.go(next, if is_unmarked { topic.due } else { now.mono });
     }
 
-    fn upstream(&mut self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
+    pub fn upstream(&mut self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         if let Some(seen_at) = self.records.take_replaced(&topic.name, info.created_at)
             && topic.added.is_empty()
         {
@@ -405,7 +405,7 @@ impl ProvisionRounds {
         }
         self.answer_feeds(topic, Ok(created_at));
         topic.downstream_created_at = created_at;
-        topic.found_at = Some(now.wall);
+        topic.found_at = topic.watched_at.or(Some(now.wall));
         topic.backoff.reset();
         topic.go(ProvisionStep::FindUpstream, now.mono + self.plan.discovery_interval);
         topic.condition.update(reason::RUNNING, String::new(), now);

@@ -30,6 +30,7 @@ use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome, control_file, held_topics, topic_watch};
 use crate::coordination::{Record, Unit};
+use crate::iggy_wire::Reply;
 use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
@@ -37,7 +38,7 @@ use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
-use crate::shard::mirror::watcher::TopicChange;
+use crate::shard::mirror::watcher::{TopicChange, WatchRequest};
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::SourceState;
@@ -211,6 +212,18 @@ impl MirrorTask {
         let machine = self.machine.borrow();
         let known = machine.as_ref().zip(change.new_partition_count);
         known.is_some_and(|(machine, count)| machine.has_unfound_partitions(&change.topic, count))
+    }
+
+    /// Passes the end of one of the watcher's requests on to the provisioner.
+    pub(in crate::control) fn handle_watch_reply(
+        &self,
+        asked_at: Now,
+        request: &WatchRequest,
+        reply: Option<&Reply>,
+    ) {
+        if let Some(machine) = self.machine.borrow_mut().as_mut() {
+            machine.watched_replies().handle_reply(asked_at, request, reply);
+        }
     }
 
     /// The upstream topics that have a feed on this daemon.

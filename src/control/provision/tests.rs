@@ -8,6 +8,7 @@ mod growth;
 mod lost;
 mod side_by_side;
 mod timed_start;
+mod watched;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -16,7 +16,7 @@ use crate::iggy_wire::{Request, TopicInfo};
 use crate::statefile::FeedState;
 use crate::statefile::control::TopicStart;
 use crate::status::reason::{self, Reason};
-use crate::status::{Condition, condition};
+use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The most partitions that a server creates in one request. Later rounds add the rest.
@@ -38,6 +38,8 @@ pub(super) struct ProvisionedTopic {
     pub due: Millis,
     /// When a round has last given each of its partitions a feed.
     pub found_at: Option<UnixMicros>,
+    /// When the watcher made the lookup of upstream, if the current round uses that one.
+    pub watched_at: Option<UnixMicros>,
     /// No request is made before this time, because a change may still take effect.
     pub quiet_until: Millis,
     /// No partitions are added before this time, because a lookup may still show the count from
@@ -162,6 +164,7 @@ impl ProvisionedTopic {
             step: ProvisionStep::FindUpstream,
             due: now.mono,
             found_at: None,
+            watched_at: None,
             quiet_until: Millis(0),
             grow_at: Millis(0),
             upstream: None,
@@ -325,7 +328,14 @@ impl ProvisionedTopic {
             self.known_count.get_or_insert(count);
         }
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
-        self.destination = None;
+        (self.destination, self.watched_at) = (None, None);
+    }
+
+    /// Whether the next step is the first of a round that nothing but the time has made due.
+    pub fn awaits_periodic_round(&self) -> bool {
+        self.step == ProvisionStep::FindUpstream
+            && self.condition.status == Status::Running
+            && self.ensuring.is_empty()
     }
 
     pub fn go(&mut self, step: ProvisionStep, due: Millis) {

@@ -265,18 +265,14 @@ impl WatchedStream {
         }
     }
 
-    /// The pause after a round. It is longer on a long path, because a message needs one and a half
-    /// round trips anyway, and more rounds would mostly add traffic. If lookups add a further round
-    /// trip to that delay, the shortest pause makes up for a part of it.
+    /// The pause after a round. It is a little longer on a long path, because a message needs one
+    /// and a half round trips anyway, and more rounds would mostly add traffic.
     fn pause_after(&self, round: &Round) -> Duration {
         if round.has_failed {
             return self.pace.interval();
         }
         let least = self.pace.watch_pause();
-        let usual = match self.topics.values().any(WatchedTopic::has_many_partitions) {
-            true => least,
-            false => self.round_trip.clamp(least, least * 4 / 3),
-        };
+        let usual = self.round_trip.clamp(least, least * 6 / 5);
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
         (usual * pauses).min(self.pace.longest_watch_pause())
     }

@@ -137,9 +137,9 @@ fn a_busy_stream_is_listed_without_summaries_and_only_its_hot_topic_is_looked_up
     };
     rig.run(4_000, writes);
     rig.forget();
-    rig.run(14_600, writes);
+    rig.run(14_000, writes);
     assert!(!rig.watcher.wants_summary());
-    assert_eq!((rig.listings, rig.lookups), (100, 100), "a round takes 80 ms, and its pause 66");
+    assert_eq!((rig.listings, rig.lookups), (100, 100), "a round takes 80 ms, and its pause 60");
     let hot = rig.changes.iter().filter(|(_, change)| change.topic == name(0));
     assert!(hot.clone().count() == 100 && hot.clone().all(|it| it.1.partitions.is_some()));
 }

@@ -144,7 +144,7 @@ impl WatchedTopic {
     }
 
     /// Whether a change that a listing shows needs a lookup to find its partitions.
-    pub fn has_many_partitions(&self) -> bool {
+    fn has_many_partitions(&self) -> bool {
         self.partitions.len() > MAX_PARTITIONS_WITHOUT_LOOKUP
     }
 
