@@ -42,7 +42,7 @@ const SHORT_PATH_ROUND_TRIP: f64 = 0.05;
 const UNSATURATED_FLOOR_BYTES: u64 = 256 << 10;
 /// The round trip is measured again after this time, as in BBR (`MinRTTFilterLen`).
 const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
-/// Requests must have been held back for this long before the path counts as saturated or is
+/// Requests must have been held back for this long before a long path counts as saturated or is
 /// drained. A burst of live traffic is over by then, and both measures would only prolong it.
 const MIN_BACKLOG_DURATION: Duration = Duration::from_millis(1500);
 /// The longest time by which the gain may extend the latency of a request beyond two round trips.
@@ -283,7 +283,8 @@ impl PathController {
         }
         let (rate, is_tcp_slow) = (self.rate.get(), is_slow && now >= self.link_saturated_until);
         self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
-        if self.extend_held_back(now, latency) < MIN_BACKLOG_DURATION {
+        let is_burst = self.extend_held_back(now, latency) < MIN_BACKLOG_DURATION;
+        if is_burst && self.round_trip.if_long().is_some() {
             return;
         }
         if has_queue || is_slow {
@@ -297,7 +298,7 @@ impl PathController {
     }
 
     /// Records that requests with this `latency` were held back. Returns for how long that has gone
-    /// on. A break of up to one latency does not count, because a single request leaves one.
+    /// on. Reports count as unbroken within two latencies, since a single request gives only one.
     fn extend_held_back(&mut self, now: Millis, latency: f64) -> Duration {
         if now.since(self.held_back.end) > secs(2.0 * latency) {
             self.held_back.start = Millis(now.0.saturating_sub((latency * 1000.0) as u64));
