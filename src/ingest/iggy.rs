@@ -741,10 +741,16 @@ impl Reader {
             return None;
         }
         let prefers_time = self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
-        let start_time = self.proofs.start_time(prefers_time).filter(|_| self.can_poll_by_time);
+        let start_time = self.proofs.start_time(prefers_time, self.record_size.is_one_message());
+        let start_time = start_time.filter(|_| self.can_poll_by_time);
         let unreplaced_at = self.proofs.unreplaced_at().filter(|_| !is_stalled);
-        let by_time = start_time.map(Proof::StartTime).or(unreplaced_at.map(Proof::AppendedBefore));
+        let by_time = unreplaced_at.map(Proof::AppendedBefore).or(start_time.map(Proof::StartTime));
         by_time.or(Some(Proof::Overlap))
+    }
+
+    /// Whether the latest reply has only repeated the last message, although later ones exist.
+    pub(crate) fn has_read_overlap_alone(&self) -> bool {
+        self.has_read_overlap_alone
     }
 
     fn require_overlap(&mut self) {
@@ -1050,6 +1056,18 @@ mod tests {
                 assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_young_backlog_of_large_single_messages_is_proven_by_time() {
+        let mut reader = Reader::new(Verify::Full);
+        reader.set_can_poll_by_time(true);
+        for offset in 0..4 {
+            assert_eq!(poll(&mut reader, offset * 2_000), (PollFrom::Offset(offset), offset > 0));
+            let single = backlog_reply(offset..offset + 1, offset * 60_000, &[b'a'; 1000]);
+            reader.replied(Millis(offset * 2_000 + 1), single);
+        }
+        assert_eq!(reader.cursor(), 4);
     }
 
     #[test]

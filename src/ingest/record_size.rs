@@ -24,6 +24,10 @@ impl RecordSize {
         self.messages = before.map_or(self.messages, u64::from).max(self.read);
     }
 
+    pub fn is_one_message(&self) -> bool {
+        self.messages == 1
+    }
+
     /// Rounds a message count down to a record boundary, or up to the next one if none lies below.
     pub fn round(&self, wanted: u64) -> u64 {
         let messages = self.messages.max(1);

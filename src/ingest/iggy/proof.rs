@@ -80,14 +80,23 @@ impl ProofChoice {
     }
 
     /// The time at which a poll can start instead of an overlap, if the last message is large or
-    /// the caller `prefers_time`. Such a poll would skip the rest of a record, so the whole log
-    /// must have been read.
-    pub fn start_time(&self, prefers_time: bool) -> Option<UnixMicros> {
-        let reply = self.latest.filter(|reply| reply.next_offset == reply.log_end)?;
+    /// the caller `prefers_time`. Such a poll would skip the rest of a record, which wastes a
+    /// reply. The whole log must therefore have been read, unless it `has_single_message_records`.
+    pub fn start_time(
+        &self,
+        prefers_time: bool,
+        has_single_message_records: bool,
+    ) -> Option<UnixMicros> {
+        let reply = self.latest?;
+        let is_at_end = reply.next_offset == reply.log_end;
         let after = AfterLastMessage::new(reply.last_appended_at, reply.last_message_len);
         let is_large = after.is_large
             && reply.last_message_len as u64 > reply.bytes / REPLY_BYTES_PER_OVERLAP_BYTE;
-        (is_large || prefers_time).then_some(after.time)
+        let is_worthwhile = match is_at_end {
+            true => is_large || prefers_time,
+            false => is_large && has_single_message_records,
+        };
+        is_worthwhile.then_some(after.time)
     }
 
     /// A time of the server's clock at which the log was not yet replaced, if the next message of a

@@ -535,8 +535,10 @@ impl FeedPoller {
         let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
         if parts.upstream.is_throttled() {
             // A poll that only confirms the end of the log is not counted, or an idle source could
-            // use up its rate limit.
-            let counted = if has_records || has_more { bytes } else { 0 };
+            // use up its rate limit. Nor is an overlap alone, because a poll that has to wait long
+            // would repeat that overlap, and the feed would never advance.
+            let is_overlap = parts.upstream.reader().has_read_overlap_alone();
+            let counted = if has_records || (has_more && !is_overlap) { bytes } else { 0 };
             parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, now, counted);
         }
         let keeps_permit =
