@@ -47,6 +47,7 @@ mod rtt;
 mod send;
 pub(crate) mod send_claims;
 mod source_watch;
+mod spread;
 mod stale_lag;
 pub(crate) mod stop;
 mod tail;

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::spread::{MOVE_TIMEOUT, open_conns};
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
@@ -22,7 +23,7 @@ use crate::config::budget::FEED_SHARE;
 use crate::iggy_wire::ServerError;
 use crate::iggy_wire::v010::request::MOST_TARGETS;
 use crate::shard::event::{ConnId, Failure, Output, Wake};
-use crate::shard::pipeline::conns::{ConnOptions, Conns, Side};
+use crate::shard::pipeline::conns::{Conns, Side};
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit, Waited};
 use crate::time::Millis;
 
@@ -39,11 +40,6 @@ const LONG_POLL_PAUSE_PER_PARTITION: Duration = Duration::from_micros(50);
 /// After this many failed long polls in a row, a group uses none for [`LONG_POLL_SUSPENSION`].
 const MAX_LONG_POLL_FAILURES: u32 = 3;
 const LONG_POLL_SUSPENSION: Duration = Duration::from_secs(30);
-/// How long a new connection is kept for the feeds that are about to move there, and a place on a
-/// connection for a feed that has moved.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a feed without a place looks whether a new connection has logged in.
-const NEW_CONN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the feeds of a group have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,12 +127,7 @@ impl IdleLongPolls {
             .filter(|key| self.has_room_for(key))
             .min_by_key(|key| !self.has_place(key));
         let Some(key) = best else {
-            let options = ConnOptions::upstream(feed.parts.config.id, plan);
-            let wanted = topic_count.div_ceil(MAX_LONG_POLLS_PER_CONN);
-            let (backoff, period) = (&feed.parts.backoff, now..now + MOVE_TIMEOUT);
-            let is_dialling =
-                conns.open_spare_slots(options, backoff, period, wanted, feed.max_connections);
-            return is_dialling.then(|| now + NEW_CONN_CHECK_INTERVAL);
+            return open_conns(now, conns, feed, topic_count.div_ceil(MAX_LONG_POLLS_PER_CONN));
         };
         feed.parts.upstream.request_move(key.conn);
         if !self.has_place(&key) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::parts::MirrorFeedComponents;
 use super::poll::has_read_enough;
 use super::source_watch::SourceWatch;
+use super::spread::move_feed_if_conn_is_crowded;
 use super::stale_lag::StaleLagLookups;
 use super::waits::IdleLongPolls;
 use crate::batch::{FeedId, SourceKey};
@@ -232,7 +233,7 @@ impl IdleTopicMonitors {
                 &mut feed,
                 source.topic_count(),
             ),
-            false => None,
+            false => move_feed_if_conn_is_crowded(now, conns, &mut feed),
         };
         Some(move_at.map_or(poll_at, |at| at.min(poll_at)))
     }
