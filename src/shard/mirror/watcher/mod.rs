@@ -138,7 +138,7 @@ impl TopicWatcher {
                 stream.handle_lookup(now, name, found_topic(reply), &mut self.outputs);
             }
         }
-        stream.end_round_if_answered(now, self.summary.is_some());
+        stream.end_round_if_answered(now, self.summary.as_mut());
         self.next_check_at = self.next_check_at.min(stream.next_round_at());
     }
 

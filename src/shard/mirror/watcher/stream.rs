@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::topic::{TopicChange, WatchedTopic};
-use super::{UNSUITABLE_RETRY_DELAY, WatchRequest, WatcherOutputs};
+use super::{StreamSummary, UNSUITABLE_RETRY_DELAY, WatchRequest, WatcherOutputs};
 use crate::batch::TopicName;
 use crate::config::IdlePace;
+use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::time::Millis;
@@ -41,6 +42,9 @@ const TOPICS_PER_PAUSE: usize = 256;
 const BUSY_ROUNDS_PER_CHANGE: u8 = 2;
 /// A stream counts as quiet after at most this many rounds without a change.
 const MAX_BUSY_ROUNDS: u8 = 8;
+/// The value of [`WatchedStream::changed_rounds`] at the end of a burst: 14 rounds with a change,
+/// and then two without. The stream is then quiet at once, which saves 5 s of listings.
+const END_OF_BURST: u16 = 0b1111_1111_1111_1100;
 
 /// A round whose replies have not all arrived.
 #[derive(Debug)]
@@ -53,6 +57,8 @@ struct Round {
     was_requested: bool,
     has_found_change: bool,
     has_failed: bool,
+    /// The sums over the round's listing. The stream's creation time is not known.
+    listed: Option<StreamTotals>,
 }
 
 #[derive(Debug)]
@@ -68,6 +74,8 @@ pub(super) struct WatchedStream {
     has_active_topics: bool,
     /// The number of further full rounds that follow each other without waiting for a summary.
     busy_rounds: u8,
+    /// One bit for each of the latest rounds, which is set if that round has found a change.
+    changed_rounds: u16,
     /// The size of the longest listing so far, which includes the topics that are not watched.
     listing_bytes: u64,
     no_listing_until: Millis,
@@ -89,6 +97,7 @@ impl WatchedStream {
             is_full_round_requested: false,
             has_active_topics: false,
             busy_rounds: 0,
+            changed_rounds: 0,
             listing_bytes: 0,
             no_listing_until: Millis(0),
             round_trip: Duration::MAX,
@@ -168,6 +177,7 @@ impl WatchedStream {
             was_requested: std::mem::take(&mut self.is_full_round_requested),
             has_found_change: false,
             has_failed: false,
+            listed: None,
         });
         !self.topics.is_empty()
     }
@@ -189,6 +199,7 @@ impl WatchedStream {
             Ok(listed) => {
                 let bytes = listed.len() as u64 * LISTED_TOPIC_BYTES;
                 self.listing_bytes = self.listing_bytes.max(bytes);
+                round.listed = Some(totals_of(&listed));
                 let by_name: HashMap<&str, &TopicInfo> =
                     listed.iter().map(|info| (info.name.as_str(), info)).collect();
                 for (name, topic) in &mut self.topics {
@@ -248,16 +259,26 @@ impl WatchedStream {
     }
 
     /// Schedules the next round if the current one has all its replies.
-    pub fn end_round_if_answered(&mut self, now: Millis, has_summary: bool) {
+    pub fn end_round_if_answered(&mut self, now: Millis, mut summary: Option<&mut StreamSummary>) {
         let Some(round) = self.round.take_if(|round| round.awaited_replies == 0) else { return };
         self.paused_until = now + self.pause_after(&round);
+        self.changed_rounds = (self.changed_rounds << 1) | u16::from(round.has_found_change);
+        let summarized = summary.as_mut().and_then(|summary| summary.get_mut(&self.name));
+        if let (END_OF_BURST, Some(listed), Some(totals)) =
+            (self.changed_rounds, round.listed, summarized)
+        {
+            // The summary dates from before the burst. The next one is compared with the listing.
+            *totals = StreamTotals { created_at: totals.created_at, ..listed };
+            self.topics.values_mut().for_each(WatchedTopic::end_activity);
+            self.busy_rounds = 0;
+        }
         self.has_active_topics = self.topics.values().any(|topic| topic.is_active(now));
         if round.is_full {
             self.busy_rounds = match round.has_found_change {
                 true => MAX_BUSY_ROUNDS.min(self.busy_rounds + BUSY_ROUNDS_PER_CHANGE),
                 false => self.busy_rounds.saturating_sub(1).max(round.was_requested.into()),
             };
-            self.full_round_at = match (self.is_busy() || round.has_failed, has_summary) {
+            self.full_round_at = match (self.is_busy() || round.has_failed, summary.is_some()) {
                 (true, _) => now,
                 (false, true) => Millis::NEVER,
                 (false, false) => round.began_at + self.pace.interval(),
@@ -275,5 +296,14 @@ impl WatchedStream {
         let usual = self.round_trip.clamp(least, least * 6 / 5);
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
         (usual * pauses).min(self.pace.longest_watch_pause())
+    }
+}
+
+fn totals_of(topics: &[TopicInfo]) -> StreamTotals {
+    StreamTotals {
+        created_at: 0,
+        topics: u32::try_from(topics.len()).unwrap_or(u32::MAX),
+        messages: topics.iter().map(|it| it.messages_count).fold(0, u64::saturating_add),
+        bytes: topics.iter().map(|it| it.size).fold(0, u64::saturating_add),
     }
 }

@@ -91,7 +91,8 @@ impl Rig {
             }
             if self.has_summaries && self.now.is_multiple_of(200) && self.watcher.wants_summary() {
                 let messages = self.counts.iter().flatten().sum();
-                let totals = StreamTotals { created_at: 1, topics: 1, messages, bytes: 0 };
+                let (topics, bytes) = (self.counts.len() as u32, 100 * messages);
+                let totals = StreamTotals { created_at: 1, topics, messages, bytes };
                 self.watcher.handle_summary(now, Some([("s".into(), totals)].into()));
             }
             while let Some((_, request, reply)) = self.in_flight.pop_front_if(|it| it.0 <= now.0) {
@@ -142,6 +143,19 @@ fn a_busy_stream_is_listed_without_summaries_and_only_its_hot_topic_is_looked_up
     assert_eq!((rig.listings, rig.lookups), (100, 100), "a round takes 80 ms, and its pause 60");
     let hot = rig.changes.iter().filter(|(_, change)| change.topic == name(0));
     assert!(hot.clone().count() == 100 && hot.clone().all(|it| it.1.partitions.is_some()));
+}
+
+#[test]
+fn the_listings_end_with_a_burst_and_the_next_message_is_still_found() {
+    let mut rig = Rig::new(20, 6, true);
+    rig.run(5_000, |now| now.is_multiple_of(50).then_some(((now / 50 % 20) as usize, 0)));
+    rig.forget();
+    rig.run(10_000, |_| None);
+    assert_eq!(rig.listings, 3, "one finds the last message, and two find nothing");
+    rig.forget();
+    let at = rig.now + 1;
+    rig.run(1_000, |now| (now == at).then_some((7, 2)));
+    assert_eq!(rig.changes.len(), 1);
 }
 
 #[test]

@@ -143,6 +143,10 @@ impl WatchedTopic {
         now < self.active_until || is_settling || self.reported.is_none()
     }
 
+    pub fn end_activity(&mut self) {
+        self.active_until = Millis(0);
+    }
+
     /// Whether a change that a listing shows needs a lookup to find its partitions.
     fn has_many_partitions(&self) -> bool {
         self.partitions.len() > MAX_PARTITIONS_WITHOUT_LOOKUP
