@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate::batch::TopicName;
-use tidegate::loopback::{Control, Message, ServerVersion};
+use tidegate::loopback::{Control, Fault, Message, Scope, ServerVersion, Times};
 
 use super::{Rig, THEN, each, limit, ready, source};
 use crate::support::{Daemon, Loopbacks, Versions, eventually, when};
@@ -48,6 +48,27 @@ fn until_asleep(up: &Control) {
         let before = reads();
         std::thread::sleep(Duration::from_millis(2_500));
         when(reads() == before)
+    });
+}
+
+#[test]
+fn the_idle_feeds_of_a_distant_upstream_spread_over_connections_up_to_the_cap() {
+    // The control thread has one connection of its own.
+    each(&[(32, 7), (5, 6)], |(cap, expected)| {
+        let Some(brokers) = brokers("idle feeds spread") else { return };
+        let rig = Rig::new(&brokers.pair, 150)
+            .with(|it| it.daemon("shards", 1).source("max_upstream_connections", *cap));
+        rig.write_all(0..2);
+        let delay = Fault::Slow(Duration::from_millis(10));
+        brokers.up.fault(delay, Scope::any(), Times::UntilCleared);
+        let (others, mut daemon) = (brokers.up.connections(), rig.start());
+        eventually(limit(), "connections", || when(brokers.up.connections() == others + expected));
+        brokers.up.clear_all();
+        rig.write_all(2..4);
+        rig.copied(&mut daemon);
+        assert_eq!(brokers.up.connections(), others + expected);
+        daemon.stop();
+        rig.assert_exact();
     });
 }
 
