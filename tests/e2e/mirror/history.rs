@@ -37,13 +37,12 @@ const CASES: [Case; 8] = [
     Case { end: End::Purged, while_running: false, messages: 30 },
 ];
 
-/// The cases that can occur at this upstream. Server 0.10 has no purge, so a partition cannot
-/// shrink there while a long poll waits for it.
+/// The cases that can occur at this upstream. Server 0.10 has no purge, so its long polls
+/// do not check for one.
 fn possible_cases() -> Vec<Case> {
     let has_purge = Versions::chosen().up != ServerVersion::V0_10;
-    let shrinks_while_running =
-        |case: &Case| case.end == End::Purged && case.while_running && case.messages < 100;
-    CASES.into_iter().filter(|case| has_purge || !shrinks_while_running(case)).collect()
+    let is_purged_while_running = |case: &Case| case.end == End::Purged && case.while_running;
+    CASES.into_iter().filter(|case| has_purge || !is_purged_while_running(case)).collect()
 }
 
 /// A copy of a hundred messages whose upstream then starts a new history.
