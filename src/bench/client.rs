@@ -21,6 +21,10 @@ use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
 use crate::shard::driver::{access::Tls, tls};
 
+/// How often, and after which pause, a request is repeated that the server has not accepted.
+const MAX_RETRIES: u32 = 500;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
 /// A server that is silent for this long counts as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Operation bytes.
@@ -195,9 +199,17 @@ impl BenchClient {
         }
     }
 
-    /// Like [`BenchClient::ask`], but a refusal is an error.
+    /// Like [`BenchClient::ask`], but a refusal is an error. A request that the server has not
+    /// accepted for the moment is repeated.
     pub fn expect(&mut self, request: &Request) -> io::Result<Reply> {
-        let answer = self.ask(request)?;
+        let mut answer = self.ask(request)?;
+        for _ in 0..MAX_RETRIES {
+            if !answer.as_ref().is_err_and(|error| error.is_not_accepted()) {
+                break;
+            }
+            std::thread::sleep(RETRY_DELAY);
+            answer = self.ask(request)?;
+        }
         answer.map_err(|error| io::Error::other(format!("the server refused: {error}")))
     }
 
