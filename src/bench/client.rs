@@ -21,7 +21,7 @@ use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
 use crate::shard::driver::{access::Tls, tls};
 
-/// How often, and after which pause, a request is repeated that the server has not accepted.
+/// A request that the server refuses for the moment is retried this often, after this delay.
 const MAX_RETRIES: u32 = 500;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -39,8 +39,8 @@ use crate::time::{Millis, UnixMicros};
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// If the latest reply is older than this, the next poll does not rely on the age of a backlog to
-/// check that the log has not been replaced meanwhile.
+/// After a longer pause between polls, an old append time no longer shows that upstream's log is
+/// unchanged. The next poll reads the last message again instead, or starts at a time.
 pub const STALL: Duration = Duration::from_secs(1);
 /// A server finds a time in a log of fewer messages at little cost. A distant one is therefore
 /// polled by time, which saves the bytes of the overlap.

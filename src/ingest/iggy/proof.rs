@@ -10,10 +10,10 @@ use std::time::Duration;
 use crate::ingest::history::AfterLastMessage;
 use crate::time::{Millis, UnixMicros};
 
-/// A message that is at most this part of its reply is cheap to read again, whatever its size.
+/// The last message is cheap to read again if its reply was at least this many times as large.
 const REPLY_BYTES_PER_OVERLAP_BYTE: u64 = 8;
-/// A backlog is proven by its age only if that is this many times the usual time between two of its
-/// records. The next record then rarely seems too new, which would waste a reply.
+/// [`Proof::AppendedBefore`] is used only if its margin of time spans this many of the usual pauses
+/// between two records. Otherwise the next record would often miss it, and be fetched twice.
 const RECORD_INTERVALS_PER_AGE: u32 = 8;
 
 /// The proof that one poll makes.
@@ -79,9 +79,9 @@ impl ProofChoice {
         }
     }
 
-    /// The time at which a poll can start instead of an overlap, if the last message is large or
-    /// the caller `prefers_time`. Such a poll would skip the rest of a record, which wastes a
-    /// reply. The whole log must therefore have been read, unless it `has_single_message_records`.
+    /// Returns the time for [`Proof::StartTime`], if the last message is large or the caller
+    /// `prefers_time`. A poll by time starts at the next record, so the cursor must be between two
+    /// records. That is so at the end of the log, and likely if each record has only one message.
     pub fn start_time(
         &self,
         prefers_time: bool,
@@ -99,9 +99,11 @@ impl ProofChoice {
         is_worthwhile.then_some(after.time)
     }
 
-    /// A time of the server's clock at which the log was not yet replaced, if the next message of a
-    /// backlog is probably older. For example, if the last message was known for 2 s when the
-    /// previous poll was sent, a replaced log has nothing from the 2 s after that message.
+    /// Returns the time for [`Proof::AppendedBefore`], if the next message is likely to be older.
+    ///
+    /// For example, the last message was appended at 10:00:00 by the server's clock, and we had
+    /// known of it for 2 s when we sent the previous poll. That poll still found the old log, so a
+    /// message that was appended before 10:00:02 cannot belong to a new one.
     pub fn unreplaced_at(&self) -> Option<UnixMicros> {
         let reply = self.latest.filter(|reply| reply.next_offset < reply.log_end)?;
         // Only half of the age counts, because the two clocks differ in rate and resolution.
