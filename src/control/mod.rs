@@ -21,6 +21,7 @@ pub(crate) mod cut_over;
 pub(crate) mod discovery;
 mod foreign_nodes;
 pub(crate) mod group;
+mod hedged_link;
 pub(crate) mod held_topics;
 pub(crate) mod import;
 pub(crate) mod losses;

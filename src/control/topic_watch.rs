@@ -14,12 +14,13 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::Control;
+use super::hedged_link::HedgedLink;
 use super::provision::task::MirrorTask;
 use crate::commit::policy::Backoff;
 use crate::iggy_wire::decode::stream_totals;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
-use crate::iggy_wire::{Request, ServerError};
+use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
@@ -29,7 +30,8 @@ use crate::time::Millis;
 
 /// The time before the watch begins, in which the source finds its topics and starts their feeds.
 const START_DELAY: Duration = Duration::from_secs(3);
-/// How long the task waits before it looks again at a server that it cannot watch or summarize.
+/// How long the task waits before it looks again at a server that it cannot watch, summarize or
+/// connect to twice.
 const RETRY_UNSUITABLE: Duration = Duration::from_secs(600);
 /// A summary has every stream of the server. It saves traffic only while it is smaller than the
 /// lookups that it replaces, which take about this much for a topic and for each partition.
@@ -75,7 +77,7 @@ pub(super) async fn run(control: &Control, source: &MirrorTask, upstream: &Share
             Ok(_) if upstream.needs_logout() => RETRY_UNSUITABLE,
             Ok(_) => {
                 let session = WatchSession::new(control, source, upstream);
-                future::select(pin!(session.send_requests()), pin!(session.summarize())).await;
+                session.run().await;
                 if session.reported.get().is_some() {
                     backoff.reset();
                 }
@@ -91,6 +93,9 @@ struct WatchSession<'a> {
     control: &'a Control,
     source: &'a MirrorTask,
     link: &'a SharedLink,
+    /// The same link for the listings and lookups, which are repeated if they are overdue.
+    hedged_link: HedgedLink<'a>,
+    has_new_listing: Notify,
     watcher: RefCell<TopicWatcher>,
     has_new_summary: Notify,
     /// When the shards were last told up to which time upstream has been seen.
@@ -100,8 +105,21 @@ struct WatchSession<'a> {
 impl<'a> WatchSession<'a> {
     fn new(control: &'a Control, source: &'a MirrorTask, link: &'a SharedLink) -> Self {
         let watcher = RefCell::new(TopicWatcher::new(source.options.idle_pace));
-        let (has_new_summary, reported) = Default::default();
-        WatchSession { control, source, link, watcher, has_new_summary, reported }
+        WatchSession {
+            control,
+            source,
+            link,
+            hedged_link: HedgedLink::new(link),
+            has_new_listing: Notify::default(),
+            watcher,
+            has_new_summary: Notify::default(),
+            reported: Cell::default(),
+        }
+    }
+
+    async fn run(&self) {
+        let (summarize, connect) = (pin!(self.summarize()), pin!(self.keep_second_connection()));
+        future::select(pin!(self.send_requests()), future::select(summarize, connect)).await;
     }
 
     fn now(&self) -> Millis {
@@ -124,7 +142,8 @@ impl<'a> WatchSession<'a> {
                 watcher.handle_timeout(self.now(), |topic| topics.contains(topic));
                 while let Some(request) = watcher.pop_request() {
                     let (call, at) = (Call::Plain(request.to_request()), self.control.clock.now());
-                    in_flight.push(async move { (request, at, self.link.call(&call).await) });
+                    in_flight
+                        .push(async move { (request, at, self.hedged_link.call(&call).await) });
                 }
                 self.report(watcher);
                 watcher.poll_timeout().unwrap_or(Millis::NEVER)
@@ -144,9 +163,23 @@ impl<'a> WatchSession<'a> {
                     Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure),
                     Err(_) => return,
                 };
+                if let Ok(Reply::Topics(topics)) = &reply {
+                    self.hedged_link.handle_listing(topics.len(), self.now().since(asked_at.mono));
+                    self.has_new_listing.notify();
+                }
                 self.source.handle_watch_reply(asked_at, &request, reply.as_ref().ok());
                 self.watcher.borrow_mut().handle_reply(self.now(), &request, reply);
                 ended = in_flight.next().now_or_never().flatten();
+            }
+        }
+    }
+
+    /// Opens the second connection whenever it is wanted and missing. Never returns.
+    async fn keep_second_connection(&self) {
+        loop {
+            self.has_new_listing.wait(RETRY_UNSUITABLE).await;
+            if self.hedged_link.wants_second() && !self.hedged_link.open_second().await {
+                monoio::time::sleep(RETRY_UNSUITABLE).await;
             }
         }
     }

@@ -138,7 +138,7 @@ struct LinkState {
     failed_dials: u64,
     /// Why the latest dial has failed, if it has.
     dial_error: Option<CallError>,
-    /// On 0.9, the links that store offsets at other nodes, by address.
+    /// Links to specific nodes, by address. On 0.9, for example, they store offsets at other nodes.
     attached: BTreeMap<Arc<str>, Rc<SharedLink>>,
 }
 
@@ -176,6 +176,17 @@ impl SharedLink {
     /// What TCP had measured at the latest large reply, while the link is connected.
     pub fn latest_round_trip(&self) -> Option<TcpRoundTrip> {
         self.usable_session()?.latest_round_trip()
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.usable_session().is_some()
+    }
+
+    /// Another link to the current or last peer's address, which is closed together with this one.
+    pub async fn link_to_same_node(&self) -> Option<Rc<SharedLink>> {
+        let link = self.attached_link(self.place()?.address).await;
+        link.set_idle_ping(self.idle_ping.get());
+        Some(link)
     }
 
     /// The current or last peer.
