@@ -4,30 +4,6 @@ use twox_hash::XxHash3_64;
 
 use crate::batch::Fingerprint;
 use crate::iggy_wire::{MessageView, Polled, Record};
-use crate::time::UnixMicros;
-
-/// A last message of up to this size is usually read again as the overlap, because it is no larger
-/// than the headers of a poll. In a long log, polling by time instead costs a 0.9 server a read
-/// from its disk, and about five times the CPU time.
-const MAX_OVERLAP_BYTES: usize = 600;
-
-/// The time from which a poll can start instead of reading the last message of a log again. Every
-/// message of a replaced log is newer, so the reply would then begin before the cursor. The time is
-/// valid only on the connection that has shown the message, because the clock of a restarted server
-/// may have gone back.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AfterLastMessage {
-    pub time: UnixMicros,
-    /// Whether the message is so large that it should never be read again.
-    pub is_large: bool,
-}
-
-impl AfterLastMessage {
-    pub fn new(appended_at: UnixMicros, len: usize) -> AfterLastMessage {
-        let time = UnixMicros(appended_at.0.saturating_add(1));
-        AfterLastMessage { time, is_large: len > MAX_OVERLAP_BYTES }
-    }
-}
 
 /// Fingerprint of one message.
 pub fn fingerprint(message: &MessageView<'_>) -> Fingerprint {

@@ -13,7 +13,7 @@
 
 mod continuity;
 mod hint;
-mod proof;
+pub(super) mod proof;
 mod read_ahead;
 
 use std::time::Duration;

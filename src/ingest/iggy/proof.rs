@@ -3,14 +3,18 @@
 //!
 //! Every message of a replaced log is appended after the server has answered the previous poll. Two
 //! of the three proofs rest on that, and read no message twice. They compare times of the server's
-//! clock, so they are used only on the connection that has shown the last message.
+//! clock, which may go back at a restart. They are therefore used only on the connection that has
+//! shown the last message.
 
 use std::time::Duration;
 
-use crate::ingest::history::AfterLastMessage;
 use crate::time::{Millis, UnixMicros};
 
-/// The last message is cheap to read again if its reply was at least this many times as large.
+/// A last message of up to this size is usually read again as the overlap, because it is no larger
+/// than the headers of a poll. In a long log, polling by time instead costs a 0.9 server a read
+/// from its disk, and about five times the CPU time.
+const MAX_OVERLAP_BYTES: usize = 600;
+/// A larger last message is cheap to read again if its reply was at least this many times as large.
 const REPLY_BYTES_PER_OVERLAP_BYTE: u64 = 8;
 /// [`Proof::AppendedBefore`] is used only if its margin of time spans this many of the usual pauses
 /// between two records. Otherwise the next record would often miss it, and be fetched twice.
@@ -18,7 +22,7 @@ const RECORD_INTERVALS_PER_AGE: u32 = 8;
 
 /// The proof that one poll makes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Proof {
+pub(crate) enum Proof {
     /// The poll starts one message early, and that message must equal the last one read.
     Overlap,
     /// The poll starts at this time, just after the last message. The reply must begin at the
@@ -31,7 +35,7 @@ pub(super) enum Proof {
 
 /// What a proven reply with messages has shown.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ProvenReply {
+pub(crate) struct ProvenReply {
     /// When its poll was sent, and when it arrived.
     pub asked_at: Millis,
     pub arrived_at: Millis,
@@ -44,9 +48,15 @@ pub(super) struct ProvenReply {
     pub last_message_len: usize,
 }
 
+impl ProvenReply {
+    fn leaves_backlog(&self) -> bool {
+        self.next_offset < self.log_end
+    }
+}
+
 /// Remembers what the proofs need to know about the last message read.
 #[derive(Debug, Default)]
-pub(super) struct ProofChoice {
+pub(crate) struct ProofChoice {
     /// The reply that has brought the last message over the current connection.
     latest: Option<ProvenReply>,
     /// An end of the log that includes that message, and the time since which it is known.
@@ -63,9 +73,14 @@ impl ProofChoice {
 
     /// Makes the next proof an overlap if it would rest on the age of a backlog.
     pub fn doubt_backlog(&mut self) {
-        if self.latest.is_some_and(|reply| reply.next_offset < reply.log_end) {
+        if self.latest.is_some_and(|reply| reply.leaves_backlog()) {
             self.require_overlap();
         }
+    }
+
+    /// The offset after the last message, if a proof by time is possible there.
+    pub fn next_offset(&self) -> Option<u64> {
+        self.latest.map(|reply| reply.next_offset)
     }
 
     pub fn handle_reply(&mut self, reply: ProvenReply) {
@@ -88,15 +103,13 @@ impl ProofChoice {
         has_single_message_records: bool,
     ) -> Option<UnixMicros> {
         let reply = self.latest?;
-        let is_at_end = reply.next_offset == reply.log_end;
-        let after = AfterLastMessage::new(reply.last_appended_at, reply.last_message_len);
-        let is_large = after.is_large
+        let is_large = reply.last_message_len > MAX_OVERLAP_BYTES
             && reply.last_message_len as u64 > reply.bytes / REPLY_BYTES_PER_OVERLAP_BYTE;
-        let is_worthwhile = match is_at_end {
-            true => is_large || prefers_time,
-            false => is_large && has_single_message_records,
+        let is_worthwhile = match reply.leaves_backlog() {
+            true => is_large && has_single_message_records,
+            false => is_large || prefers_time,
         };
-        is_worthwhile.then_some(after.time)
+        is_worthwhile.then_some(UnixMicros(reply.last_appended_at.0.saturating_add(1)))
     }
 
     /// Returns the time for [`Proof::AppendedBefore`], if the next message is likely to be older.
@@ -105,7 +118,7 @@ impl ProofChoice {
     /// known of it for 2 s when we sent the previous poll. That poll still found the old log, so a
     /// message that was appended before 10:00:02 cannot belong to a new one.
     pub fn unreplaced_at(&self) -> Option<UnixMicros> {
-        let reply = self.latest.filter(|reply| reply.next_offset < reply.log_end)?;
+        let reply = self.latest.filter(ProvenReply::leaves_backlog)?;
         // Only half of the age counts, because the two clocks differ in rate and resolution.
         let age = reply.asked_at.since(self.known_end.1) / 2;
         let is_old = age > self.record_interval.saturating_mul(RECORD_INTERVALS_PER_AGE);

@@ -1,18 +1,20 @@
 //! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
 //!
-//! A poll begins one message early. That message must equal the last one read, which shows that the
-//! log has not been replaced. After a large message at the end of the log, a poll by time shows the
-//! same without reading it again. Within a backlog, a very large message is compared in a separate
-//! poll, and only when there is a reason to doubt it. If the cursor was placed without reading a
-//! message, the one before it is read first, for later comparisons.
+//! Each poll makes a [`Proof`] that the log has not been replaced. The only exception follows a
+//! message that is too large to share a reply: it is compared in a poll of its own, and the next
+//! poll relies on that. If the cursor was placed without reading a message, the one before it is
+//! read first, for later comparisons.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
 //! retention from a hole, and both from the loss of messages that were read.
 
+use std::ops::Range;
+
 use super::position::{Basis, PartitionCursor};
 use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::history::{AfterLastMessage, end_of_log_read, end_of_reply};
+use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
+use crate::ingest::iggy::proof::{Proof, ProofChoice, ProvenReply};
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
 
@@ -25,17 +27,6 @@ const GROWTH: u32 = 8;
 /// reply that exceeds its limit is lost and must be read again.
 const MAX_IDLE_LIMIT: u64 = 4 << 20;
 
-/// Whether the message before the cursor is still the one that was read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum HistoryProof {
-    #[default]
-    Due,
-    /// The last reply has shown it.
-    Fresh,
-    /// It is large, and nothing has raised a doubt.
-    Assumed,
-}
-
 /// A reply that skipped the cursor.
 #[derive(Clone, Copy, Debug)]
 struct OffsetJump {
@@ -45,19 +36,37 @@ struct OffsetJump {
     lacks_last: bool,
 }
 
-/// The end of a log whose last message is large. See [`AfterLastMessage`].
-#[derive(Clone, Copy, Debug)]
-struct DatedEnd {
-    offset: u64,
-    time: UnixMicros,
-    connection: u64,
-}
-
 /// The reply to a poll, its checked records, and the number of the connection that it came over.
 pub(super) struct PollReply<'a> {
     pub polled: &'a Polled,
     pub records: Vec<Record>,
     pub connection: u64,
+    /// From the sending of the poll to the arrival of the reply.
+    pub period: Range<Millis>,
+}
+
+impl PollReply<'_> {
+    /// What the next proof needs to know of this reply, unless it has no message.
+    fn describe(&self) -> Option<ProvenReply> {
+        let record = self.records.last()?;
+        let last = record.messages().last()?;
+        Some(ProvenReply {
+            asked_at: self.period.start,
+            arrived_at: self.period.end,
+            next_offset: record.next_offset(),
+            log_end: end_of_reply(self.polled, record),
+            records: self.records.len(),
+            bytes: self.polled.body_len(),
+            last_appended_at: record.appended_at(),
+            last_message_len: last.payload.len() + last.user_headers.len(),
+        })
+    }
+
+    /// Whether the reply begins at offset `next`, or is empty because the log ends there.
+    fn continues_at(&self, next: u64) -> bool {
+        let end = || end_of_log_read(self.polled, next);
+        self.records.first().map_or_else(end, Record::first_offset) == next
+    }
 }
 
 /// What a reply means.
@@ -94,8 +103,13 @@ pub(super) struct PartitionReader {
     pub end: Option<(u64, Millis)>,
     /// Since when the log has been too short.
     pub short_since: Option<Millis>,
-    proof: HistoryProof,
-    dated_end: Option<DatedEnd>,
+    proofs: ProofChoice,
+    /// The number of the connection that the latest reply came over.
+    connection: u64,
+    /// The latest reply has only repeated the last message, although later ones exist.
+    has_read_overlap_alone: bool,
+    /// A poll by time has failed within a backlog, probably because the cursor was inside a record.
+    has_missed_record: bool,
     /// The message before a cursor that has none was polled.
     has_tried_anchor: bool,
     jump: Option<OffsetJump>,
@@ -105,18 +119,6 @@ pub(super) struct PartitionReader {
     count: Option<u32>,
     /// The reply size to allow for, after a large message.
     large: u64,
-}
-
-impl DatedEnd {
-    /// A poll by time would skip the rest of a record, so `records` must reach the log's `end`.
-    fn of(records: &[Record], end: u64, connection: u64) -> Option<DatedEnd> {
-        let record = records.last().filter(|record| record.next_offset() == end)?;
-        let last = record.messages().last()?;
-        let len = last.payload.len() + last.user_headers.len();
-        let after = AfterLastMessage::new(record.appended_at(), len);
-        let time = after.is_large.then_some(after.time)?;
-        Some(DatedEnd { offset: end, time, connection })
-    }
 }
 
 impl PartitionReader {
@@ -131,15 +133,19 @@ impl PartitionReader {
             _ if self.jump.is_some() => (PollFrom::First, 1),
             _ if self.needs_anchor(cursor) => (PollFrom::Offset(cursor.next - 1), 1),
             false => (PollFrom::Offset(cursor.next), count),
-            true if cursor.has_large_message() => (PollFrom::Offset(cursor.next - 1), 1),
+            true if cursor.has_large_message() && !self.has_room_for_overlap() => {
+                (PollFrom::Offset(cursor.next - 1), 1)
+            }
             true => (PollFrom::Offset(cursor.next - 1), count + 1),
         }
     }
 
     /// The time at which the next poll must start instead of its offset, if any.
     pub fn poll_start_time(&self, cursor: PartitionCursor) -> Option<UnixMicros> {
-        let is_at_end = |end: &DatedEnd| cursor.has_message() && end.offset == cursor.next;
-        self.dated_end.filter(is_at_end).map(|end| end.time)
+        match self.proof(cursor) {
+            Some(Proof::StartTime(time)) => Some(time),
+            _ => None,
+        }
     }
 
     /// The limit on the next reply, given the `usual` one.
@@ -147,11 +153,9 @@ impl PartitionReader {
         usual.max(self.large).min(MAX_INPUT)
     }
 
-    /// Has the next poll compare a large message too.
+    /// Makes the next poll in a backlog compare the last message.
     pub fn doubt(&mut self) {
-        if self.proof == HistoryProof::Assumed {
-            self.proof = HistoryProof::Due;
-        }
+        self.proofs.doubt_backlog();
     }
 
     /// The next poll asks for one new message. Returns false if the last one did.
@@ -166,35 +170,72 @@ impl PartitionReader {
 
     /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
     pub fn handle_too_large(&mut self, cursor: PartitionCursor, size: u64) -> bool {
+        let is_narrowed = self.narrow(cursor);
+        let had_large_overlap = cursor.has_large_message() && self.poll(cursor).1 > 1;
         // The connection has ended with that reply.
-        self.dated_end = None;
-        if self.narrow(cursor) {
+        self.proofs.require_overlap();
+        if is_narrowed {
             return true;
         }
         self.large = size + size / 4;
-        size <= MAX_INPUT
+        size <= MAX_INPUT || had_large_overlap
     }
 
-    /// Interprets the reply to the poll that was sent at `asked_at`.
+    /// Checks the poll's proof, and interprets its reply.
     pub fn handle_reply(
         &mut self,
         cursor: PartitionCursor,
-        PollReply { polled, records, connection }: PollReply<'_>,
-        asked_at: Millis,
+        reply: PollReply<'_>,
+        has_retention: bool,
+    ) -> PollOutcome {
+        let is_new_connection =
+            std::mem::replace(&mut self.connection, reply.connection) != reply.connection;
+        let continues = !is_new_connection && reply.continues_at(cursor.next);
+        let has_failed_proof = match self.proof(cursor) {
+            Some(Proof::StartTime(_)) => {
+                let has_backlog = self.end.is_some_and(|(end, _)| end > cursor.next);
+                self.has_missed_record |= has_backlog && !continues && !is_new_connection;
+                !continues
+            }
+            Some(Proof::AppendedBefore(time)) => {
+                !continues || reply.records.first().is_none_or(|it| it.appended_at() >= time)
+            }
+            Some(Proof::Overlap) | None => false,
+        };
+        if has_failed_proof {
+            // The log may have been replaced. A poll with an overlap will show what has happened.
+            self.proofs.require_overlap();
+            return PollOutcome::Again;
+        }
+        let (shown, was_overlap) = (reply.describe(), self.overlaps(cursor));
+        let outcome = self.interpret(cursor, reply, has_retention);
+        let is_proven = match outcome {
+            PollOutcome::Records(_) => true,
+            PollOutcome::CaughtUp => {
+                self.vanished_end.is_none() && (shown.is_some() || !was_overlap)
+            }
+            _ => self.has_read_overlap_alone,
+        };
+        if is_new_connection || !is_proven {
+            self.proofs.require_overlap();
+        }
+        if let Some(shown) = shown.filter(|_| is_proven) {
+            self.proofs.handle_reply(shown);
+        }
+        outcome
+    }
+
+    fn interpret(
+        &mut self,
+        cursor: PartitionCursor,
+        PollReply { polled, records, period, .. }: PollReply<'_>,
         has_retention: bool,
     ) -> PollOutcome {
         let first = records.first().map(Record::first_offset);
         let end = records.last().map(|last| end_of_reply(polled, last));
         let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
-        if self.poll_start_time(cursor).is_none() {
-            self.dated_end = None;
-        } else if first.unwrap_or(end) != cursor.next
-            || self.dated_end.is_some_and(|end| end.connection != connection)
-        {
-            // The log may have been replaced. A poll with an overlap will show what has happened.
-            (self.dated_end, self.proof) = (None, HistoryProof::Due);
-            return PollOutcome::Again;
-        }
+        let overlaps = self.overlaps(cursor);
+        self.has_read_overlap_alone = false;
         if let Some(jump) = self.jump.take() {
             return self.explain(cursor, jump, (first, end), has_retention);
         }
@@ -207,33 +248,18 @@ impl PartitionReader {
         }
         self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
         let end = if self.vanished_end.is_some() { cursor.next } else { end };
-        self.end = Some((end, asked_at));
-        let (overlaps, proof) = (self.overlaps(cursor), self.proof);
+        self.end = Some((end, period.start));
         let asked = cursor.next - u64::from(overlaps);
-        self.proof = HistoryProof::Assumed;
         match first {
             Some(first) if first < asked => {
                 PollOutcome::Wrong(format!("asked for offset {asked}, got {first}"))
             }
-            Some(first) if first <= cursor.next => {
-                let dated_end = DatedEnd::of(&records, end, connection);
-                let outcome = self.accept(cursor, records, end);
-                let is_valid = matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp);
-                self.dated_end = dated_end.filter(|_| is_valid && self.vanished_end.is_none());
-                outcome
-            }
-            None if end < cursor.next && cursor.basis != Basis::Configured => {
-                self.proof = HistoryProof::Due;
-                PollOutcome::Short
-            }
+            Some(first) if first <= cursor.next => self.accept(cursor, records, end),
+            None if end < cursor.next && cursor.basis != Basis::Configured => PollOutcome::Short,
             None if end == 0 && cursor.basis == Basis::Earliest && self.vanished_end.is_none() => {
                 PollOutcome::Begins(0)
             }
             None if end <= cursor.next => PollOutcome::CaughtUp,
-            _ if cursor.has_message() && !overlaps && proof != HistoryProof::Fresh => {
-                self.proof = HistoryProof::Due;
-                PollOutcome::Again
-            }
             found => {
                 self.jump = Some(OffsetJump { found, lacks_last: overlaps });
                 PollOutcome::Again
@@ -260,10 +286,27 @@ impl PartitionReader {
         is_unproven && !self.has_tried_anchor && self.jump.is_none()
     }
 
+    /// The proof that the next poll makes, if it needs one and one is possible.
+    fn proof(&self, cursor: PartitionCursor) -> Option<Proof> {
+        if !cursor.has_message() || cursor.next == 0 || self.has_read_overlap_alone {
+            return None;
+        }
+        let start_time = self.proofs.start_time(false, !self.has_missed_record);
+        let by_time = self
+            .proofs
+            .unreplaced_at()
+            .map(Proof::AppendedBefore)
+            .or(start_time.map(Proof::StartTime));
+        by_time.filter(|_| self.proofs.next_offset() == Some(cursor.next)).or(Some(Proof::Overlap))
+    }
+
     fn overlaps(&self, cursor: PartitionCursor) -> bool {
-        let is_assumed = self.proof == HistoryProof::Assumed && cursor.has_large_message();
-        let is_proven = self.proof == HistoryProof::Fresh || self.poll_start_time(cursor).is_some();
-        cursor.has_message() && cursor.next > 0 && !is_proven && !is_assumed
+        self.proof(cursor) == Some(Proof::Overlap)
+    }
+
+    /// Whether earlier replies have shown that the usual limit holds two messages.
+    fn has_room_for_overlap(&self) -> bool {
+        self.count.is_some() && self.large == 0
     }
 
     /// Takes records that begin at the cursor, or with the message before it.
@@ -288,7 +331,7 @@ impl PartitionReader {
         if end <= cursor.next {
             return PollOutcome::CaughtUp;
         }
-        self.proof = HistoryProof::Fresh;
+        self.has_read_overlap_alone = true;
         PollOutcome::Again
     }
 

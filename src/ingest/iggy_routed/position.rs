@@ -13,7 +13,7 @@ use crate::ingest::source::CheckpointFormat;
 use crate::statefile::routed::Checkpoint;
 
 pub(super) const FORMAT: CheckpointFormat = CheckpointFormat { kind: ROUTED_MIRROR, version: 1 };
-/// A message above this size is not read again with every poll.
+/// A message above this size is large. It may not fit one reply together with the next message.
 const MAX_OVERLAP_BYTES: usize = 16 << 10;
 /// The partitions that the position names as text.
 const MAX_SHOWN: usize = 16;

@@ -364,6 +364,34 @@ fn a_large_last_message_is_not_read_again_and_a_refilled_log_is_still_noticed() 
 }
 
 #[test]
+fn a_purge_is_noticed_between_any_two_polls_of_a_backlog_of_large_messages() {
+    for (size, steps) in
+        [20_000, 400_000].into_iter().flat_map(|size| (0..24).map(move |steps| (size, steps)))
+    {
+        let mut rig = Rig::new("", 1);
+        rig.write(0, 1, size);
+        rig.settle();
+        rig.write(0, 200, size);
+        (0..steps).for_each(|_| rig.step().map(|()| rig.ack()).unwrap());
+        // The ids are also the times of the appends, in microseconds.
+        (rig.logs[0], rig.ids) = (Log::default(), u128::from(rig.now.0) * 1000);
+        rig.write(0, 300, size);
+        assert_eq!(rig.settle(), Some("history_changed"), "{size} bytes, {steps} steps");
+        assert!(rig.delivered.iter().all(|id| *id <= 201), "{size} bytes, {steps} steps");
+    }
+}
+
+#[test]
+fn a_backlog_of_large_messages_is_read_about_once() {
+    for size in [20_000, 400_000, 700_000] {
+        let mut rig = Rig::new("", 1);
+        rig.write(0, 60, size);
+        assert_eq!((rig.settle(), rig.delivered.len()), (None, 60));
+        assert!(rig.served_bytes <= 80 * size, "{} bytes of {size}", rig.served_bytes);
+    }
+}
+
+#[test]
 fn a_restarted_server_whose_clock_has_gone_back_is_compared_by_its_last_message() {
     let mut rig = Rig::new("", 1);
     rig.ids = 100;

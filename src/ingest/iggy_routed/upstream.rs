@@ -461,8 +461,8 @@ impl UpstreamSession {
         self.polls += 1;
         let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
         let partition = self.partition(topic, id);
-        let reply = PollReply { polled, records, connection };
-        let outcome = partition.handle_reply(cursor, reply, asked_at, has_retention);
+        let reply = PollReply { polled, records, connection, period: asked_at..now };
+        let outcome = partition.handle_reply(cursor, reply, has_retention);
         if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
             partition.measure(polled, USUAL_REPLY);
         }
