@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::is_bulk;
+use super::{MIN_REQUEST_BYTES, is_bulk};
 use crate::batch::FeedId;
 
-/// The feeds that wait for room in the window. Feeds with a small request alternate with feeds that
-/// copy a backlog, so a new message does not wait for every backlog, and neither kind can starve
-/// the other.
+/// The feeds that wait for room in the window. Small requests go first until they add up to
+/// [`MIN_REQUEST_BYTES`], and then one feed that copies a backlog has its turn. New messages
+/// therefore do not wait for every backlog, and neither kind can starve the other.
 #[derive(Debug, Default)]
 pub(super) struct FeedQueue {
-    with_small_request: VecDeque<FeedId>,
+    /// Each feed with the bytes that it wants.
+    with_small_request: VecDeque<(FeedId, u64)>,
     with_bulk_request: VecDeque<FeedId>,
     queued_feeds: BTreeSet<FeedId>,
-    /// Whether the feed that was served last had a small request.
-    was_last_served_small: bool,
+    /// The bytes of the small requests that were served since the latest bulk request.
+    small_bytes_served: u64,
 }
 
 impl FeedQueue {
@@ -31,25 +32,32 @@ impl FeedQueue {
     }
 
     pub fn push(&mut self, feed: FeedId, wanted_bytes: u64) {
-        let line = if is_bulk(wanted_bytes) {
-            &mut self.with_bulk_request
-        } else {
-            &mut self.with_small_request
-        };
-        if self.queued_feeds.insert(feed) {
-            line.push_back(feed);
+        if !self.queued_feeds.insert(feed) {
+            return;
+        }
+        match is_bulk(wanted_bytes) {
+            true => self.with_bulk_request.push_back(feed),
+            false => self.with_small_request.push_back((feed, wanted_bytes)),
         }
     }
 
     pub fn pop(&mut self) -> Option<FeedId> {
-        self.was_last_served_small = !self.with_small_request.is_empty()
-            && (!self.was_last_served_small || self.with_bulk_request.is_empty());
-        let line = if self.was_last_served_small {
-            &mut self.with_small_request
-        } else {
-            &mut self.with_bulk_request
+        let is_bulk_due =
+            self.small_bytes_served >= MIN_REQUEST_BYTES && !self.with_bulk_request.is_empty();
+        let feed = match self.with_small_request.pop_front_if(|_| !is_bulk_due) {
+            Some((feed, bytes)) => {
+                // Small requests that had no competitor must not put the next one behind a backlog.
+                self.small_bytes_served +=
+                    if self.with_bulk_request.is_empty() { 0 } else { bytes.max(1) };
+                feed
+            }
+            None => {
+                self.small_bytes_served = 0;
+                self.with_bulk_request.pop_front()?
+            }
         };
-        line.pop_front().inspect(|feed| _ = self.queued_feeds.remove(feed))
+        self.queued_feeds.remove(&feed);
+        Some(feed)
     }
 }
 
@@ -60,10 +68,13 @@ mod tests {
     #[test]
     fn small_requests_that_always_return_starve_neither_each_other_nor_a_backlog() {
         let mut queue = FeedQueue::default();
-        let wanted = |feed: FeedId| if feed.0 == 0 { 1_000_000 } else { 100 };
+        let wanted = |feed: FeedId| if feed.0 == 0 { 1_000_000 } else { 4_096 };
         (0..4).map(FeedId).for_each(|feed| queue.push(feed, wanted(feed)));
         let turns =
             std::iter::from_fn(|| queue.pop().inspect(|feed| queue.push(*feed, wanted(*feed))));
-        assert_eq!(turns.take(6).map(|feed| feed.0).collect::<Vec<_>>(), [1, 0, 2, 0, 3, 0]);
+        assert_eq!(
+            turns.take(10).map(|feed| feed.0).collect::<Vec<_>>(),
+            [1, 2, 3, 1, 0, 2, 3, 1, 2, 0]
+        );
     }
 }

@@ -225,7 +225,10 @@ impl InFlightWindow {
         }
         let Some(delivery) = delivery else { return };
         let bytes = delivery.reply_bytes.unwrap_or(request.bytes).max(1);
-        self.delivered_bytes += bytes;
+        // A short reply has taken as much of the budget as was expected. While feeds wait, the rate
+        // counts that size, or else each rate would give a budget too small to sustain it.
+        let charged = if self.waiting_feeds.is_empty() { 0 } else { request.bytes };
+        self.delivered_bytes += bytes.max(charged);
         let (report, latency) = (&mut self.report, now.since(request.began_at).as_secs_f64());
         report.latency.add(latency, bytes);
         report.min_latency = Some(report.min_latency.map_or(latency, |least| least.min(latency)));
@@ -367,6 +370,18 @@ mod tests {
             (0..count).for_each(|number| begin(&mut window, number, bytes));
             (0..count).for_each(|it| window.end_request(at(1), it, Some(Delivery::default())));
             assert_eq!(window.report.was_limited_by_budget, is_limited, "{count} of {bytes}");
+        }
+    }
+
+    #[test]
+    fn a_short_reply_counts_for_the_rate_as_expected_only_while_feeds_wait() {
+        for (is_awaited, counted) in [(true, 100_000.0), (false, 272.0)] {
+            let mut window = window_of(100_000);
+            begin(&mut window, 1, 100_000);
+            assert!(!is_awaited || !window.admit_or_enqueue(FeedId(1), 100));
+            let short = Delivery { reply_bytes: Some(272), tcp_round_trip: None };
+            window.end_request(at(1_000), 1, Some(short));
+            assert_eq!(window.report.bytes_per_second().round(), counted);
         }
     }
 
