@@ -72,7 +72,7 @@ fn kills_and_lost_replies_repeat_nothing_and_the_key_can_be_turned_on_and_off() 
         let daemon = start(50, "");
         wait_for(&pair, 50);
         daemon.stop();
-        for count in [300, 600, 900] {
+        let kill_during_a_send = |count| {
             // While one partition waits for its ack, the checkpoint covers nothing that follows.
             down.fault_once(Fault::HoldReply, Scope::sends());
             let (before, daemon) = (distinct(&pair), start(count, ON));
@@ -80,18 +80,28 @@ fn kills_and_lost_replies_repeat_nothing_and_the_key_can_be_turned_on_and_off() 
             wait_for(&pair, before + 10);
             daemon.kill();
             down.release_held();
-        }
-        down.fault_once(Fault::Reject { code: 57, applied: true }, Scope::sends());
-        let daemon = start(1500, ON);
-        wait_for(&pair, 1500);
-        let source = || Some(daemon.status()?["sources"][0].clone());
-        let is_done = |it: &serde_json::Value| it["routed"]["durable_position"] == "1500";
-        let source = eventually(limit(), "the last save", || source().filter(is_done));
-        assert_eq!(source["totals"]["messages"], 1500);
-        assert_eq!(source["guarantee"], "exactly_once");
-        assert_ne!(source["routed"]["reason"], "possible_repeats", "{source}");
-        daemon.stop();
+        };
+        let finish_after_a_lost_reply = |count: usize| {
+            down.fault_once(Fault::Reject { code: 57, applied: true }, Scope::sends());
+            let daemon = start(count, ON);
+            wait_for(&pair, count);
+            let source = || Some(daemon.status()?["sources"][0].clone());
+            let end = count.to_string();
+            let is_done = |it: &serde_json::Value| it["routed"]["durable_position"] == end;
+            let source = eventually(limit(), "the last save", || source().filter(is_done));
+            assert_eq!(source["totals"]["messages"], count);
+            assert_eq!(source["guarantee"], "exactly_once");
+            assert_ne!(source["routed"]["reason"], "possible_repeats", "{source}");
+            daemon.stop();
+        };
+        kill_during_a_send(300);
+        finish_after_a_lost_reply(400);
         assert!(shown().contains("partitions to read back: 0"), "{}", shown());
+        // A replay chooses partitions anew, so it may write an early message behind a later one.
+        // If it is killed between their checkpoints, the next start reads the early message back
+        // and is never sent it again. Its partition then remains to be read back after a stop.
+        [700, 1000, 1300].into_iter().for_each(kill_during_a_send);
+        finish_after_a_lost_reply(1500);
         let daemon = start(1550, "");
         wait_for(&pair, 1550);
         daemon.stop();
