@@ -1,8 +1,8 @@
 //! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
 //!
-//! Each poll makes a [`Proof`] that the log has not been replaced. The only exception follows a
-//! message that is too large to share a reply: it is compared in a poll of its own, and the next
-//! poll relies on that. If the cursor was placed without reading a message, the one before it is
+//! Each poll makes a [`Proof`] that the log has not been replaced. A message that is too large to
+//! share a reply is compared in a poll of its own, and the next poll relies on that unless a proof
+//! by time is possible. If the cursor was placed without reading a message, the one before it is
 //! read first, for later comparisons.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
@@ -62,10 +62,12 @@ impl PollReply<'_> {
         })
     }
 
-    /// Whether the reply begins at offset `next`, or is empty because the log ends there.
-    fn continues_at(&self, next: u64) -> bool {
-        let end = || end_of_log_read(self.polled, next);
-        self.records.first().map_or_else(end, Record::first_offset) == next
+    /// Whether the reply begins at offset `next`, or is empty and shows the log's `known_end`.
+    fn continues_at(&self, next: u64, known_end: u64) -> bool {
+        match self.records.first() {
+            Some(first) => first.first_offset() == next,
+            None => end_of_log_read(self.polled, next) == known_end,
+        }
     }
 }
 
@@ -119,6 +121,8 @@ pub(super) struct PartitionReader {
     count: Option<u32>,
     /// The reply size to allow for, after a large message.
     large: u64,
+    /// The same for the latest reply with messages, which an idle partition does not keep room for.
+    latest_large: u64,
 }
 
 impl PartitionReader {
@@ -159,13 +163,24 @@ impl PartitionReader {
     }
 
     /// The next poll asks for one new message. Returns false if the last one did.
-    pub fn narrow(&mut self, cursor: PartitionCursor) -> bool {
+    fn narrow(&mut self, cursor: PartitionCursor) -> bool {
         if self.needs_anchor(cursor) {
             // A message that is not to be copied must not stop the source.
             self.has_tried_anchor = true;
             return true;
         }
         self.poll(cursor).1 > 1 && self.count.replace(1) != Some(1)
+    }
+
+    /// Adapts to a reply with a damaged record. Returns false if that record is at the cursor.
+    pub fn handle_damaged(&mut self, cursor: PartitionCursor) -> bool {
+        if self.poll_start_time(cursor).is_none() {
+            return self.narrow(cursor);
+        }
+        // A poll by time may have skipped the intact rest of a record.
+        self.has_missed_record = true;
+        self.require_overlap();
+        true
     }
 
     /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
@@ -190,7 +205,8 @@ impl PartitionReader {
     ) -> PollOutcome {
         let is_new_connection =
             std::mem::replace(&mut self.connection, reply.connection) != reply.connection;
-        let continues = !is_new_connection && reply.continues_at(cursor.next);
+        let known_end = self.vanished_end.unwrap_or(cursor.next);
+        let continues = !is_new_connection && reply.continues_at(cursor.next, known_end);
         let has_failed_proof = match self.proof(cursor) {
             Some(Proof::StartTime(_)) => {
                 let has_backlog = self.end.is_some_and(|(end, _)| end > cursor.next);
@@ -204,23 +220,22 @@ impl PartitionReader {
         };
         if has_failed_proof {
             // The log may have been replaced. A poll with an overlap will show what has happened.
-            self.proofs.require_overlap();
+            self.require_overlap();
             return PollOutcome::Again;
         }
         let (shown, was_overlap) = (reply.describe(), self.overlaps(cursor));
         let outcome = self.interpret(cursor, reply, has_retention);
         let is_proven = match outcome {
             PollOutcome::Records(_) => true,
-            PollOutcome::CaughtUp => {
-                self.vanished_end.is_none() && (shown.is_some() || !was_overlap)
-            }
+            PollOutcome::CaughtUp => shown.is_some() || !was_overlap,
             _ => self.has_read_overlap_alone,
         };
         if is_new_connection || !is_proven {
             self.proofs.require_overlap();
         }
         if let Some(shown) = shown.filter(|_| is_proven) {
-            self.proofs.handle_reply(shown);
+            let log_end = if self.vanished_end.is_some() { cursor.next } else { shown.log_end };
+            self.proofs.handle_reply(ProvenReply { log_end, ..shown });
         }
         outcome
     }
@@ -275,6 +290,7 @@ impl PartitionReader {
             self.large = if each > usual / 2 { each + each / 4 } else { 0 };
         }
         if polled.count > 0 {
+            self.latest_large = self.large;
             let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
             let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
             self.count = Some(grown.min(fits).clamp(1, MAX_COUNT));
@@ -288,7 +304,7 @@ impl PartitionReader {
 
     /// The proof that the next poll makes, if it needs one and one is possible.
     fn proof(&self, cursor: PartitionCursor) -> Option<Proof> {
-        if !cursor.has_message() || cursor.next == 0 || self.has_read_overlap_alone {
+        if !cursor.has_message() || cursor.next == 0 {
             return None;
         }
         let start_time = self.proofs.start_time(false, !self.has_missed_record);
@@ -297,7 +313,15 @@ impl PartitionReader {
             .unreplaced_at()
             .map(Proof::AppendedBefore)
             .or(start_time.map(Proof::StartTime));
-        by_time.filter(|_| self.proofs.next_offset() == Some(cursor.next)).or(Some(Proof::Overlap))
+        let overlap = (!self.has_read_overlap_alone).then_some(Proof::Overlap);
+        by_time.filter(|_| self.proofs.next_offset() == Some(cursor.next)).or(overlap)
+    }
+
+    /// Makes the next poll read the last message again, and gives it room for that message.
+    fn require_overlap(&mut self) {
+        self.proofs.require_overlap();
+        self.has_read_overlap_alone = false;
+        self.large = self.large.max(self.latest_large);
     }
 
     fn overlaps(&self, cursor: PartitionCursor) -> bool {

@@ -365,8 +365,9 @@ fn a_large_last_message_is_not_read_again_and_a_refilled_log_is_still_noticed() 
 
 #[test]
 fn a_purge_is_noticed_between_any_two_polls_of_a_backlog_of_large_messages() {
-    for (size, steps) in
-        [20_000, 400_000].into_iter().flat_map(|size| (0..24).map(move |steps| (size, steps)))
+    for (size, steps) in [20_000, 400_000, 700_000]
+        .into_iter()
+        .flat_map(|size| (0..24).map(move |steps| (size, steps)))
     {
         let mut rig = Rig::new("", 1);
         rig.write(0, 1, size);
@@ -389,6 +390,30 @@ fn a_backlog_of_large_messages_is_read_about_once() {
         assert_eq!((rig.settle(), rig.delivered.len()), (None, 60));
         assert!(rig.served_bytes <= 80 * size, "{} bytes of {size}", rig.served_bytes);
     }
+}
+
+#[test]
+fn messages_that_a_server_shows_late_are_read_and_the_last_one_is_not_repeated_meanwhile() {
+    for size in [20_000, 700_000] {
+        let mut rig = Rig::new("", 1);
+        rig.write(0, 4, size);
+        let hidden = rig.logs[0].messages.split_off(2);
+        assert_eq!((rig.settle(), rig.delivered.len()), (None, 2));
+        let served_bytes = rig.served_bytes;
+        rig.settle();
+        assert_eq!(rig.served_bytes, served_bytes, "{size}");
+        rig.logs[0].messages.extend(hidden);
+        assert_eq!((rig.settle(), &rig.delivered[..]), (None, &[1, 2, 3, 4][..]), "{size}");
+    }
+}
+
+#[test]
+fn idle_partitions_with_huge_last_messages_keep_a_new_connection() {
+    let mut rig = Rig::new("poll_interval = '1ms'", 2);
+    (0..2).for_each(|partition| rig.write(partition, 1, 4 << 20));
+    rig.settle();
+    rig.connection = 100;
+    assert_eq!((rig.settle(), rig.connection), (None, 100));
 }
 
 #[test]

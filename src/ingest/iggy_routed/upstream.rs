@@ -452,7 +452,9 @@ impl UpstreamSession {
         let records = match polled.scan(verify) {
             Ok(records) => records,
             // The messages before the bad one are delivered first.
-            Err(_) if self.partition(topic, id).narrow(cursor) => return Ok(AnswerEffect::None),
+            Err(_) if self.partition(topic, id).handle_damaged(cursor) => {
+                return Ok(AnswerEffect::None);
+            }
             Err(error) => {
                 let detail = self.about(topic, id, &error.to_string());
                 return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
