@@ -2,9 +2,9 @@
 //! reply.
 //!
 //! A listing of a hundred topics leaves the server as one burst of 24 packets. If the queue of a
-//! shared link is nearly full, it drops the end of that burst, and TCP needs up to seven round trips
-//! to send it again. No new message on a quiet partition is found meanwhile. Another connection
-//! brings the same listing in two round trips.
+//! shared link is nearly full, it drops the end of that burst, and TCP needs up to seven round
+//! trips to send it again. No new message on a quiet partition is found meanwhile. Another
+//! connection brings the same listing in two round trips.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -94,6 +94,10 @@ impl<'a> HedgedLink<'a> {
         let call_over = async |link: &SharedLink, is_second| {
             if is_second != prefers_second {
                 monoio::time::sleep(overdue_after).await;
+            }
+            // A call would dial again a link that was closed during the sleep.
+            if is_second && !link.is_connected() {
+                return future::pending().await;
             }
             let answer = link.call(call).await;
             if is_second && answer.is_err() {

@@ -225,9 +225,10 @@ impl InFlightWindow {
         }
         let Some(delivery) = delivery else { return };
         let bytes = delivery.reply_bytes.unwrap_or(request.bytes).max(1);
-        // A short reply has taken as much of the budget as was expected. While feeds wait, the rate
-        // counts that size, or else each rate would give a budget too small to sustain it.
-        let charged = if self.waiting_feeds.is_empty() { 0 } else { request.bytes };
+        // A short reply has taken as much of the budget as was expected. While feeds wait for the
+        // budget, the rate counts that size, or it would give a budget too small to sustain it.
+        let was_awaited = request.was_limited_by_budget && !self.waiting_feeds.is_empty();
+        let charged = if was_awaited { request.bytes } else { 0 };
         self.delivered_bytes += bytes.max(charged);
         let (report, latency) = (&mut self.report, now.since(request.began_at).as_secs_f64());
         report.latency.add(latency, bytes);
