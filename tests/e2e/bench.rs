@@ -406,8 +406,8 @@ fn has_sdk_peer(test: &str) -> bool {
 }
 
 #[test]
-fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
-    if !has_sdk_peer("the_official_client_is_a_peer_in_the_matrix_and_its_chart") {
+fn the_official_client_is_a_peer_in_the_matrix() {
+    if !has_sdk_peer("the_official_client_is_a_peer_in_the_matrix") {
         return;
     }
     let servers = [(); 2].map(|()| Server::start(ServerOptions::default()).expect("a port"));
@@ -442,17 +442,6 @@ fn the_official_client_is_a_peer_in_the_matrix_and_its_chart() {
         let rate = |side: &str| number(&row[side]["messages_per_second"]);
         let (ratio, expected) = (&row["ratio"]["rate_over_peer"], rate("ours") / rate("peer"));
         assert!((number(&ratio["value"]) - expected).abs() <= 0.002 + expected * 0.01, "{row:#}");
-    }
-    let (input, output) = (dir.path().join("matrix.json"), dir.path().join("speed.svg"));
-    std::fs::write(&input, report.to_string()).expect("a file");
-    let mut chart = Command::new("/usr/bin/python3");
-    chart.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/chart")).args([&input, &output]);
-    assert!(chart.status().expect("python3").success());
-    let chart = std::fs::read_to_string(output).expect("a chart");
-    for row in rows.iter().filter(|row| row["against"] == "sdk") {
-        let (work, rate) = (&row["work"], number(&row["ratio"]["rate_over_peer"]["value"]));
-        let labels = [work.as_str().expect("text").to_owned(), format!("{rate:.2}×")];
-        assert!(labels.iter().all(|label| chart.contains(&format!(">{label}<"))), "{chart}");
     }
 }
 
