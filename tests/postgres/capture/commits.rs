@@ -70,16 +70,22 @@ fn every_message_has_the_id_of_its_place_in_the_log() {
 #[test]
 fn a_kill_between_ack_and_commit_repeats_the_same_messages_and_loses_none() {
     let stage = one_shard(&format!("{BOUND}max_batch_bytes = \"8KiB\""));
+    let Some(control) = stage.switches("a_kill_between_ack_and_commit") else { return };
     let flag = stage.home.path().join("flag");
     let fault = format!("any:eio:while={}", flag.display());
     let mut daemon = stage.streaming_with(1, &rules(&fault));
     insert(&stage, 1..=3);
     stage.wait_for(&mut daemon, "orders", 3);
     stage.wait_confirmed_of(&mut daemon, "shop");
-    fs::write(&flag, "").expect("a flag");
+    // An idle capture saves its position too, and sends nothing once a save has failed. The disk
+    // may therefore fail only after a send, whose ack is held until then.
+    control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
     insert(&stage, 4..=203);
-    let acked = stage.wait_for(&mut daemon, "orders", 4);
-    assert!(!acked.is_empty());
+    stage.wait_for(&mut daemon, "orders", 4);
+    eventually(limit(), "the held ack", || when(control.held() > 0));
+    fs::write(&flag, "").expect("a flag");
+    control.clear_all();
+    control.release_held();
     stage.shows(&mut daemon, "shop", "failing", |source| source["reason"] == "save_failed");
     daemon.kill();
     let mut daemon = stage.streaming();
