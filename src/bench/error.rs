@@ -18,6 +18,8 @@ pub enum BenchError {
     TimeLimit { what: String, waited: String, advice: &'static str, log: String },
     #[error("{who} ended with {end} during {what}. Its last lines:\n{log}")]
     Ended { who: &'static str, end: ExitStatus, what: String, log: String },
+    #[error("{who} has reported an error while the benchmark waited for {what}:\n{line}")]
+    Stopped { who: &'static str, what: String, line: String },
     #[error("{what}: saw {seen}, expected {expected}; these figures would mean nothing")]
     Different { what: String, seen: u64, expected: u64 },
     #[error("the server's log has no line about slot {0:?}; see whether its messages are English")]

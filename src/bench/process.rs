@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -135,6 +135,11 @@ impl Process {
         if text.is_empty() { "(it wrote nothing)".to_owned() } else { text.join("\n") }
     }
 
+    /// The first line that a daemon has logged as an error, for example because a feed has stopped.
+    pub(crate) fn first_error(&self) -> Option<&str> {
+        self.lines.first_error.get().map(String::as_str)
+    }
+
     /// Stops a daemon with SIGTERM; an error unless it exits with 0.
     pub(crate) fn stop(&mut self, who: &'static str, what: &str) -> Result<Ended, BenchError> {
         self.signal(Signal::Term);
@@ -165,11 +170,14 @@ impl Drop for Process {
 
 /// The lines of standard output and standard error, interleaved.
 #[derive(Clone, Debug, Default)]
-struct OutputLines(Arc<Mutex<VecDeque<String>>>);
+struct OutputLines {
+    latest: Arc<Mutex<VecDeque<String>>>,
+    first_error: Arc<OnceLock<String>>,
+}
 
 impl OutputLines {
     fn locked(&self) -> MutexGuard<'_, VecDeque<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a thread that reads `output` to its end; a full pipe would block the process.
@@ -177,14 +185,23 @@ impl OutputLines {
         let shared = self.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+                let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+                if is_logged_error(&line) {
+                    shared.first_error.get_or_init(|| line.clone());
+                }
                 let mut lines = shared.locked();
                 if lines.len() == LINES_KEPT {
                     lines.pop_front();
                 }
-                lines.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
+                lines.push_back(line);
             }
         })
     }
+}
+
+/// Whether a line of the daemon's log, as text or as JSON, has the level `ERROR`.
+fn is_logged_error(line: &str) -> bool {
+    line.split_whitespace().nth(1) == Some("ERROR") || line.contains(r#""level":"ERROR""#)
 }
 
 #[cfg(test)]

@@ -86,7 +86,8 @@ impl ConditionWaiter {
         Ok(())
     }
 
-    /// Waits until `done`, and fails if `process`, called `who` in errors, exits first.
+    /// Waits until `done`, and fails if `process`, called `who` in errors, exits first. A
+    /// benchmark also fails if the process logs an error, because a stopped feed never finishes.
     pub fn while_running(
         &self,
         what: &str,
@@ -99,6 +100,9 @@ impl ConditionWaiter {
                 return Ok(true);
             }
             self.check_interrupt(what)?;
+            if let (Tool::Bench, Some(line)) = (self.tool, process.first_error()) {
+                return Err(BenchError::Stopped { who, what: what.to_owned(), line: line.into() });
+            }
             process.try_wait().map_or(Ok(false), |_| Err(process.failure(who, what)))
         });
         if let Err(BenchError::TimeLimit { log, .. }) = &mut outcome {
@@ -160,6 +164,16 @@ mod tests {
             .expect_err("it ended");
         let words = error.to_string();
         assert!(words.contains("exit status: 4") && words.contains("broken"), "{words}");
+    }
+
+    #[test]
+    fn a_stopped_feed_ends_the_wait_of_a_benchmark() {
+        let log = "echo '12:00 WARN no ERROR'; echo '12:01 ERROR stopped reason=diverged'";
+        let mut mirror = shell(&format!("{log}; exec sleep 600"));
+        let waiter = ConditionWaiter { tool: Tool::Bench, ..waiter(Duration::from_secs(60)) };
+        let result = waiter.while_running("the moon", "the mirror", &mut mirror, || Ok(false));
+        let Err(BenchError::Stopped { line, .. }) = result else { panic!("{result:?}") };
+        assert_eq!(line, "12:01 ERROR stopped reason=diverged");
     }
 
     #[test]
