@@ -324,4 +324,14 @@ impl PartitionInfo {
         let is_unwritten = self.messages_count == 0 && self.current_offset == 0;
         if is_unwritten { 0 } else { self.current_offset.saturating_add(1) }
     }
+
+    /// Whether the partition has had no message yet, and was created after `time`.
+    ///
+    /// A polled message that was appended at such a time belongs to a deleted topic. Iggy 0.9 gives
+    /// that topic's id to the next new one, and answers polls from the old partition until it has
+    /// removed it. It refuses sends meanwhile, so a partition with messages of its own is safe to
+    /// poll, even if the clocks of the nodes disagree.
+    pub(crate) fn is_empty_and_newer_than(&self, time: UnixMicros) -> bool {
+        self.end() == 0 && time.0 < self.created_at
+    }
 }

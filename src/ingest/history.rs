@@ -3,7 +3,8 @@
 use twox_hash::XxHash3_64;
 
 use crate::batch::Fingerprint;
-use crate::iggy_wire::{MessageView, Polled, Record};
+use crate::iggy_wire::{MessageView, PartitionInfo, Polled, Record};
+use crate::time::UnixMicros;
 
 /// Fingerprint of one message.
 pub fn fingerprint(message: &MessageView<'_>) -> Fingerprint {
@@ -16,6 +17,15 @@ pub fn fingerprint(message: &MessageView<'_>) -> Fingerprint {
         payload_len: u32::try_from(message.payload.len()).unwrap_or(u32::MAX),
         headers_len: u32::try_from(message.user_headers.len()).unwrap_or(u32::MAX),
         hash: std::hash::Hasher::finish(&hasher),
+    }
+}
+
+/// Whether a reply seems to come from a deleted topic, instead of the partition that an earlier
+/// lookup has shown as `row`. If the partition was written to meanwhile, another lookup shows that.
+pub(crate) fn is_from_deleted_topic(polled: &Polled, row: &PartitionInfo) -> bool {
+    match polled.first_appended_at() {
+        Some(time) => row.is_empty_and_newer_than(UnixMicros(time)),
+        None => row.end() == 0 && polled.current_offset > 0,
     }
 }
 

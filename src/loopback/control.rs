@@ -334,9 +334,26 @@ impl Control {
 
     /// Deletes a topic and creates it anew, empty, with a later creation time.
     pub fn recreate(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
+        self.change_topic(stream, topic, |topic| drop(replace_with_new_topic(topic)))
+    }
+
+    /// Like [`Control::recreate`], but the deleted topic answers the polls of 0.9, and sends are
+    /// refused, until [`Control::finish_removal`]. A real server does so while it removes files.
+    #[doc(hidden)]
+    pub fn recreate_before_removal(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
         self.change_topic(stream, topic, |topic| {
-            let created_at = unix_micros().max(topic.created_at + 1);
-            *topic = Topic::new(created_at, topic.width(), topic.options.clone());
+            let deleted = replace_with_new_topic(topic);
+            for (new, old) in topic.partitions.iter_mut().zip(deleted.partitions) {
+                new.log.awaiting_removal = Some(Box::new(old.log));
+            }
+        })
+    }
+
+    /// Ends what [`Control::recreate_before_removal`] has begun.
+    #[doc(hidden)]
+    pub fn finish_removal(&self, stream: &str, topic: &str) -> Result<(), ControlError> {
+        self.with_topic(stream, topic, |topic| {
+            topic.partitions.iter_mut().for_each(|it| it.log.awaiting_removal = None);
         })
     }
 
@@ -578,6 +595,13 @@ impl Control {
         core.v0_10.wake(target);
         core.partition_mut(target).map(act).ok_or_else(missing)
     }
+}
+
+/// Replaces a topic with an empty one of a later creation time, and returns the old one.
+fn replace_with_new_topic(topic: &mut Topic) -> Topic {
+    let created_at = unix_micros().max(topic.created_at + 1);
+    let new = Topic::new(created_at, topic.width(), topic.options.clone());
+    std::mem::replace(topic, new)
 }
 
 fn text_options(options: &[(&str, &str)]) -> WireOptions {

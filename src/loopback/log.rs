@@ -99,6 +99,9 @@ pub struct Log {
     /// On 0.10, the metadata revision that created the partition.
     pub(super) incarnation: u64,
     pub(super) writers: Writers,
+    /// On 0.9, the log of a deleted partition with the same ids, until the server has removed it.
+    /// It answers the polls, and sends are refused.
+    pub(super) awaiting_removal: Option<Box<Log>>,
 }
 
 /// An unclean stop of a single node of 0.9.0 or later. The node had reserved offsets ahead and

@@ -152,7 +152,9 @@ impl Core {
         if self.speaks_0_10() {
             return self.send_0_10(call, send, target);
         }
-        if !self.nodes.is_primary(self.node_of(call.connection)) {
+        let is_removing =
+            self.partition_mut(target).is_some_and(|it| it.log.awaiting_removal.is_some());
+        if is_removing || !self.nodes.is_primary(self.node_of(call.connection)) {
             return Err(NOT_ACCEPTED);
         }
         let Some(batch) = send.batch_0_9() else {
@@ -244,7 +246,8 @@ impl Core {
         if starting {
             return Ok(polled(target.partition, 0, Found::default()));
         }
-        let seen = partition.log.without_last(lag);
+        let log = partition.log.awaiting_removal.as_deref().unwrap_or(&partition.log);
+        let seen = log.without_last(lag);
         let from = start(&seen, &poll.strategy, poll.count, partition.offsets.get(&key));
         let (found, current) = (seen.read(from, poll.count), seen.current());
         if let Some(last) = found.last.filter(|_| poll.auto_commit) {

@@ -278,3 +278,43 @@ fn a_start_time_skips_the_messages_that_were_appended_before_it() {
     rig.wait_for(4);
     daemon.stop();
 }
+
+#[test]
+fn the_messages_of_a_deleted_topic_are_not_routed_and_do_not_move_the_start() {
+    let Some(brokers) = Loopbacks::of("routed_deleted_topic", Versions::default(), 1) else {
+        return;
+    };
+    // In the last case, retention had emptied the deleted topic.
+    for (start, oldest) in [("earliest", 50), ("2020-01-01T00:00:00Z", 50), ("latest", 100)] {
+        let rig = Rig::new(&brokers.pair);
+        let TopicName { stream, topic } = &rig.topic;
+        rig.write(0, 1000..1100);
+        brokers.up.retain_from(stream, topic, 0, oldest).expect("a partition");
+        brokers.up.recreate_before_removal(stream, topic).expect("a topic");
+
+        let daemon = rig.start(&format!("{ROUTE}\ninitial_offset = '{start}'"));
+        let source = source_with(&daemon, "waiting_upstream");
+        assert!(source["advice"].to_string().contains("has removed them"), "{source:#}");
+        brokers.up.finish_removal(stream, topic).expect("a topic");
+        rig.write(0, 0..140);
+        rig.wait_for(140);
+        let even: Vec<_> = (0..140).step_by(2).map(|number| message(number, 10)).collect();
+        assert_eq!(rig.copies("even", 0), even, "{start}");
+        source_with(&daemon, "");
+        daemon.stop();
+    }
+}
+
+#[test]
+fn a_new_topic_is_not_taken_for_a_copy_while_the_deleted_one_answers() {
+    let Some(brokers) = Loopbacks::of("routed_deleted_copy", Versions::default(), 1) else {
+        return;
+    };
+    let rig = Rig::new(&brokers.pair);
+    rig.write(0, 0..100);
+    let daemon = rig.start(ROUTE);
+    rig.wait_for(100);
+    brokers.up.recreate_before_removal(&rig.topic.stream, &rig.topic.topic).expect("a topic");
+    assert_eq!(source_with(&daemon, "history_changed")["status"], "Error");
+    daemon.stop();
+}

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::position::{Basis, PartitionCursor, TopicPosition};
-use crate::iggy_wire::{PollFrom, Polled, Record, Verify};
+use crate::iggy_wire::{PartitionInfo, PollFrom, Polled, Record, Verify};
 use crate::ingest::source::MAX_INPUT;
 
 /// The most messages of one poll.
@@ -69,12 +69,23 @@ impl Follow {
         FollowProgress::Searching
     }
 
-    /// The next poll is sized for half of the `usual` limit.
-    pub fn handle_reply(&mut self, polled: &Polled, usual: u64) -> FollowProgress {
+    /// The next poll is sized for half of the `usual` limit. `rows` are the partitions at the
+    /// latest lookup, which tell whether the message was found only in the deleted topic itself.
+    pub fn handle_reply(
+        &mut self,
+        polled: &Polled,
+        rows: &[PartitionInfo],
+        usual: u64,
+    ) -> FollowProgress {
         let Some(&(partition, wanted)) = self.wanted.last() else { return FollowProgress::Found };
         let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
+        let row = rows.get(partition as usize);
+        let is_own = |record: &&Record| {
+            !row.is_some_and(|row| row.is_empty_and_newer_than(record.appended_at()))
+        };
+        let own_records = records.iter().filter(is_own);
         let mut cursors =
-            records.iter().flat_map(Record::messages).map(|it| PartitionCursor::after(&it));
+            own_records.flat_map(Record::messages).map(|it| PartitionCursor::after(&it));
         if let Some(cursor) = cursors.find(|cursor| cursor.basis == wanted.basis) {
             self.found.insert(partition, cursor);
             self.wanted.pop();

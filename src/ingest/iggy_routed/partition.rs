@@ -105,6 +105,8 @@ pub(super) struct PartitionReader {
     pub end: Option<(u64, Millis)>,
     /// Since when the log has been too short.
     pub short_since: Option<Millis>,
+    /// Since when the replies seem to come from a deleted topic.
+    pub deleted_topic_seen_since: Option<Millis>,
     proofs: ProofChoice,
     /// The number of the connection that the latest reply came over.
     connection: u64,

@@ -14,7 +14,8 @@ use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
 };
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{Polled, Record, Reply, Request, TopicInfo, Verify};
+use crate::iggy_wire::{PartitionInfo, Polled, Record, Reply, Request, TopicInfo, Verify};
+use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::iggy::STALL;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
@@ -67,12 +68,34 @@ struct UpstreamTopic {
     partitions: Vec<PartitionReader>,
     /// Why it is not, once it was looked up.
     absence: Option<String>,
+    /// The partitions as the latest lookup has shown them.
+    rows: Vec<PartitionInfo>,
     has_retention: bool,
     is_looked_up: bool,
     /// The search that is due at `lookup_at` in place of the lookup.
     follow: Option<Follow>,
     /// The creation time of a topic that lacks the last message read, and that partition.
     no_copy: Option<(u64, u32)>,
+}
+
+impl UpstreamTopic {
+    fn record_lookup(&mut self, info: Option<&TopicInfo>, next_lookup_at: Millis) {
+        self.rows = info.map(|info| info.partitions.clone()).unwrap_or_default();
+        self.is_looked_up = true;
+        self.lookup_at = next_lookup_at;
+    }
+
+    /// Places a cursor at the `offset` that was found for its start time. A partition that is newer
+    /// than that time is read whole instead, because a deleted topic may have given the answer.
+    fn start_at_found_offset(&self, position: &mut MirrorPosition, id: u32, offset: u64) {
+        let cursor = match (position.cursor(self.place, id).basis, self.rows.get(id as usize)) {
+            (Basis::Since(time), Some(row)) if row.is_empty_and_newer_than(UnixMicros(time)) => {
+                PartitionCursor { next: 0, basis: Basis::Earliest }
+            }
+            _ => PartitionCursor::reached(offset),
+        };
+        position.topics[self.place].partitions.insert(id, cursor);
+    }
 }
 
 /// What the current session knows. Each start of the source begins with a new one.
@@ -203,6 +226,10 @@ impl UpstreamSession {
             }
             let mut partitions = topic.partitions.iter().enumerate();
             let (id, since) = partitions.find_map(|(id, it)| Some((id, it.short_since?)))?;
+            if topic.partitions[id].deleted_topic_seen_since.is_some() {
+                let detail = self.about(index, id as u32, "the polled log is not its own");
+                return Some((reason::UPSTREAM_REMOVING, detail));
+            }
             let is_recent = now.since(since) < self.plan.reset_grace;
             let reason =
                 if is_recent { reason::WAITING_UPSTREAM } else { reason::ROUTED_UPSTREAM_BEHIND };
@@ -251,8 +278,7 @@ impl UpstreamSession {
                 return self.handle_polled(cx, position, (topic, id, asked_at), &polled, conn);
             }
             (Poll(topic, id), LinkAnswer::Offset(Some(offset))) => {
-                let partitions = &mut position.topics[self.place(topic)].partitions;
-                partitions.insert(id, PartitionCursor::reached(offset));
+                self.topics[topic].start_at_found_offset(position, id, offset);
                 return Ok(AnswerEffect::Moved);
             }
             (Poll(topic, id), LinkAnswer::Offset(None)) => {
@@ -327,7 +353,9 @@ impl UpstreamSession {
         topic.lookup_at = cx.now.mono;
         let Some(mut follow) = topic.follow.take() else { return Ok(AnswerEffect::None) };
         let progress = match answer {
-            LinkAnswer::Reply(Reply::Polled(polled)) => follow.handle_reply(&polled, USUAL_REPLY),
+            LinkAnswer::Reply(Reply::Polled(polled)) => {
+                follow.handle_reply(&polled, &topic.rows, USUAL_REPLY)
+            }
             LinkAnswer::TooLarge(size) => follow.handle_too_large(size.into()),
             LinkAnswer::Refused(error) if !error.is_not_found() => {
                 return Err(refusal(self.name(index), error));
@@ -375,8 +403,7 @@ impl UpstreamSession {
         info: Option<&TopicInfo>,
     ) -> Result<AnswerEffect, SourceError> {
         let (name, place) = (self.name(index).clone(), self.place(index));
-        self.topics[index].lookup_at = cx.now.mono + self.plan.discovery_interval;
-        self.topics[index].is_looked_up = true;
+        self.topics[index].record_lookup(info, cx.now.mono + self.plan.discovery_interval);
         let saved = &mut position.topics[place];
         if let Some(effect) = info.and_then(|info| self.follow(cx, saved, index, info)) {
             return Ok(effect);
@@ -448,6 +475,9 @@ impl UpstreamSession {
     ) -> Result<AnswerEffect, SourceError> {
         let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
         let cursor = position.cursor(place, id);
+        if self.waits_for_removal(cx, (topic, id), cursor, polled) {
+            return Ok(AnswerEffect::None);
+        }
         let verify = if self.plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
         let records = match polled.scan(verify) {
             Ok(records) => records,
@@ -532,6 +562,8 @@ impl UpstreamSession {
         };
         self.allow_restart(cx, reason::ROUTED_HISTORY_LOST, self.about(topic, id, &lost))?;
         *self.partition(topic, id) = PartitionReader::due_at((cx.now.mono, self.polls));
+        // The topic may have been replaced, so it is looked up before the next poll.
+        self.topics[topic].lookup_at = cx.now.mono;
         Ok(Some(PartitionCursor::default()))
     }
 
@@ -584,6 +616,36 @@ impl UpstreamSession {
         );
         cx.request(Action::NewEpoch);
         Ok(())
+    }
+
+    /// Delays a partition whose poll a deleted topic has answered, and returns whether it did. In a
+    /// cluster the wait ends after `reset_grace`, because the node that answers the lookups may
+    /// never count this partition's messages, and its clock may be ahead.
+    fn waits_for_removal(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        (topic, id): (usize, u32),
+        cursor: PartitionCursor,
+        polled: &Polled,
+    ) -> bool {
+        // After the first message, each poll's proof notices another log.
+        let row = self.topics[topic].rows.get(id as usize).filter(|_| !cursor.has_message());
+        if !row.is_some_and(|row| is_from_deleted_topic(polled, row)) {
+            self.partition(topic, id).deleted_topic_seen_since = None;
+            return false;
+        }
+        let now = cx.now.mono;
+        let since = *self.partition(topic, id).deleted_topic_seen_since.get_or_insert(now);
+        if now.since(since) < self.plan.reset_grace || self.may_lag == Some(false) {
+            self.wait(now, topic, id);
+            return true;
+        }
+        if polled.count > 0 {
+            let why = "messages that are older than the partition are read after reset_grace; \
+                       they belong to a deleted topic unless the clocks of the nodes differ";
+            cx.warn(self.about(topic, id, why));
+        }
+        false
     }
 
     /// Delays a partition that seems too short, and returns since when it has. The topic is looked

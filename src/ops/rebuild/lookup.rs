@@ -10,8 +10,8 @@ use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark;
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{PollFrom, Record, TopicInfo, Verify};
-use crate::ingest::history::{end_of_last_poll, fingerprint};
+use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo, Verify};
+use crate::ingest::history::{end_of_last_poll, fingerprint, is_from_deleted_topic};
 use crate::ingest::holes::LastBelow;
 use crate::ops::clusters::{MirrorClusters, with_clusters};
 use crate::ops::rebuild::search::agreement::{Agreement, PartitionEvidence, agreed};
@@ -107,6 +107,7 @@ struct PartitionLogs<'a> {
     up: PartitionClient<'a>,
     /// At a node that shows the true end.
     down: PartitionClient<'a>,
+    pair: PartitionPair<'a>,
 }
 
 /// The source with the topics that its patterns match. A skipped copy counts only if it is `named`,
@@ -323,6 +324,7 @@ async fn search_partition(
     let logs = PartitionLogs {
         up: clusters.up.partition_at_any_node(&topic.upstream, partition).with_sizes_of(up),
         down: clusters.down.partition(&topic.downstream, partition, down).await?,
+        pair,
     };
     let own = wanted.saved.iter().find(|saved| it.identity.is_of(saved));
     let old = wanted.saved.iter().find(|old| own.is_none() && it.identity.reverses(old));
@@ -371,6 +373,11 @@ impl PartitionLogs<'_> {
             let ReadRequest { side, from, count, limit } = ask;
             let log = if side == Side::Upstream { &self.up } else { &self.down };
             let step = match log.poll_once(from, count, limit).await {
+                Ok(polled)
+                    if from == PollFrom::Last && self.has_deleted_messages(side, &polled) =>
+                {
+                    search.again("the server still returns the messages of a deleted topic".into())
+                }
                 Ok(polled) => search.polled(&polled),
                 Err(error) => search.failed(error.failure().ok_or_else(|| error.clone())?),
             };
@@ -386,6 +393,12 @@ impl PartitionLogs<'_> {
                 progress(read, end);
             }
         }
+    }
+
+    fn has_deleted_messages(&self, side: Side, polled: &Polled) -> bool {
+        let topic = if side == Side::Upstream { self.pair.up } else { self.pair.down };
+        let row = topic.partition(self.pair.partition);
+        polled.count > 0 && row.is_some_and(|row| is_from_deleted_topic(polled, row))
     }
 
     /// Reads what else can tell the position, where the search has found no single place.

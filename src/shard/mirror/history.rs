@@ -12,10 +12,13 @@ use std::sync::Arc;
 use super::checkpoint::MirrorCheckpoint;
 use super::event::SavedStartOffset;
 use super::known_end::KnownEnd;
-use super::parts::{FeedTransition, Flow, MirrorFeedComponents, fail, retry_later};
+use super::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, fail, report_and_recheck, retry_later,
+};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
-use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::{PartitionInfo, Polled, TopicInfo};
+use crate::ingest::history::is_from_deleted_topic;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::context::Ctx;
@@ -51,8 +54,8 @@ pub(super) struct UpstreamHistory {
     partition_missing_since: Option<Millis>,
     /// The topic's creation time at the latest lookup, in microseconds.
     topic_created_at: u64,
-    /// The partition's message count at the latest lookup.
-    message_count: u64,
+    /// The partition as the latest lookup has shown it.
+    partition: Option<PartitionInfo>,
     /// Whether retention can have removed messages, according to the latest lookup.
     pub retention_may_have_removed: bool,
     /// Since when the log is shorter than what was copied.
@@ -74,7 +77,7 @@ impl UpstreamHistory {
             known_end: KnownEnd::default(),
             partition_missing_since: None,
             topic_created_at: spec.upstream_created_at,
-            message_count: 0,
+            partition: None,
             retention_may_have_removed: true,
             log_too_short_since: None,
             older_topic_seen_since: None,
@@ -90,7 +93,7 @@ impl UpstreamHistory {
     }
 
     pub fn message_count(&self) -> u64 {
-        self.message_count
+        self.partition.map_or(0, |row| row.messages_count)
     }
 
     /// Whether upstream has lacked the partition for `reset_grace`.
@@ -171,8 +174,7 @@ impl UpstreamHistory {
         retry_later(reason, detail)
     }
 
-    /// Records the partition's message count from a lookup. The feed waits if the partition does
-    /// not exist.
+    /// Records what a lookup shows of the partition. The feed waits if it does not exist.
     pub fn check_partition(&mut self, info: Option<&TopicInfo>, partition: u32) -> Flow {
         let row = info.and_then(|info| info.partition(partition));
         let Some(row) = row else {
@@ -184,8 +186,19 @@ impl UpstreamHistory {
             };
             return retry_later(reason, detail);
         };
-        self.message_count = row.messages_count;
+        self.partition = Some(*row);
         Continue(())
+    }
+
+    /// Makes the feed wait if a deleted topic has answered its poll. A lookup whose counts may lag
+    /// cannot show that.
+    pub fn reject_reply_of_deleted_topic(&self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
+        let row = self.partition.filter(|_| !ctx.conns.may_topic_counts_lag(self.conn));
+        if !row.is_some_and(|row| is_from_deleted_topic(polled, &row)) {
+            return Continue(());
+        }
+        let detail = format!("upstream {} answers with a log that is not its own", self.topic);
+        report_and_recheck(reason::UPSTREAM_REMOVING, detail)
     }
 
     /// The reason and detail to show for an upstream that has shown a short log or an older topic

@@ -110,6 +110,7 @@ impl StartOffsetSearch {
         ctx: &Ctx<'_>,
         polled: &Polled,
     ) -> Flow<StartOffsetSearchStep> {
+        history.reject_reply_of_deleted_topic(ctx, polled)?;
         if let Some(offset) = self.start_awaiting_prior_message {
             return Continue(found_start(history, offset, message_before_start(polled, offset)));
         }

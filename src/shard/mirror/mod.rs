@@ -22,6 +22,7 @@ pub(crate) mod checkpoint;
 mod compare;
 mod dead_letter;
 mod destination;
+mod end_check;
 pub(crate) mod event;
 pub(crate) mod feed;
 mod findings;

@@ -7,14 +7,14 @@
 //! ```
 //!
 //! The destination's log is authoritative: its end offset, translated by the saved offset map,
-//! gives the upstream position. An end that is lower than expected is accepted only if it lasts,
-//! because a server that is starting answers as if it were empty.
+//! gives the upstream position. An unexpected end is accepted only if it lasts; see `end_check`.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::ack_check::AckCheck;
 use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
+use super::end_check::{DestinationEndCheck, ExpectedEnd};
 use super::history::{NewCopyCause, check_upstream, describe_older_topic, end_history};
 use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
@@ -65,16 +65,13 @@ pub(super) struct Resume {
     step: ResumeStep,
     /// The destination topic's creation time at the latest lookup, in microseconds.
     destination_created_at: u64,
-    /// The destination partition's message count at the latest lookup.
-    destination_message_count: u64,
     /// Whether retention can have removed the last copied message, according to the latest lookup.
     retention_may_have_removed: bool,
     /// The number of messages that were appended to the destination after it lost its content.
     messages_appended_after_loss: u64,
     /// Since when lookups have not found the destination topic.
     topic_missing_since: Option<Millis>,
-    /// While the destination ends below what it has acked: since when, and at which offset.
-    low_end_since_and_offset: Option<(Millis, u64)>,
+    end_check: DestinationEndCheck,
     /// Whether the previous attempt found a difference between the two logs. The feed acts on a
     /// difference only if new connections show it again.
     last_attempt_saw_difference: bool,
@@ -134,7 +131,7 @@ impl Resume {
 
     /// Restarts the grace periods, because the feed could not see the destination for a while.
     pub fn restart_grace_periods(&mut self) {
-        self.low_end_since_and_offset = None;
+        self.end_check.restart();
         self.topic_missing_since = None;
         self.ack_check = AckCheck::default();
     }
@@ -413,13 +410,11 @@ impl Resume {
             );
             return retry_later(reason::WAITING_DESTINATION, detail);
         }
-        if lookup.all_partitions_end_at_zero
-            && !ctx.conns.may_topic_counts_lag(parts.destination.conn())
-        {
+        let may_counts_lag = ctx.conns.may_topic_counts_lag(parts.destination.conn());
+        if lookup.all_partitions_end_at_zero && !may_counts_lag {
             self.purge_detector.record_all_partitions_empty(info.partitions_count);
         }
-        self.destination_message_count =
-            info.partition(parts.config.partition).map_or(0, |row| row.messages_count);
+        self.end_check.handle_lookup(info.partition(parts.config.partition), may_counts_lag);
         let produced =
             parts.checkpoint.state_entry().last.map_or(0, |last| last.fingerprint.origin_timestamp);
         self.retention_may_have_removed =
@@ -598,7 +593,7 @@ impl Resume {
         let acked = saved_end.filter(|_| follows_copy).unwrap_or(expected_end);
         self.await_stable_end(parts, ctx, end, acked)?;
         let first = tail.hole.and_then(Hole::log_start_offset);
-        self.low_end_since_and_offset = None;
+        self.end_check.restart();
         self.messages_appended_after_loss = end - first.unwrap_or(0);
         if parts.is_new_copy() {
             return self.begin_start_offset_search(parts, ctx, end);
@@ -673,40 +668,23 @@ impl Resume {
         self.begin_start_offset_search(parts, ctx, end)
     }
 
-    /// Makes the feed wait while the destination's `end` is suspiciously low. A log that is empty
-    /// but should have messages must stay so for `reset_grace`, since the server may be starting.
-    /// The shorter settle time is enough in three cases: a server restart is ruled out or the loss
-    /// is already known; the log is too short but not empty; or an unanswered send may still arrive
-    /// in an empty log.
+    /// Makes the feed wait while the destination's `end` is in doubt.
     fn await_stable_end(
         &mut self,
         parts: &MirrorFeedComponents,
         ctx: &Ctx<'_>,
         end: u64,
-        expected_end: u64,
+        acked: u64,
     ) -> Flow {
-        let is_certain = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some()
-            || self.purge_detector.rules_out_server_crash(parts.is_destination_one_node(ctx));
-        let wait = if end == 0
-            && ((expected_end > 0 && !is_certain) || self.destination_message_count > 0)
-        {
-            parts.config.plan.reset_grace
-        } else if end < expected_end || (end == 0 && parts.destination.has_lost_send()) {
-            parts.settle_time(ctx)
-        } else {
-            return Continue(());
+        let is_loss_known = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some();
+        let expected = ExpectedEnd {
+            acked,
+            may_be_starting: !is_loss_known && self.may_have_crashed(parts, ctx),
+            has_lost_send: parts.destination.has_lost_send(),
+            reset_grace: parts.config.plan.reset_grace,
+            settle: parts.settle_time(ctx),
         };
-        self.low_end_since_and_offset.take_if(|(_, at)| *at != end);
-        let (since, _) = *self.low_end_since_and_offset.get_or_insert((ctx.now.mono, end));
-        if ctx.now.mono.since(since) >= wait {
-            return Continue(());
-        }
-        let detail = format!(
-            "the destination ends at offset {end}, but it acked messages up to {expected_end}; \
-             the topic reports {} messages",
-            self.destination_message_count
-        );
-        report_and_recheck(reason::DESTINATION_NOT_READY, detail)
+        self.end_check.confirm(ctx.now.mono, end, expected)
     }
 
     fn begin_start_offset_search(
@@ -889,7 +867,7 @@ impl Resume {
         self.has_large_message = false;
         self.topic_missing_since = None;
         self.unresolved_stop = None;
-        self.low_end_since_and_offset = None;
+        self.end_check.restart();
         self.destination_ahead_detail = None;
         self.ack_check = AckCheck::default();
         self.suspects_purge = false;

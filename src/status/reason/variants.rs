@@ -71,6 +71,13 @@ variants! {
         "if nothing was ever copied, run `tidegate state reset --config <config> --source \
          <source> --topic <topic>`<start>",
         "swap them back and <reload>";
+    /// This and the next one are for a new topic whose polls a deleted topic still answers.
+    UPSTREAM_REMOVING = WAITING_UPSTREAM,
+        "<from> still returns messages that were deleted there" =>
+        "wait until <from> has removed them; the daemon retries";
+    DESTINATION_REMOVING = DESTINATION_NOT_READY,
+        "<to> still returns messages that were deleted there" =>
+        "wait until <to> has removed them; the daemon retries";
     /// [`WAITING_UPSTREAM`] for a partition that its topic no longer has.
     PARTITION_REMOVED = WAITING_UPSTREAM,
         "partition <partition> was removed on <from>, and <to> keeps its copy" =>

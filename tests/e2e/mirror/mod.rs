@@ -8,6 +8,7 @@
 mod admin;
 mod advice;
 mod content;
+mod deleted_topics;
 mod destination;
 mod echo;
 mod files;

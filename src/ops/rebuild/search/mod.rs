@@ -558,7 +558,8 @@ impl Search {
         Step::Ask(self.ask())
     }
 
-    fn again(&mut self, why: String) -> Step {
+    /// Repeats a request whose reply cannot be used, and in the end gives up with `why`.
+    pub(crate) fn again(&mut self, why: String) -> Step {
         self.tries += 1;
         if self.tries > TRIES {
             return self.no_answer(why);
