@@ -6,6 +6,7 @@ use tidegate::batch::TopicName;
 use super::{Rig, each, ready, text, write};
 use crate::support::{Loopbacks, Versions, Workload};
 
+/// Carries out the first remedy of DESTINATION_REMOVING.
 #[test]
 fn the_messages_of_a_deleted_topic_do_not_make_a_new_destination_nonempty() {
     let Some(brokers) = Loopbacks::of("deleted_destination", Versions::default(), 1) else {
@@ -33,6 +34,7 @@ fn the_messages_of_a_deleted_topic_do_not_make_a_new_destination_nonempty() {
     });
 }
 
+/// Carries out the first remedy of UPSTREAM_REMOVING.
 #[test]
 fn the_messages_of_a_deleted_upstream_topic_are_not_copied_and_do_not_move_the_start() {
     let Some(brokers) = Loopbacks::of("deleted_upstream", Versions::default(), 1) else { return };
