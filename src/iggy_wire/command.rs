@@ -327,10 +327,10 @@ impl PartitionInfo {
 
     /// Whether the partition has had no message yet, and was created after `time`.
     ///
-    /// A polled message that was appended at such a time belongs to a deleted topic. Iggy 0.9 gives
-    /// that topic's id to the next new one, and answers polls from the old partition until it has
-    /// removed it. It refuses sends meanwhile, so a partition with messages of its own is safe to
-    /// poll, even if the clocks of the nodes disagree.
+    /// Iggy 0.9 reuses the id of a deleted topic at once. Until it has removed the old partition,
+    /// it answers polls of the new one with the deleted messages. Passing a polled message's append
+    /// time therefore tells whether it is one of them. The server refuses sends during the removal,
+    /// so a partition that has messages is never affected.
     pub(crate) fn is_empty_and_newer_than(&self, time: UnixMicros) -> bool {
         self.end() == 0 && time.0 < self.created_at
     }

@@ -20,8 +20,10 @@ pub fn fingerprint(message: &MessageView<'_>) -> Fingerprint {
     }
 }
 
-/// Whether a reply seems to come from a deleted topic, instead of the partition that an earlier
-/// lookup has shown as `row`. If the partition was written to meanwhile, another lookup shows that.
+/// Whether a poll was probably answered from a deleted topic. That is so if the earlier lookup
+/// `row` shows an empty partition, but the reply has messages from before its creation, or has none
+/// and reports an offset above 0. An append since the lookup can look the same, so a caller that
+/// waits must repeat the lookup.
 pub(crate) fn is_from_deleted_topic(polled: &Polled, row: &PartitionInfo) -> bool {
     match polled.first_appended_at() {
         Some(time) => row.is_empty_and_newer_than(UnixMicros(time)),

@@ -69,8 +69,9 @@ impl Follow {
         FollowProgress::Searching
     }
 
-    /// The next poll is sized for half of the `usual` limit. `rows` are the partitions at the
-    /// latest lookup, which tell whether the message was found only in the deleted topic itself.
+    /// Searches a reply for the last message that was read, and sizes the next poll for half of the
+    /// `usual` limit. `rows` are the partitions at the latest lookup. They identify messages that
+    /// the server still returns from a deleted topic, which do not count as a match.
     pub fn handle_reply(
         &mut self,
         polled: &Polled,

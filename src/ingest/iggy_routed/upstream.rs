@@ -618,9 +618,12 @@ impl UpstreamSession {
         Ok(())
     }
 
-    /// Delays a partition whose poll a deleted topic has answered, and returns whether it did. In a
-    /// cluster the wait ends after `reset_grace`, because the node that answers the lookups may
-    /// never count this partition's messages, and its clock may be ahead.
+    /// Delays the partition's next poll if this one was answered from a deleted topic, and returns
+    /// whether it did.
+    ///
+    /// In a cluster the wait ends after `reset_grace`, because the suspicion may be false there. A
+    /// node without a replica can report the partition as empty for ever, and clock skew can make
+    /// its messages seem older than the partition.
     fn waits_for_removal(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -628,7 +631,7 @@ impl UpstreamSession {
         cursor: PartitionCursor,
         polled: &Polled,
     ) -> bool {
-        // After the first message, each poll's proof notices another log.
+        // Once a message has been read, each poll checks by itself that the log is still the same.
         let row = self.topics[topic].rows.get(id as usize).filter(|_| !cursor.has_message());
         if !row.is_some_and(|row| is_from_deleted_topic(polled, row)) {
             self.partition(topic, id).deleted_topic_seen_since = None;

@@ -68,8 +68,10 @@ impl DestinationEndCheck {
         report_and_recheck(reason::DESTINATION_NOT_READY, detail)
     }
 
-    /// How long `end` must last. A server that is not ready gets `reset_grace`, whereas a request
-    /// that is still on its way needs only the settle time.
+    /// How long polls must keep showing the end offset `end` before the feed accepts it, or `None`
+    /// if it is accepted at once. The wait is `reset_grace` if the server may be starting or
+    /// removing a deleted topic. It is only the settle time if the log is merely shorter than what
+    /// was acked, or if an unanswered send may still arrive in an empty log.
     fn required_wait(&self, end: u64, expected: ExpectedEnd) -> Option<Duration> {
         let is_empty = end == 0;
         let contradicts_lookup = if is_empty { self.message_count > 0 } else { self.is_unwritten };

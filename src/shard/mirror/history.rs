@@ -190,8 +190,8 @@ impl UpstreamHistory {
         Continue(())
     }
 
-    /// Makes the feed wait if a deleted topic has answered its poll. A lookup whose counts may lag
-    /// cannot show that.
+    /// Makes the feed wait if its poll was answered from a deleted topic. The check is skipped in a
+    /// 0.10 cluster, where a lookup can show a partition as empty although it has messages.
     pub fn reject_reply_of_deleted_topic(&self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
         let row = self.partition.filter(|_| !ctx.conns.may_topic_counts_lag(self.conn));
         if !row.is_some_and(|row| is_from_deleted_topic(polled, &row)) {
