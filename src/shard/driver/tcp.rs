@@ -34,6 +34,30 @@ pub(super) fn enlarge_send_buffer(fd: RawFd) {
     }
 }
 
+/// If the send buffer of a long path is full, waits until it has any room, but at most one round
+/// trip.
+///
+/// Such a buffer limits the bytes in flight. The kernel wakes a writer only when a third of it is
+/// free, so without this wait a sixth of it would be unused on average.
+pub(super) async fn await_room_in_send_buffer(fd: RawFd) {
+    const CHECKS_PER_ROUND_TRIP: u32 = 16;
+    for _ in 0..CHECKS_PER_ROUND_TRIP {
+        let path = is_send_buffer_full(fd).then(|| round_trip(fd)).flatten();
+        let Some(path) = path.filter(|path| path.minimum >= LONG_PATH) else { return };
+        monoio::time::sleep(path.minimum / CHECKS_PER_ROUND_TRIP).await;
+    }
+}
+
+fn is_send_buffer_full(fd: RawFd) -> bool {
+    let mut info = [0_u32; 9];
+    let (at, mut len) = (info.as_mut_ptr().cast(), size_of_val(&info) as libc::socklen_t);
+    // SAFETY: `info` has `len` writable bytes, and both live through the call.
+    let code =
+        unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_MEMINFO, at, &raw mut len) };
+    let [_, _, _, capacity, _, queued, ..] = info;
+    code == 0 && queued >= capacity
+}
+
 fn with_socket<T>(fd: RawFd, call: impl FnOnce(&Socket) -> T) -> T {
     // SAFETY: the caller owns the descriptor, and the borrow ends with this call.
     let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
@@ -67,8 +91,13 @@ impl TcpInfo {
     }
 
     fn round_trip(&self) -> TcpRoundTrip {
+        let (as_sender, as_receiver) = (self.u32_at(68), self.u32_at(92));
+        // A connection that polls sends only small requests, whose acks a busy server delays by up
+        // to 40 ms. That would look like a queue, so the estimate from the replies counts too.
+        let mostly_receives = as_receiver > 0 && self.u64_at(128) > self.u64_at(120);
+        let micros = if mostly_receives { as_sender.min(as_receiver) } else { as_sender };
+        let smoothed = Duration::from_micros(micros);
         // The least round trip is `u32::MAX` until the first ack.
-        let smoothed = Duration::from_micros(self.u32_at(68));
         TcpRoundTrip { smoothed, minimum: Duration::from_micros(self.u32_at(148)).min(smoothed) }
     }
 }

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
 
 use super::conn::{ConnState, SocketHandle};
-use super::duplex;
 use super::frames::{Frame, WriteBatch};
 use super::intake::Intake;
 use super::stream::Stream;
+use super::{duplex, tcp};
 use crate::iggy_wire::Verify;
 use crate::iggy_wire::run::{PIECE, Scan, Scanned};
 use crate::iggy_wire::session::Outgoing;
@@ -145,6 +145,9 @@ async fn write_all(
                 batch.advance(bytes, |number| client.handle_written(now, *id, number, true));
             }),
             Err(error) => task.fail(ConnFailure::Lost(error.to_string())),
+        }
+        if let Some(fd) = task.fd().filter(|_| !batch.is_empty() && !task.is_ending()) {
+            tcp::await_room_in_send_buffer(fd).await;
         }
     }
 }
