@@ -153,8 +153,6 @@ pub(crate) struct PathController {
     link_saturated_until: Millis,
     /// The average queueing delay, from 0 for none to 1 for [`FULL_QUEUE_ROUND_TRIPS`] or more.
     link_load: f64,
-    /// On the same scale, the average queue that our own bursts of live traffic build.
-    burst_load: f64,
 }
 
 impl PathController {
@@ -168,7 +166,6 @@ impl PathController {
             saturated_until: Millis(0),
             link_saturated_until: Millis(0),
             link_load: 0.0,
-            burst_load: 0.0,
         }
     }
 
@@ -220,22 +217,12 @@ impl PathController {
             efficient_request_bytes: (budget / (connections * POLLS_PER_CONNECTION) as u64)
                 .max(MIN_REQUEST_BYTES),
             stagger_period: secs(self.round_trip.if_long().unwrap_or(0.0) * stagger_round_trips),
-            burst_rate: self.burst_rate().map(|rate| rate as u64 / divisor as u64),
             drain_number: self.round_trip.drain_number(),
             max_read_connections: (connections / self.shares.connection_divisor(now, shard)).max(1),
             request_overdue_after: 2 * self.rate_period(now),
             is_path_saturated: self.round_trip.drain.is_some() || now < self.saturated_until,
             is_link_saturated: now < self.link_saturated_until,
         }
-    }
-
-    /// The rate at which a burst is spread. It falls to the highest rate as the queue fills, but
-    /// not below what the floor of the budget stands for. One slow report alone has no effect.
-    fn burst_rate(&self) -> Option<f64> {
-        let round_trip = self.round_trip.if_long()?;
-        let floor = UNSATURATED_FLOOR_BYTES as f64 / (FREE_LINK_GAIN * round_trip);
-        let rate = self.rate.get().max(floor);
-        (self.burst_load > QUEUE_SAMPLE_WEIGHT).then(|| rate / self.burst_load)
     }
 
     /// Takes a shard's report, which may change the [`PathController::grant`] of any shard.
@@ -268,8 +255,6 @@ impl PathController {
         self.rate.add(self.shares.bytes_per_second(now));
         let may_grow = self.round_trip.if_long().is_some() && now >= self.link_saturated_until;
         self.connections.handle_budget(self.budget(now), self.rate.get(), may_grow);
-        let load = if is_held_back { 0.0 } else { burst_load_of(report, round_trip) };
-        self.burst_load += (load - self.burst_load) * QUEUE_SAMPLE_WEIGHT;
         if !is_held_back {
             return;
         }
@@ -318,15 +303,6 @@ impl PathController {
     }
 }
 
-/// How long the replies of a report have waited for each other, on the scale of
-/// [`PathController::link_load`]. If even the fastest one has waited, other traffic is filling the
-/// queue. That delay counts against the result, because we would only give way to that traffic.
-fn burst_load_of(report: &TransferReport, round_trip: f64) -> f64 {
-    let fastest = report.min_latency.unwrap_or(round_trip);
-    let (own, foreign) = (report.latency.get() - fastest, (fastest - round_trip).max(0.0));
-    ((own - foreign) / (FULL_QUEUE_ROUND_TRIPS * round_trip)).clamp(0.0, 1.0)
-}
-
 fn secs(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
@@ -350,23 +326,6 @@ mod tests {
         assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 1);
         controller.handle_report(Millis(0), 7, report(0.2e6, false));
         assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 4);
-    }
-
-    #[test]
-    fn a_burst_is_spread_only_while_its_own_replies_queue() {
-        let burst_rate = |fastest, mean, was_limited_by_budget| {
-            let mut controller = PathController::new(1);
-            controller.handle_report(Millis(0), 0, report(1e6, false));
-            let mut burst = TransferReport { was_limited_by_budget, ..TransferReport::default() };
-            burst.latency.add(mean, MIN_REQUEST_BYTES);
-            burst.min_latency = Some(fastest);
-            (1..=4).for_each(|step| controller.handle_report(Millis(step * 100), 0, burst));
-            controller.grant(Millis(400), 0).burst_rate.map(|rate| rate / 100_000)
-        };
-        assert_eq!(burst_rate(0.1, 0.16, false), Some(14));
-        assert_eq!(burst_rate(0.1, 0.105, false), None, "the link is fast enough");
-        assert_eq!(burst_rate(0.16, 0.22, false), None, "other traffic fills the queue");
-        assert_eq!(burst_rate(0.1, 0.16, true), None, "the budget paces a backlog");
     }
 
     #[test]

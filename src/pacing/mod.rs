@@ -11,8 +11,7 @@
 //! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
 //!
 //! The shards that have a backlog share the budget equally, and spread the starts of their requests
-//! over one or two round trips. A burst of live traffic is spread too, at about the highest rate,
-//! if its replies queue behind each other. `connections` chooses how many carry a backlog.
+//! over one or two round trips. `connections` chooses how many carry a backlog.
 
 mod connections;
 mod controller;
@@ -67,7 +66,7 @@ pub(crate) struct PathKey {
 /// request, it grows only if packets wait in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TcpRoundTrip {
-    /// The moving average over the latest packets (TCP's SRTT).
+    /// The moving average over the latest packets, in the direction that carries the messages.
     pub smoothed: Duration,
     /// The minimum that the kernel has seen on this connection.
     pub minimum: Duration,
@@ -89,9 +88,6 @@ pub(crate) struct Grant {
     /// The shard spreads the starts of the requests that fill its share over this time. It is zero
     /// on a short path.
     pub stagger_period: Duration,
-    /// Set while bursts that stay within the budget build a queue, to the bytes per second at which
-    /// the shard begins its requests. A full queue would drop packets, which delays them longer.
-    pub burst_rate: Option<u64>,
     /// Set while the path is drained. The shard then makes only requests of the smallest size, and
     /// reports their latency with this number.
     pub drain_number: Option<u32>,

@@ -39,6 +39,8 @@ struct RequestInFlight {
 #[derive(Debug)]
 pub(crate) struct InFlightWindow {
     grant: Grant,
+    /// The most requests in flight, however small they are.
+    max_requests: usize,
     /// The requests in flight, keyed by a number that rises with each, so the first is the oldest.
     requests: BTreeMap<u64, RequestInFlight>,
     bytes_in_flight: u64,
@@ -63,8 +65,6 @@ pub(crate) struct InFlightWindow {
     unused_allowance_bytes: u64,
     /// No request begins before this time, so that requests are spread over a round trip.
     next_request_allowed_at: Option<Millis>,
-    /// The bytes of the latest small requests, for which no request has been delayed yet.
-    unspread_bytes: u64,
     /// The number of the latest permit that the shard has used or declined.
     used_permit: u32,
     /// The number of the latest permit that the shard has reported as finished.
@@ -80,6 +80,7 @@ impl InFlightWindow {
     pub fn new(grant: Grant) -> InFlightWindow {
         InFlightWindow {
             grant,
+            max_requests: usize::MAX,
             requests: BTreeMap::new(),
             bytes_in_flight: 0,
             bulk_bytes_in_flight: 0,
@@ -92,13 +93,17 @@ impl InFlightWindow {
             dequeued_feed: None,
             unused_allowance_bytes: 0,
             next_request_allowed_at: None,
-            unspread_bytes: 0,
             used_permit: 0,
             finished_permit: 0,
             has_asked_for_permit: false,
             report: TransferReport::default(),
             reported_at: None,
         }
+    }
+
+    /// Limits the number of requests in flight, besides their bytes.
+    pub fn with_max_requests(self, max_requests: usize) -> InFlightWindow {
+        InFlightWindow { max_requests, ..self }
     }
 
     pub fn grant(&self) -> &Grant {
@@ -153,6 +158,7 @@ impl InFlightWindow {
         }
         let mean_size = self.bytes_in_flight / self.requests.len().max(1) as u64;
         self.next_request_allowed_at.is_none()
+            && self.requests.len() < self.max_requests
             && self.bytes_in_flight + mean_size / 2 < self.grant.max_bytes_in_flight
     }
 
@@ -178,7 +184,6 @@ impl InFlightWindow {
             let at = now.mono + self.grant.stagger_period.mul_f64(part);
             self.next_request_allowed_at = Some(at).filter(|at| *at > now.mono);
         }
-        self.spread_burst(now.mono, bytes);
         // A backlog that uses half of the share could use more. Small requests count only when they
         // fill it, so that the bursts of a mirror that has caught up cause no drains.
         let demand = self.bytes_in_flight + self.bulk_bytes_in_flight.max(bytes);
@@ -190,18 +195,6 @@ impl InFlightWindow {
             was_limited_by_budget: demand >= self.grant.max_bytes_in_flight,
         };
         self.requests.insert(number, request);
-    }
-
-    /// Delays the next request according to [`Grant::burst_rate`]. Small requests are added up
-    /// first, because a timer cannot wait for less than a millisecond.
-    fn spread_burst(&mut self, now: Millis, bytes: u64) {
-        let Some(rate) = self.grant.burst_rate else { return };
-        self.unspread_bytes += bytes.min(MIN_REQUEST_BYTES);
-        if is_bulk(self.unspread_bytes) {
-            let millis = (std::mem::take(&mut self.unspread_bytes) * 1000).div_ceil(rate.max(1));
-            let at = now + Duration::from_millis(millis);
-            self.next_request_allowed_at = self.next_request_allowed_at.max(Some(at));
-        }
     }
 
     fn record_bulk_feed(&mut self, feed: FeedId) {
@@ -387,16 +380,15 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_of_small_requests_begins_at_the_granted_rate() {
-        let mut window = window_of(1_000_000);
-        window.handle_grant(Grant { burst_rate: Some(1_000_000), ..*window.grant() });
-        let admitted = (0..20).take_while(|number| {
+    fn tiny_requests_are_limited_by_their_number() {
+        let mut window = window_of(1_000_000).with_max_requests(20);
+        let admitted = (0..50).take_while(|number| {
             let is_admitted = window.admit_or_enqueue(FeedId(1), 1_000);
             is_admitted.then(|| begin(&mut window, *number, 1_000)).is_some()
         });
-        assert_eq!((admitted.count(), window.poll_timeout()), (9, Some(Millis(9))));
-        assert_eq!(window.pop_admitted_feed(at(8)), None);
-        assert_eq!(window.pop_admitted_feed(at(9)), Some(FeedId(1)));
+        assert_eq!(admitted.count(), 20);
+        window.end_request(at(1), 0, Some(Delivery::default()));
+        assert_eq!(window.pop_admitted_feed(at(1)), Some(FeedId(1)));
     }
 
     #[test]

@@ -184,6 +184,17 @@ fn random_losses_lead_to_more_connections_and_the_link_is_not_blamed() {
 }
 
 #[test]
+fn more_partitions_are_not_slower_on_a_fast_link_with_losses() {
+    let rate = |partitions| {
+        let mut path = ModelPath { partitions, shards: 1, ..path(Read, 3000.0, 80.0) };
+        path.link.loss = 1e-4;
+        settled(path, 5.0).ours
+    };
+    let [one, few, many] = [1, 8, 32].map(rate);
+    assert!(few > 0.9 * one && many > 0.9 * few, "{one}, {few}, {many}");
+}
+
+#[test]
 fn a_slow_disk_or_a_quiet_topic_is_not_taken_for_a_slow_link() {
     for path in every_use(100.0, 80.0, |_| ()) {
         let slow_disk = ModelPath { service: 0.33, ..path };

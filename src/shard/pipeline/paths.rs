@@ -8,13 +8,17 @@
 //! that runs a pipeline by itself, every request is admitted at its full size.
 
 use crate::batch::FeedId;
-use crate::pacing::{Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
+use crate::pacing::{Direction, Grant, InFlightWindow, PacedTransfer, PathController, PathKey};
 use crate::shard::event::{Output, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::time::{Millis, Now};
 
 /// How many connections a pipeline without pacing uses to read a backlog from a distant cluster.
 const UNPACED_READ_CONNECTIONS: usize = 20;
+
+/// The most sends that a shard has in flight to one cluster. A shard of a 0.9 server queues 1,024
+/// requests of all its clients, and silently drops further ones.
+const MAX_SENDS_IN_FLIGHT: usize = 384;
 
 /// Identifies a path on one shard.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +46,11 @@ impl PacedPaths {
             return PathId(index);
         }
         let first_grant = |shards| PathController::new(shards).grant(Millis(0), 0);
-        self.windows.extend(self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new));
+        let window = self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new);
+        self.windows.extend(window.map(|window| match key.direction {
+            Direction::Read => window,
+            Direction::Write => window.with_max_requests(MAX_SENDS_IN_FLIGHT),
+        }));
         self.keys.push(key.clone());
         PathId(self.keys.len() - 1)
     }
