@@ -15,6 +15,7 @@ use crate::iggy_wire::frame::MAX_REQUEST;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Batch, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
+use crate::pacing::is_bulk;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
 use crate::shard::pipeline::context::Ctx;
@@ -49,6 +50,10 @@ pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
     }
     if has_large_distant_backlog(parts, ctx) {
         parts.destination.leader_mut().claim_conn_for_backlog(ctx)?;
+    }
+    if awaits_fuller_first_send(parts, ctx.now.mono) {
+        ctx.request_turn_at(Some(ctx.now.mono + LONG_PATH));
+        return Continue(());
     }
     let path = parts.path_for(ctx, RequestPurpose::Send);
     let unsent_bytes = parts.destination.writer().unsent_bytes();
@@ -85,7 +90,7 @@ pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
     match next {
         Ok(None) => ctx.request_turn_at(parts.destination.writer().next_at()),
         Ok(Some(record)) => {
-            parts.rtt.send_measures_delay = is_probe;
+            parts.rtt.send_measures_delay = is_probe || is_first_distant_send(parts);
             let frame_len = overhead + record.len();
             let (count, acked_at) = (record.count(), *ctx.source_last_acked_at);
             let partition = parts.destination.begin_send(&parts.config, frame_len, count, acked_at);
@@ -102,6 +107,24 @@ pub(super) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         }
     }
     Continue(())
+}
+
+fn is_first_distant_send(parts: &MirrorFeedComponents) -> bool {
+    parts.rtt.acked_send_count == 0
+        && parts.rtt.min_round_trip().is_some_and(|time| time >= LONG_PATH)
+}
+
+/// Whether the first send of a backlog to a distant destination waits a moment for more messages.
+///
+/// The first poll brings a single message, and a nearby upstream answers the second long before the
+/// destination could ack. Linux also derives a receiver's largest window from the memory that its
+/// first full packet takes, and a lone packet can halve that window for the connection's lifetime.
+fn awaits_fuller_first_send(parts: &MirrorFeedComponents, now: Millis) -> bool {
+    let reader = parts.upstream.reader();
+    is_first_distant_send(parts)
+        && !is_bulk(parts.destination.writer().unsent_bytes())
+        && reader.reported_end() > reader.cursor()
+        && parts.health.time_since_progress(now) < LONG_PATH
 }
 
 /// Whether the feed has a large backlog for a distant destination; see
