@@ -4,7 +4,7 @@
 //!
 //! Code that needs a sequence of requests is written as an `async fn` over [`ClusterAdmin`].
 //! [`AdminClient`] implements that trait on real connections, and the simulator has its own
-//! implementation. Independent requests run concurrently on one connection with [`side_by_side`].
+//! implementation. Independent requests run concurrently with [`side_by_side`].
 //! Looking up many topics on a distant cluster therefore takes a few round trips, instead of one
 //! for each topic.
 
@@ -34,8 +34,9 @@ use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
+pub(crate) use crate::shard::client::MAX_IN_FLIGHT;
 use crate::shard::cluster::nodes::Nodes;
-pub(crate) use crate::shard::driver::link::MAX_IN_FLIGHT;
+pub(crate) use crate::shard::driver::link::MAX_CALLERS;
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::Resolver;
 use crate::shard::event::CallError;
@@ -308,13 +309,13 @@ pub(crate) fn or_refusal<T>(
     result.map(Ok).or_else(|error| error.refusal().map(Err).ok_or(error))
 }
 
-/// Runs `work` for each item concurrently, up to [`MAX_IN_FLIGHT`] at a time, and returns the
+/// Runs `work` for each item concurrently, up to [`MAX_CALLERS`] at a time, and returns the
 /// results in the order of the items.
 pub(crate) async fn side_by_side<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> T,
 ) -> Vec<T> {
-    side_by_side_at_most(MAX_IN_FLIGHT, items, work).await
+    side_by_side_at_most(MAX_CALLERS, items, work).await
 }
 
 /// Like [`side_by_side`], but runs at most `limit` items at a time. The next item starts as soon as

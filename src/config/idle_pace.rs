@@ -60,11 +60,22 @@ impl IdlePace {
         self.interval * 5
     }
 
-    /// The time between two polls of an idle partition. Only a poll proves that the partition still
-    /// holds the message that was copied last. By default it stays below the 30 s after which the
-    /// commands of earlier releases take a lag for unknown.
+    /// The time between two polls that prove that an idle topic still holds the message that was
+    /// copied last, and between two listings of a silent stream.
     pub fn poll(self) -> Duration {
         (self.interval * 125).min(Duration::from_secs(600))
+    }
+
+    /// How long an idle partition waits for another partition's proof before it polls. By default
+    /// it stays below the 30 s after which the commands of earlier releases take a lag for unknown.
+    pub fn proof_wait(self) -> Duration {
+        self.poll() * 9 / 8
+    }
+
+    /// The longest time between two polls of an idle partition that relies on another's proofs. Its
+    /// own poll also finds a change that leaves the counts of the whole topic as they were.
+    pub fn own_poll(self) -> Duration {
+        self.poll() * 10
     }
 
     /// How long a 0.10 server is asked to wait for a message. By default it cuts a wait at 30 s,
@@ -85,7 +96,7 @@ impl IdlePace {
     }
 
     /// The default of `discovery_interval`.
-    pub(super) fn discovery(self) -> Duration {
+    pub fn discovery(self) -> Duration {
         (self.interval * 25).clamp(Duration::from_secs(5), Duration::from_secs(300))
     }
 }

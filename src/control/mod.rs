@@ -455,6 +455,9 @@ impl Control {
                 grants.into_iter().for_each(|(shard, grant)| self.shards.send(shard, grant));
                 return;
             }
+            ShardMessage::Proven(source, proofs) => {
+                return topic_watch::share_proofs(self, &source, proofs);
+            }
             ShardMessage::Removed(removed) => {
                 self.feeds.borrow_mut().retain(|id, _| !removed.feeds.contains(id));
                 self.shards.handle_removed(shard, &removed.source);

@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{self, Either};
@@ -24,6 +25,8 @@ use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
+use crate::shard::mirror::topic_proof::TopicProof;
+use crate::shard::mirror::waits::MAX_LONG_POLLS_PER_CLUSTER;
 use crate::shard::mirror::watch::IdleEvent;
 use crate::shard::mirror::watcher::{StreamSummary, TopicWatcher};
 use crate::time::Millis;
@@ -41,6 +44,23 @@ const LOOKUP_BYTES_PER_PARTITION: usize = 128;
 /// Tells the shards the source's pace, which must precede its feeds.
 pub(super) fn announce_pace(control: &Control, source: &MirrorTask) {
     tell_shards(control, source, &IdleEvent::Pace(source.options.idle_pace));
+    divide_long_poll_places(control, source);
+}
+
+/// Tells the shards their part of the long polls that a cluster can spare, if it has changed.
+pub(super) fn divide_long_poll_places(control: &Control, source: &MirrorTask) {
+    let daemons = control.group.as_ref().map_or(1, |group| group.status().members.len().max(1));
+    let places = MAX_LONG_POLLS_PER_CLUSTER / (daemons * usize::from(control.shards.count()));
+    if source.long_poll_places.replace(Some(places)) != Some(places) {
+        tell_shards(control, source, &IdleEvent::LongPollPlaces(places));
+    }
+}
+
+/// Passes the proofs of one shard's feeds on to all shards.
+pub(super) fn share_proofs(control: &Control, source: &str, proofs: Arc<[TopicProof]>) {
+    if let Some(source) = control.mirror(source) {
+        tell_shards(control, &source, &IdleEvent::Proven(proofs));
+    }
 }
 
 /// Makes every mirror ask upstream again for the ends, topics and partitions that it last saw
@@ -167,7 +187,9 @@ impl<'a> WatchSession<'a> {
                     self.hedged_link.handle_listing(topics.len(), self.now().since(asked_at.mono));
                     self.has_new_listing.notify();
                 }
-                self.source.handle_watch_reply(asked_at, &request, reply.as_ref().ok());
+                self.source.with_watched_replies(|replies| {
+                    replies.handle_reply(asked_at, &request, reply.as_ref().ok());
+                });
                 self.watcher.borrow_mut().handle_reply(self.now(), &request, reply);
                 ended = in_flight.next().now_or_never().flatten();
             }
@@ -214,7 +236,8 @@ impl<'a> WatchSession<'a> {
             if self.source.ending.is_set() {
                 return;
             }
-            let asked_at = self.now();
+            let asked = self.control.clock.now();
+            let asked_at = asked.mono;
             due_at = asked_at + self.source.options.idle_pace.interval();
             if !self.watcher.borrow().wants_summary() {
                 continue;
@@ -223,6 +246,9 @@ impl<'a> WatchSession<'a> {
             if summary.is_none() {
                 due_at = asked_at + RETRY_UNSUITABLE;
             }
+            self.source.with_watched_replies(|replies| {
+                replies.handle_summary(asked, self.now(), summary.as_ref());
+            });
             self.watcher.borrow_mut().handle_summary(asked_at, summary);
             self.has_new_summary.notify();
         }

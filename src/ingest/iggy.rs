@@ -8,11 +8,12 @@
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
-//! too large is lost with its connection. Its header has given its size, so the next polls for
-//! those messages reserve enough.
+//! too large is dropped. Its header has given its size, so the next polls for those messages
+//! reserve enough.
 
 mod continuity;
 mod hint;
+mod outcome;
 pub(super) mod proof;
 mod read_ahead;
 
@@ -21,6 +22,7 @@ use std::time::Duration;
 use self::continuity::Continuity;
 pub(crate) use self::hint::ChangeHint;
 use self::hint::PendingHints;
+pub use self::outcome::Outcome;
 use self::proof::{Proof, ProofChoice, ProvenReply};
 pub(crate) use self::read_ahead::ReadAheadReply;
 use super::history::{end_of_log_read, fingerprint};
@@ -31,7 +33,7 @@ use crate::batch::Fingerprint;
 #[deprecated]
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
-use crate::iggy_wire::{PollFrom, Polled, RecordError, Run, Verify};
+use crate::iggy_wire::{PollFrom, Polled, Run, Verify};
 use crate::sabotage::{self, Sabotage};
 use crate::time::{Millis, UnixMicros};
 
@@ -67,30 +69,6 @@ pub struct PollRequest {
     pub count: u32,
     /// The bytes to reserve for the reply before the poll is sent.
     pub reserve: u64,
-}
-
-/// The interpretation of a poll reply.
-#[derive(Debug)]
-pub enum Outcome {
-    /// The reply has new records, which continue at the cursor.
-    Records(Box<Run>),
-    /// The reply has no new message to copy.
-    Idle,
-    /// The log is empty, is shorter than before, or returns nothing where it has messages. The
-    /// server may be starting: look up the topic's identity and poll again later.
-    NotReady(String),
-    /// The reply begins above the requested offset. Poll the log's earliest message to find out
-    /// why.
-    Jump {
-        /// The first offset in the reply.
-        found: u64,
-    },
-    /// The reply does not match the request. Reconnect and poll again.
-    Wrong(String),
-    /// A different message is at the offset of the last one read.
-    OtherHistory(String),
-    /// A record has failed its checks, and must not be copied.
-    Bad(RecordError),
 }
 
 /// A reply that was dropped because it exceeded the memory that was reserved for it.
@@ -143,6 +121,9 @@ pub struct Reader {
     poll_sent_at: Millis,
     /// When upstream last confirmed its end offset: it had no later message at that time.
     end_confirmed_at: Option<Millis>,
+    /// Since when a message of the log has been known, and when the latest poll that has confirmed
+    /// the end was sent.
+    proven_period: (Option<Millis>, Millis),
     /// The end of the latest long poll that has run its full time without a message.
     silent_until: Millis,
     /// Set if upstream keeps reporting an end offset whose last messages it has lost in a crash:
@@ -179,6 +160,7 @@ impl Reader {
             has_reported_end: false,
             poll_sent_at: Millis(0),
             end_confirmed_at: None,
+            proven_period: (None, Millis(0)),
             silent_until: Millis(0),
             cursor_and_stale_end: None,
             not_ready_since: None,
@@ -192,6 +174,7 @@ impl Reader {
         self.dropped_reply = DroppedReply::default();
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
+        self.proven_period.0.take_if(|_| last.is_none());
         self.require_overlap();
         self.continuity = Continuity::Unknown;
         self.poll_in_flight = None;
@@ -295,6 +278,18 @@ impl Reader {
         self.end_confirmed_at
     }
 
+    /// The period for which this reader's own polls have shown that the log was not replaced. It
+    /// has no start while the reader knows no message of the log, or only the one at offset 0: a
+    /// server describes a purged log in the same way as one whose only message has expired.
+    pub(crate) fn proven_period(&self) -> (Option<Millis>, Millis) {
+        (self.proven_period.0.filter(|_| self.cursor > 1), self.proven_period.1)
+    }
+
+    /// Sets the time since which a message of the log has been known, or `None` for a new log.
+    pub(crate) fn set_known_since(&mut self, since: Option<Millis>) {
+        self.proven_period.0 = since;
+    }
+
     /// Records that a request sent at `asked_at` has confirmed the reported end.
     pub(crate) fn confirm_end(&mut self, asked_at: Millis) {
         self.end_confirmed_at = self.end_confirmed_at.max(Some(asked_at));
@@ -326,6 +321,8 @@ impl Reader {
     /// answered the hints.
     fn handle_confirming_reply(&mut self) {
         self.confirm_end(self.poll_sent_at);
+        let anchored_at = self.last_read_fingerprint.map(|_| self.replied_at);
+        self.proven_period = (self.proven_period.0.or(anchored_at), self.poll_sent_at);
         self.continuity = Continuity::SeenAt(self.replied_at);
         let (cursor, end) = (self.cursor, self.reported_end_offset);
         match self.pending_hints.as_mut().and_then(|hints| hints.handle_reply(cursor, end)) {
@@ -413,9 +410,9 @@ impl Reader {
         self.timer.is_idle()
     }
 
-    /// Puts off the next poll of an idle partition by at most `longest`, and returns its time.
-    pub(crate) fn sleep_while_idle(&mut self, longest: Duration) -> Millis {
-        self.timer.sleep_while_idle(self.replied_at, longest)
+    /// Puts off the next poll of an idle partition until `latest` at most, and returns its time.
+    pub(crate) fn sleep_while_idle(&mut self, latest: Millis) -> Millis {
+        self.timer.sleep_while_idle(self.replied_at, latest.since(self.replied_at))
     }
 
     /// Since when the log has been shorter than before.

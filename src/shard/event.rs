@@ -131,7 +131,7 @@ pub(crate) enum Output {
         ticket: Ticket,
         request: Request,
         /// The largest reply to accept, in bytes. A larger one fails the request with
-        /// [`Failure::TooLarge`] and closes the connection.
+        /// [`Failure::TooLarge`] and closes the connection, unless it can be skipped.
         reply_limit: u32,
         /// Without a reply for this long, the request fails with [`Failure::TimedOut`].
         timeout: Duration,
@@ -143,6 +143,9 @@ pub(crate) enum Output {
     /// From now on, verify the large poll replies of this connection while they arrive, when their
     /// bytes are still in the CPU's cache. This only saves time.
     ScanPolls(ConnId),
+    /// From now on, read past a reply that exceeds its limit, if it has at most a few MB and does
+    /// not answer a send. Its request still fails, but the others on the connection are not lost.
+    SkipOversizeReplies(ConnId),
     /// Let this connection stay silent for so long before it is pinged.
     IdlePing(ConnId, Duration),
     /// Write `image` as the source's state file on this shard, which ends in [`Input::Persisted`].
@@ -199,7 +202,8 @@ pub enum Failure {
     /// The connection ended before the reply arrived. A send may or may not have been appended.
     #[error("the connection was lost")]
     Lost,
-    /// The reply is larger than `reply_limit`; the connection is being closed.
+    /// The reply is larger than `reply_limit`. The connection is being closed, unless it was told
+    /// to skip such replies.
     #[error("a reply of {size} bytes is too large")]
     TooLarge {
         /// The size that the reply's header announced, in bytes.

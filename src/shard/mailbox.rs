@@ -18,6 +18,7 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::admin_command::Answer;
 use super::event::Input;
+use super::mirror::topic_proof::TopicProof;
 use super::pipeline::leaving::RemovedSource;
 use super::routed::RoutedFeedSpec;
 use super::snapshot::ShardStatus;
@@ -90,6 +91,8 @@ pub(crate) enum ShardMessage {
     /// Measurements of recent transfers to or from one cluster. The control thread may reply with
     /// [`Input::Grant`].
     Transfers(Box<(PathKey, TransferReport)>),
+    /// Idle feeds of a mirror have made these proofs, which the control thread sends to all shards.
+    Proven(SourceKey, Arc<[TopicProof]>),
     /// The reply to [`Input::Remove`]: the source has no feed, connection or save left on the
     /// shard.
     Removed(RemovedSource),

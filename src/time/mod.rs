@@ -37,6 +37,11 @@ impl Millis {
     pub fn since(self, earlier: Millis) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
+
+    /// The time that lies `age` before this one, or zero if the clock had not started then.
+    pub(crate) fn before(self, age: Duration) -> Millis {
+        Millis(self.0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
+    }
 }
 
 impl Now {

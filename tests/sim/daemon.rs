@@ -198,6 +198,9 @@ impl Daemon {
         shard.memory.output(&output);
         match output {
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
+            Output::SkipOversizeReplies(conn) => {
+                self.wires.skip_oversize_replies(world, number, conn)
+            }
             Output::ScanPolls(_) | Output::IdlePing(..) => {}
             Output::ToControl(ShardMessage::Transfers(transfers)) => {
                 let (path, report) = *transfers;

@@ -29,9 +29,10 @@ impl Memory {
             Output::Request { conn, ticket, request, reply_limit, .. } => {
                 let (stream, bytes) = match request {
                     Request::Send { stream, record, .. } => (stream, record.blob().len() as u64),
-                    Request::Poll { stream, .. }
-                    | Request::Topic { stream, .. }
-                    | Request::Topics { stream } => (stream, u64::from(*reply_limit)),
+                    // The feeds' shared lookups of a topic take no memory from the budget.
+                    Request::Poll { stream, .. } | Request::Topics { stream } => {
+                        (stream, u64::from(*reply_limit))
+                    }
                     _ => return,
                 };
                 if stream.starts_with(STREAM) {

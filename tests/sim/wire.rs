@@ -169,6 +169,12 @@ impl Wires {
         }
     }
 
+    pub fn skip_oversize_replies(&mut self, world: &mut World, shard: u16, conn: ConnId) {
+        if let Some(number) = self.find(Owner::Shard(shard), conn) {
+            self.drive(world, number, |link, _| link.client.skip_oversize_replies());
+        }
+    }
+
     /// Sends a call. Its answer is an event.
     pub fn ask(
         &mut self,

@@ -165,10 +165,10 @@ fn unchanged_streams_take_turns_and_a_changed_one_is_listed_at_once() {
 }
 
 #[test]
-fn five_hundred_streams_are_listed_in_five_round_trips() {
+fn five_hundred_streams_are_listed_in_two_round_trips() {
     let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::default());
     upstream.topics.extend((0..500).map(|n| (name(&format!("s{n}/a")), 1)));
-    assert_eq!((rig.added(&mut upstream).len(), upstream.round_trips), (500, 5));
+    assert_eq!((rig.added(&mut upstream).len(), upstream.round_trips), (500, 2));
 }
 
 #[test]

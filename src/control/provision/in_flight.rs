@@ -4,19 +4,21 @@
 use std::collections::BTreeMap;
 
 use super::topic::{ProvisionStep, ProvisionedTopic};
-use crate::config::TopicPlan;
+use crate::admin_client::MAX_CALLERS;
 use crate::time::Millis;
 
-/// The most topics with a request in flight.
-const MAX_REQUESTS: usize = 64;
+/// The most topics with a request in flight. Half of what the link can carry is left to the watcher
+/// and to discovery.
+const MAX_REQUESTS: usize = MAX_CALLERS / 2;
 /// The most partitions that the creations in flight may have in all. A server creates them one
 /// after another, and a new copy's mark waits behind them, although it has to follow at once.
 const MAX_CREATED_PARTITIONS: u32 = 64;
 /// A topic counts as at least this many partitions, because its creation has a cost of its own.
 const MIN_PARTITIONS: u32 = 4;
 
+/// The requests by the index of their topic.
 #[derive(Default)]
-pub(super) struct TopicRequests(BTreeMap<TopicPlan, TopicRequest>);
+pub(super) struct TopicRequests(BTreeMap<usize, TopicRequest>);
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct TopicRequest {
@@ -31,8 +33,8 @@ pub(super) struct TopicRequest {
 }
 
 impl TopicRequests {
-    pub fn has(&self, topic: &TopicPlan) -> bool {
-        self.0.contains_key(topic)
+    pub fn has(&self, topic: &ProvisionedTopic) -> bool {
+        self.0.contains_key(&topic.index)
     }
 
     pub fn is_full(&self) -> bool {
@@ -43,9 +45,9 @@ impl TopicRequests {
         self.0.values().any(|request| request.is_first_sight)
     }
 
-    /// The topic of a host that makes one request at a time.
-    pub fn only_topic(&self) -> Option<&TopicPlan> {
-        self.0.keys().next()
+    /// The index of the topic of a host that makes one request at a time.
+    pub fn only_topic(&self) -> Option<usize> {
+        self.0.keys().next().copied()
     }
 
     /// The share of [`MAX_CREATED_PARTITIONS`] that the topic's step takes, if that much is free.
@@ -64,12 +66,12 @@ impl TopicRequests {
         (used + wanted <= MAX_CREATED_PARTITIONS).then_some(wanted)
     }
 
-    pub fn insert(&mut self, topic: &TopicPlan, request: TopicRequest) {
-        let earlier = self.0.insert(topic.clone(), request);
+    pub fn insert(&mut self, topic: &ProvisionedTopic, request: TopicRequest) {
+        let earlier = self.0.insert(topic.index, request);
         assert!(earlier.is_none(), "a topic has one request at a time");
     }
 
-    pub fn remove(&mut self, topic: &TopicPlan) -> Option<TopicRequest> {
-        self.0.remove(topic)
+    pub fn remove(&mut self, topic: &ProvisionedTopic) -> Option<TopicRequest> {
+        self.0.remove(&topic.index)
     }
 }

@@ -48,7 +48,7 @@ pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
 use self::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
-use self::watched::WatchedReplies;
+use self::watched::{WatchedReplies, has_same_counts};
 use super::discovery::{Destinations, Discovery, DiscoveryChanges, ListingResult, TopicListing};
 use super::placement::discovered_number;
 use crate::batch::{FeedId, TopicName};
@@ -133,7 +133,7 @@ impl Provisioner {
             due: Vec::new(),
             unseen: VecDeque::new(),
             in_flight: TopicRequests::default(),
-            watched: WatchedReplies::default(),
+            watched: WatchedReplies::new(options.idle_pace, plan.discovery_interval),
             paused: None,
         };
         provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
@@ -160,9 +160,8 @@ impl Provisioner {
     /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
     pub(crate) fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
         let mut listing = self.active_discovery()?.poll_listing(now)?;
-        let watched = self.watched.take_listings(now, self.plan.discovery_interval);
-        for (stream, (asked_at, topics)) in watched {
-            self.discovery.as_mut()?.antedate_pass(asked_at.wall);
+        for (stream, valid_at, topics) in self.watched.current_listings(now) {
+            self.discovery.as_mut()?.antedate_pass(valid_at.wall);
             listing.use_listed(stream, topics);
         }
         Some(listing)
@@ -253,6 +252,7 @@ impl Provisioner {
             Some(new.get(&name(entry))?.add(entry.partition, Some(entry.clone()), up, down))
         }));
         self.topics.extend(new);
+        self.watched.set_topic_count(self.topics.len());
     }
 
     /// The listed and discovered topics, without skipped copies and those that upstream has
@@ -368,7 +368,7 @@ impl Provisioner {
 
     /// Looks for a topic or its new partitions now, because another member has found them.
     pub(crate) fn hurry(&mut self, now: Now, name: &TopicPlan) {
-        self.watched.discard(now);
+        self.watched.renew(now);
         match self.topics.get_mut(name) {
             Some(topic) if topic.condition.status == Status::Running => {
                 topic.due = topic.due.min(now.mono);
@@ -380,7 +380,7 @@ impl Provisioner {
 
     /// Looks for new topics, and for new partitions of every running topic, now.
     pub(crate) fn hurry_all(&mut self, now: Now) {
-        self.watched.discard(now);
+        self.watched.renew(now);
         self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
         let topics = self.topics.values_mut();
         for topic in topics.filter(|topic| topic.condition.status == Status::Running) {
@@ -462,7 +462,7 @@ impl Provisioner {
     pub(crate) fn hold(&mut self, now: Now, held: &HeldTopics) {
         let is_held = |name: &TopicPlan| held.of(&name.upstream).is_some();
         for (name, topic) in &mut self.topics {
-            topic.set_held(now.mono, is_held(name), self.in_flight.has(name));
+            topic.set_held(now.mono, is_held(name), self.in_flight.has(topic));
         }
         [&mut self.unseen, &mut self.fresh].into_iter().for_each(|it| it.retain(|it| !is_held(it)));
     }
@@ -476,9 +476,9 @@ impl Provisioner {
 
     /// Starts a new round for these topics, except those with a request in flight.
     fn look_again(&mut self, now: Now, of: impl Fn(ProvisionStep) -> bool) {
-        self.watched.discard(now);
+        self.watched.renew(now);
         for topic in self.topics.values_mut() {
-            if !self.in_flight.has(&topic.name) && of(topic.step) {
+            if !self.in_flight.has(topic) && of(topic.step) {
                 topic.begin_again(now.mono);
             }
         }
@@ -509,7 +509,7 @@ impl Provisioner {
     /// Such a round ends in a lookup of the destination anyway.
     fn topic(&mut self, index: usize) -> Option<(&mut ProvisionedTopic, bool)> {
         let topic = self.topics.get_mut(self.names.get(index)?)?;
-        let is_busy = self.in_flight.has(&topic.name) || topic.step.changes_something();
+        let is_busy = self.in_flight.has(topic) || topic.step.changes_something();
         Some((topic, is_busy))
     }
 
@@ -517,7 +517,7 @@ impl Provisioner {
     /// [`Provisioner::copied`] first.
     pub fn lacks_partitions(&self, answer: &Result<Reply, RequestError>) -> bool {
         let asked = self.in_flight.only_topic().zip(answer.as_ref().ok());
-        asked.is_some_and(|(topic, reply)| self.shows_too_few(topic, reply))
+        asked.is_some_and(|(topic, reply)| self.shows_too_few(&self.names[topic], reply))
     }
 
     /// [`Provisioner::lacks_partitions`] for the answer to a topic's call.
@@ -589,23 +589,30 @@ impl Provisioner {
         }
     }
 
-    /// Begins a periodic round with the watcher's lookup. Returns false if the round needs its own.
+    /// Begins a periodic round with what the watcher knows, or leaves it out for a silent topic.
+    /// Returns false if the round needs a lookup of its own.
     fn use_watched_lookup(&mut self, now: Now, key: &TopicPlan) -> bool {
         let topic = self.topics.get_mut(key).expect("a topic of this source");
-        let Some(known) = topic.upstream.as_ref().filter(|_| topic.awaits_periodic_round()) else {
-            return false;
-        };
-        let interval = self.plan.discovery_interval;
-        let watched = self.watched.take_unchanged_lookup(now, (&key.upstream, known), interval);
-        let Some((asked_at, info)) = watched else { return false };
-        self.rounds.upstream(now, topic, &info);
-        topic.watched_at = Some(asked_at.wall);
+        // A topic without feeds may be waiting for its first message, or for its start.
+        let is_settled = !topic.added.is_empty() || self.rounds.is_skipped(key);
+        let known = topic.upstream.as_ref().filter(|_| is_settled && topic.awaits_periodic_round());
+        let Some(known) = known else { return false };
+        let watched = self.watched.current_lookup(now, (&key.upstream, known), topic.round_at);
+        let Some((valid_at, info)) = watched else { return false };
+        if has_same_counts(info, known) && now.mono < topic.round_at + self.watched.silent_pause() {
+            topic.found_at = topic.found_at.map(|at| at.max(valid_at.wall));
+            topic.due = now.mono + self.plan.discovery_interval;
+        } else {
+            let info = info.clone();
+            self.rounds.upstream(now, topic, &info);
+            topic.watched_at = Some(valid_at.wall);
+        }
         true
     }
 
     /// When the topic's next request may be made.
     fn ready_at(&self, topic: &ProvisionedTopic) -> Millis {
-        if topic.step == ProvisionStep::Ended || topic.is_held || self.in_flight.has(&topic.name) {
+        if topic.step == ProvisionStep::Ended || topic.is_held || self.in_flight.has(topic) {
             return NEVER;
         }
         topic.due.max(topic.quiet_until).max(self.rounds.link(topic.step.side()).retry_at)
@@ -616,7 +623,7 @@ impl Provisioner {
         if self.in_flight.is_full() {
             return Err(NEVER);
         }
-        let is_idle = |key: &&TopicPlan| !self.in_flight.has(key);
+        let is_idle = |key: &&TopicPlan| !self.in_flight.has(&self.topics[*key]);
         let unseen = self.unseen.iter().find(is_idle).map(|key| &self.topics[key]);
         // The first message does not move while the source is paused.
         let may_wait = self.paused.is_some() && self.rounds.records.starts_at_earliest();
@@ -667,7 +674,7 @@ impl Provisioner {
         let is_roster = needs_settle && self.rounds.link(side).several.is_none();
         let roster = is_roster.then_some(Call::Plain(Request::ClusterMetadata));
         let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
-        self.in_flight.insert(&key, TopicRequest { is_roster, ..request });
+        self.in_flight.insert(topic, TopicRequest { is_roster, ..request });
         NextCall::Ask { topic: key, side, call }
     }
 
@@ -675,7 +682,7 @@ impl Provisioner {
     pub fn answer(&mut self, now: Now, answer: Result<Reply, RequestError>) {
         // The callers of this method cannot take the events.
         self.rounds.events.clear();
-        if let Some(topic) = self.in_flight.only_topic().cloned() {
+        if let Some(topic) = self.in_flight.only_topic().map(|index| self.names[index].clone()) {
             self.handle_answer(now, &topic, answer.map(Answer::Plain).map_err(CallError::from));
         }
     }
@@ -687,10 +694,8 @@ impl Provisioner {
         key: &TopicPlan,
         answer: Result<Answer, CallError>,
     ) {
-        let (Some(request), Some(topic)) = (self.in_flight.remove(key), self.topics.get_mut(key))
-        else {
-            return;
-        };
+        let Some(topic) = self.topics.get_mut(key) else { return };
+        let Some(request) = self.in_flight.remove(topic) else { return };
         let is_upstream = topic.step == ProvisionStep::FindUpstream;
         let place = self.unseen.iter().position(|unseen| is_upstream && unseen == key);
         let unseen = place.and_then(|place| self.unseen.remove(place));

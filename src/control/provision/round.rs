@@ -173,6 +173,7 @@ impl ProvisionRounds {
         }
         self.typos.handle_found(&topic.name.upstream);
         topic.found_upstream(info);
+        topic.round_at = now.mono;
         self.records.check_recovery(topic, info.created_at);
         if !self.is_skipped(&topic.name) {
             self.records.handle_found(topic, info, now.wall);

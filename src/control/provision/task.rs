@@ -14,6 +14,7 @@ use futures_util::future::{self, Either};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
+use super::watched::WatchedReplies;
 use super::{NewFeed, NextCall, Notice, Output, Provisioner, Sharing, Side};
 use crate::admin_client::{AdminClient, ClusterAdmin, side_by_side, similar_topics};
 use crate::batch::{FeedId, TopicName};
@@ -30,7 +31,6 @@ use crate::control::readiness::{self, task::ReadinessWatch};
 use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome, control_file, held_topics, topic_watch};
 use crate::coordination::{Record, Unit};
-use crate::iggy_wire::Reply;
 use crate::iggy_wire::management::Answer;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
@@ -38,7 +38,7 @@ use crate::shard::driver::notify::{Latch, Notify};
 use crate::shard::event::{CallError, Input};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::watch::MIN_END_REFRESH_INTERVAL;
-use crate::shard::mirror::watcher::{TopicChange, WatchRequest};
+use crate::shard::mirror::watcher::TopicChange;
 use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::SourceState;
@@ -76,6 +76,8 @@ pub(crate) struct MirrorTask {
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
     pub(in crate::control) partition_search: RefCell<PartitionSearch>,
+    /// The number of long polls that the shards were last allowed at each cluster.
+    pub(in crate::control) long_poll_places: Cell<Option<usize>>,
     /// When [`MirrorTask::renew_topics`] last took effect.
     renewed_at: Cell<Option<Millis>>,
     pub(in crate::control) offsets: Option<OffsetSync>,
@@ -115,6 +117,7 @@ impl MirrorTask {
             shared: None,
             listed_at: Cell::new(None),
             partition_search: RefCell::default(),
+            long_poll_places: Cell::new(None),
             renewed_at: Cell::new(None),
             paused: Cell::new(false),
             held: RefCell::default(),
@@ -214,15 +217,13 @@ impl MirrorTask {
         known.is_some_and(|(machine, count)| machine.has_unfound_partitions(&change.topic, count))
     }
 
-    /// Passes the end of one of the watcher's requests on to the provisioner.
-    pub(in crate::control) fn handle_watch_reply(
+    /// Lets the watcher pass a reply on to the provisioner, if that exists yet.
+    pub(in crate::control) fn with_watched_replies(
         &self,
-        asked_at: Now,
-        request: &WatchRequest,
-        reply: Option<&Reply>,
+        update: impl FnOnce(&mut WatchedReplies),
     ) {
         if let Some(machine) = self.machine.borrow_mut().as_mut() {
-            machine.watched_replies().handle_reply(asked_at, request, reply);
+            update(machine.watched_replies());
         }
     }
 
@@ -430,6 +431,7 @@ impl MirrorTask {
         status.offsets.readiness.extend(readiness.map(|it| (self.plan.key.clone(), now.mono, it)));
         if !self.ending.is_set() {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
+            topic_watch::divide_long_poll_places(control, self);
         }
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));

@@ -38,7 +38,9 @@ pub(super) struct ProvisionedTopic {
     pub due: Millis,
     /// When a round has last given each of its partitions a feed.
     pub found_at: Option<UnixMicros>,
-    /// When the watcher made the lookup of upstream, if the current round uses that one.
+    /// When the latest round had its lookup of upstream.
+    pub round_at: Millis,
+    /// The time for which the watcher vouches, if the current round uses its lookup of upstream.
     pub watched_at: Option<UnixMicros>,
     /// No request is made before this time, because a change may still take effect.
     pub quiet_until: Millis,
@@ -164,6 +166,7 @@ impl ProvisionedTopic {
             step: ProvisionStep::FindUpstream,
             due: now.mono,
             found_at: None,
+            round_at: Millis(0),
             watched_at: None,
             quiet_until: Millis(0),
             grow_at: Millis(0),

@@ -5,7 +5,11 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
+use tokio::sync::Semaphore;
+
+use crate::admin_client::{
+    AdminError, ClusterAdmin, MAX_IN_FLIGHT, PartitionClient, try_side_by_side,
+};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::provision::mark;
@@ -152,9 +156,12 @@ pub(crate) fn look_up(
             .iter()
             .flat_map(|(index, up, down)| examinations(wanted, *index, up.as_ref(), down.as_ref()));
         let reported_at = Cell::new(Instant::now());
+        // A search keeps whole replies, so only some run at once.
+        let searches = Semaphore::new(MAX_IN_FLIGHT);
         try_side_by_side(all, async |examination| match examination {
             Examination::Done(looked) => Ok(looked),
             Examination::Search(pair) => {
+                let _turn = searches.acquire().await;
                 let answer = search_partition(clusters, wanted, pair, &reported_at).await?;
                 Ok(PartitionLookup { topic: pair.topic, partition: Some(pair.partition), answer })
             }

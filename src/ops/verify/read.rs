@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::compare::{
     CompareOptions, ComparedLogs, MessageTally, PartitionComparison, ReplyMemory,
@@ -23,6 +23,10 @@ use crate::ops::clusters::MirrorClusters;
 use crate::shard::driver::clock::wall;
 use crate::statefile::FeedState;
 use crate::time::UnixMicros;
+
+/// Each comparison keeps a few single messages. The sizes of one message of each running comparison
+/// add up to at most this, so that large messages are compared in fewer partitions at once.
+const KEPT_MESSAGE_BYTES: u32 = 32 << 20;
 
 /// The part of each partition to compare.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +96,13 @@ struct TopicInfos {
     copy: Option<TopicInfo>,
 }
 
+impl TopicInfos {
+    /// The mean size of an upstream message, or 0 if there is none.
+    fn message_bytes(&self) -> u64 {
+        self.original.as_ref().and_then(|it| it.size.checked_div(it.messages_count)).unwrap_or(0)
+    }
+}
+
 pub(crate) struct SourceVerifier<'a> {
     pub config: &'a Config,
     pub source: &'a MirrorPlan,
@@ -103,7 +114,8 @@ pub(crate) struct SourceVerifier<'a> {
 impl SourceVerifier<'_> {
     pub async fn run(&self, jobs: &[VerifyJob<'_>]) -> Vec<VerifyOutcome> {
         self.bar.inc_length(jobs.iter().map(VerifyJob::offsets).fold(0, u64::saturating_add));
-        let memory = ReplyMemory::new();
+        let (memory, kept_bytes) =
+            (ReplyMemory::new(), Semaphore::new(KEPT_MESSAGE_BYTES as usize));
         // The first job of a topic looks it up for all of them.
         let lookups: BTreeMap<_, _> =
             jobs.iter().map(|job| (job.topics(), OnceCell::new())).collect();
@@ -111,7 +123,11 @@ impl SourceVerifier<'_> {
             let lookup = lookups[&job.topics()].get_or_init(|| self.look_up(job.topics())).await;
             let infos = lookup.as_ref().map_err(AdminError::clone)?;
             match job {
-                VerifyJob::Compare(entry) => Ok(vec![self.partition(entry, infos, &memory).await?]),
+                VerifyJob::Compare(entry) => {
+                    let bytes = infos.message_bytes().min(KEPT_MESSAGE_BYTES.into());
+                    let _room = kept_bytes.acquire_many(bytes as u32).await;
+                    Ok(vec![self.partition(entry, infos, &memory).await?])
+                }
                 VerifyJob::Unsaved(topic, entries) => self.unsaved(topic, *entries, infos).await,
             }
         });
@@ -150,7 +166,7 @@ impl SourceVerifier<'_> {
             from: self.first_offset(logs.originals, entry).await?,
             share: self.scope.share,
             seed: fastrand::u64(..),
-            message_bytes: original.size.checked_div(original.messages_count).unwrap_or(0),
+            message_bytes: infos.message_bytes(),
             upstream_expires: original.may_have_trimmed(*partition, wall()),
             destination_expires: copy.may_have_trimmed(*partition, wall()),
             destination_has_expiry: copy.may_have_removed(Duration::MAX),

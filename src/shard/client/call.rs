@@ -171,7 +171,8 @@ impl RoutedCall {
             self.reply_limit,
             self.timeout,
         );
-        Ok((stamps.envelope.number, frame, pending.with_resend(self.frame_to_resend.clone())))
+        let pending = pending.with_resend(self.frame_to_resend.clone()).holdable_if(self.is_read());
+        Ok((stamps.envelope.number, frame, pending))
     }
 
     fn encode(&self, login: &mut LoginState) -> Result<(Stamps, Outgoing), WireError> {

@@ -61,10 +61,6 @@ impl CallRouter {
         &self.routes.login_node
     }
 
-    pub fn len(&self) -> usize {
-        self.calls.len()
-    }
-
     pub fn poll_timeout(&self) -> Option<Millis> {
         self.wake_at
     }

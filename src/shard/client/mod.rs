@@ -45,7 +45,7 @@ use crate::iggy_wire::frame::{HEADER_LEN, HeaderBytes, ServerHeader};
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{self, Expected};
 use crate::iggy_wire::run::Scanned;
-use crate::iggy_wire::session::{MAX_OUTSTANDING, MalformedReply};
+use crate::iggy_wire::session::MalformedReply;
 use crate::iggy_wire::v010::{self, Stamps};
 use crate::iggy_wire::{Node, Reply, Request, ServerError, WireError};
 use crate::shard::event::{ConnFailure, ConnId, Failure, Input, Place, Ticket};
@@ -61,6 +61,12 @@ const MAX_SESSION_SILENCE: Duration = Duration::from_secs(25);
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reply limit of the requests that the client makes for itself, such as logins and pings.
 const MAX_INTERNAL_REPLY_BYTES: u32 = 64 * 1024;
+/// The largest reply that is read and dropped. A larger one would keep the link busy for longer
+/// than a new connection takes.
+const MAX_SKIPPED_REPLY_BYTES: u32 = 2 << 20;
+/// The most requests without a reply that a socket has before further reads are held back. A server
+/// of 0.9 queues 256 replies for a connection, and silently drops further ones.
+pub(crate) const MAX_IN_FLIGHT: usize = 128;
 
 /// A socket of one client. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -223,23 +229,12 @@ impl Client {
         let asks_for_primary = matches!(call, management::Call::Plain(Request::Primary { .. }));
         let sent = match &mut self.phase {
             ClientPhase::Direct(socket) => {
-                check_request_limit(self.socket_pool.requests_in_flight(*socket)).and_then(|()| {
-                    let envelope = self.socket_pool.login.next_request_envelope(call.is_read());
-                    let expect = call.expected();
-                    let pending = PendingRequest::new(
-                        ReplyRecipient::Call(ticket),
-                        expect,
-                        reply_limit,
-                        timeout,
-                    );
-                    self.socket_pool.send(
-                        *socket,
-                        envelope.number,
-                        call.encode(envelope)?,
-                        pending,
-                    );
-                    Ok(())
-                })
+                let envelope = self.socket_pool.login.next_request_envelope(call.is_read());
+                let recipient = ReplyRecipient::Call(ticket);
+                let pending = PendingRequest::new(recipient, call.expected(), reply_limit, timeout)
+                    .holdable_if(call.is_read());
+                let frame = call.encode(envelope);
+                frame.map(|frame| self.socket_pool.send(*socket, envelope.number, frame, pending))
             }
             // On 0.10 this client routes each request to the primary by itself. Name the current
             // node as the primary, so that the caller keeps using this connection.
@@ -249,8 +244,10 @@ impl Client {
                     .socket_pool
                     .report_call_result(ticket, Ok(management::Answer::Plain(primary)));
             }
-            ClientPhase::Routed(calls) => check_request_limit(calls.len())
-                .map(|()| calls.push(ticket, RoutedCall::new(now, call, reply_limit, timeout))),
+            ClientPhase::Routed(calls) => {
+                calls.push(ticket, RoutedCall::new(now, call, reply_limit, timeout));
+                Ok(())
+            }
             // The caller does not know yet that the connection is ending, and would retry a failed
             // request at once. So the request fails only together with `ConnDown`.
             ClientPhase::LoggingOut { .. } | ClientPhase::Closing(_) => {
@@ -283,6 +280,11 @@ impl Client {
     /// Lets the sockets stay silent for this long before they are pinged.
     pub fn set_idle_ping_interval(&mut self, silence: Duration) {
         self.socket_pool.idle_ping_interval = silence;
+    }
+
+    /// See [`crate::shard::event::Output::SkipOversizeReplies`].
+    pub fn skip_oversize_replies(&mut self) {
+        self.socket_pool.max_skipped_reply_bytes = MAX_SKIPPED_REPLY_BYTES;
     }
 
     /// Starts or cancels a long poll.
@@ -377,7 +379,7 @@ impl Client {
         header: &HeaderBytes,
     ) -> BodyAction {
         let body = self.socket_pool.handle_header(now, socket, header);
-        if body == BodyAction::None {
+        if matches!(body, BodyAction::None | BodyAction::Discard(_)) {
             self.advance(now);
         }
         body
@@ -639,15 +641,6 @@ fn log_out(pool: &mut SocketPool, socket: SocketId) -> Result<(), ConnFailure> {
         LOGOUT_TIMEOUT,
     );
     pool.send(socket, envelope.number, frame.map_err(|_| ConnFailure::Closed)?, pending);
-    Ok(())
-}
-
-fn check_request_limit(outstanding: usize) -> Result<(), WireError> {
-    if outstanding >= MAX_OUTSTANDING {
-        let what = "requests without a reply";
-        let seen = outstanding.to_string();
-        return Err(WireError::Invalid { what, seen, expected: "at most 1024 at once" });
-    }
     Ok(())
 }
 

@@ -55,6 +55,8 @@ pub(super) struct SocketPool {
     pub login: LoginState,
     /// How long a socket may be silent before it is pinged.
     pub idle_ping_interval: Duration,
+    /// A reply that exceeds its limit ends the socket only if it also exceeds this size.
+    pub max_skipped_reply_bytes: u32,
     pub outputs: VecDeque<ClientOutput>,
     pub socket_events: VecDeque<SocketEvent>,
     /// The calls that were in flight on sockets that are gone. They fail as lost when the client
@@ -76,6 +78,7 @@ impl SocketPool {
             cluster,
             login,
             idle_ping_interval: super::IDLE_PING,
+            max_skipped_reply_bytes: 0,
             outputs: VecDeque::new(),
             socket_events: VecDeque::new(),
             lost_calls: BTreeSet::new(),
@@ -107,10 +110,7 @@ impl SocketPool {
         self.sockets.keys().nth(turn % self.sockets.len().max(1)).copied()
     }
 
-    pub fn requests_in_flight(&self, socket: SocketId) -> usize {
-        self.sockets.get(&socket).map_or(0, OpenSocket::requests_in_flight)
-    }
-
+    /// Writes a request, or holds it back until the socket has room for it.
     pub fn send(
         &mut self,
         socket: SocketId,
@@ -119,7 +119,19 @@ impl SocketPool {
         pending: PendingRequest,
     ) {
         if let Some(open) = self.sockets.get_mut(&socket) {
-            open.push(number, pending);
+            let admitted = open.admit(number, frame, pending);
+            self.outputs.extend(admitted.map(|frame| ClientOutput::Write {
+                socket,
+                number,
+                frame,
+            }));
+        }
+    }
+
+    /// Writes the reads that were held back, as far as earlier requests have ended.
+    fn write_held_reads(&mut self, socket: SocketId) {
+        let Some(open) = self.sockets.get_mut(&socket) else { return };
+        while let Some((number, frame)) = open.admit_held_read() {
             self.outputs.push_back(ClientOutput::Write { socket, number, frame });
         }
     }
@@ -166,6 +178,7 @@ impl SocketPool {
             v010::encode_cancel(Envelope { number, ..self.login.next_request_envelope(true) });
         let frame = frame.expect("a header alone is a valid frame");
         self.outputs.push_back(ClientOutput::Write { socket, number, frame });
+        self.write_held_reads(socket);
     }
 
     /// Resets all sockets except an idle one, which is returned so that it can carry the logout. A
@@ -295,9 +308,16 @@ impl SocketPool {
                 self.outputs.push_back(ClientOutput::Stray { size });
                 return BodyAction::Discard(len);
             }
-            IncomingReply::TooLarge { recipient, limit } => {
+            IncomingReply::TooLarge { recipient, limit, is_send } => {
+                let is_skipped = size <= self.max_skipped_reply_bytes
+                    && matches!(recipient, ReplyRecipient::Call(_))
+                    && !is_send;
                 self.socket_events
                     .push_back(SocketEvent::Failed(recipient, Failure::TooLarge { size }));
+                if is_skipped {
+                    self.write_held_reads(socket);
+                    return BodyAction::Discard(len);
+                }
                 self.fail_socket(socket, ConnFailure::TooLarge { size, limit });
             }
         }
@@ -323,6 +343,7 @@ impl SocketPool {
     pub fn handle_body(&mut self, socket: SocketId, body: Bytes) {
         let answer = self.sockets.get_mut(&socket).and_then(|open| open.handle_body(body));
         self.socket_events.extend(answer.map(SocketEvent::Answered));
+        self.write_held_reads(socket);
     }
 
     pub fn handle_closed(&mut self, socket: SocketId, cause: ConnFailure) {
@@ -369,6 +390,7 @@ impl SocketPool {
         if let Some(timeout) = overdue.ping_with_timeout {
             self.send_bodyless_request(socket, &Request::Ping, ReplyRecipient::Ping, timeout);
         }
+        self.write_held_reads(socket);
     }
 
     fn fail_socket(&mut self, socket: SocketId, error: ConnFailure) {

@@ -212,7 +212,7 @@ impl Routes {
         let timeout = pool.cluster.request_timeout;
         let pending =
             PendingRequest::new(recipient, Expect::Primary, MAX_INTERNAL_REPLY_BYTES, timeout);
-        pool.send(socket, envelope.number, frame, pending);
+        pool.send(socket, envelope.number, frame, pending.holdable_if(true));
         Ok(None)
     }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::routes::TopicPartition;
-use super::{IDLE_PING, MAX_SESSION_SILENCE, SocketProgress};
+use super::{IDLE_PING, MAX_IN_FLIGHT, MAX_SESSION_SILENCE, SocketProgress};
 use crate::iggy_wire::decode::Expect;
 use crate::iggy_wire::dialect::Dialect;
 use crate::iggy_wire::encode::Outgoing;
@@ -62,6 +62,7 @@ pub(super) struct PendingRequest {
     /// A copy of the request, to send once more at the first timeout.
     frame_to_resend: Option<Outgoing>,
     was_sent_twice: bool,
+    may_be_held: bool,
 }
 
 /// How far a request has been written. The time is that of its latest progress.
@@ -95,6 +96,7 @@ pub(super) enum IncomingReply {
     TooLarge {
         recipient: ReplyRecipient,
         limit: u32,
+        is_send: bool,
     },
 }
 
@@ -113,6 +115,9 @@ pub(super) struct OpenSocket {
     dialect: Dialect,
     /// The unanswered requests by request number, which grows in the order in which they were made.
     pending_requests: BTreeMap<u64, PendingRequest>,
+    /// The reads that wait for room, each with its number and its frame. The queue is bounded (I5),
+    /// because each feed or caller has a bounded number of requests.
+    held_reads: VecDeque<(u64, Outgoing, PendingRequest)>,
     /// The header of the reply whose body is being read.
     incoming_reply_header: Option<(ReplyHeader, Option<Mark>)>,
     cancelled_request_numbers: VecDeque<u64>,
@@ -144,6 +149,7 @@ impl PendingRequest {
             is_reply_arriving: false,
             frame_to_resend: None,
             was_sent_twice: false,
+            may_be_held: false,
         }
     }
 
@@ -168,6 +174,12 @@ impl PendingRequest {
         matches!(self.expected_reply, Expected::Plain(Expect::Sent { .. }))
     }
 
+    /// Says whether the request may wait for room on its socket. Only a caller's read may: writes
+    /// must keep their order, and a ping must show at once whether the server is there.
+    pub fn holdable_if(self, may_be_held: bool) -> PendingRequest {
+        PendingRequest { may_be_held, ..self }
+    }
+
     /// When the request times out, or `None` if writing it has not begun. `heard` is the time at
     /// which the latest byte of any reply arrived.
     fn deadline(&self, heard: Millis) -> Option<Millis> {
@@ -186,6 +198,7 @@ impl OpenSocket {
             address,
             dialect,
             pending_requests: BTreeMap::new(),
+            held_reads: VecDeque::new(),
             incoming_reply_header: None,
             cancelled_request_numbers: VecDeque::new(),
             is_ping_in_flight: false,
@@ -196,10 +209,6 @@ impl OpenSocket {
         }
     }
 
-    pub fn requests_in_flight(&self) -> usize {
-        self.pending_requests.len()
-    }
-
     /// Whether anything but a ping or a long poll is in flight.
     pub fn has_call_in_flight(&self) -> bool {
         self.pending_requests.values().any(|pending| {
@@ -208,10 +217,44 @@ impl OpenSocket {
     }
 
     pub fn into_recipients(self) -> impl Iterator<Item = ReplyRecipient> {
-        self.pending_requests.into_values().map(|pending| pending.recipient)
+        let held = self.held_reads.into_iter().map(|(.., pending)| pending);
+        self.pending_requests.into_values().chain(held).map(|pending| pending.recipient)
     }
 
-    pub fn push(&mut self, number: u64, pending: PendingRequest) {
+    /// Takes a request. Returns its frame if that is to be written now.
+    ///
+    /// While [`MAX_IN_FLIGHT`] requests are unanswered, further reads are held back in their order,
+    /// and have no deadline yet. A send is never held back, because it must not leave after the
+    /// lease of a group has expired. Pacing limits the number of sends instead.
+    pub fn admit(
+        &mut self,
+        number: u64,
+        frame: Outgoing,
+        pending: PendingRequest,
+    ) -> Option<Outgoing> {
+        if pending.may_be_held && !(self.held_reads.is_empty() && self.has_room_for_read()) {
+            self.held_reads.push_back((number, frame, pending));
+            return None;
+        }
+        self.push(number, pending);
+        Some(frame)
+    }
+
+    /// Returns the number and the frame of the oldest read that was held back, if it now has room.
+    pub fn admit_held_read(&mut self) -> Option<(u64, Outgoing)> {
+        let has_room = !self.held_reads.is_empty() && self.has_room_for_read();
+        let (number, frame, pending) = self.held_reads.pop_front_if(|_| has_room)?;
+        self.push(number, pending);
+        Some((number, frame))
+    }
+
+    /// A few reads always have room, so that a steady stream of sends cannot hold them up forever.
+    fn has_room_for_read(&self) -> bool {
+        let mut reads = self.pending_requests.values().filter(|pending| pending.may_be_held);
+        self.pending_requests.len() < MAX_IN_FLIGHT || reads.nth(MAX_IN_FLIGHT / 8).is_none()
+    }
+
+    fn push(&mut self, number: u64, pending: PendingRequest) {
         self.is_ping_in_flight |= pending.recipient == ReplyRecipient::Ping;
         self.pending_requests.insert(number, pending);
     }
@@ -275,9 +318,9 @@ impl OpenSocket {
         let is_wait = matches!(pending.recipient, ReplyRecipient::Wait(_));
         if reply.size > pending.reply_limit && !is_wait {
             let recipient = pending.recipient.clone();
-            let limit = pending.reply_limit;
+            let (limit, is_send) = (pending.reply_limit, pending.is_send());
             self.pending_requests.remove(&reply.request);
-            return IncomingReply::TooLarge { recipient, limit };
+            return IncomingReply::TooLarge { recipient, limit, is_send };
         }
         pending.is_reply_arriving = true;
         pending.write_progress = WriteProgress::Waiting(now);

@@ -4,10 +4,10 @@
 //! The reply begins with a table that has a section for each partition with news, and the messages
 //! follow. If they exceed the wait's limit, only the table is kept.
 //!
-//! The server leaves idle partitions out of its reply, but also those for which it has no room. It
-//! reads the partitions in the order of the request, and one with messages ends a fetch at once. A
-//! partition that is left out is therefore known to be idle only if it precedes all that have
-//! messages, or if the reply is empty and came after the full waiting time.
+//! The server leaves idle partitions out of its reply, but also those for which it has no room or
+//! no quota, and it does not serve them in the order of the request. A partition that is left out
+//! is therefore known to be idle only if the reply is empty and came after the full waiting time.
+//! Any message would have ended the wait, and a fetch without any quota is refused.
 
 use std::collections::BTreeMap;
 
@@ -184,17 +184,14 @@ impl PendingFetch {
 
     fn findings(&self, now: Millis, table: Vec<TableEntry>) -> Vec<(u32, Finding)> {
         let has_waited = table.is_empty() && now >= self.empty_means_idle_after;
-        let has_messages = table.iter().any(|(section, _)| section.polled.count > 0);
-        let mut is_left_out_idle = has_waited || has_messages;
         let mut by_partition: BTreeMap<u32, TableEntry> =
             table.into_iter().map(|entry| (entry.0.polled.partition, entry)).collect();
         let mut findings = Vec::new();
         for target in &self.targets {
             let Some((section, bytes)) = by_partition.remove(&target.partition) else {
-                findings.extend(is_left_out_idle.then_some((target.partition, Finding::Idle)));
+                findings.extend(has_waited.then_some((target.partition, Finding::Idle)));
                 continue;
             };
-            is_left_out_idle = false;
             let finding = match (section.status, section.polled.count) {
                 (0, 0) => Finding::CurrentOffset(section.polled.current_offset),
                 (0, _) if section.incarnation != target.incarnation => {

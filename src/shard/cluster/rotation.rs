@@ -13,7 +13,7 @@ use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
 use crate::config::ClusterPlan;
 use crate::shard::event::ConnId;
-use crate::shard::pipeline::conns::{ConnOptions, Side};
+use crate::shard::pipeline::conns::{ConnOptions, DOWNSTREAM_CONNECTIONS, Side};
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
@@ -35,6 +35,13 @@ impl Dialer {
     /// answers.
     pub fn assign(&self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) -> ConnId {
         ctx.conns.assign(self.options(node), ctx.now.mono, self.backoff.clone())
+    }
+
+    /// Like [`Dialer::assign`], for a connection that no other feed uses. Returns `None` if the
+    /// source has all the connections that it may have.
+    pub fn assign_unshared(&self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) -> Option<ConnId> {
+        let (options, backoff) = (self.options(node), self.backoff.clone());
+        ctx.conns.assign_unshared(options, ctx.now.mono, backoff, DOWNSTREAM_CONNECTIONS)
     }
 
     /// Borrows a connection to `node` for a question, while the feed goes on sending over its own

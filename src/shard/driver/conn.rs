@@ -101,7 +101,9 @@ impl Dial {
     /// Creates the protocol state machine, whose first output opens a socket.
     pub(super) fn new_client(&self, session_cache: SessionCache) -> Client {
         let conn = self.conn;
-        let cluster = self.cluster.clone();
+        let timed_out = self.resolver.timed_out.borrow();
+        let addresses = timed_out.in_dial_order(Instant::now(), &self.cluster.addresses);
+        let cluster = Arc::new(ClusterPlan { addresses, ..ClusterPlan::clone(&self.cluster) });
         let node = self.node.clone();
         let entropy = Box::new(|bytes: &mut [u8]| {
             SystemRandom::new().fill(bytes).expect("the kernel has random bytes");
@@ -161,6 +163,10 @@ impl Conn {
 
     pub(super) fn set_idle_ping_interval(&self, silence: Duration) {
         self.shared.client.borrow_mut().set_idle_ping_interval(silence);
+    }
+
+    pub(super) fn skip_oversize_replies(&self) {
+        self.shared.client.borrow_mut().skip_oversize_replies();
     }
 
     pub(super) fn enable_poll_verification(&self) {

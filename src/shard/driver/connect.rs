@@ -10,6 +10,7 @@
 //!
 //! A cluster that has gateways is reached only through them. They are tried in order, each with a
 //! `connect_timeout` of its own. The gateway dials the node, and its failure counts as this dial's.
+//! A node or a gateway that has timed out is tried last by the next connections of this thread.
 
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
@@ -113,7 +114,8 @@ impl Connector<'_> {
         let mut access = self.access(address).await?;
         let mut is_first = true;
         loop {
-            let outcome = self.try_routes(address, &access, &log_in).await;
+            let outcome =
+                self.note_timeout(address, self.try_routes(address, &access, &log_in)).await;
             let is_refused = access.has_files && outcome.as_ref().is_err_and(may_be_cured);
             if !(is_refused && std::mem::take(&mut is_first)) {
                 return outcome;
@@ -129,6 +131,23 @@ impl Connector<'_> {
         }
     }
 
+    /// Awaits a dial of a node or a gateway, and records whether it has failed only after a wait.
+    async fn note_timeout<T>(
+        &self,
+        address: &str,
+        dial: impl Future<Output = Result<T, ConnFailure>>,
+    ) -> Result<T, ConnFailure> {
+        let started = Instant::now();
+        let outcome = dial.await;
+        if !self.task.is_ending() {
+            let is_unreachable = matches!(outcome, Err(ConnFailure::Dial { .. }));
+            let has_waited = started.elapsed() >= SLOW.min(self.cluster.connect_timeout / 2);
+            let known = &mut self.resolver.timed_out.borrow_mut();
+            known.handle_dial(Instant::now(), address, is_unreachable && has_waited);
+        }
+        outcome
+    }
+
     async fn access(&self, address: &str) -> Result<Access, ConnFailure> {
         let access = Attempt::new(self.task).access(self.resolver, self.cluster).await;
         access.map_err(|why| unreachable(address, why))
@@ -141,10 +160,14 @@ impl Connector<'_> {
         access: &Access,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
     ) -> Result<Opened<T>, ConnFailure> {
-        let mut gateways = access.gateways.iter().map(String::as_str);
+        let gateways =
+            self.resolver.timed_out.borrow().in_dial_order(Instant::now(), &access.gateways);
+        let mut gateways = gateways.iter().map(String::as_str);
         let (mut gateway, mut causes, mut refusal) = (gateways.next(), Vec::new(), None);
         loop {
-            let error = match self.try_name(DialRoute { address, gateway, access }, log_in).await {
+            let route = DialRoute { address, gateway, access };
+            let dial = self.try_name(route, log_in);
+            let error = match self.note_timeout(route.first_hop(), dial).await {
                 Err(error) if gateway.is_some() && !self.task.is_ending() => error,
                 outcome => return outcome,
             };
@@ -155,7 +178,7 @@ impl Connector<'_> {
                 ConnFailure::Lost(why) => {
                     let why =
                         format!("{why}; if the node expects TLS, the gateway needs --node-tls");
-                    causes.push(DialRoute { address, gateway, access }.explain(&why));
+                    causes.push(route.explain(&why));
                 }
                 // The node has answered, and would answer the same through another gateway.
                 error => return Err(error),

@@ -1,6 +1,7 @@
 //! The connection of the control thread and of commands to one cluster. It is dialled on demand,
 //! and carries up to [`MAX_IN_FLIGHT`] requests side by side. Many requests therefore cost one
-//! login and few round trips.
+//! login and few round trips. If far more reads wait for a distant cluster, they overflow to *spare
+//! links* to the same node, so that their number does not multiply the distance.
 //!
 //! A follower refuses changes with code 58. The next request then goes to the leader in the roster,
 //! or to the next configured address if the leader is unreachable. A leader that is not configured
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::session::Session;
@@ -26,13 +28,17 @@ use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::TcpRoundTrip;
-use crate::shard::client::SessionCache;
+use crate::shard::client::{MAX_IN_FLIGHT, SessionCache};
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{CallError, ConnFailure, Failure, Place};
+use crate::status::bottleneck::LONG_PATH;
 
-/// The most requests without a reply on one link. A server of 0.9 queues 256 replies for a
-/// connection, and silently drops further ones.
-pub(crate) const MAX_IN_FLIGHT: usize = 128;
+/// Reads overflow to the next link when a link has this many callers. Fewer are not worth a new
+/// connection, because its login takes two round trips.
+const CALLERS_PER_LINK: usize = 2 * MAX_IN_FLIGHT;
+const MAX_SPARE_LINKS: usize = 7;
+/// The number of callers that a link and its spares can keep busy.
+pub(crate) const MAX_CALLERS: usize = (1 + MAX_SPARE_LINKS) * CALLERS_PER_LINK;
 /// The reply limit of a lookup. A topic with a thousand partitions and every option takes a tenth
 /// of it.
 const REPLY_LIMIT: u32 = 1 << 20;
@@ -114,6 +120,8 @@ pub(crate) struct SharedLink {
     state: RefCell<LinkState>,
     /// A request holds one permit until its reply. A move to another node takes them all.
     window: Arc<Semaphore>,
+    /// Each caller holds a clone of this while its request waits or is in flight.
+    caller_token: Rc<()>,
     /// Held by the one caller that dials for all.
     dial_turn: Semaphore,
     /// Held by a change of metadata on 0.10, where a session keeps the reply to only one write.
@@ -140,6 +148,7 @@ struct LinkState {
     dial_error: Option<CallError>,
     /// Links to specific nodes, by address. On 0.9, for example, they store offsets at other nodes.
     attached: BTreeMap<Arc<str>, Rc<SharedLink>>,
+    spares: Vec<Rc<SharedLink>>,
 }
 
 impl SharedLink {
@@ -156,6 +165,7 @@ impl SharedLink {
             home: node.clone(),
             state: RefCell::new(LinkState { node, ..LinkState::default() }),
             window: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            caller_token: Rc::new(()),
             dial_turn: Semaphore::new(1),
             change_turn: Semaphore::new(1),
             leader_searches: Cell::new(0),
@@ -221,6 +231,42 @@ impl SharedLink {
 
     /// Like [`SharedLink::call`], with this reply limit.
     pub async fn call_within(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {
+        if self.is_crowded() && may_use_any_connection(call) {
+            let failed_dials = self.state.borrow().failed_dials;
+            self.connect(failed_dials).await?;
+            if let Some(spare) = self.spare_link() {
+                let answer = spare.call_on_own_connection(call, limit).await;
+                // A name may lead to several nodes, and a server may refuse further connections.
+                if spare.is_connected() && spare.place() == self.place() {
+                    return answer;
+                }
+            }
+        }
+        self.call_on_own_connection(call, limit).await
+    }
+
+    fn is_crowded(&self) -> bool {
+        Rc::strong_count(&self.caller_token) > CALLERS_PER_LINK
+    }
+
+    /// Returns a spare link that has room for a read, if this link is crowded and its node is far.
+    fn spare_link(&self) -> Option<Rc<SharedLink>> {
+        let is_needed = self.is_crowded() && self.round_trip()? >= LONG_PATH;
+        let node = Some(self.place().filter(|_| is_needed)?.address);
+        let spares = &mut self.state.borrow_mut().spares;
+        if let Some(spare) = spares.iter().find(|it| it.home == node && !it.is_crowded()) {
+            return Some(spare.clone());
+        } else if spares.len() >= MAX_SPARE_LINKS {
+            return None;
+        }
+        let spare = SharedLink::new(self.cluster.clone(), self.resolver.clone(), node);
+        spare.set_idle_ping(self.idle_ping.get());
+        spares.push(spare.clone());
+        Some(spare)
+    }
+
+    async fn call_on_own_connection(&self, call: &Call, limit: u32) -> Result<Answer, CallError> {
+        let _caller = self.caller_token.clone();
         let is_store = matches!(call, Call::StoreOffset { .. });
         let failed_dials = self.state.borrow().failed_dials;
         let mut _change_turn = None;
@@ -258,9 +304,9 @@ impl SharedLink {
     /// Closes the connections, and waits for their end. The requests in flight are lost.
     pub async fn close(&self) {
         let attached = std::mem::take(&mut self.state.borrow_mut().attached);
-        for link in attached.into_values() {
-            link.hang_up().await;
-        }
+        let spares = std::mem::take(&mut self.state.borrow_mut().spares);
+        let others: Vec<_> = attached.into_values().chain(spares).collect();
+        join_all(others.iter().map(|link| link.hang_up())).await;
         self.hang_up().await;
     }
 
@@ -423,6 +469,13 @@ impl SharedLink {
             why: why.into(),
         }))
     }
+}
+
+/// Whether the call is a read that does not depend on its connection. A read of a consumer group's
+/// offset does, because only a member may make it.
+fn may_use_any_connection(call: &Call) -> bool {
+    use Request::{Poll, Topic, Topics};
+    matches!(call, Call::Plain(Poll { .. } | Topic { .. } | Topics { .. }) | Call::Groups { .. })
 }
 
 async fn ask_roster(session: &Session) -> Result<Vec<Node>, CallError> {

@@ -8,6 +8,7 @@
 
 mod reply;
 mod service;
+mod timed_out;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use crossbeam_channel::{Sender, TrySendError};
 
 use self::reply::{Reply, Signal};
 use self::service::{Job, Login, Request};
+use self::timed_out::TimedOutAddresses;
 use super::access::{Access, Loaded};
 use super::meter::TrafficQueue;
 use super::wake::listen;
@@ -119,6 +121,7 @@ pub struct Resolver {
     /// Wakes the `waiting` tasks.
     signal: Signal,
     waiting: RefCell<Vec<Waker>>,
+    pub(super) timed_out: RefCell<TimedOutAddresses>,
 }
 
 impl Resolver {
@@ -127,7 +130,7 @@ impl Resolver {
         let thread = thread.0.map_err(io::Error::other)?;
         let (sender, inbox, heard) = mailbox(1)?;
         let (signal, waiting) = (Signal(sender), RefCell::default());
-        let resolver = Rc::new(Resolver { thread, signal, waiting });
+        let resolver = Rc::new(Resolver { thread, signal, waiting, timed_out: RefCell::default() });
         let weak = Rc::downgrade(&resolver);
         monoio::spawn(listen(heard, inbox, move |()| {
             let wake = |it: Rc<Resolver>| it.waiting.take().into_iter().for_each(Waker::wake);

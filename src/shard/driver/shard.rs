@@ -386,6 +386,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             Output::IdlePing(conn, silence) => {
                 self.with_network_conn(conn, |conn| conn.set_idle_ping_interval(silence))
             }
+            Output::SkipOversizeReplies(conn) => {
+                self.with_network_conn(conn, Conn::skip_oversize_replies)
+            }
             Output::ScanPolls(conn) => self.with_network_conn(conn, Conn::enable_poll_verification),
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);

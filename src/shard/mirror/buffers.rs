@@ -11,24 +11,20 @@ use crate::batch::FeedId;
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::budget::{OVERSIZE_PERMIT_BYTES, Reservation};
-use crate::shard::pipeline::conns::MAX_TOPIC_REPLY_BYTES;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::reserve::Use;
 
-/// The bytes that a resume borrows from the shard's reserve: enough for the compared messages and
-/// their record headers. At other steps the same memory holds four lookups (the topic and the nodes
-/// of both sides), or the end offsets from [`MAX_PARALLEL_NODE_QUERIES`] nodes.
-const MAX_QUERY_REPLY_BYTES: u64 = MAX_COMPARED_BYTES + 64 * 1024;
-/// How many nodes a resume queries for the end offset at once.
+/// The most bytes that a feed borrows from the shard's reserve for its queries: enough for the
+/// compared messages and their record headers.
+pub(super) const MAX_QUERY_REPLY_BYTES: u64 = MAX_COMPARED_BYTES + 64 * 1024;
+/// The least bytes that it borrows for them. The reserve then serves 512 feeds at once, which is as
+/// many requests as the feeds' connections have in flight.
+pub(super) const MIN_QUERY_REPLY_BYTES: u64 = 16 << 10;
+/// How many nodes a resume queries for the end offset at once. They share the borrowed memory.
 pub(super) const MAX_PARALLEL_NODE_QUERIES: usize = 4;
-/// The largest reply from a node that is asked for the partition's end offset. A 0.9 server answers
-/// with the topic's whole description. From a 0.10 server, only the short reply that the topic is
-/// missing is needed.
-pub(super) const MAX_NODE_QUERY_REPLY_BYTES: u64 =
-    MAX_QUERY_REPLY_BYTES / MAX_PARALLEL_NODE_QUERIES as u64;
-/// The largest reply with a cluster's list of nodes. A resume has two such lists and two topic
-/// lookups in flight, and all four must fit into the memory that it has borrowed.
-pub(super) const MAX_ROSTER_REPLY_BYTES: u64 = MAX_QUERY_REPLY_BYTES / 2 - MAX_TOPIC_REPLY_BYTES;
+/// The largest reply with a cluster's list of nodes. A connection requests that list only once, so
+/// like the reply to its login, it takes no memory from the shard's budget.
+pub(super) const MAX_ROSTER_REPLY_BYTES: u64 = 160 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OversizePermit {
@@ -45,6 +41,8 @@ pub(super) struct FeedBuffers {
     /// The bytes that the shard's budget has booked for this feed's polled messages.
     pub poll_reservation: Reservation,
     permit: OversizePermit,
+    /// The bytes that the feed has last asked to borrow for its queries.
+    query_bytes: u64,
     /// Whether a request that checks the destination while the feed copies is using the memory that
     /// the feed has borrowed from the shard's reserve. Other queries wait for its reply.
     is_checking_destination: bool,
@@ -58,6 +56,7 @@ impl FeedBuffers {
             feed,
             poll_reservation: Reservation::default(),
             permit: OversizePermit::None,
+            query_bytes: MAX_QUERY_REPLY_BYTES,
             is_checking_destination: false,
             is_release_pending: false,
         }
@@ -70,18 +69,12 @@ impl FeedBuffers {
             || self.has_oversize_permit()
     }
 
-    /// Borrows memory for replies of up to [`FeedBuffers::max_query_reply_bytes`] bytes. Returns
-    /// false if the feed has to wait.
-    pub fn borrow_for_query(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.has_oversize_permit() || self.borrow_from_reserve(ctx, MAX_QUERY_REPLY_BYTES)
-    }
-
-    pub fn borrow_for_lookup(&self, ctx: &mut Ctx<'_>) -> bool {
-        self.borrow_from_reserve(ctx, MAX_TOPIC_REPLY_BYTES)
-    }
-
-    fn borrow_from_reserve(&self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
-        !self.is_checking_destination && ctx.budget.reserve.borrow(self.feed, Use::Question, bytes)
+    /// Borrows memory for replies of up to `bytes`. Returns false if the feed has to wait.
+    pub fn borrow_for_query(&mut self, ctx: &mut Ctx<'_>, bytes: u64) -> bool {
+        self.query_bytes = bytes.clamp(MIN_QUERY_REPLY_BYTES, MAX_QUERY_REPLY_BYTES);
+        self.has_oversize_permit()
+            || (!self.is_checking_destination
+                && ctx.budget.reserve.borrow(self.feed, Use::Question, self.query_bytes))
     }
 
     pub fn return_query_memory(&self, ctx: &mut Ctx<'_>) {
@@ -108,7 +101,7 @@ impl FeedBuffers {
     }
 
     pub fn max_query_reply_bytes(&self) -> u64 {
-        if self.has_oversize_permit() { OVERSIZE_PERMIT_BYTES } else { MAX_QUERY_REPLY_BYTES }
+        if self.has_oversize_permit() { OVERSIZE_PERMIT_BYTES } else { self.query_bytes }
     }
 
     pub fn release(&mut self, ctx: &mut Ctx<'_>) {

@@ -23,12 +23,12 @@ use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
 
 /// The most messages that are compared.
-const MAX_COMPARED_MESSAGES: u64 = 16;
+pub(super) const MAX_COMPARED_MESSAGES: u64 = 16;
 /// The most bytes that are compared at once. A larger message needs the oversize permit.
 pub(super) const MAX_COMPARED_BYTES: u64 = 1024 * 1024;
 /// The header bytes to allow for each message: its own header, and a record header in case the
 /// message is alone in its record.
-const MESSAGE_OVERHEAD_BYTES: u64 = 48 + 256;
+pub(super) const MESSAGE_OVERHEAD_BYTES: u64 = 48 + 256;
 
 /// The result of one step of a comparison.
 pub(super) enum ComparisonOutcome {

@@ -131,7 +131,9 @@ impl DeadLetterWriter {
         }
         let TopicName { stream, topic } = self.topic.clone();
         let (request, limit) = match self.step {
-            DeadLetterStep::IdentifyNode if !parts.buffers.borrow_for_lookup(ctx) => {
+            DeadLetterStep::IdentifyNode
+                if !parts.buffers.borrow_for_query(ctx, MAX_TOPIC_REPLY_BYTES) =>
+            {
                 return DeadLetterProgress::Pending;
             }
             DeadLetterStep::IdentifyNode => {

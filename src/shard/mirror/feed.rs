@@ -32,6 +32,7 @@ use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::buffer_wait::BufferWait;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
@@ -48,8 +49,6 @@ enum FeedStage {
     Waiting,
     /// Waits for the oversize permit, which it needs to compare a very large message.
     WaitingForPermit,
-    /// Is ready to resume since this time, and waits to borrow memory from the shard's reserve.
-    Queued(Millis),
     Resuming,
     /// Checks the copy between two resumes, because upstream has deleted the partition.
     CheckingKeptCopy,
@@ -236,9 +235,8 @@ impl Feed {
                 ctx.request_turn_at(Some(until))
             }
             FeedStage::Waiting | FeedStage::BackingOff(_) | FeedStage::Paused => {
-                self.begin_resume(ctx, ctx.now.mono)
+                self.begin_resume(ctx)
             }
-            FeedStage::Queued(since) => self.begin_resume(ctx, since),
             FeedStage::Resuming => self.resume.turn(&mut self.parts, ctx)?,
             FeedStage::Saving(generation) if ctx.commit_lane.reached(generation) => {
                 self.stage = FeedStage::Copying;
@@ -279,7 +277,7 @@ impl Feed {
     /// Starts a resume, unless the feed has to wait. All earlier requests must have ended, both
     /// connections must be up, no lost send may still be appended, and memory for the replies must
     /// be available.
-    fn begin_resume(&mut self, ctx: &mut Ctx<'_>, asked_at: Millis) {
+    fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
         self.stage = FeedStage::Waiting;
         let parts = &mut self.parts;
         if parts.buffers.is_release_pending {
@@ -300,23 +298,20 @@ impl Feed {
             parts.set_status(ctx, reason::RESUMING, "waiting for the buffer for large messages");
             parts.buffers.request_permit(ctx);
             self.stage = FeedStage::WaitingForPermit;
-        } else if !parts.buffers.borrow_for_query(ctx) {
+        } else if !parts.buffers.borrow_for_query(ctx, self.resume.query_bytes(parts)) {
             let detail = "waiting while other partitions of this shard are being compared";
             parts.set_status(ctx, reason::RESUMING, detail);
-            self.stage = FeedStage::Queued(asked_at);
         } else {
             // A stop has already told the operator that the copy is not intact.
             let has_stopped = self.resume.unresolved_stop.is_some();
-            let flow = if !has_stopped && self.kept_copy.is_due(parts, ctx.now.mono) {
+            if !has_stopped && self.kept_copy.is_due(parts, ctx.now.mono) {
                 self.stage = FeedStage::CheckingKeptCopy;
-                self.kept_copy.begin(parts, ctx, &mut self.resume.purge_detector, asked_at)
+                self.kept_copy.begin(parts, ctx);
             } else {
                 parts.set_status(ctx, reason::RESUMING, "");
                 self.stage = FeedStage::Resuming;
-                self.resume.begin(parts, ctx, asked_at)
-            };
-            ctx.request_turn_at(flow.is_break().then_some(ctx.now.mono));
-            self.apply_transition(ctx, flow);
+                self.resume.begin(parts, ctx);
+            }
         }
     }
 
@@ -510,19 +505,43 @@ impl Feed {
     ) {
         let is_current = self.parts.end_request(waiter) && !self.is_ended();
         match waiter.purpose {
-            RequestPurpose::Identity | RequestPurpose::Earliest => {
-                self.parts.buffers.return_query_memory(ctx)
-            }
-            // Only a copying feed returns its borrowed memory here. A resume needs it for its next
-            // requests.
+            RequestPurpose::Earliest => self.parts.buffers.return_query_memory(ctx),
             RequestPurpose::UpstreamRoster if self.stage == FeedStage::Copying => {
                 self.poller.is_lookup_in_flight = false;
-                self.parts.buffers.return_query_memory(ctx);
             }
             _ => {}
         }
         if let Some(reply) = reply.filter(|_| is_current) {
             let flow = self.dispatch_reply(ctx, conn, waiter.purpose, reply);
+            self.apply_transition(ctx, flow);
+        }
+        self.parts.release_abandoned_memory(ctx);
+    }
+
+    /// Handles the reply to a topic lookup, which the feed may share with others.
+    pub fn handle_lookup(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        waiter: RequestOrigin,
+        lookup: &SharedTopicLookup,
+    ) {
+        if self.parts.end_request(waiter) && !self.is_ended() {
+            let Feed { parts, poller, resume, kept_copy, .. } = self;
+            parts.record_answer(ctx, conn, waiter.purpose);
+            let flow = match waiter.purpose {
+                RequestPurpose::Identity => {
+                    poller.handle_topic_lookup(parts, ctx, lookup.info.as_deref())
+                }
+                RequestPurpose::Vote => {
+                    let reply = Ok(Reply::Topic(lookup.info.as_deref().cloned()));
+                    resume.handle_reply(parts, ctx, conn, waiter.purpose, reply)
+                }
+                _ if self.stage == FeedStage::CheckingKeptCopy => {
+                    kept_copy.handle_lookup(parts, ctx, &mut resume.purge_detector, lookup)
+                }
+                purpose => resume.handle_lookup(parts, ctx, purpose, lookup),
+            };
             self.apply_transition(ctx, flow);
         }
         self.parts.release_abandoned_memory(ctx);
@@ -538,15 +557,12 @@ impl Feed {
     ) -> Flow {
         use RequestPurpose::Earliest;
         let Feed { parts, poller, .. } = self;
-        if reply.is_ok() {
-            ctx.conns.proven(conn);
-        }
         if purpose == RequestPurpose::Poll && poller.read_ahead.is_reply_for_range(ctx) {
             poller.read_ahead.handle_reply(parts, ctx, conn, reply);
             return Continue(());
         }
-        if reply.is_ok() && parts.rtt.handle_reply(purpose, ctx.now) {
-            ctx.conns.near(conn);
+        if reply.is_ok() {
+            parts.record_answer(ctx, conn, purpose);
         }
         let unreachable = ctx.conns.unreachable_primary_cause();
         if let Some(cause) = unreachable.filter(|_| purpose != RequestPurpose::Vote) {
@@ -580,17 +596,16 @@ impl Feed {
         purpose: RequestPurpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
-        use RequestPurpose::{DownstreamTopic, Earliest, Identity, UpstreamTopic};
+        use RequestPurpose::{Earliest, Identity};
         let Feed { parts, poller, resume, kept_copy, .. } = self;
         let is_checking_copy = self.stage == FeedStage::CheckingKeptCopy;
         match (purpose, reply) {
-            (DownstreamTopic, Ok(Reply::Topic(info))) if is_checking_copy => {
-                let (lookup, purges) =
-                    (parts.share_lookup(ctx, purpose, info), &mut resume.purge_detector);
-                kept_copy.handle_lookup(parts, ctx, purges, lookup.info.as_ref())
-            }
             (RequestPurpose::CompareSaved, Ok(Reply::Polled(polled))) if is_checking_copy => {
                 kept_copy.handle_poll(parts, ctx, &mut resume.purge_detector, &polled)
+            }
+            (_, Err(failure @ Failure::TooLarge { .. })) if is_checking_copy => {
+                kept_copy.handle_too_large();
+                resume.handle_failure(parts, purpose, &failure)
             }
             (RequestPurpose::Tail, reply) if parts.buffers.is_checking_destination() => {
                 self.control_findings.handle_emptiness_check_reply(parts, ctx, &reply)
@@ -605,14 +620,6 @@ impl Feed {
             }
             (Earliest, Ok(Reply::Polled(polled))) => {
                 poller.handle_jump_query_reply(parts, ctx, &polled)
-            }
-            (Identity, Ok(Reply::Topic(info))) => {
-                let lookup = parts.share_lookup(ctx, purpose, info);
-                poller.handle_topic_lookup(parts, ctx, lookup.info.as_ref())
-            }
-            (UpstreamTopic | DownstreamTopic, Ok(Reply::Topic(info))) => {
-                let lookup = parts.share_lookup(ctx, purpose, info);
-                resume.handle_lookup(parts, ctx, purpose, lookup)
             }
             (RequestPurpose::Poll | Earliest | Identity, Err(failure)) => {
                 poller.handle_failure(parts, ctx, purpose, &failure)

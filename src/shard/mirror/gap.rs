@@ -13,6 +13,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use super::buffers::MAX_QUERY_REPLY_BYTES;
 use super::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_offset, fail,
 };
@@ -87,7 +88,7 @@ impl GapDetector {
 
     /// Sends the next query, unless one is in flight or there is no memory for its reply.
     pub fn query(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
-        if !self.is_querying && parts.buffers.borrow_for_query(ctx) {
+        if !self.is_querying && parts.buffers.borrow_for_query(ctx, MAX_QUERY_REPLY_BYTES) {
             self.is_querying = true;
             let from = match self.query {
                 OffsetJumpQuery::Earliest => PollFrom::First,

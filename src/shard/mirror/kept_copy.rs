@@ -10,6 +10,7 @@
 //! the check runs once more before the copy of the new history begins.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
 
 use super::ack_check::AckCheck;
 use super::history::NewCopyCause;
@@ -19,6 +20,7 @@ use crate::fanout::verdict::is_counted;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::holes::LastBelow;
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::losses::{Loss, LossKind, partition_subject};
 use crate::status::reason;
@@ -28,7 +30,7 @@ use crate::time::Millis;
 enum KeptCopyStep {
     #[default]
     LookingUp,
-    CheckingAcks(TopicInfo),
+    CheckingAcks(Arc<TopicInfo>),
     /// The last message of an exact copy is lost for this cause, and the newest one that is left is
     /// being searched for.
     FindingEnd(LastBelow, &'static str),
@@ -58,20 +60,16 @@ impl KeptCopyCheck {
     }
 
     /// Looks up the copy. The feed has borrowed memory for the replies, as for a resume.
-    pub fn begin(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        purge_detector: &mut PurgeDetector,
-        asked_at: Millis,
-    ) -> Flow {
+    pub fn begin(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
         self.step = KeptCopyStep::LookingUp;
         self.due = ctx.now.mono + parts.config.plan.discovery_interval;
         parts.request_roster(ctx, RequestPurpose::Roster);
-        match parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic, asked_at) {
-            Some(lookup) => self.handle_lookup(parts, ctx, purge_detector, lookup.info.as_ref()),
-            None => Continue(()),
-        }
+        parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
+    }
+
+    /// Makes the next attempt repeat the check, because a reply did not fit the borrowed memory.
+    pub fn handle_too_large(&mut self) {
+        (self.due, self.ack_check) = Default::default();
     }
 
     pub fn handle_lookup(
@@ -79,8 +77,9 @@ impl KeptCopyCheck {
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         purge_detector: &mut PurgeDetector,
-        info: Option<&TopicInfo>,
+        lookup: &SharedTopicLookup,
     ) -> Flow {
+        let info = lookup.info.as_ref();
         let created_at = parts.checkpoint.state_entry().downstream_created_at;
         let knows_nodes = ctx.conns.nodes(parts.destination.conn()).is_some();
         let Some(info) = info.filter(|info| info.created_at == created_at && knows_nodes) else {

@@ -122,20 +122,31 @@ impl DestinationLeader {
 
     /// Claims the current connection for this feed, which has a large backlog and needs a TCP
     /// window of its own. If another feed has claimed it, this one moves to an unclaimed connection
-    /// to the same server, and has to resume there.
+    /// to the same server or to a new one, and has to resume there.
     pub fn claim_conn_for_backlog(&mut self, ctx: &mut Ctx<'_>) -> Flow {
-        let (feed, conns) = (self.dialer.feed, &*ctx.conns);
+        let (feed, conns, now) = (self.dialer.feed, &*ctx.conns, ctx.now.mono);
         let own = conns.slot(self.conn);
         let others = conns.slots_of_source(&self.dialer.source, Side::Downstream).filter(|conn| {
             let slot = conns.slot(*conn);
             let is_same = slot.node() == own.node() && slot.place() == own.place();
             is_same && conns.is_up(*conn) && !slot.feeds.is_empty()
         });
-        let claimed = ctx.send_claims.claim(ctx.now.mono, feed, once(self.conn).chain(others));
-        let Some(conn) = claimed.filter(|conn| *conn != self.conn) else { return Continue(()) };
-        ctx.conns.add_feed_to_slot(feed, conn);
+        let moved_to = match ctx.send_claims.claim(now, feed, once(self.conn).chain(others)) {
+            Some(conn) if conn == self.conn => None,
+            Some(conn) => {
+                ctx.conns.add_feed_to_slot(feed, conn);
+                Some(conn)
+            }
+            None => {
+                let node = own.node().cloned();
+                let new = self.dialer.assign_unshared(ctx, node.as_ref());
+                ctx.send_claims.claim(now, feed, new.into_iter());
+                new
+            }
+        };
+        let Some(conn) = moved_to else { return Continue(()) };
         ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.outputs);
-        ctx.request_turn_at(Some(ctx.now.mono));
+        ctx.request_turn_at(Some(now));
         Break(FeedTransition::ResumeAgain)
     }
 

@@ -13,13 +13,13 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use super::buffers::{MAX_NODE_QUERY_REPLY_BYTES, MAX_PARALLEL_NODE_QUERIES};
+use super::buffers::MAX_PARALLEL_NODE_QUERIES;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, retry_later};
 use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
 use crate::shard::event::{ConnId, Failure, Place};
-use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Reach};
+use crate::shard::pipeline::conns::Reach;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
@@ -60,7 +60,7 @@ pub(super) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
     }
     let (name, partition) = (parts.config.topic.downstream.clone(), parts.config.partition);
     let request = Request::Primary { stream: name.stream, topic: name.topic, partition };
-    parts.request(ctx, request, RequestPurpose::Primary, MAX_TOPIC_REPLY_BYTES);
+    parts.request(ctx, request, RequestPurpose::Primary, parts.buffers.max_query_reply_bytes());
     Continue(LeaderSearch::AwaitingPrimary)
 }
 
@@ -191,6 +191,7 @@ impl QuorumRead {
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
     ) -> Flow<LeaderSearch> {
+        let limit = parts.buffers.max_query_reply_bytes() / MAX_PARALLEL_NODE_QUERIES as u64;
         let mut free = MAX_PARALLEL_NODE_QUERIES
             - self.node_queries.iter().filter(|vote| vote.is_in_flight).count();
         for vote in
@@ -200,14 +201,13 @@ impl QuorumRead {
                 Reach::Up if free > 0 => {
                     vote.is_in_flight = true;
                     free -= 1;
-                    let request = vote.query.request();
-                    parts.request_on_conn(
-                        ctx,
-                        vote.conn,
-                        request,
-                        RequestPurpose::Vote,
-                        MAX_NODE_QUERY_REPLY_BYTES,
-                    );
+                    let purpose = RequestPurpose::Vote;
+                    match vote.query.request() {
+                        Request::Topic { .. } => {
+                            parts.look_up_topic_on_conn(ctx, vote.conn, purpose)
+                        }
+                        poll => parts.request_on_conn(ctx, vote.conn, poll, purpose, limit),
+                    }
                 }
                 Reach::Up | Reach::Soon => {}
                 Reach::Failed(why) => vote.answer = Some(Err(Silence::Mute(why))),

@@ -10,7 +10,6 @@ use super::buffers::{FeedBuffers, MAX_ROSTER_REPLY_BYTES};
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
 use super::health::FeedHealth;
-use super::lookups::SharedTopicLookup;
 use super::read_back::AckedSample;
 use super::rtt::RttEstimator;
 use super::upstream::Upstream;
@@ -20,12 +19,12 @@ use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::run::PIECE;
-use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, Verify, record};
 use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output, Ticket};
-use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Side, topic_lookup_request};
+use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
@@ -168,8 +167,6 @@ pub(super) struct MirrorFeedComponents {
     is_sending: bool,
     /// How many messages the latest [`MirrorFeedComponents::send_query`] asked for.
     queried_message_count: u32,
-    /// When the latest [`MirrorFeedComponents::look_up_topic`] sent its request.
-    looked_up_at: Millis,
     /// The side whose partition primary cannot be reached, with the reason that status shows for
     /// it.
     unreachable_primary: Option<(Side, Reason)>,
@@ -195,7 +192,6 @@ impl MirrorFeedComponents {
             latest_request_ticket: Ticket(0),
             is_sending: false,
             queried_message_count: 0,
-            looked_up_at: Millis(0),
             unreachable_primary: None,
         }
     }
@@ -306,7 +302,6 @@ impl MirrorFeedComponents {
         purpose: RequestPurpose,
         limit: u64,
     ) {
-        self.requests_in_flight += 1;
         if purpose == RequestPurpose::Send {
             let is_second = std::mem::replace(&mut self.is_sending, true);
             assert!(!is_second || sabotage::is(Sabotage::WindowOfTwo), "I2: two sends in flight");
@@ -317,49 +312,44 @@ impl MirrorFeedComponents {
         {
             ctx.outputs.push(Output::ScanPolls(conn));
         }
-        let waiter = RequestOrigin {
-            feed: self.config.id,
-            feed_attempt_number: self.request_generation,
-            purpose,
-        };
+        let waiter = self.begin_request(purpose);
         self.latest_request_ticket =
             ctx.conns.send_request(conn, request, limit, waiter, ctx.outputs);
     }
 
-    /// Looks up the topic on the side of `purpose`. If another feed has requested the same lookup
-    /// after `asked_at`, returns that answer and sends nothing.
-    pub fn look_up_topic(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        purpose: RequestPurpose,
-        asked_at: Millis,
-    ) -> Option<Arc<SharedTopicLookup>> {
-        if ctx.budget.reserve.waiting() == 0 {
-            ctx.topic_lookups.clear();
+    /// Counts a request as in flight, and returns the recipient of its reply.
+    fn begin_request(&mut self, purpose: RequestPurpose) -> RequestOrigin {
+        self.requests_in_flight += 1;
+        RequestOrigin {
+            feed: self.config.id,
+            feed_attempt_number: self.request_generation,
+            purpose,
         }
-        let (topic, now) = (self.topic_for(purpose), ctx.now.mono);
-        let shared = ctx.topic_lookups.get(self.conn_for(purpose), topic, asked_at..now);
-        if shared.is_none() {
-            self.request(ctx, topic_lookup_request(topic), purpose, MAX_TOPIC_REPLY_BYTES);
-            self.looked_up_at = now;
-        }
-        shared
     }
 
-    /// Wraps the reply to [`MirrorFeedComponents::look_up_topic`], and keeps it for other feeds
-    /// that are waiting to look up the same topic.
-    pub fn share_lookup(
-        &self,
+    /// Looks up the topic on the side of `purpose`.
+    pub fn look_up_topic(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) {
+        self.rtt.handle_request(purpose, ctx.now);
+        self.look_up_topic_on_conn(ctx, self.conn_for(purpose), purpose);
+    }
+
+    /// Looks up the topic on a given connection, together with the other feeds that need it.
+    pub fn look_up_topic_on_conn(
+        &mut self,
         ctx: &mut Ctx<'_>,
+        conn: ConnId,
         purpose: RequestPurpose,
-        info: Option<TopicInfo>,
-    ) -> Arc<SharedTopicLookup> {
+    ) {
         let topic = self.topic_for(purpose).clone();
-        let lookup = Arc::new(SharedTopicLookup::new(topic, self.looked_up_at, info));
-        if ctx.budget.reserve.waiting() > 0 {
-            ctx.topic_lookups.insert(self.conn_for(purpose), lookup.clone());
+        ctx.conns.topic_lookups.request(conn, topic, self.begin_request(purpose));
+    }
+
+    /// Records that a request has succeeded on `conn`, and how long it has taken.
+    pub fn record_answer(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, purpose: RequestPurpose) {
+        ctx.conns.proven(conn);
+        if self.rtt.handle_reply(purpose, ctx.now) {
+            ctx.conns.near(conn);
         }
-        lookup
     }
 
     /// Sends a small poll that inspects a log. Its reply may be as large as the memory that the

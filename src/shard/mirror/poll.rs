@@ -8,7 +8,7 @@ use super::bad_record::{self, BadRecordCause};
 use super::bottleneck::FeedWaitCause;
 use super::gap::GapDetector;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, describe_failure, fail};
-use super::read_ahead::{ReadAhead, parallel_polls, range_bytes};
+use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
 use super::throttle::PollByteDemand;
 use super::upstream::Upstream;
@@ -26,7 +26,7 @@ use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
-use crate::time::{Millis, UnixMicros};
+use crate::time::UnixMicros;
 
 /// The pause between polls while upstream's log is shorter than it was, as when the server is
 /// starting.
@@ -75,8 +75,6 @@ pub(super) struct FeedPoller {
     gap_detector: GapDetector,
     /// Whether a lookup of the upstream topic or of the cluster's nodes is in flight.
     pub is_lookup_in_flight: bool,
-    /// Since when the feed has waited to look the topic up.
-    lookup_wanted_since: Option<Millis>,
     unreadable_record: Option<UnreadableRecord>,
     /// Whether the next message is too large for the shard's buffers, so that the feed needs the
     /// oversize permit.
@@ -92,7 +90,6 @@ impl FeedPoller {
     /// Forgets the lookup and the queries in flight, whose replies will not be used.
     pub fn forget_queries(&mut self) {
         self.is_lookup_in_flight = false;
-        self.lookup_wanted_since = None;
         self.gap_detector.set_unexplained_jump(None);
     }
 
@@ -154,7 +151,7 @@ impl FeedPoller {
         if self.gap_detector.has_unexplained_jump() {
             self.query_offset_jump(parts, ctx);
         } else if !parts.upstream.is_topic_verified() {
-            return self.look_up_topic(parts, ctx);
+            self.look_up_topic(parts, ctx);
         } else if let Some(record) =
             self.unreadable_record.as_ref().filter(|record| record.failed_reads > 1)
         {
@@ -253,7 +250,7 @@ impl FeedPoller {
     }
 
     /// Sends the next poll that finds out why upstream skipped offsets. While a topic lookup is in
-    /// flight it waits, because both use the same memory from the shard's reserve.
+    /// flight it waits, because the topic may have been replaced.
     fn query_offset_jump(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
         if !self.is_lookup_in_flight {
             self.gap_detector.query(parts, ctx);
@@ -261,27 +258,16 @@ impl FeedPoller {
     }
 
     /// Each new connection looks up the nodes and then the topic before its first poll.
-    fn look_up_topic(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        let asked_at = *self.lookup_wanted_since.get_or_insert(ctx.now.mono);
-        if self.is_lookup_in_flight || !parts.buffers.borrow_for_lookup(ctx) {
-            return Continue(());
+    fn look_up_topic(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        if !std::mem::replace(&mut self.is_lookup_in_flight, true)
+            && !parts.request_roster(ctx, RequestPurpose::UpstreamRoster)
+        {
+            parts.look_up_topic(ctx, RequestPurpose::Identity);
         }
-        self.is_lookup_in_flight = true;
-        if parts.request_roster(ctx, RequestPurpose::UpstreamRoster) {
-            return Continue(());
-        }
-        let Some(lookup) = parts.look_up_topic(ctx, RequestPurpose::Identity, asked_at) else {
-            return Continue(());
-        };
-        parts.buffers.return_query_memory(ctx);
-        // Another feed's answer was used, so no reply will arrive to trigger the next turn.
-        ctx.request_turn_at(Some(ctx.now.mono));
-        self.handle_topic_lookup(parts, ctx, lookup.info.as_ref())?;
-        self.turn(parts, ctx)
     }
 
     /// Sizes the next poll, reserves memory for its reply and sends it, unless something makes the
-    /// feed wait. While the feed `reads_ahead`, the poll has the same size as a read-ahead poll.
+    /// feed wait. While the feed `reads_ahead`, the poll shares the pacing budget with its ranges.
     fn poll(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, reads_ahead: bool) {
         let now = ctx.now.mono;
         if self.needs_oversize_permit && !parts.buffers.has_oversize_permit() {
@@ -296,7 +282,7 @@ impl FeedPoller {
         } else {
             ctx.budget.available(&parts.buffers.poll_reservation, is_progressing)
         };
-        let range_size = reads_ahead.then(|| range_bytes(parts));
+        let range_size = self.read_ahead.own_poll_bytes(parts, ctx);
         let size = range_size.unwrap_or_else(|| target_poll_bytes(parts));
         let (count, bytes) = parts.upstream.reader().size_poll_to_whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
@@ -472,7 +458,6 @@ impl FeedPoller {
         info: Option<&TopicInfo>,
     ) -> Flow {
         self.is_lookup_in_flight = false;
-        self.lookup_wanted_since = None;
         if let Some(created_at) =
             parts.upstream.history_mut().check_topic_creation_time(ctx, &parts.checkpoint, info)?
         {
@@ -631,7 +616,6 @@ impl FeedPoller {
         parts.set_status(ctx, reason, detail);
         parts.upstream.reader_mut().sleep_until(now + SHORT_LOG_POLL_PAUSE);
         parts.upstream.require_topic_lookup();
-        self.lookup_wanted_since = None;
         Continue(())
     }
 
@@ -736,7 +720,6 @@ impl FeedPoller {
             parts.set_status(ctx, reason, detail);
             parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.upstream.require_topic_lookup();
-            self.lookup_wanted_since = None;
             if (ServerError { code }).is_unauthenticated() {
                 parts.upstream.close(ctx);
             }

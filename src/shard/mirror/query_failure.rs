@@ -13,8 +13,7 @@ pub(super) fn is_lookup(purpose: RequestPurpose) -> bool {
     matches!(purpose, RequestPurpose::UpstreamTopic | RequestPurpose::DownstreamTopic)
 }
 
-/// A failure that also ends the connection needs no transition here, because the lost connection
-/// restarts the resume.
+/// A lost request needs no transition here, because the end of its connection restarts the resume.
 pub(super) fn handle_failed_query(
     parts: &mut MirrorFeedComponents,
     purpose: RequestPurpose,
@@ -28,13 +27,17 @@ pub(super) fn handle_failed_query(
     };
     match why {
         Failure::TooLarge { size } if is_lookup(purpose) => {
-            parts.checkpoint.record_error(format!(
+            let detail = format!(
                 "the topic's description has {size} bytes, expected at most \
                  {MAX_TOPIC_REPLY_BYTES}: a mirrored topic may have {MAX_PARTITIONS} partitions"
-            ));
-            Continue(())
+            );
+            retry_later(waiting, detail)
         }
-        Failure::TooLarge { .. } | Failure::Lost => {
+        Failure::TooLarge { .. } => {
+            parts.checkpoint.record_error(detail);
+            Break(FeedTransition::ResumeAgain)
+        }
+        Failure::Lost => {
             parts.checkpoint.record_error(detail);
             Continue(())
         }

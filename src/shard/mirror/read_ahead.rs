@@ -292,6 +292,7 @@ impl ReadAhead {
             feed_conn: parts.upstream.conn(),
             // A second request would wait behind the first one on the same connection.
             stalled_conn: is_repeat.then(|| self.ranges[index - 1].conn),
+            is_feed_stalled: self.ranges.is_empty() && !parts.upstream.reader().is_waiting(),
             can_split_polls: allowance >= 2 * MIN_REQUEST_BYTES,
             quota,
             max_conns_worth_opening: usize::try_from(backlog / BACKLOG_RANGES_PER_NEW_CONN)
@@ -328,6 +329,15 @@ impl ReadAhead {
         in_flight < share && self.ranges.len() < 2 * share
     }
 
+    /// The size to which the feed's own poll is limited while its backlog is read in ranges. Larger
+    /// polls of many feeds would take the memory that the ranges need.
+    pub fn own_poll_bytes(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Option<u64> {
+        let (reader, bytes) = (parts.upstream.reader(), range_bytes(parts));
+        let backlog = (reader.end() - reader.cursor()).saturating_mul(reader.message_size());
+        let reads_ranges = backlog > bytes && self.may_request(parts, ctx);
+        (reads_ranges || !self.ranges.is_empty()).then_some(bytes)
+    }
+
     fn may_request(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
         let is_far = parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
         is_far
@@ -354,10 +364,12 @@ impl ReadAhead {
         conn: ConnId,
         reply: Result<Reply, Failure>,
     ) {
-        if let Err(Failure::Refused(code)) = reply
-            && (ServerError { code }).is_unauthenticated()
-        {
-            ctx.conns.close_slot(conn, ctx.outputs);
+        match reply {
+            Ok(_) => ctx.conns.proven(conn),
+            Err(Failure::Refused(code)) if (ServerError { code }).is_unauthenticated() => {
+                ctx.conns.close_slot(conn, ctx.outputs);
+            }
+            Err(_) => {}
         }
         let (polls, answered) =
             (&mut parts.buffers.poll_reservation, ctx.conns.ticket_being_delivered());
@@ -420,7 +432,7 @@ pub(super) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usi
 }
 
 /// The bytes that one read-ahead poll asks for, before pacing limits them.
-pub(super) fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
+fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
     let wanted = READ_AHEAD_POLL_BYTES
         .max(parts.upstream.reader().message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
     wanted.min(parts.config.plan.max_batch_bytes.into())

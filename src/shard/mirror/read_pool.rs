@@ -47,6 +47,9 @@ pub(super) struct ConnectionDemand<'a> {
     pub feed_conn: ConnId,
     /// A connection that must not be chosen.
     pub stalled_conn: Option<ConnId>,
+    /// Whether the feed has no poll in flight. It would then poll over its own connection however
+    /// busy that is, so any connection with fewer polls is better.
+    pub is_feed_stalled: bool,
     /// Whether the polls are large enough to be divided among more connections.
     pub can_split_polls: bool,
     pub quota: ConnectionQuota,
@@ -109,6 +112,7 @@ impl ReadPool {
             backoff,
             feed_conn: own,
             stalled_conn,
+            is_feed_stalled,
             can_split_polls,
             quota,
             max_conns_worth_opening: worthwhile_logins,
@@ -116,13 +120,13 @@ impl ReadPool {
         let pooled: Vec<ConnId> =
             conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
         let load = |conn: &ConnId| conns.slot(*conn).requests_in_flight as usize;
-        let is_free = |conn: &ConnId| conns.is_up(*conn) && load(conn) < POLLS_PER_CONNECTION;
         let duration = |conn: &ConnId| self.last_poll_duration_by_conn.get(conn).copied();
         let candidates = pooled.iter().copied().chain([own]).filter(|it| Some(*it) != stalled_conn);
-        let chosen = candidates
-            .filter(is_free)
+        let best = candidates
+            .filter(|conn| conns.is_up(*conn))
             .min_by_key(|conn| (load(conn), duration(conn).unwrap_or(Duration::MAX)));
-        if chosen.is_none() || can_split_polls {
+        let is_free = best.is_some_and(|conn| load(&conn) < POLLS_PER_CONNECTION);
+        if !is_free || can_split_polls {
             let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
             let missing = quota.max_pooled_conns - pooled.len();
             for _ in 0..worthwhile_logins.saturating_sub(dialling).min(missing) {
@@ -132,7 +136,7 @@ impl ReadPool {
                 self.adding_connections_until = now + DEMAND_EXPIRY;
             }
         }
-        let conn = chosen?;
+        let conn = best.filter(|_| is_free || is_feed_stalled)?;
         self.last_poll_duration_by_conn.remove(&conn);
         if conn != own {
             conns.keep_in_read_pool(conn, now + IDLE_CONN_LIFETIME);

@@ -13,18 +13,18 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::ack_check::AckCheck;
-use super::compare::{ComparisonOutcome, LogTailComparison, MAX_COMPARED_BYTES, last_message_len};
+use super::compare::{ComparisonOutcome, LogTailComparison};
 use super::end_check::{DestinationEndCheck, ExpectedEnd};
 use super::history::{NewCopyCause, check_upstream, describe_older_topic, end_history};
 use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
-use super::lookups::SharedTopicLookup;
 use super::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, report_and_recheck, retry_later,
 };
 use super::poison;
 use super::purge::PurgeDetector;
 use super::query_failure::{handle_failed_query, is_lookup};
+use super::query_size::QuerySize;
 use super::read_back::AckedSample;
 use super::stop::{UnresolvedStop, apply_on_destination_lost, fail_different_logs, fail_diverged};
 use super::tail::{DestinationLogTail, ExpectedTail, Hole, TailSearch, TailSearchStep};
@@ -34,6 +34,7 @@ use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
 use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::{Divergence, StopCause};
@@ -47,11 +48,11 @@ enum ResumeStep {
     /// Both topics are being looked up. Upstream's reply is checked first, because the destination
     /// would wrongly look lost if `from` and `to` were swapped. The destination's reply waits here
     /// if it arrives first.
-    Identifying(Option<Arc<SharedTopicLookup>>),
+    Identifying(Option<SharedTopicLookup>),
     IdentifyingDestination,
     /// A message that is too large for the copy phase's read-back is being polled.
-    ReadingBack(TopicInfo),
-    CheckingAcks(TopicInfo),
+    ReadingBack(Arc<TopicInfo>),
+    CheckingAcks(Arc<TopicInfo>),
     Searching(LeaderSearch),
     ReadingTail(TailSearch),
     Locating(StartOffsetSearch),
@@ -75,9 +76,7 @@ pub(super) struct Resume {
     /// Whether the previous attempt found a difference between the two logs. The feed acts on a
     /// difference only if new connections show it again.
     last_attempt_saw_difference: bool,
-    /// Whether a reply exceeded the memory for queries, so that the next attempt needs the oversize
-    /// permit.
-    has_large_message: bool,
+    query_size: QuerySize,
     /// Set if the destination acked a send at a lower offset than expected. The feed stops with
     /// this detail unless the resume finds that the destination topic was replaced.
     destination_behind_detail: Option<String>,
@@ -108,9 +107,12 @@ impl Resume {
     }
 
     pub fn needs_permit(&self, parts: &MirrorFeedComponents) -> bool {
-        let checkpoint = &parts.checkpoint;
-        let largest = last_message_len(checkpoint).max(checkpoint.balanced_acks.largest_len());
-        self.has_large_message || self.oversize_sample.is_some() || largest > MAX_COMPARED_BYTES
+        self.oversize_sample.is_some() || self.query_size.needs_permit(&parts.checkpoint)
+    }
+
+    /// The bytes to borrow for the replies of the next attempt.
+    pub fn query_bytes(&self, parts: &MirrorFeedComponents) -> u64 {
+        self.query_size.bytes_to_borrow(&parts.checkpoint)
     }
 
     pub fn awaits_roster(&self) -> bool {
@@ -154,23 +156,13 @@ impl Resume {
         !self.purge_detector.rules_out_server_crash(parts.is_destination_one_node(ctx))
     }
 
-    /// Starts a resume by looking up both topics. It may use other feeds' lookups that were
-    /// requested after `asked_at`, the time since which this feed has been ready.
-    pub fn begin(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        asked_at: Millis,
-    ) -> Flow {
+    /// Starts a resume by looking up both topics.
+    pub fn begin(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
         self.step = ResumeStep::Identifying(None);
         parts.request_roster(ctx, RequestPurpose::UpstreamRoster);
         parts.request_roster(ctx, RequestPurpose::Roster);
-        for purpose in [RequestPurpose::UpstreamTopic, RequestPurpose::DownstreamTopic] {
-            if let Some(lookup) = parts.look_up_topic(ctx, purpose, asked_at) {
-                self.handle_lookup(parts, ctx, purpose, lookup)?;
-            }
-        }
-        Continue(())
+        parts.look_up_topic(ctx, RequestPurpose::UpstreamTopic);
+        parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
     }
 
     pub fn handle_lookup(
@@ -178,18 +170,18 @@ impl Resume {
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         purpose: RequestPurpose,
-        lookup: Arc<SharedTopicLookup>,
+        lookup: &SharedTopicLookup,
     ) -> Flow {
         if purpose == RequestPurpose::UpstreamTopic {
-            check_upstream(parts, ctx, lookup.info.as_ref())?;
+            check_upstream(parts, ctx, lookup.info.as_deref())?;
             let step = std::mem::replace(&mut self.step, ResumeStep::IdentifyingDestination);
             let ResumeStep::Identifying(Some(early)) = step else { return Continue(()) };
             return self.check_destination_topic(parts, ctx, &early);
         }
         let ResumeStep::Identifying(early) = &mut self.step else {
-            return self.check_destination_topic(parts, ctx, &lookup);
+            return self.check_destination_topic(parts, ctx, lookup);
         };
-        *early = Some(lookup);
+        *early = Some(lookup.clone());
         Continue(())
     }
 
@@ -259,7 +251,8 @@ impl Resume {
             (_, Ok(Reply::Polled(polled)), ResumeStep::Comparing(_))
                 if parts.is_truncated(polled)? =>
             {
-                self.retry_with_last_message()
+                self.query_size.handle_truncated(parts.buffers.max_query_reply_bytes());
+                Break(FeedTransition::ResumeAgain)
             }
             (
                 RequestPurpose::CompareDownstream
@@ -349,8 +342,15 @@ impl Resume {
         purpose: RequestPurpose,
         why: &Failure,
     ) -> Flow {
-        self.has_large_message |= matches!(why, Failure::TooLarge { .. }) && !is_lookup(purpose);
-        handle_failed_query(parts, purpose, why)
+        let Failure::TooLarge { size } = *why else {
+            return handle_failed_query(parts, purpose, why);
+        };
+        if is_lookup(purpose) || !self.query_size.handle_too_large(size.into()) {
+            return handle_failed_query(parts, purpose, why);
+        }
+        // The poll for the message before the start has failed only for lack of memory.
+        parts.upstream.history_mut().tried_message_before_start = false;
+        Break(FeedTransition::ResumeAgain)
     }
 
     /// Checks that a lookup shows the destination topic that the feed has copied to.
@@ -365,7 +365,7 @@ impl Resume {
             ctx,
             &mut parts.checkpoint,
             &name,
-            info,
+            info.map(Arc::as_ref),
         )?;
         let saved = parts.checkpoint.state_entry().downstream_created_at;
         let newest = saved.max(self.destination_created_at);
@@ -452,7 +452,7 @@ impl Resume {
         &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
-        info: &TopicInfo,
+        info: &Arc<TopicInfo>,
     ) -> Flow {
         self.step = ResumeStep::Idle;
         parts.upstream.mark_topic_verified();
@@ -722,6 +722,7 @@ impl Resume {
     ) -> Flow {
         let upstream = parts.upstream.history().topic_created_at();
         let CopyStart { offset: start, message_before_start: anchor, forgotten_position } = at;
+        parts.upstream.reader_mut().set_known_since(None);
         parts.upstream.history_mut().forget_short_log();
         if parts.upstream.history_mut().new_copy_cause.take() == Some(NewCopyCause::Refill)
             && parts.checkpoint.state_entry().upstream_created_at == upstream
@@ -743,13 +744,6 @@ impl Resume {
         self.finish(end)
     }
 
-    /// Resumes again with a comparison of only the last message, because several did not fit one
-    /// reply.
-    fn retry_with_last_message(&mut self) -> Flow {
-        self.has_large_message = true;
-        Break(FeedTransition::ResumeAgain)
-    }
-
     fn begin_comparison(
         &mut self,
         parts: &mut MirrorFeedComponents,
@@ -759,8 +753,9 @@ impl Resume {
         // Forget that the destination was ahead. The comparison may lead to a new copy, which reads
         // the destination's end again and must not stop the feed for that old observation.
         self.destination_ahead_detail = None;
+        let is_last_only = self.query_size.exceeds_reserve();
         let (comparison, outcome) =
-            LogTailComparison::begin(&mut parts.checkpoint, tail, self.has_large_message);
+            LogTailComparison::begin(&mut parts.checkpoint, tail, is_last_only);
         self.step = ResumeStep::Comparing(comparison);
         self.handle_comparison(parts, ctx, outcome)
     }
@@ -864,7 +859,7 @@ impl Resume {
 
     fn finish(&mut self, end: u64) -> Flow {
         self.step = ResumeStep::Idle;
-        self.has_large_message = false;
+        self.query_size = QuerySize::default();
         self.topic_missing_since = None;
         self.unresolved_stop = None;
         self.end_check.restart();

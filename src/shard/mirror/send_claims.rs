@@ -1,8 +1,7 @@
-//! Spreads the busy feeds of a source over its existing connections to a distant destination.
+//! Spreads the busy feeds of a source over several connections to a distant destination.
 //!
 //! One TCP window limits all feeds on a connection. A feed with a large backlog therefore claims a
-//! connection, and shares it only with feeds that have little to send. No connection is opened for
-//! this purpose.
+//! connection, and shares it only with feeds that have little to send.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

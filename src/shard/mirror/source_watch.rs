@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::topic_proof::{TopicProof, TopicProofs};
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
@@ -27,6 +28,7 @@ pub(super) struct SourceWatch {
     watched_at: Option<Millis>,
     /// The shard leaves the watching to the control thread until this time.
     watched_by_control_until: Option<Millis>,
+    proofs: TopicProofs,
     own_watcher: TopicWatcher,
     /// The requests of the shard's own watcher, each with the feed whose connection carries it.
     requests_in_flight: Vec<(FeedId, RequestPurpose, WatchRequest)>,
@@ -59,7 +61,45 @@ impl SourceWatch {
     }
 
     pub fn remove_feed(&mut self, id: FeedId) {
-        self.feeds_by_topic.retain(|_, feeds| !(feeds.remove(&id) && feeds.is_empty()));
+        self.feeds_by_topic.retain(|topic, feeds| {
+            let was_last = feeds.remove(&id) && feeds.is_empty();
+            if was_last {
+                self.proofs.remove_topic(topic);
+            }
+            !was_last
+        });
+    }
+
+    /// Returns when an idle feed has to poll even if no watcher reports a change.
+    pub fn schedule_idle_poll(
+        &mut self,
+        now: Millis,
+        feed: &mut IdleFeedView<'_>,
+        can_wait: bool,
+    ) -> Millis {
+        match self.announced_pace.filter(|_| !can_wait) {
+            Some(pace) => {
+                let watch = (pace, self.watched_at.unwrap_or_default());
+                self.proofs.schedule_poll(now, watch, feed.parts)
+            }
+            // Only the control thread passes proofs on, and it watches only servers of version 0.9.
+            None => feed.parts.upstream.reader().replied_at() + self.pace().poll(),
+        }
+    }
+
+    pub fn take_unsent_proofs(&mut self) -> Vec<TopicProof> {
+        self.proofs.take_unsent()
+    }
+
+    /// Gives a turn to the feeds that can put their polls off because of these proofs.
+    pub fn handle_proofs(&mut self, cx: &mut IdleMonitorCtx<'_>, proofs: &[TopicProof]) {
+        for proof in proofs {
+            if let Some(feeds) = self.feeds_by_topic.get(&proof.topic)
+                && self.proofs.handle_proof(cx.now, self.pace(), proof)
+            {
+                cx.ready_feeds.extend(feeds);
+            }
+        }
     }
 
     /// Makes sure that a watcher covers the topic of an idle feed.
@@ -70,7 +110,7 @@ impl SourceWatch {
     }
 
     pub fn handle_seen_by_control(&mut self, now: Millis, age: Duration) {
-        let seen_at = Millis(now.0.saturating_sub(age.as_millis() as u64));
+        let seen_at = now.before(age);
         self.watched_at = self.watched_at.max(Some(seen_at));
         let until = seen_at + self.pace().watch_timeout();
         if until > now {

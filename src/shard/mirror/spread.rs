@@ -15,8 +15,8 @@ use crate::time::Millis;
 /// How long a new connection is kept for the feeds that are about to move there, and a place on a
 /// connection for a feed that has moved.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a feed that wants to move looks whether a new connection has logged in.
-const NEW_CONN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a feed that wants to move looks whether it can.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection with more feeds than this is crowded. Their empty replies fill the initial window.
 const FEEDS_PER_CONN: usize = 26;
 /// The feeds of a source are spread over at most this many connections on one shard.
@@ -33,6 +33,11 @@ pub(super) fn move_feed_if_conn_is_crowded(
     let is_distant = feed.parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
     if own.feeds.len() <= FEEDS_PER_CONN || !is_distant || !feed.can_change_conn() {
         return None;
+    }
+    if own.requests_in_flight as usize > FEEDS_PER_CONN {
+        // The other feeds are still catching up, as after a restart. A server answers none of them
+        // while it checks the password of a new connection.
+        return Some(now + MOVE_CHECK_INTERVAL);
     }
     let feed_count = |conn: &ConnId| conns.slot(*conn).feeds.len();
     let slots = conns.slots_of_source(&feed.parts.config.plan.key, Side::Upstream);
@@ -64,5 +69,5 @@ pub(super) fn open_conns(
     let options = ConnOptions::upstream(feed.parts.config.id, &feed.parts.config.plan);
     let (backoff, period) = (&feed.parts.backoff, now..now + MOVE_TIMEOUT);
     let is_dialling = conns.open_spare_slots(options, backoff, period, count, feed.max_connections);
-    is_dialling.then(|| now + NEW_CONN_CHECK_INTERVAL)
+    is_dialling.then(|| now + MOVE_CHECK_INTERVAL)
 }

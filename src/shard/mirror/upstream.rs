@@ -35,6 +35,8 @@ pub(super) struct Upstream {
     /// The messages that a long poll has just brought. The feed's turn in the same step takes or
     /// drops them.
     pub long_poll_messages: Option<Polled>,
+    /// The time of the poll whose proof was last sent to the other feeds of the topic.
+    pub proof_shared_at: Option<Millis>,
     reader: Reader,
     /// The reader's cursor at the latest [`Upstream::confirm_end_if_read`].
     previous_cursor: u64,
@@ -53,13 +55,16 @@ impl Upstream {
         let options = ConnOptions::upstream(spec.id, plan);
         let conn = ctx.conns.assign(options, ctx.now.mono, backoff.clone());
         let verify = if plan.verify_checksums { Verify::Full } else { Verify::FramingOnly };
+        let mut reader = Reader::new(verify);
+        reader.set_known_since(spec.saved.is_some().then_some(ctx.now.mono));
         Upstream {
             conn,
             first_conn: conn,
             requested_conn: None,
             primary: None,
             long_poll_messages: None,
-            reader: Reader::new(verify),
+            proof_shared_at: None,
+            reader,
             previous_cursor: 0,
             history: UpstreamHistory::new(spec, conn),
             throttle: Throttle::default(),

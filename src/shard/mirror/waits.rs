@@ -13,6 +13,7 @@
 //! has not been confirmed for a long time therefore polls.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::spread::{MOVE_TIMEOUT, open_conns};
@@ -30,6 +31,10 @@ use crate::time::Millis;
 /// The most long polls on one connection. By default a server admits 64 concurrent reads of a
 /// session, and ordinary polls need the rest.
 const MAX_LONG_POLLS_PER_CONN: usize = 48;
+/// The most long polls that all shards of a daemon, or of a group of daemons, keep at one cluster.
+/// By default a server's shard admits 1,024 for all its clients, and refuses further ones. We
+/// cannot tell which of its shards serves a partition, so this leaves half of each to applications.
+pub(crate) const MAX_LONG_POLLS_PER_CLUSTER: usize = 512;
 /// The least memory that a long poll reserves for its reply. It is small, because every idle topic
 /// holds it.
 const MIN_REPLY_BYTES: u64 = 16 << 10;
@@ -44,6 +49,7 @@ const LONG_POLL_SUSPENSION: Duration = Duration::from_secs(30);
 /// What the feeds of a group have in common.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey {
+    cluster: Arc<str>,
     conn: ConnId,
     topic: TopicName,
     primary: u8,
@@ -69,13 +75,57 @@ struct Group {
     suspended_until: Millis,
 }
 
+/// Counts the groups that have a place for their long poll, on each connection and at each cluster.
+#[derive(Debug)]
+pub(super) struct LongPollPlaces {
+    /// This shard's part of [`MAX_LONG_POLLS_PER_CLUSTER`].
+    pub max_per_cluster: usize,
+    taken_by_conn: BTreeMap<ConnId, usize>,
+    taken_by_cluster: BTreeMap<Arc<str>, usize>,
+}
+
+impl Default for LongPollPlaces {
+    fn default() -> LongPollPlaces {
+        let (taken_by_conn, taken_by_cluster) = Default::default();
+        LongPollPlaces {
+            max_per_cluster: MAX_LONG_POLLS_PER_CLUSTER,
+            taken_by_conn,
+            taken_by_cluster,
+        }
+    }
+}
+
+impl LongPollPlaces {
+    fn taken_at(&self, cluster: &str) -> usize {
+        self.taken_by_cluster.get(cluster).copied().unwrap_or(0)
+    }
+
+    fn has_room_at(&self, cluster: &str) -> bool {
+        self.taken_at(cluster) < self.max_per_cluster
+    }
+
+    fn has_room_for(&self, key: &GroupKey) -> bool {
+        let on_conn = self.taken_by_conn.get(&key.conn).copied().unwrap_or(0);
+        on_conn < MAX_LONG_POLLS_PER_CONN && self.has_room_at(&key.cluster)
+    }
+
+    fn take(&mut self, key: &GroupKey) {
+        *self.taken_by_conn.entry(key.conn).or_default() += 1;
+        *self.taken_by_cluster.entry(key.cluster.clone()).or_default() += 1;
+    }
+
+    fn release(&mut self, key: &GroupKey) {
+        self.taken_by_conn.entry(key.conn).and_modify(|count| *count -= 1);
+        self.taken_by_cluster.entry(key.cluster.clone()).and_modify(|count| *count -= 1);
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct IdleLongPolls {
     groups: BTreeMap<GroupKey, Group>,
     groups_by_due_time: BTreeSet<(Millis, GroupKey)>,
     groups_by_wait: BTreeMap<WaitId, GroupKey>,
-    /// For each connection, how many groups have a place on it.
-    place_count_by_conn: BTreeMap<ConnId, usize>,
+    pub places: LongPollPlaces,
     /// For each connection, the primary that a long poll has named last.
     latest_primary_by_conn: BTreeMap<ConnId, u8>,
     last_wait_id: u64,
@@ -116,7 +166,8 @@ impl IdleLongPolls {
         topic_count: usize,
     ) -> Wake {
         let own = GroupKey::of(feed);
-        if self.has_room_for(&own) || !feed.can_change_conn() {
+        let is_worthwhile = !self.has_room_for(&own) && self.places.has_room_at(&own.cluster);
+        if !is_worthwhile || !feed.can_change_conn() {
             return None;
         }
         let plan = &feed.parts.config.plan;
@@ -127,7 +178,13 @@ impl IdleLongPolls {
             .filter(|key| self.has_room_for(key))
             .min_by_key(|key| !self.has_place(key));
         let Some(key) = best else {
-            return open_conns(now, conns, feed, topic_count.div_ceil(MAX_LONG_POLLS_PER_CONN));
+            let free = self.places.max_per_cluster - self.places.taken_at(&own.cluster);
+            return open_conns(
+                now,
+                conns,
+                feed,
+                topic_count.min(free).div_ceil(MAX_LONG_POLLS_PER_CONN),
+            );
         };
         feed.parts.upstream.request_move(key.conn);
         if !self.has_place(&key) {
@@ -158,15 +215,14 @@ impl IdleLongPolls {
     }
 
     fn has_room_for(&self, key: &GroupKey) -> bool {
-        let places = self.place_count_by_conn.get(&key.conn).copied().unwrap_or(0);
-        places < MAX_LONG_POLLS_PER_CONN || self.has_place(key)
+        self.places.has_room_for(key) || self.has_place(key)
     }
 
     /// Sets the time at which the group's long poll is started or replaced.
     fn schedule(&mut self, key: GroupKey, at: Millis) {
         let group = self.groups.entry(key.clone()).or_default();
         if !group.has_place() {
-            *self.place_count_by_conn.entry(key.conn).or_default() += 1;
+            self.places.take(&key);
         }
         if let Some(earlier) = group.due_at.replace(at) {
             self.groups_by_due_time.remove(&(earlier, key.clone()));
@@ -183,7 +239,9 @@ impl IdleLongPolls {
             cx.budget.release_long_poll(bytes);
             cx.out.push(Output::Wait(conn, WaitCommand::Cancel(id)));
         }
-        let is_usable = cx.conns.is_up(conn) && !cx.draining;
+        // The shard's part shrinks when a daemon joins the group.
+        let has_place = self.places.taken_at(&key.cluster) <= self.places.max_per_cluster;
+        let is_usable = cx.conns.is_up(conn) && !cx.draining && has_place;
         // A long poll that is replaced again and again has no reply, and so confirms no end.
         let max_age = group.pace.poll();
         group.wake_feeds_unless(cx, &key, |_, feed| {
@@ -193,8 +251,7 @@ impl IdleLongPolls {
         });
         let Some(limit) = group.reserve_memory(cx) else {
             group.wake_feeds_unless(cx, &key, |_, _| false);
-            self.place_count_by_conn.entry(conn).and_modify(|count| *count -= 1);
-            return;
+            return self.places.release(&key);
         };
         self.last_wait_id += 1;
         let (id, targets) = (WaitId(self.last_wait_id), group.begin_long_poll(cx));
@@ -269,6 +326,7 @@ impl GroupKey {
     fn of(feed: &IdleFeedView<'_>) -> GroupKey {
         let parts = &*feed.parts;
         GroupKey {
+            cluster: parts.config.plan.from.key.clone(),
             conn: parts.upstream.conn(),
             topic: parts.config.topic.upstream.clone(),
             primary: parts.upstream.primary(),
@@ -278,7 +336,7 @@ impl GroupKey {
 }
 
 impl Group {
-    /// Whether the group counts towards [`MAX_LONG_POLLS_PER_CONN`].
+    /// Whether the group has one of the [`LongPollPlaces`].
     fn has_place(&self) -> bool {
         self.in_flight.is_some() || self.due_at.is_some()
     }

@@ -2,7 +2,8 @@
 //!
 //! Where the server supports long polls, the idle partitions of a topic share one
 //! ([`IdleLongPolls`]). Otherwise a [`watcher`](super::watcher) reports which topics have changed.
-//! That is only a hint, so an idle feed still polls every [`IdlePace::poll`].
+//! That is only a hint, so one feed of each idle topic still polls now and then
+//! ([`topic_proof`](super::topic_proof)).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,11 +14,13 @@ use super::poll::has_read_enough;
 use super::source_watch::SourceWatch;
 use super::spread::move_feed_if_conn_is_crowded;
 use super::stale_lag::StaleLagLookups;
+use super::topic_proof::TopicProof;
 use super::waits::IdleLongPolls;
 use crate::batch::{FeedId, SourceKey};
 use crate::config::IdlePace;
 use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{Failure, Output, Place, Wake};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::watcher::TopicChange;
 use crate::shard::pipeline::budget::Budget;
 use crate::shard::pipeline::conns::{Conns, Side};
@@ -42,6 +45,10 @@ pub(crate) enum IdleEvent {
     Changed(Arc<[TopicChange]>),
     /// That watcher has reported every change that this node has had for longer than this time.
     Seen(Place, Duration),
+    /// The feeds of some shard have made these proofs.
+    Proven(Arc<[TopicProof]>),
+    /// The shard may keep this many long polls at each cluster, for all its sources together.
+    LongPollPlaces(usize),
     /// Makes every idle feed poll at once if its end offset was last confirmed longer ago than
     /// this.
     RenewEnds(Duration),
@@ -224,7 +231,8 @@ impl IdleTopicMonitors {
             reader.nudge();
             return Some(now + IDLE_REQUEST_RETRY_DELAY);
         }
-        let poll_at = reader.sleep_while_idle(source.pace().poll());
+        let poll_at = source.schedule_idle_poll(now, &mut feed, can_wait);
+        let poll_at = feed.parts.upstream.reader_mut().sleep_while_idle(poll_at);
         source.watch(now, &feed.parts.config.topic.upstream);
         let move_at = match can_wait {
             true => self.long_polls.move_feed_if_conn_is_full(
@@ -255,7 +263,9 @@ impl IdleTopicMonitors {
                     watch.handle_seen_by_control(cx.now, age);
                 }
             }
-            (IdleEvent::Changed(_) | IdleEvent::Seen(..), None) => {}
+            (IdleEvent::Proven(proofs), Some(watch)) => watch.handle_proofs(cx, &proofs),
+            (IdleEvent::Changed(_) | IdleEvent::Seen(..) | IdleEvent::Proven(_), None) => {}
+            (IdleEvent::LongPollPlaces(count), _) => self.long_polls.places.max_per_cluster = count,
             (IdleEvent::RenewEnds(max_age), _) => refresh_end_offsets(cx, &source, max_age),
         }
     }
@@ -272,6 +282,11 @@ impl IdleTopicMonitors {
     /// Sends the long polls, topic lookups and stream listings that are due. Returns when the next
     /// ones are due.
     pub fn turn(&mut self, cx: &mut IdleMonitorCtx<'_>) -> Wake {
+        for (key, source) in &mut self.sources {
+            let proofs = Some(source.take_unsent_proofs()).filter(|proofs| !proofs.is_empty());
+            let message = proofs.map(|proofs| ShardMessage::Proven(key.clone(), proofs.into()));
+            cx.out.extend(message.map(Output::ToControl));
+        }
         let waits = self.long_polls.turn(cx);
         let watches = self.sources.values_mut().filter_map(|source| source.turn(cx)).min();
         let pace_of = |key: &SourceKey| self.sources.get(key).map(SourceWatch::pace);

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::lookups::SharedTopicLookups;
 use super::paths::{PacedPaths, PathId};
 use super::waiter;
 use crate::batch::{FeedId, SourceKey, TopicName};
@@ -33,8 +34,8 @@ use crate::time::{Millis, Now};
 /// several because the server answers the polls of a connection one at a time. Further connections
 /// are opened only to read ahead, or when long polls have filled these.
 pub const UPSTREAM_CONNECTIONS: usize = 4;
-/// The most connections of one source to one destination node on one shard. Every feed on a lost
-/// connection has to find its position again, so spreading the feeds limits that work.
+/// The most connections of one source to one destination node on one shard. The feeds start on as
+/// few as upstream, because every login delays them. The others are opened for large backlogs.
 pub const DOWNSTREAM_CONNECTIONS: usize = 16;
 
 /// The reply to a topic lookup fits [`MAX_TOPIC_REPLY_BYTES`] if the topic has at most this many
@@ -161,27 +162,37 @@ pub struct Conns {
     /// The ticket of the reply that is being delivered to a feed.
     ticket_being_delivered: Option<Ticket>,
     pub(crate) paced_paths: PacedPaths,
+    pub(crate) topic_lookups: SharedTopicLookups,
     /// Whether the driver performs [`Output::Call`], which has no form in the released interface.
     pub(crate) can_send_calls: bool,
 }
 
 impl Conns {
-    /// Assigns a slot to a feed. Each feed gets a slot of its own until the source has the maximum
-    /// number of connections to that node. After that, it shares the slot with the fewest feeds.
+    /// Assigns a slot to a feed. Each feed gets a slot of its own until the source has
+    /// [`UPSTREAM_CONNECTIONS`] to that node. After that, it shares the slot with the fewest feeds.
     pub fn assign(&mut self, options: ConnOptions<'_>, now: Millis, backoff: Backoff) -> ConnId {
-        let max_connections = match options.side {
-            Side::Upstream => UPSTREAM_CONNECTIONS,
-            Side::Downstream => DOWNSTREAM_CONNECTIONS,
-        };
-        let used = |slot: &Slot| slot.matches_options(&options) && !slot.feeds.is_empty();
-        let index = if self.slots.iter().filter(|slot| used(slot)).count() < max_connections {
-            self.find_or_add_vacant_slot(&options, now, backoff)
-        } else {
-            let fewest = self.slots.iter().enumerate().filter(|(_, slot)| used(slot));
-            fewest.min_by_key(|(_, slot)| slot.feeds.len()).map_or(0, |(index, _)| index)
-        };
+        self.assign_unshared(options, now, backoff, UPSTREAM_CONNECTIONS).unwrap_or_else(|| {
+            let used = self.slots.iter().enumerate().filter(|(_, slot)| slot.is_used_for(&options));
+            let index = used.min_by_key(|(_, slot)| slot.feeds.len()).map_or(0, |(index, _)| index);
+            self.slots[index].feeds.push(options.feed);
+            conn_id_of_index(index)
+        })
+    }
+
+    /// Assigns a feed a slot of its own, unless the source already uses `limit` slots to that node.
+    pub(crate) fn assign_unshared(
+        &mut self,
+        options: ConnOptions<'_>,
+        now: Millis,
+        backoff: Backoff,
+        limit: usize,
+    ) -> Option<ConnId> {
+        if self.slots.iter().filter(|slot| slot.is_used_for(&options)).count() >= limit {
+            return None;
+        }
+        let index = self.find_or_add_vacant_slot(&options, now, backoff);
         self.slots[index].feeds.push(options.feed);
-        conn_id_of_index(index)
+        Some(conn_id_of_index(index))
     }
 
     /// Gives a feed temporary use of a slot, for queries to a node other than the one that it polls
@@ -618,6 +629,15 @@ impl Conns {
         ticket
     }
 
+    /// Sends the topic lookups for which feeds are waiting.
+    pub(super) fn send_due_lookups(&mut self, out: &mut Vec<Output>) {
+        let mut lookups = std::mem::take(&mut self.topic_lookups);
+        lookups.send_due(|conn, topic, origin| {
+            self.send_request(conn, topic_lookup_request(topic), MAX_TOPIC_REPLY_BYTES, origin, out)
+        });
+        self.topic_lookups = lookups;
+    }
+
     pub(super) fn set_round_trip(&mut self, conn: ConnId, round_trip: TcpRoundTrip) {
         self.slots[conn.0 as usize].round_trip = Some(round_trip);
     }
@@ -689,6 +709,10 @@ impl Slot {
             pacing_path: path,
             round_trip: None,
         }
+    }
+
+    fn is_used_for(&self, options: &ConnOptions<'_>) -> bool {
+        self.matches_options(options) && !self.feeds.is_empty()
     }
 
     /// Records why the connection is down, in `down_cause` and in its public copy `failure`.

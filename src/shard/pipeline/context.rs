@@ -7,7 +7,6 @@ use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::iggy_wire::run::Scanned;
 use crate::shard::event::Output;
-use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
 use crate::shard::mirror::send_claims::DestinationConnClaims;
 use crate::shard::mirror::throttle::ByteTokenBucket;
@@ -27,8 +26,6 @@ pub(crate) struct Ctx<'a> {
     pub send_limit: &'a mut SendLimit,
     /// The token bucket that limits this source's polls, if it has `max_bytes_per_second`.
     pub rate_limit_bucket: &'a mut ByteTokenBucket,
-    /// The topic lookups that this source's feeds share.
-    pub topic_lookups: &'a mut SharedTopicLookups,
     pub read_pool: &'a mut ReadPool,
     pub send_claims: &'a mut DestinationConnClaims,
     /// The feed is to finish its sends, save and stop. This changes only at the start of a turn.

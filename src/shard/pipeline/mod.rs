@@ -17,6 +17,7 @@ mod fair_queue;
 pub(crate) mod feeds;
 pub(crate) mod gap_reporter;
 pub(crate) mod leaving;
+pub(crate) mod lookups;
 pub(crate) mod paths;
 pub mod reserve;
 pub(crate) mod source;
@@ -31,9 +32,10 @@ use self::budget::Budget;
 use self::conns::Conns;
 use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
 use self::leaving::PendingRemovals;
+use self::lookups::SharedTopicLookup;
 use self::paths::PacedPaths;
 use self::source::ShardSource;
-use self::waiter::RequestPurpose;
+use self::waiter::{RequestOrigin, RequestPurpose};
 use super::event::{
     ConnFailure, ConnId, Failure, FeedSpec, Input, Output, Place, SaveError, Ticket, Wake,
 };
@@ -149,6 +151,7 @@ impl Pipeline {
             self.drop_feed(now, id, out);
             self.run_ready_feeds(now, out);
         }
+        self.conns.send_due_lookups(out);
         let memory_retry = self.budget.fair_queue.poll_timeout(now.mono);
         let watch = self.with_idle_topic_watches(now, out, IdleTopicMonitors::turn);
         let leaving = self.pending_removals.drop_finished_sources(
@@ -328,6 +331,10 @@ impl Pipeline {
         let slot = self.conns.slot(conn);
         let pace = self.idle_topic_watches.idle_check_intervals(slot.source());
         out.extend(pace.map(|pace| Output::IdlePing(conn, pace.ping())));
+        let first_feed = self.sources.get(slot.source()).and_then(|source| source.feeds.first());
+        if first_feed.is_some_and(|id| self.feeds.mirror(*id).is_some()) {
+            out.push(Output::SkipOversizeReplies(conn));
+        }
         self.ready_feeds.extend(slot.feeds.iter().chain(&slot.visitors).copied());
     }
 
@@ -338,6 +345,8 @@ impl Pipeline {
         cause: &ConnFailure,
         out: &mut Vec<Output>,
     ) {
+        let unsent_lookups = self.conns.topic_lookups.take_unsent(conn);
+        self.deliver_lookup(now, conn, unsent_lookups, Err(Failure::Lost), out);
         self.conns.handle_down(conn, cause.clone(), now.mono, &mut self.rng);
         for id in self.conns.slot(conn).feeds.clone() {
             self.call_feed_and_queue_turn(now, id, out, |feed, ctx| {
@@ -483,6 +492,9 @@ impl Pipeline {
         out: &mut Vec<Output>,
     ) {
         let Some((conn, waiter)) = self.conns.take_pending_request(ticket) else { return };
+        if let Some(recipients) = self.conns.topic_lookups.end(ticket) {
+            return self.deliver_lookup(now, conn, recipients, result, out);
+        }
         self.conns.end_paced_transfer(now, conn, ticket, &result);
         let mut deliver_to_producer = |token, result: Result<Reply, Failure>| {
             if result.is_ok() {
@@ -522,6 +534,27 @@ impl Pipeline {
                 ctx.reply_verification = scan;
                 feed.handle_reply(ctx, conn, waiter, Some(result));
             }),
+        }
+    }
+
+    /// Hands the end of a topic lookup to all the feeds that share it.
+    fn deliver_lookup(
+        &mut self,
+        now: Now,
+        conn: ConnId,
+        recipients: Vec<RequestOrigin>,
+        result: Result<Reply, Failure>,
+        out: &mut Vec<Output>,
+    ) {
+        let lookup = result.and_then(|reply| match reply {
+            Reply::Topic(info) => Ok(SharedTopicLookup::new(info)),
+            _ => Err(Failure::Malformed("unexpected reply type".into())),
+        });
+        for waiter in recipients {
+            self.with_mirror(now, waiter.feed, out, |feed, ctx| match &lookup {
+                Ok(lookup) => feed.handle_lookup(ctx, conn, waiter, lookup),
+                Err(why) => feed.handle_reply(ctx, conn, waiter, Some(Err(why.clone()))),
+            });
         }
     }
 

@@ -13,7 +13,6 @@ use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
 use crate::shard::mirror::bottleneck::{BottleneckDiagnosis, BottleneckSample, ShardResourceUsage};
-use crate::shard::mirror::lookups::SharedTopicLookups;
 use crate::shard::mirror::read_pool::ReadPool;
 use crate::shard::mirror::send_claims::DestinationConnClaims;
 use crate::shard::mirror::throttle::ByteTokenBucket;
@@ -38,7 +37,6 @@ pub(crate) struct ShardSource {
     pub last_acked_at: Option<Millis>,
     send_limit: SendLimit,
     rate_limit_bucket: ByteTokenBucket,
-    topic_lookups: SharedTopicLookups,
     read_pool: ReadPool,
     send_claims: DestinationConnClaims,
     bottleneck_diagnosis: BottleneckDiagnosis,
@@ -63,7 +61,6 @@ impl ShardSource {
             mirror_entries_without_feed: BTreeMap::new(),
             acks_without_feed: BTreeMap::new(),
             rate_limit_bucket: ByteTokenBucket::default(),
-            topic_lookups: SharedTopicLookups::default(),
             read_pool: ReadPool::default(),
             send_claims: DestinationConnClaims::default(),
             bottleneck_diagnosis: BottleneckDiagnosis::default(),
@@ -85,7 +82,6 @@ impl ShardSource {
             last_acked_at: acked_at,
             send_limit,
             rate_limit_bucket: bucket,
-            topic_lookups: lookups,
             read_pool,
             send_claims,
             ..
@@ -100,7 +96,6 @@ impl ShardSource {
             source_last_acked_at: acked_at,
             send_limit,
             rate_limit_bucket: bucket,
-            topic_lookups: lookups,
             read_pool,
             send_claims,
             draining: false,

@@ -91,6 +91,30 @@ fn one_summary_watches_the_idle_topics_of_all_streams_and_shards() {
     assert!(polls < 19, "{polls} polls, so the 19 partitions were polled in turn");
 }
 
+#[test]
+fn one_partition_proves_the_logs_of_its_idle_topic_for_all_shards() {
+    let Some(brokers) = brokers("one_partition_proves_the_logs") else { return };
+    let rig = Rig::new(&brokers.pair, 24).with(|config| {
+        config
+            .daemon("shards", 2)
+            .source("discovery_interval", "1h")
+            .source("idle_interval", "40ms")
+    });
+    rig.write_all(0..3);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    // A proof is due every 5 s, so without them these 11 s would have 48 polls.
+    eventually(limit(), "a period with few polls", || {
+        let before = brokers.up.requests(POLL);
+        std::thread::sleep(Duration::from_secs(11));
+        when((1..24).contains(&(brokers.up.requests(POLL) - before)))
+    });
+    rig.write_all(3..4);
+    rig.copied(&mut daemon);
+    daemon.stop();
+    rig.assert_exact();
+}
+
 /// The summary and the lookups show the same counts and sizes as before.
 #[test]
 fn a_purge_followed_by_as_many_messages_of_the_same_size_is_noticed() {

@@ -177,6 +177,26 @@ fn many_topics_get_further_connections_within_the_limit() {
 }
 
 #[test]
+fn the_shards_together_leave_half_of_a_servers_long_polls_to_applications() {
+    let Some(brokers) = brokers("the_shards_together_leave_half") else { return };
+    let topics: Vec<_> = (0..600).map(|it| TopicName::new("many", &format!("t{it}"))).collect();
+    topics.iter().for_each(|topic| brokers.pair.up.create_topic(topic, 1));
+    let rig = Rig::new(&brokers.pair, 1).with(|config| {
+        topics.iter().fold(config, |config, topic| config.topic(topic)).daemon("shards", 2)
+    });
+    let mut daemon = rig.start();
+    eventually(limit(), "many long polls", || when(brokers.up.parked_reads() >= 400));
+    for topic in &topics {
+        brokers.pair.up.append(topic, 0, &[rig.workload.message(0, 0, THEN)]);
+    }
+    eventually(limit(), "the copy", || {
+        daemon.assert_running();
+        assert!(brokers.up.parked_reads() <= 512, "{} long polls", brokers.up.parked_reads());
+        when(topics.iter().all(|topic| brokers.pair.down.end(topic, 0) == 1))
+    });
+}
+
+#[test]
 fn a_poll_that_the_server_has_no_room_for_keeps_its_route_and_is_no_error() {
     let Some(brokers) = brokers("a_poll_that_the_server_has_no_room_for") else { return };
     let (up, rig) = (&brokers.up, one_shard(&brokers, 1));

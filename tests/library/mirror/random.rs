@@ -349,6 +349,8 @@ fn live(seed: u64, beside: Beside) -> usize {
         ..plan()
     };
     let mut w = if nodes { cluster_world(seed) } else { world_with(plan, partitions) };
+    // A resume borrows memory by the size of the last message, and must sometimes wait for it.
+    w.padding = if many { 50_000 } else { 0 };
     let rng = fastrand::Rng::with_seed(seed);
     let mut story = Story {
         seed,

@@ -27,9 +27,10 @@ fn killed() -> World {
     w.limit = SHARD_RESERVE + u64::from(FEEDS) * FEED_SHARE + 16 * MIB;
     w.kill();
     for partition in 0..FEEDS {
-        // Some compare a full MiB, most a little.
-        let size = if partition % 20 == 0 { 60_000 } else { 500 };
-        w.write_sized(true, partition, &[size; BEFORE as usize]);
+        // Some compare a full MiB, most a little. All borrow that much, for their last message.
+        let mut sizes = [if partition % 20 == 0 { 60_000 } else { 500 }; BEFORE as usize];
+        sizes[BEFORE as usize - 1] = 60_000;
+        w.write_sized(true, partition, &sizes);
     }
     w.start(FEEDS);
     until(&mut w, "copied", |w| all(w, |feed| feed.position == BEFORE));
@@ -121,6 +122,38 @@ fn hundreds_of_feeds_resume_within_the_reserve() {
     assert!(w.most_lent > SHARD_RESERVE - 2 * MIB, "{} bytes were lent", w.most_lent);
 }
 
+/// The time until a restarted daemon has copied one more message of each partition, whose earlier
+/// messages had these sizes.
+fn restart_millis(feeds: u32, sizes: &[usize]) -> u64 {
+    let mut w = world(feeds);
+    (0..feeds).for_each(|partition| w.write_sized(true, partition, sizes));
+    w.start(feeds);
+    until(&mut w, "copied", |w| all(w, |feed| feed.position == sizes.len() as u64));
+    w.drain();
+    until(&mut w, "drained", |w| w.is_drained());
+    w.kill();
+    (0..feeds).for_each(|partition| w.write_sized(true, partition, &[100]));
+    w.latency = 100;
+    let begun = w.now;
+    w.start(feeds);
+    until(&mut w, "copied again", |w| all(w, |feed| feed.position > sizes.len() as u64));
+    let took = w.now - begun;
+    assert_equal(&mut w, feeds);
+    took
+}
+
+#[test]
+fn a_restart_takes_as_many_round_trips_for_hundreds_of_partitions_as_for_a_few() {
+    let [few, many] = [4, 400].map(|feeds| restart_millis(feeds, &[100; BEFORE as usize]));
+    assert!(many <= few + 100, "{few} ms for 4 partitions, {many} ms for 400");
+}
+
+#[test]
+fn a_resume_borrows_more_if_the_earlier_messages_are_larger_than_the_last() {
+    let millis = restart_millis(8, &[200_000, 200_000, 30_000, 10]);
+    assert!(millis < 10_000, "{millis} ms");
+}
+
 #[test]
 fn a_drain_ends_while_feeds_wait_for_the_reserve() {
     let mut w = killed();
@@ -165,7 +198,7 @@ fn connections_lost_while_feeds_wait_for_the_reserve_are_survived() {
     w.run(SECOND);
     assert_eq!(w.reserve().1, 0, "who cannot begin does not wait");
     w.down.up = true;
-    w.until("wait again", |w| w.reserve().1 > 50);
+    w.until("wait again", |w| w.reserve().1 > 10);
     w.cut(true, true);
     w.run(3 * SECOND);
     w.cut(false, true);

@@ -58,6 +58,8 @@ struct Link {
 struct Asked {
     ticket: Ticket,
     limit: u32,
+    /// Whether it asks for a topic or for the nodes. The budget does not count these replies.
+    is_lookup: bool,
     /// What a send holds in memory until it is answered; `None` for a read.
     sends: Option<Vec<Bytes>>,
 }
@@ -145,6 +147,8 @@ pub struct World {
     /// Most at any moment: lent from the reserve, waiting for it.
     pub most_lent: u64,
     pub most_waiting: usize,
+    /// The bytes that [`World::write`] adds to the last message of each batch.
+    pub padding: usize,
     asked: Questions,
     /// Replies that wait for a release.
     held: Vec<(ConnId, u64, Frame)>,
@@ -194,6 +198,7 @@ impl World {
             limit: LIMIT,
             most_lent: 0,
             most_waiting: 0,
+            padding: 0,
             most_dying: 0,
             memory: Memory::default(),
             asked: Questions::default(),
@@ -260,7 +265,8 @@ impl World {
     pub fn write(&mut self, upstream: bool, partition: u32, from: u64, count: u64) {
         let topic = &self.plan.topics[0];
         let name = if upstream { topic.upstream.clone() } else { topic.downstream.clone() };
-        let payloads: Vec<String> = (from..from + count).map(|n| format!("message {n}")).collect();
+        let mut payloads = Vec::from_iter((from..from + count).map(|n| format!("message {n}")));
+        payloads.last_mut().into_iter().for_each(|last| *last += &" ".repeat(self.padding));
         let messages: Vec<build::Message<'_>> = (from..)
             .zip(&payloads)
             .map(|(n, payload)| build::Message {

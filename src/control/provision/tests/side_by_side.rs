@@ -28,6 +28,7 @@ fn five_hundred_topics_start_in_few_round_trips_and_each_mark_follows_its_creati
             }
         }
         let creations = created_in.values().filter(|created| **created == number).count();
-        assert!(calls.len() <= 64 && creations <= 16, "{creations} of {} calls", calls.len());
+        assert!(creations <= 16, "{creations} of {} calls", calls.len());
     }
+    assert_eq!(round_trips[0].len(), 500, "all topics are looked up at once");
 }

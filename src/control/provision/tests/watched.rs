@@ -1,7 +1,7 @@
 //! The watcher's lookups stand in for those of periodic rounds.
 
 use super::*;
-use crate::shard::mirror::watcher::WatchRequest;
+use crate::shard::mirror::watcher::{StreamSummary, WatchRequest, totals_of};
 
 /// A running mirror whose next round is due at 5 s, and whose topic the watcher has seen at 4 s.
 fn watched_world(partitions_at_lookup: u32) -> World {
@@ -45,4 +45,44 @@ fn a_command_that_waits_for_the_present_state_gets_a_new_lookup() {
     world.machine.hurry_all(world.now());
     world.settle();
     assert_eq!(world.added.len(), 3);
+}
+
+/// Gives the provisioner a summary of upstream, and before that a listing if `lists` is set.
+fn watch(world: &mut World, lists: bool) {
+    let topics = Vec::from_iter(world.up.topics.iter().map(|((_, name), topic)| info(name, topic)));
+    let (now, summary) = (world.now(), StreamSummary::from([("s".into(), totals_of(&topics))]));
+    if lists {
+        let request = WatchRequest::Listing { stream: "s".into(), max_reply_bytes: u64::MAX };
+        world.machine.watched_replies().handle_reply(now, &request, Some(&Reply::Topics(topics)));
+    }
+    world.machine.watched_replies().handle_summary(now, now.mono, Some(&summary));
+}
+
+/// The lookups on both clusters in each round from 5 s to 25 s, of a mirror of silent topics that
+/// the watcher has listed at 1 s.
+fn lookups_of_silent_topics(count: usize, has_summaries: bool) -> [usize; 5] {
+    let names = Vec::from_iter((0..count).map(|number| format!("t{number}")));
+    let mut world = World::new(plan(&Vec::from_iter(names.iter().map(String::as_str))), &[]);
+    names.iter().for_each(|name| _ = world.up.put("s", name, 2, 100));
+    world.mono = 100;
+    world.settle();
+    world.mono = 1_000;
+    watch(&mut world, true);
+    [1, 2, 3, 4, 5].map(|round| {
+        (world.mono, world.look_ups) = (100 + round * 5_000, 0);
+        has_summaries.then(|| watch(&mut world, false));
+        world.settle();
+        world.look_ups
+    })
+}
+
+#[test]
+fn many_silent_topics_skip_their_rounds_only_while_summaries_show_no_change() {
+    assert_eq!(
+        lookups_of_silent_topics(20, true),
+        [0, 0, 0, 0, 20],
+        "only the destination is asked"
+    );
+    assert_eq!(lookups_of_silent_topics(20, false)[1..], [40; 4]);
+    assert_eq!(lookups_of_silent_topics(4, true), [4, 8, 8, 8, 8]);
 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use super::rig::{LIMIT, Rig, TIMEOUT, poll};
+use super::rig::{LIMIT, Rig, TIMEOUT, poll, send};
 use super::{REPLICA_IDS, ROUTE, reject};
 use crate::batch::TopicName;
-use crate::loopback::Scope;
+use crate::iggy_wire::{Request, SendTo};
+use crate::loopback::{Fault, Scope};
+use crate::shard::client::MAX_IN_FLIGHT;
 use crate::shard::event::Failure;
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit};
 
@@ -40,7 +42,7 @@ fn partitions_are_idle_once_the_server_has_waited_in_vain() {
 }
 
 #[test]
-fn an_early_answer_shows_only_the_partitions_before_its_messages_to_be_idle() {
+fn an_early_answer_shows_no_partition_to_be_idle() {
     let mut rig = waiting_for(&[0, 1], |rig| rig.core.behaviour().longest_wait = WAIT / 2);
     rig.pass(WAIT);
     assert_eq!(rig.waited, [Ok(vec![])]);
@@ -50,7 +52,7 @@ fn an_early_answer_shows_only_the_partitions_before_its_messages_to_be_idle() {
     rig.pass(MOMENT);
     start_wait(&mut rig, &[1], WaitLimit::Discard(4096));
     let [Ok(kept), Ok(discarded)] = &rig.waited[..] else { panic!("{:?}", rig.waited) };
-    assert!(matches!(kept[..], [(0, Finding::Idle), (1, Finding::Messages { kept: Some(_), .. })]));
+    assert!(matches!(kept[..], [(1, Finding::Messages { kept: Some(_), .. })]));
     assert!(matches!(discarded[..], [(1, Finding::Messages { bytes: 1.., kept: None })]));
 }
 
@@ -96,4 +98,27 @@ fn a_wait_gives_way_to_a_poll_at_its_node() {
     rig.ask(&poll(0)).expect("an empty log");
     assert_eq!(rig.waited, [Err(Failure::Refused(90))]);
     assert!(rig.now - since < 5 * MOMENT);
+}
+
+#[test]
+fn reads_beyond_the_limit_of_a_socket_wait_for_earlier_replies() {
+    let mut rig = Rig::new().ready();
+    rig.fault(Fault::Slow(WAIT / 5), Scope::any(), u32::MAX);
+    let (lookup, before) =
+        (Request::Topic { stream: "s".into(), topic: "t".into() }, rig.written.len());
+    (0..3 * MAX_IN_FLIGHT).for_each(|_| _ = rig.start(&lookup, LIMIT));
+    rig.pass(MOMENT);
+    assert_eq!(rig.written.len() - before, MAX_IN_FLIGHT);
+    (0..3 * MAX_IN_FLIGHT).for_each(|_| _ = rig.replied().expect("a topic"));
+}
+
+#[test]
+fn a_skipped_reply_fails_its_request_and_leaves_the_connection_open() {
+    let mut rig = Rig::new().ready();
+    rig.client().skip_oversize_replies();
+    rig.ask(&send(SendTo::Partition(1), 5000)).expect("an offset");
+    rig.start(&poll(1), 1000);
+    assert!(matches!(rig.replied(), Err(Failure::TooLarge { size: 5000.. })));
+    assert_eq!(rig.send(1), Ok(1));
+    assert_eq!(rig.core.open_sessions(), 1);
 }

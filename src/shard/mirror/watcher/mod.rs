@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::stream::WatchedStream;
+pub(crate) use self::stream::totals_of;
 pub(crate) use self::topic::TopicChange;
 use crate::batch::TopicName;
 use crate::config::IdlePace;

@@ -7,7 +7,7 @@
 //! | the stream | has a full round |
 //! |---|---|
 //! | is busy: recent full rounds have found changes | after each pause |
-//! | is quiet, and a summary covers it | when the summary shows a change |
+//! | is quiet, and a summary covers it | when the summary changes, and every [`IdlePace::poll`] |
 //! | is quiet, and no summary covers it | every `idle_interval` |
 
 use std::collections::{BTreeMap, HashMap};
@@ -70,6 +70,8 @@ pub(super) struct WatchedStream {
     /// The end of the pause after the latest round.
     paused_until: Millis,
     full_round_at: Millis,
+    /// Whether the latest full round has left the stream to the summaries.
+    is_left_to_summary: bool,
     is_full_round_requested: bool,
     has_active_topics: bool,
     /// The number of further full rounds that follow each other without waiting for a summary.
@@ -94,6 +96,7 @@ impl WatchedStream {
             round: None,
             paused_until: Millis(0),
             full_round_at: Millis(0),
+            is_left_to_summary: false,
             is_full_round_requested: false,
             has_active_topics: false,
             busy_rounds: 0,
@@ -123,7 +126,7 @@ impl WatchedStream {
 
     /// Records that a summary which was requested at `asked_at` equals the one before it.
     pub fn handle_unchanged(&mut self, asked_at: Millis) {
-        let is_checked = self.full_round_at == Millis::NEVER
+        let is_checked = self.is_left_to_summary
             && !self.is_full_round_requested
             && !self.round.as_ref().is_some_and(|round| round.is_full);
         if is_checked && self.topics.values().all(WatchedTopic::is_reported) {
@@ -278,10 +281,13 @@ impl WatchedStream {
                 true => MAX_BUSY_ROUNDS.min(self.busy_rounds + BUSY_ROUNDS_PER_CHANGE),
                 false => self.busy_rounds.saturating_sub(1).max(round.was_requested.into()),
             };
-            self.full_round_at = match (self.is_busy() || round.has_failed, summary.is_some()) {
-                (true, _) => now,
-                (false, true) => Millis::NEVER,
-                (false, false) => round.began_at + self.pace.interval(),
+            let is_quiet = !self.is_busy() && !round.has_failed;
+            self.is_left_to_summary = is_quiet && summary.is_some();
+            self.full_round_at = match (is_quiet, summary.is_some()) {
+                (false, _) => now,
+                // A summary does not show a new partition, a changed option or a new name.
+                (true, true) => round.began_at + self.pace.poll(),
+                (true, false) => round.began_at + self.pace.interval(),
             };
         }
     }
@@ -299,7 +305,8 @@ impl WatchedStream {
     }
 }
 
-fn totals_of(topics: &[TopicInfo]) -> StreamTotals {
+/// What a summary would show of a stream with these topics, apart from its creation time.
+pub(crate) fn totals_of(topics: &[TopicInfo]) -> StreamTotals {
     StreamTotals {
         created_at: 0,
         topics: u32::try_from(topics.len()).unwrap_or(u32::MAX),

@@ -109,10 +109,10 @@ impl Rig {
 }
 
 #[test]
-fn a_quiet_stream_costs_only_summaries_and_is_still_seen() {
+fn a_quiet_stream_costs_summaries_and_a_rare_listing_and_is_still_seen() {
     let mut rig = Rig::new(100, 3, true);
     rig.run(60_000, |_| None);
-    assert_eq!((rig.listings, rig.lookups, rig.changes.len()), (0, 0, 0));
+    assert_eq!((rig.listings, rig.lookups, rig.changes.len()), (2, 0, 0));
     assert_eq!(rig.watcher.seen_at(), Some(Millis(rig.now)));
 }
 

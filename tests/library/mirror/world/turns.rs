@@ -47,7 +47,7 @@ impl World {
         let (lent, waiting) = self.pipeline.reserve();
         assert!(lent <= SHARD_RESERVE, "{lent} bytes of the reserve are lent");
         assert!(waiting <= 2 * self.feeds.len(), "{waiting} wait for the reserve");
-        let reads = |asked: &&Asked| asked.sends.is_none();
+        let reads = |asked: &&Asked| asked.sends.is_none() && !asked.is_lookup;
         let outstanding = || self.links.values().flat_map(|link| link.tickets.values());
         let copied = |sent: &&Bytes| !sent.is_empty() && !heap::is_watched(sent);
         let dying = || self.links.values().filter_map(|link| link.dying.as_ref());
@@ -304,7 +304,8 @@ impl World {
         self.asked.rosters += u64::from(matches!(request, Request::ClusterMetadata));
         self.asked.primaries += u64::from(matches!(request, Request::Primary { .. }));
         self.asked.topics += u64::from(matches!(request, Request::Topic { .. }));
-        link.tickets.insert(number, Asked { ticket, limit, sends });
+        let is_lookup = matches!(request, Request::Topic { .. } | Request::ClusterMetadata);
+        link.tickets.insert(number, Asked { ticket, limit, is_lookup, sends });
         let transport = link.transport;
         let millis = u64::try_from(t.as_millis()).unwrap();
         self.later(millis, Due::Expired { conn, transport, number });
