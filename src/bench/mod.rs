@@ -72,6 +72,8 @@ pub(crate) enum Benchmark {
     },
     /// Measure the lag and the traffic of a mirror that has caught up, across a link
     Live(relay::live::LiveArgs),
+    /// Measure the restarts and the idle traffic of a mirror of many topics, across a link
+    Restart(relay::live::restart::RestartArgs),
     /// Measure state file saves, alone and beside a running mirror
     Commit(saves::CommitArgs),
     /// Measure the CPU time and memory of an idle mirror
@@ -117,6 +119,7 @@ impl Benchmark {
             }
             Self::Latency { args, brokers } => hop::run_with(args, *brokers),
             Self::Live(args) => relay::live::run(args),
+            Self::Restart(args) => relay::live::restart::run(args),
             Self::Commit(args) => saves::run(args),
             Self::Idle { args, brokers } => relay::idle::run_with(args, *brokers),
             Self::Strain(args) => relay::strain::run(args),

@@ -1,4 +1,4 @@
-//! `tidegate bench relay` and `tidegate bench live` across a link in network namespaces of its own.
+//! `tidegate bench relay`, `live` and `restart` across a link in network namespaces of its own.
 
 use std::process::{Command, Output};
 
@@ -148,6 +148,24 @@ fn live_traffic_lags_by_at_least_half_the_round_trip() {
             scope.spawn(move || check(flags));
         }
     });
+}
+
+#[test]
+fn a_restart_takes_some_round_trips_and_a_crash_the_settle_time_too() {
+    if !has_link("a_restart_takes_some_round_trips_and_a_crash_the_settle_time_too") {
+        return;
+    }
+    let report = report(&scratch(), "restart --topics 3 --seconds 1 --runs 1 --link-round-trip 50");
+    let row = &report["rows"][0];
+    assert_eq!(row["topics"], 3, "{report:#}");
+    for (name, least) in [
+        ("first_start_seconds", 0.15),
+        ("restart_seconds", 0.15),
+        ("crash_seconds", 2.0),
+        ("idle_bytes_per_second", 1.0),
+    ] {
+        assert!(number(&row[name]) >= least, "{name}: {report:#}");
+    }
 }
 
 #[test]

@@ -23,6 +23,7 @@ use crate::shard::driver::files::FAULTS_ENV;
 
 /// The example program that implements the SDK peer.
 const SDK_PROGRAM: &str = "sdk_relay";
+const CONFIG_FILE: &str = "tidegate.toml";
 
 /// The kinds of copier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +88,7 @@ pub struct Side {
     who: CopierKind,
     process: Process,
     // Dropped after the process.
-    _dir: Scratch,
+    dir: Scratch,
 }
 
 impl Side {
@@ -121,10 +122,10 @@ impl Side {
         tables: &str,
     ) -> Result<Side, BenchError> {
         let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
-        let mut command = match who {
+        let command = match who {
             CopierKind::Ours => {
                 let text = config(upstream, destination, setting, overrides, &dir.state_dir());
-                let file = dir.write_private("tidegate.toml", &(text + tables));
+                let file = dir.write_private(CONFIG_FILE, &(text + tables));
                 let file = file.map_err(BenchError::machine("a configuration file"))?;
                 let mut command =
                     daemon_command(&file).map_err(BenchError::machine("this program"))?;
@@ -142,11 +143,23 @@ impl Side {
                 peer(Command::new(sdk_program()?), upstream, destination, (setting, overrides))
             }
         };
-        if let Some(link) = upstream.link() {
-            link.near.namespace.confine(&mut command);
+        Ok(Side { who, process: launch(who, command, upstream)?, dir })
+    }
+
+    /// Stops the daemon with SIGTERM, or for a crash with SIGKILL, and keeps its state.
+    pub(super) fn interrupt(&mut self, is_crash: bool) -> Result<Ended, BenchError> {
+        match is_crash {
+            true => Ok(self.process.kill()),
+            false => self.process.stop(self.who.name(), "an orderly stop"),
         }
-        let process = Process::spawn(command).map_err(BenchError::machine(who.name()))?;
-        Ok(Side { who, process, _dir: dir })
+    }
+
+    /// Starts the daemon after [`Side::interrupt`], with the same configuration and state.
+    pub(super) fn launch_again(&mut self, upstream: &Upstream) -> Result<(), BenchError> {
+        let command = daemon_command(&self.dir.path().join(CONFIG_FILE));
+        let command = command.map_err(BenchError::machine("this program"))?;
+        self.process = launch(self.who, command, upstream)?;
+        Ok(())
     }
 
     /// Waits until `done`; fails if the copier exits.
@@ -182,11 +195,20 @@ impl Side {
 
     /// Stops the daemon gracefully, or kills a peer.
     pub fn stop(mut self) -> Result<Ended, BenchError> {
-        if self.who != CopierKind::Ours {
-            return Ok(self.process.kill());
-        }
-        self.process.stop(self.who.name(), "an orderly stop")
+        self.interrupt(self.who != CopierKind::Ours)
     }
+}
+
+/// Starts a copier, at the near end of the link if there is one.
+fn launch(
+    who: CopierKind,
+    mut command: Command,
+    upstream: &Upstream,
+) -> Result<Process, BenchError> {
+    if let Some(link) = upstream.link() {
+        link.near.namespace.confine(&mut command);
+    }
+    Process::spawn(command).map_err(BenchError::machine(who.name()))
 }
 
 fn this_program() -> Result<PathBuf, BenchError> {

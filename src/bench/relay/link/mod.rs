@@ -249,6 +249,11 @@ impl EmulatedLink {
     pub fn site(&self, server: Far) -> &Site {
         if server == self.path.far { &self.far } else { &self.near }
     }
+
+    /// The bytes of all IP packets that have crossed the link so far, in both directions.
+    pub fn carried_bytes(&self) -> u64 {
+        self.line.carried_bytes()
+    }
 }
 
 /// A namespace whose only route leads to `other`, and the device on that route.

@@ -4,6 +4,7 @@
 
 mod figures;
 mod partition;
+pub(crate) mod restart;
 mod traffic;
 
 use std::path::PathBuf;
@@ -111,10 +112,7 @@ impl LiveArgs {
     fn checked_payloads(&self) -> Result<Payloads, String> {
         let partitions = self.topics * self.partitions;
         if partitions > MAX_PARTITIONS {
-            return Err(format!(
-                "the topics have {partitions} partitions, expected at most {MAX_PARTITIONS}; \
-                 lower --topics or --partitions"
-            ));
+            return Err(too_many_partitions(partitions));
         }
         let options = PayloadOptions { payloads: self.payloads.clone(), events: false };
         let largest_record = self.record.max(self.busy.map_or(0, |_| BUSY_RECORD));
@@ -131,6 +129,13 @@ impl LiveArgs {
         }
         Ok(payloads)
     }
+}
+
+fn too_many_partitions(partitions: u32) -> String {
+    format!(
+        "the topics have {partitions} partitions, expected at most {MAX_PARTITIONS}; lower \
+         --topics or --partitions"
+    )
 }
 
 /// Runs the benchmark and prints its report.

@@ -37,8 +37,16 @@ impl MirroredPartition {
 
     /// Whether the destination has a message at the offset of upstream's last one.
     pub fn is_copied(&self, destination: &mut DirectAccess) -> Result<bool, BenchError> {
-        let Some(last) = self.messages.checked_sub(1) else { return Ok(true) };
-        Ok(!destination.read(self.copy(), last, 1)?.is_empty())
+        Ok(self.messages == 0 || self.last_copied_at(destination)?.is_some())
+    }
+
+    /// When the destination has appended that message, in microseconds since 1970.
+    pub fn last_copied_at(
+        &self,
+        destination: &mut DirectAccess,
+    ) -> Result<Option<u64>, BenchError> {
+        let records = destination.read(self.copy(), self.messages.saturating_sub(1), 1)?;
+        Ok(records.first().map(|record| record.appended_at().0))
     }
 
     /// Returns the lag of each message in microseconds, and fails unless the copy is exact.
