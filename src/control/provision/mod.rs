@@ -316,7 +316,9 @@ impl Provisioner {
 
     /// Whether a topic that is copied from `upstream` has feeds for fewer than `count` partitions.
     pub(crate) fn has_unfound_partitions(&self, upstream: &TopicName, count: u32) -> bool {
-        let mut copies = self.topics.values().filter(|topic| topic.name.upstream == *upstream);
+        let first = TopicPlan { upstream: upstream.clone(), downstream: TopicName::new("", "") };
+        let later = self.topics.range(first..).map(|(_, topic)| topic);
+        let mut copies = later.take_while(|topic| topic.name.upstream == *upstream);
         copies.any(|topic| !topic.is_held && topic.added.len() < count as usize)
     }
 
