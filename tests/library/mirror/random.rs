@@ -275,7 +275,7 @@ fn another_history(rng: &mut fastrand::Rng, w: &mut World, written: &mut [Writte
 
 /// What is left of a copy is in order and whole, but for what gap records name.
 fn explains_every_hole(w: &mut World, partition: u32, written: u64) -> Result<(), String> {
-    let number = |text: &str| text.rsplit(' ').next().and_then(|n| n.parse::<u64>().ok()).unwrap();
+    let number = |text: &str| text.split(' ').nth(1).and_then(|n| n.parse::<u64>().ok()).unwrap();
     let down: Vec<u64> = w.read(false, partition).iter().map(|m| number(&m.1)).collect();
     let gaps = w.feed(partition).gaps;
     let is_gap = |n: &u64| gaps.iter().any(|gap| (gap.first..=gap.last).contains(n));
@@ -360,6 +360,9 @@ fn live(seed: u64, beside: Beside) -> usize {
         told: Vec::new(),
     };
     w.latency = [1, 0, 1, 40][usize::try_from(seed / 3 % 4).unwrap()];
+    if many {
+        (0..).zip(&mut story.written).for_each(|(id, written)| written.write(&mut w, id, 2));
+    }
     w.start(partitions);
     for _ in 0..story.rng.u32(5..60) {
         story.step(&mut w);

@@ -63,7 +63,7 @@ fn watch(world: &mut World, lists: bool) {
 fn lookups_of_silent_topics(count: usize, has_summaries: bool) -> [usize; 5] {
     let names = Vec::from_iter((0..count).map(|number| format!("t{number}")));
     let mut world = World::new(plan(&Vec::from_iter(names.iter().map(String::as_str))), &[]);
-    names.iter().for_each(|name| _ = world.up.put("s", name, 2, 100));
+    names.iter().for_each(|name| world.up.put("s", name, 2, 100));
     world.mono = 100;
     world.settle();
     world.mono = 1_000;
