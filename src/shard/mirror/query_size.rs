@@ -12,7 +12,7 @@ use super::compare::{
     MAX_COMPARED_BYTES, MAX_COMPARED_MESSAGES, MESSAGE_OVERHEAD_BYTES, last_message_len,
 };
 
-/// What the attempts of one resume have learned about the size of their replies.
+/// What the resumes of one feed have learned about the size of their replies.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QuerySize {
     /// The size of the largest reply that has not fitted.
@@ -36,6 +36,15 @@ impl QuerySize {
 
     pub fn needs_permit(self, checkpoint: &MirrorCheckpoint) -> bool {
         self.exceeds_reserve() || largest_known_len(checkpoint) > MAX_COMPARED_BYTES
+    }
+
+    /// Lets the next resume try without the oversize permit, but keeps any smaller size. A driver
+    /// may close a connection for a reply that is too large, which makes all of its feeds resume.
+    /// If they had forgotten their sizes, they would close it for each other without end.
+    pub fn handle_resumed(&mut self) {
+        if self.exceeds_reserve() {
+            *self = QuerySize::default();
+        }
     }
 
     /// Records a reply of `bytes` that has not fitted. Returns whether a larger loan will hold it.

@@ -859,7 +859,7 @@ impl Resume {
 
     fn finish(&mut self, end: u64) -> Flow {
         self.step = ResumeStep::Idle;
-        self.query_size = QuerySize::default();
+        self.query_size.handle_resumed();
         self.topic_missing_since = None;
         self.unresolved_stop = None;
         self.end_check.restart();

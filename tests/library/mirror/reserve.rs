@@ -154,6 +154,14 @@ fn a_resume_borrows_more_if_the_earlier_messages_are_larger_than_the_last() {
     assert!(millis < 10_000, "{millis} ms");
 }
 
+/// The driver of [`World`] closes a connection for a reply that is too large, and the other feeds
+/// on it then resume again.
+#[test]
+fn feeds_that_have_learned_the_size_of_their_replies_do_not_interrupt_each_other_again() {
+    let millis = restart_millis(40, &[60_000, 10]);
+    assert!(millis < 120_000, "{millis} ms");
+}
+
 #[test]
 fn a_drain_ends_while_feeds_wait_for_the_reserve() {
     let mut w = killed();

@@ -3,7 +3,7 @@
 
 mod turns;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ struct Link {
     /// As it was dialled.
     address: Arc<str>,
     transport: u64,
-    tickets: HashMap<u64, Asked>,
+    tickets: BTreeMap<u64, Asked>,
     /// A send that timed out: the connection is ending and may still write it.
     dying: Option<Vec<Bytes>>,
 }
@@ -134,7 +134,7 @@ pub struct World {
     large_held: Option<FeedId>,
     pipeline: Pipeline,
     feeds: Vec<(usize, u32)>,
-    links: HashMap<ConnId, Link>,
+    links: BTreeMap<ConnId, Link>,
     due: BTreeMap<(u64, u64), Due>,
     order: u64,
     events: Vec<Event>,
@@ -188,7 +188,7 @@ impl World {
             large_held: None,
             pipeline: pipeline(1, LIMIT),
             feeds: Vec::new(),
-            links: HashMap::new(),
+            links: BTreeMap::new(),
             due: BTreeMap::new(),
             order: 0,
             events: Vec::new(),
@@ -442,7 +442,7 @@ impl World {
         (self.large_wanted, self.large_held) = (Vec::new(), None);
         self.seed += 1;
         self.pipeline = pipeline(self.seed, self.limit);
-        for (_, link) in self.links.drain() {
+        for (_, link) in std::mem::take(&mut self.links) {
             let core = if link.upstream { &mut self.up.core } else { &mut self.down.core };
             core.disconnect(link.transport);
         }

@@ -259,7 +259,7 @@ impl World {
         self.seed += 1;
         let mut session = Session::new(u128::from(self.seed) << 80, self.seed * 1_000_003, iggy());
         let login = session.login().expect("login");
-        let tickets = HashMap::new();
+        let tickets = BTreeMap::new();
         let link = Link { session, upstream, node, address, transport, tickets, dying: None };
         self.links.insert(conn, link);
         self.submit(conn, &frame_of(&login));
