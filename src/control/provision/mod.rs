@@ -160,7 +160,8 @@ impl Provisioner {
     /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
     pub(crate) fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
         let mut listing = self.active_discovery()?.poll_listing(now)?;
-        for (stream, valid_at, topics) in self.watched.current_listings(now) {
+        let is_mirrored = |name: &TopicName| copies_of(&self.topics, name).next().is_some();
+        for (stream, valid_at, topics) in self.watched.current_listings(now, is_mirrored) {
             self.discovery.as_mut()?.antedate_pass(valid_at.wall);
             listing.use_listed(stream, topics);
         }
@@ -316,9 +317,7 @@ impl Provisioner {
 
     /// Whether a topic that is copied from `upstream` has feeds for fewer than `count` partitions.
     pub(crate) fn has_unfound_partitions(&self, upstream: &TopicName, count: u32) -> bool {
-        let first = TopicPlan { upstream: upstream.clone(), downstream: TopicName::new("", "") };
-        let later = self.topics.range(first..).map(|(_, topic)| topic);
-        let mut copies = later.take_while(|topic| topic.name.upstream == *upstream);
+        let mut copies = copies_of(&self.topics, upstream);
         copies.any(|topic| !topic.is_held && topic.added.len() < count as usize)
     }
 
@@ -709,4 +708,14 @@ impl Provisioner {
         // The topic keeps its turn, unless the answer has made it due later.
         self.due.extend(request.due_at.map(|at| (at, key.clone())));
     }
+}
+
+/// The topics that are copied from `upstream`.
+fn copies_of<'a>(
+    topics: &'a BTreeMap<TopicPlan, ProvisionedTopic>,
+    upstream: &'a TopicName,
+) -> impl Iterator<Item = &'a ProvisionedTopic> {
+    let first = TopicPlan { upstream: upstream.clone(), downstream: TopicName::new("", "") };
+    let later = topics.range(first..).map(|(_, topic)| topic);
+    later.take_while(move |topic| topic.name.upstream == *upstream)
 }

@@ -1,10 +1,11 @@
 //! Keeps the latest replies that the mirror's watcher has received, so that the provisioner and
 //! discovery need not repeat their requests.
 //!
-//! A listing or a lookup *stands* while the summaries show that its stream has not changed.
-//! A summary has only counts, so a new partition without messages, a changed option or a new name
-//! is found with the watcher's next full round. That delay is accepted only in a mirror of many
-//! topics, whose rounds would otherwise be most of its idle traffic.
+//! The watcher's *summary* has the counts of each stream. While they do not change, an earlier
+//! listing or lookup in that stream is taken to be still valid. A new partition without messages, a
+//! changed option or a new name leaves the counts as they were, and is found only by the watcher's
+//! next listing. That delay is accepted only in a mirror of many topics, whose periodic requests
+//! would otherwise be most of its idle traffic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +18,11 @@ use crate::iggy_wire::{Reply, TopicInfo};
 use crate::shard::mirror::watcher::{StreamSummary, WatchRequest, totals_of};
 use crate::time::{Millis, Now};
 
-/// A mirror with more topics than this uses replies that stand. Its rounds would cost 4 kB/s.
+/// A mirror with more topics than this lets summaries extend the validity of its replies. The
+/// periodic requests for this many topics cost 4 kB/s.
 const FEW_TOPICS: usize = 16;
-/// The longest time since a lookup was made or last known to stand. The watcher looks a topic up
-/// again when its partitions or its identity change, so this delays only the news of an option.
+/// The longest time since a lookup was last known to be valid. The watcher looks a topic up again
+/// when its partitions or its identity change, so this delays only the news of an option.
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(5);
 /// The same limit for a listing. A new topic may be found that much later.
 const MAX_LISTING_AGE: Duration = Duration::from_millis(500);
@@ -107,21 +109,18 @@ impl WatchedReplies {
         self.listings.values_mut().for_each(|listing| listing.is_superseded = true);
     }
 
-    /// The latest time at which a reply about `stream` is known to have been right, unless that is
-    /// more than `max_age` ago.
-    fn valid_at(
-        &self,
-        now: Now,
-        (stream, asked_at): (&str, Now),
-        max_age: Duration,
-    ) -> Option<Now> {
+    /// The latest time at which a reply about `stream` is known to have been right.
+    fn valid_at(&self, now: Now, stream: &str, asked_at: Now) -> Now {
         let pause = self.silent_pause();
-        let stands = !pause.is_zero()
+        let is_unchanged = !pause.is_zero()
             && now.mono.since(asked_at.mono) < pause + self.discovery_interval
             && self.unchanged_since.get(stream).is_some_and(|(_, since)| *since <= asked_at.mono);
-        let is_extended = stands && self.summarized_at.mono > asked_at.mono;
-        let valid_at = if is_extended { self.summarized_at } else { asked_at };
-        (now.mono.since(valid_at.mono) < max_age.min(self.discovery_interval)).then_some(valid_at)
+        let is_extended = is_unchanged && self.summarized_at.mono > asked_at.mono;
+        if is_extended { self.summarized_at } else { asked_at }
+    }
+
+    fn is_recent(&self, now: Now, valid_at: Now, max_age: Duration) -> bool {
+        now.mono.since(valid_at.mono) < max_age.min(self.discovery_interval)
     }
 
     /// Returns what a lookup of the topic would show, and the time for which that holds. Returns
@@ -152,17 +151,29 @@ impl WatchedReplies {
         let is_usable = Some(round_at) > self.renewed_at
             && has_same_settings(info, known)
             && info.options == known.options;
-        let valid_at = self.valid_at(now, (&name.stream, asked_at), MAX_LOOKUP_AGE);
-        Some((valid_at.filter(|_| is_usable)?, info))
+        let valid_at = self.valid_at(now, &name.stream, asked_at);
+        (is_usable && self.is_recent(now, valid_at, MAX_LOOKUP_AGE)).then_some((valid_at, info))
     }
 
     /// Returns the listings that discovery can use, each with the time for which it holds.
-    pub(super) fn current_listings(&mut self, now: Now) -> Vec<(Arc<str>, Now, Vec<TopicInfo>)> {
+    ///
+    /// Summaries extend a listing only if every topic in it `is_mirrored`. Any other topic could be
+    /// renamed to match a pattern, and status would not know that its messages are uncopied.
+    pub(super) fn current_listings(
+        &mut self,
+        now: Now,
+        is_mirrored: impl Fn(&TopicName) -> bool,
+    ) -> Vec<(Arc<str>, Now, Vec<TopicInfo>)> {
         let (mut listings, mut current) = (std::mem::take(&mut self.listings), Vec::new());
         for (stream, listing) in listings.iter_mut().filter(|(_, it)| !it.is_superseded) {
-            match self.valid_at(now, (stream, listing.asked_at), MAX_LISTING_AGE) {
-                Some(valid_at) => current.push((stream.clone(), valid_at, listing.topics.clone())),
-                None => listing.is_superseded = true,
+            let mut names = listing.topics.iter().map(|it| TopicName::new(stream, &it.name));
+            let valid_at = match names.all(|name| is_mirrored(&name)) {
+                true => self.valid_at(now, stream, listing.asked_at),
+                false => listing.asked_at,
+            };
+            listing.is_superseded = !self.is_recent(now, valid_at, MAX_LISTING_AGE);
+            if !listing.is_superseded {
+                current.push((stream.clone(), valid_at, listing.topics.clone()));
             }
         }
         self.listings = listings;

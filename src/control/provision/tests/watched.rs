@@ -86,3 +86,19 @@ fn many_silent_topics_skip_their_rounds_only_while_summaries_show_no_change() {
     assert_eq!(lookups_of_silent_topics(20, false)[1..], [40; 4]);
     assert_eq!(lookups_of_silent_topics(4, true), [4, 8, 8, 8, 8]);
 }
+
+#[test]
+fn discovery_relies_on_summaries_only_if_no_topic_could_be_renamed_into_the_mirror() {
+    for (unmirrored, usable_listings) in [("none", 1), ("t7", 0)] {
+        let names = Vec::from_iter((0..20).map(|number| format!("t{number}")));
+        let mut world = World::new(plan(&Vec::from_iter(names.iter().map(String::as_str))), &[]);
+        names.iter().for_each(|name| world.up.put("s", name, 2, 100));
+        for (at, lists) in [(1_000, true), (5_000, false)] {
+            world.mono = at;
+            watch(&mut world, lists);
+        }
+        let (now, is_mirrored) = (world.now(), |name: &TopicName| *name.topic != *unmirrored);
+        let listings = world.machine.watched_replies().current_listings(now, is_mirrored);
+        assert_eq!(listings.len(), usable_listings, "{unmirrored}");
+    }
+}
