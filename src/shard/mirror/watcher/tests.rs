@@ -202,3 +202,10 @@ fn every_message_before_the_time_that_counts_as_seen_has_been_reported() {
         assert!(oldest_seen < 600, "seed {seed}: upstream was not seen for {oldest_seen} ms");
     }
 }
+
+#[test]
+fn large_topics_that_become_busy_are_looked_up_without_a_listing_from_the_third_round() {
+    let mut rig = Rig::new(6, 48, true);
+    rig.run(2_000, |now| Some((now as usize % 6, 0)));
+    assert_eq!(rig.listings, 2);
+}

@@ -153,7 +153,10 @@ impl WatchedTopic {
     }
 
     pub fn is_hot(&self) -> bool {
-        self.recent_changes.count_ones() >= HOT_CHANGE_COUNT && self.partitions.len() > 1
+        // A listing only delays the lookup that each change of a large topic needs, so two changes
+        // in a row are enough for such a topic.
+        (self.recent_changes.count_ones() >= HOT_CHANGE_COUNT && self.partitions.len() > 1)
+            || (self.recent_changes.trailing_ones() >= 2 && self.has_many_partitions())
     }
 
     /// Makes the current round wait for a lookup, which is requested unless one is pending. Returns
