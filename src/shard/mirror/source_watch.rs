@@ -56,6 +56,10 @@ impl SourceWatch {
         self.feeds_by_topic.len()
     }
 
+    pub fn feeds_of(&self, topic: &TopicName) -> Vec<FeedId> {
+        self.feeds_by_topic.get(topic).into_iter().flatten().copied().collect()
+    }
+
     pub fn add_feed(&mut self, topic: &TopicName, id: FeedId) {
         self.feeds_by_topic.entry(topic.clone()).or_default().insert(id);
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::watch::IdleFeedView;
-use crate::shard::event::{ConnId, Wake};
+use crate::shard::event::{ConnId, Output, Wake};
 use crate::shard::pipeline::conns::{ConnOptions, Conns, Side};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
@@ -22,12 +22,13 @@ const FEEDS_PER_CONN: usize = 26;
 /// The feeds of a source are spread over at most this many connections on one shard.
 const MAX_SPREAD_CONNS: usize = 16;
 
-/// If the feed's connection is crowded, tells the feed to move to one that is not, or opens more.
-/// Returns when the feed needs its next turn for that.
+/// If the feed's connection is crowded, moves the feed to one that is not, or opens more. Returns
+/// when the feed needs its next turn for that.
 pub(super) fn move_feed_if_conn_is_crowded(
     now: Millis,
     conns: &mut Conns,
     feed: &mut IdleFeedView<'_>,
+    out: &mut Vec<Output>,
 ) -> Wake {
     let own = conns.slot(feed.parts.upstream.conn());
     let is_distant = feed.parts.rtt.poll_size.delay().is_some_and(|delay| delay >= LONG_PATH);
@@ -51,7 +52,8 @@ pub(super) fn move_feed_if_conn_is_crowded(
     }
     match usable.iter().copied().min_by_key(feed_count).filter(|conn| feed_count(conn) < most) {
         Some(conn) => {
-            feed.parts.upstream.request_move(conn);
+            // The feed moves at once, or all feeds of this step would choose the same connection.
+            feed.parts.upstream.move_to(conn, feed.parts.config.id, conns, out);
             Some(now)
         }
         None => open_conns(now, conns, feed, total.div_ceil(most).saturating_sub(usable.len())),

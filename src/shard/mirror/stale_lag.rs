@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::parts::{FeedConfig, MirrorFeedComponents};
+use super::parts::MirrorFeedComponents;
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
@@ -98,21 +98,23 @@ impl StaleLagLookups {
         }
     }
 
-    /// Updates the stale lags of a topic from the reply to the lookup that `asker` has carried.
-    pub fn handle_reply(cx: &mut IdleMonitorCtx<'_>, asker: FeedId, reply: Result<Reply, Failure>) {
-        let Some((source, name)) = cx.feed(asker).map(|feed| source_and_topic(&feed)) else {
-            return;
-        };
+    /// Updates the stale lags among the `feeds` of one topic from the reply to its lookup.
+    pub fn handle_reply(
+        cx: &mut IdleMonitorCtx<'_>,
+        feeds: &[FeedId],
+        reply: Result<Reply, Failure>,
+    ) {
         let (Ok(Reply::Topic(Some(info))), false) = (reply, cx.draining) else { return };
-        for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
+        for id in feeds {
+            let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
+            let feed = feed.as_idle_feed_view();
             let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
-            let FeedConfig { plan, topic, partition, .. } = config;
             let known = checkpoint
                 .entry_with_position()
                 .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
-            if (known, &plan.key, &topic.upstream) == (info.created_at, &source, &name)
+            if known == info.created_at
                 && has_stale_lag(&feed, cx.now)
-                && let Some(row) = info.partition(*partition)
+                && let Some(row) = info.partition(config.partition)
             {
                 let counters_lag = cx.conns.may_topic_counts_lag(feed.parts.upstream.conn());
                 let reader = feed.parts.upstream.reader_mut();

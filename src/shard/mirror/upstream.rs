@@ -14,8 +14,8 @@ use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
 use crate::iggy_wire::{Polled, Verify};
 use crate::ingest::iggy::{ChangeHint, Reader};
-use crate::shard::event::{ConnId, FeedSpec};
-use crate::shard::pipeline::conns::ConnOptions;
+use crate::shard::event::{ConnId, FeedSpec, Output};
+use crate::shard::pipeline::conns::{ConnOptions, Conns};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::wait::Finding;
 use crate::time::Millis;
@@ -91,8 +91,7 @@ impl Upstream {
         self.requested_conn = Some(conn);
     }
 
-    /// Moves the feed to the requested connection, or back to its first one for a backlog. As after
-    /// a reconnect, the topic and the last message read are then checked again.
+    /// Moves the feed to the requested connection, or back to its first one for a backlog.
     pub fn change_conn_if_wanted(&mut self, feed: FeedId, ctx: &mut Ctx<'_>) {
         let backlog = self.reader.end() - self.reader.cursor();
         let has_backlog =
@@ -100,11 +99,17 @@ impl Upstream {
         let requested = self.requested_conn.take();
         let wanted = if has_backlog { Some(self.first_conn) } else { requested };
         if let Some(conn) = wanted.filter(|conn| *conn != self.conn && ctx.conns.is_up(*conn)) {
-            ctx.conns.add_feed_to_slot(feed, conn);
-            ctx.conns.release_slot(feed, std::mem::replace(&mut self.conn, conn), ctx.outputs);
-            self.history.set_conn(conn);
-            self.handle_conn_down();
+            self.move_to(conn, feed, ctx.conns, ctx.outputs);
         }
+    }
+
+    /// Moves the feed to `conn`. As after a reconnect, the topic and the last message read are then
+    /// checked again.
+    pub fn move_to(&mut self, conn: ConnId, id: FeedId, conns: &mut Conns, out: &mut Vec<Output>) {
+        conns.add_feed_to_slot(id, conn);
+        conns.release_slot(id, std::mem::replace(&mut self.conn, conn), out);
+        self.history.set_conn(conn);
+        self.handle_conn_down();
     }
 
     /// Applies what a long poll that began at `asked_at` shows of the partition. Returns false if

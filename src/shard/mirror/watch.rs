@@ -199,6 +199,7 @@ impl IdleTopicMonitors {
         now: Millis,
         conns: &mut Conns,
         mut feed: IdleFeedView<'_>,
+        out: &mut Vec<Output>,
     ) -> Wake {
         // A poll that is due may be waiting only because pacing has no room on the link. It must
         // not be put off.
@@ -241,7 +242,7 @@ impl IdleTopicMonitors {
                 &mut feed,
                 source.topic_count(),
             ),
-            false => move_feed_if_conn_is_crowded(now, conns, &mut feed),
+            false => move_feed_if_conn_is_crowded(now, conns, &mut feed, out),
         };
         Some(move_at.map_or(poll_at, |at| at.min(poll_at)))
     }
@@ -304,11 +305,12 @@ impl IdleTopicMonitors {
         to: RequestOrigin,
         reply: Result<Reply, Failure>,
     ) {
+        let Some(config) = cx.feed(to.feed).map(|feed| &feed.parts.config) else { return };
+        let Some(source) = self.sources.get_mut(&config.plan.key) else { return };
         if to.purpose == RequestPurpose::InactiveLookup {
-            return StaleLagLookups::handle_reply(cx, to.feed, reply);
-        }
-        let source = cx.feed(to.feed).map(|feed| feed.parts.config.plan.key.clone());
-        if let Some(source) = source.and_then(|key| self.sources.get_mut(&key)) {
+            let feeds = source.feeds_of(&config.topic.upstream);
+            StaleLagLookups::handle_reply(cx, &feeds, reply);
+        } else {
             source.handle_reply(cx, to, reply);
         }
     }

@@ -723,7 +723,7 @@ impl Pipeline {
         {
             let view = feed.as_idle_feed_view();
             let idle_until =
-                self.idle_topic_watches.monitor_feed_if_idle(now.mono, &mut self.conns, view);
+                self.idle_topic_watches.monitor_feed_if_idle(now.mono, &mut self.conns, view, out);
             // An idle feed sleeps until its topic has news, or until it must read a copy back.
             let own = if idle_until.is_some() { feed.read_back_due(now.mono) } else { wake_at };
             wake_at = [idle_until, own].into_iter().flatten().min();
