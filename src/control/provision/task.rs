@@ -518,7 +518,13 @@ pub(crate) async fn run(
     let provision = provision(&control, &source, &clusters, saved.generation, &has_stepped);
     let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
     let watch = topic_watch::run(&control, &source, clusters[0].link());
-    source.ending.within(REPLY_GRACE, future::join3(provision, measure, watch)).await;
+    // The first requests go to upstream, and the login to the destination need not wait for them.
+    let log_in = async {
+        if !source.is_paused() {
+            source.ending.within(Duration::ZERO, clusters[1].link().connect_early()).await;
+        }
+    };
+    source.ending.within(REPLY_GRACE, future::join4(provision, measure, watch, log_in)).await;
     source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
     for cluster in &clusters {
         cluster.close().await;

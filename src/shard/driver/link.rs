@@ -209,6 +209,12 @@ impl SharedLink {
         self.session_cache.needs_logout()
     }
 
+    /// Logs in before the first call. A failure is not reported, because that call dials again.
+    pub async fn connect_early(&self) {
+        let failed_dials = self.state.borrow().failed_dials;
+        _ = self.connect(failed_dials).await;
+    }
+
     /// Sends one call, over a new connection if there is none. Group memberships end with the
     /// connection, without notice.
     pub async fn call(&self, call: &Call) -> Result<Answer, CallError> {
