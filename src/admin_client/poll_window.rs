@@ -12,7 +12,8 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::batch::FeedId;
 use crate::pacing::{
-    Delivery, InFlightWindow, POLLS_PER_CONNECTION, PacedTransfer, PathController, is_bulk,
+    Delivery, Direction, InFlightWindow, POLLS_PER_CONNECTION, PacedTransfer, PathController,
+    is_bulk,
 };
 use crate::shard::driver::clock::Clock;
 
@@ -60,7 +61,7 @@ pub(super) struct AdmittedPoll<'a> {
 impl PollWindow {
     pub fn new() -> PollWindow {
         let clock = Clock::start();
-        let controller = PathController::new(1);
+        let controller = PathController::new(1, Direction::Read);
         let window = InFlightWindow::new(controller.grant(clock.now().mono, 0));
         let paced = PacedPolls { controller, window, last_number: 0, lanes: [0; MAX_LANES] };
         PollWindow {

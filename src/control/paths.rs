@@ -29,7 +29,8 @@ impl PathControllers {
         path: &PathKey,
         report: TransferReport,
     ) -> Vec<(u16, Input)> {
-        let new = || (PathController::new(self.shards), vec![None; self.shards.into()]);
+        let shards = self.shards;
+        let new = || (PathController::new(shards, path.direction), vec![None; shards.into()]);
         let (controller, given) = self.by_path.entry(path.clone()).or_insert_with(new);
         controller.handle_report(now, reporter, report);
         let if_news = |(shard, given): (u16, &mut Option<Grant>)| {

@@ -9,14 +9,14 @@
 
 use std::time::Duration;
 
-use super::{POLLS_PER_CONNECTION, READ_AHEAD_POLL_BYTES, REQUESTS_PER_BUDGET};
+use super::{
+    POLLS_PER_CONNECTION, RARE_PROBE_INTERVAL, READ_AHEAD_POLL_BYTES, REQUESTS_PER_BUDGET,
+};
 use crate::time::Millis;
 
 const MIN_CONNECTIONS: usize = REQUESTS_PER_BUDGET / POLLS_PER_CONNECTION;
 /// A trial succeeds if it raises the rate by this factor, which is BBR's test for a full pipe.
 const MIN_TRIAL_SPEEDUP: f64 = 1.25;
-/// If doubling the connections has not raised the rate, it is not tried again for this long.
-const PAUSE_AFTER_FAILED_TRIAL: Duration = Duration::from_secs(30);
 
 /// Chooses the number of connections. It compares the rate from period to period, and at the end of
 /// each may double the number as a trial, which it undoes if the rate does not rise.
@@ -66,7 +66,7 @@ impl ConnectionCount {
         let speedup = rate / std::mem::replace(&mut self.rate_before_period, rate);
         if was_on_trial && speedup < MIN_TRIAL_SPEEDUP {
             self.count /= 2;
-            self.no_trial_until = now + PAUSE_AFTER_FAILED_TRIAL;
+            self.no_trial_until = now + RARE_PROBE_INTERVAL;
         } else if !is_tcp_slow {
             self.count -= self.count / MIN_CONNECTIONS;
         } else if now >= self.no_trial_until && !is_starting {

@@ -16,7 +16,10 @@ use std::time::Duration;
 use super::connections::ConnectionCount;
 use super::sample::TransferReport;
 use super::shares::ShardShares;
-use super::{Grant, MIN_RATE_PERIOD, MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, REQUESTS_PER_BUDGET};
+use super::{
+    Direction, Grant, MIN_RATE_PERIOD, MIN_REQUEST_BYTES, POLLS_PER_CONNECTION,
+    RARE_PROBE_INTERVAL, REQUESTS_PER_BUDGET,
+};
 use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
@@ -87,7 +90,7 @@ struct RoundTrip {
     least: Option<f64>,
     /// Whether TCP has measured a round trip below [`LONG_PATH`].
     is_near: bool,
-    expires_at: Millis,
+    measured_at: Millis,
     highest_rate_since_drain: f64,
     drain_count: u32,
     /// Set during a drain, to the time at which the path is expected to be empty.
@@ -117,7 +120,7 @@ impl RoundTrip {
             _ => report.min_latency.filter(|_| self.least.is_none()),
         };
         if measured.is_some() {
-            (self.least, self.expires_at) = (measured, now + ROUND_TRIP_LIFETIME);
+            (self.least, self.measured_at) = (measured, now);
             (self.drain, self.highest_rate_since_drain) = (None, 0.0);
         }
         if report.tcp_min_round_trip.bytes > 0 {
@@ -128,9 +131,10 @@ impl RoundTrip {
 
     /// Begins a drain if the round trip has expired. A rate that has halved also ends its validity:
     /// if the real round trip has grown, the old one would shrink the budget again and again.
-    fn drain_if_outdated(&mut self, now: Millis, rate: f64, empty_at: Millis) {
+    fn drain_if_outdated(&mut self, now: Millis, lifetime: Duration, rate: f64, empty_at: Millis) {
         self.highest_rate_since_drain = self.highest_rate_since_drain.max(rate);
-        let is_outdated = now >= self.expires_at || rate < self.highest_rate_since_drain / 2.0;
+        let is_outdated =
+            now >= self.measured_at + lifetime || rate < self.highest_rate_since_drain / 2.0;
         if is_outdated && self.drain.is_none() {
             self.drain = Some(empty_at);
             self.drain_count = self.drain_count.wrapping_add(1);
@@ -141,6 +145,7 @@ impl RoundTrip {
 /// Computes the budget for one direction of the path to one cluster, and each shard's grant.
 #[derive(Debug)]
 pub(crate) struct PathController {
+    direction: Direction,
     rate: HighestRate,
     round_trip: RoundTrip,
     shares: ShardShares,
@@ -156,8 +161,9 @@ pub(crate) struct PathController {
 }
 
 impl PathController {
-    pub fn new(shards: u16) -> PathController {
+    pub fn new(shards: u16, direction: Direction) -> PathController {
         PathController {
+            direction,
             rate: HighestRate::default(),
             round_trip: RoundTrip::default(),
             shares: ShardShares::new(shards),
@@ -190,7 +196,18 @@ impl PathController {
     fn budget(&self, now: Millis) -> u64 {
         let is_saturated = now < self.saturated_until;
         let floor = if is_saturated { 2 * MIN_REQUEST_BYTES } else { UNSATURATED_FLOOR_BYTES };
-        floor.max((self.rate.get() * self.target_latency_secs(now)) as u64)
+        floor.max((self.rate.get() * self.target_latency_secs(now)) as u64 + self.arrived_bytes())
+    }
+
+    /// An allowance for the parts of replies that have arrived. A poll counts as in flight until its
+    /// last byte, although on average half of it has left the link. That matters on a thin link,
+    /// where a few of the smallest polls are as much as a round trip holds.
+    fn arrived_bytes(&self) -> u64 {
+        let halves = REQUESTS_PER_BUDGET as u64 * MIN_REQUEST_BYTES / 2;
+        match self.direction {
+            Direction::Read => halves.min((self.rate.get() * self.delay_secs()) as u64),
+            Direction::Write => 0,
+        }
     }
 
     /// The budget, or during a drain the part of it for one request. That leaves no queue, and does
@@ -218,7 +235,11 @@ impl PathController {
                 .max(MIN_REQUEST_BYTES),
             stagger_period: secs(self.round_trip.if_long().unwrap_or(0.0) * stagger_round_trips),
             drain_number: self.round_trip.drain_number(),
-            max_read_connections: (connections / self.shares.connection_divisor(now, shard)).max(1),
+            // Before the first report, the feeds' own connections may still be logging in.
+            max_read_connections: match self.round_trip.least {
+                Some(_) => (connections / self.shares.connection_divisor(now, shard)).max(1),
+                None => 1,
+            },
             request_overdue_after: 2 * self.rate_period(now),
             is_path_saturated: self.round_trip.drain.is_some() || now < self.saturated_until,
             is_link_saturated: now < self.link_saturated_until,
@@ -279,7 +300,8 @@ impl PathController {
         // drain, the first to do so would still meet the bytes of the others.
         let part = self.budget(now) / REQUESTS_PER_BUDGET as u64;
         let wait = if self.shares.must_take_turns(now, part) { latency } else { 0.0 };
-        self.round_trip.drain_if_outdated(now, rate, now + secs(wait));
+        let lifetime = self.round_trip_lifetime(report);
+        self.round_trip.drain_if_outdated(now, lifetime, rate, now + secs(wait));
     }
 
     /// Records that requests with this `latency` were held back. Returns for how long that has gone
@@ -292,13 +314,29 @@ impl PathController {
         now.since(self.held_back.start)
     }
 
+    /// For how long the round trip is valid. If it is about the least that TCP has seen, it includes
+    /// nobody else's queue, and only a shorter route can lower it. Sends are drained at the usual
+    /// interval even then, because otherwise they leave more of the link unused in the model.
+    fn round_trip_lifetime(&self, report: &TransferReport) -> Duration {
+        let excess = self.delay_secs() / report.tcp_min_round_trip.get() - 1.0;
+        let is_minimal =
+            report.tcp_min_round_trip.bytes > 0 && excess < FULL_QUEUE_ROUND_TRIPS / 2.0;
+        match self.direction {
+            Direction::Read if is_minimal => RARE_PROBE_INTERVAL,
+            _ => ROUND_TRIP_LIFETIME,
+        }
+    }
+
+    /// The round trip without the time for a small request's own bytes, which is most of it on a
+    /// slow link.
+    fn delay_secs(&self) -> f64 {
+        self.round_trip_secs() - MIN_REQUEST_BYTES as f64 / self.rate.get()
+    }
+
     /// The queueing delay that TCP has measured, on the scale of [`PathController::link_load`].
     fn link_load_of(&self, report: &TransferReport) -> Option<f64> {
-        // On a slow link, most of a small request's latency is the time for its own bytes.
-        let transfer = MIN_REQUEST_BYTES as f64 / self.rate.get();
         let least = report.tcp_min_round_trip.get().max(LONG_PATH.as_secs_f64());
-        let queue =
-            report.tcp_round_trip.get() / least.max(self.round_trip_secs() - transfer) - 1.0;
+        let queue = report.tcp_round_trip.get() / least.max(self.delay_secs()) - 1.0;
         (report.tcp_round_trip.bytes > 0).then(|| (queue / FULL_QUEUE_ROUND_TRIPS).clamp(0.0, 1.0))
     }
 }
@@ -322,7 +360,7 @@ mod tests {
 
     #[test]
     fn the_only_busy_shard_gets_all_connections_although_the_budget_does_not_limit_it() {
-        let mut controller = PathController::new(32);
+        let mut controller = PathController::new(32, Direction::Read);
         assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 1);
         controller.handle_report(Millis(0), 7, report(0.2e6, false));
         assert_eq!(controller.grant(Millis(0), 7).max_read_connections, 4);
@@ -330,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_burst_neither_drains_nor_saturates_the_path_but_a_backlog_does() {
-        let mut controller = PathController::new(1);
+        let mut controller = PathController::new(1, Direction::Read);
         controller.handle_report(Millis(0), 0, report(1e6, false));
         let mut slow = TransferReport { was_limited_by_budget: true, ..TransferReport::default() };
         slow.latency.add(0.25, MIN_REQUEST_BYTES);
@@ -346,8 +384,24 @@ mod tests {
     }
 
     #[test]
+    fn polls_are_drained_less_often_if_the_round_trip_is_the_least_that_tcp_has_seen() {
+        for (direction, tcp_minimum, expected_second) in
+            [(Direction::Read, 0.09, 30), (Direction::Read, 0.04, 10), (Direction::Write, 0.09, 10)]
+        {
+            let (mut controller, mut report) =
+                (PathController::new(1, direction), report(1e6, true));
+            report.tcp_min_round_trip.add(tcp_minimum, MIN_REQUEST_BYTES);
+            let drained_at = (0..60_000).step_by(100).map(Millis).find(|now| {
+                controller.handle_report(*now, 0, report);
+                controller.grant(*now, 0).drain_number.is_some()
+            });
+            assert_eq!(drained_at, Some(Millis(expected_second * 1000)), "{direction:?}");
+        }
+    }
+
+    #[test]
     fn the_highest_rate_outlasts_an_idle_hour_but_not_a_slower_link() {
-        let mut controller = PathController::new(2);
+        let mut controller = PathController::new(2, Direction::Read);
         controller.handle_report(Millis(0), 0, report(10e6, true));
         controller.handle_report(Millis(3_600_000), 0, report(1e6, true));
         assert!(controller.rate.get() > 9.9e6, "{controller:?}");

@@ -6,9 +6,11 @@
 //! * The round trip is the latency of a small request, or 50 ms on a short path. After ten seconds,
 //!   or when the rate has halved, our own bytes are *drained* from the path to measure it again.
 //!   Jitter, a slow disk and a queue that other traffic keeps filled therefore count as distance.
+//!   Polls are drained only every 30 s while the round trip is about the least that TCP has seen.
 //! * The gain is 4 while TCP's packets meet no queue, and falls to 1.8 as the queue grows to half a
 //!   round trip. If only a few requests can be in flight, it is raised, by at most 4 s for each.
 //! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
+//!   Polls get up to 64 KiB more, for the parts of their replies that have already arrived.
 //!
 //! The shards that have a backlog share the budget equally, and spread the starts of their requests
 //! over one or two round trips. `connections` chooses how many carry a backlog.
@@ -44,6 +46,9 @@ const REQUESTS_PER_BUDGET: usize = 8;
 /// The highest rate is remembered for between one and two periods of this length, or of twice the
 /// requests' target latency if that is longer. A busy shard reports at least once in this time.
 const MIN_RATE_PERIOD: Duration = Duration::from_secs(1);
+/// A measurement that costs throughput and will probably find nothing new is repeated only after
+/// this time. Examples are a trial of more connections after a failed one, and most drains.
+const RARE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which way the messages travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

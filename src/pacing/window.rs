@@ -331,7 +331,7 @@ mod tests {
     }
 
     fn window_of(bytes: u64) -> InFlightWindow {
-        let first = PathController::new(1).grant(Millis(0), 0);
+        let first = PathController::new(1, crate::pacing::Direction::Read).grant(Millis(0), 0);
         InFlightWindow::new(Grant { max_bytes_in_flight: bytes, ..first })
     }
 

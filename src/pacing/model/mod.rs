@@ -92,7 +92,7 @@ struct Model {
 
 impl Model {
     fn new(path: ModelPath, seed: u64) -> Model {
-        let controller = PathController::new(path.shards);
+        let controller = PathController::new(path.shards, path.direction);
         let window = |shard| InFlightWindow::new(controller.grant(Millis(0), shard));
         let mut model = Model {
             path,

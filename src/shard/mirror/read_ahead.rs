@@ -196,8 +196,12 @@ impl ReadAhead {
                 break;
             }
         }
-        if let Some(quota) = quota {
-            ReadPool::cancel_surplus_logins(ctx.conns, &parts.config.plan.key, quota, ctx.outputs);
+        let (config, conns) = (&parts.config, &mut *ctx.conns);
+        match quota {
+            Some(quota) => {
+                ReadPool::cancel_surplus_logins(conns, &config.plan.key, quota, ctx.outputs)
+            }
+            None => ctx.read_pool.withdraw(now, conns, config.id, parts.upstream.conn()),
         }
         !self.ranges.is_empty()
     }
@@ -422,12 +426,13 @@ impl ReadAhead {
     }
 }
 
-/// The number of polls that the source's upstream connections can carry at once. A connection that
-/// cannot log in must not count, or its part of the pacing budget would stay unused.
+/// The number of polls that the feed's own connection and the read pool can carry at once. The
+/// connections of other feeds, and one that cannot log in, must not count: the feed could not use
+/// their part of the pacing budget, which would stay unused when it has the last backlog.
 pub(super) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usize {
-    let path = parts.path_for(ctx, RequestPurpose::Poll);
-    let slots = ctx.conns.slots_of_source(&parts.config.plan.key, Side::Upstream);
-    let connections = slots.filter(|conn| ctx.conns.is_up(*conn)).count();
+    let (path, own) = (parts.path_for(ctx, RequestPurpose::Poll), parts.upstream.conn());
+    let pooled = ctx.conns.read_pool_slots(&parts.config.plan.key);
+    let connections = 1 + pooled.filter(|conn| *conn != own && ctx.conns.is_up(*conn)).count();
     connections.min(ctx.conns.paced_paths.max_read_connections(path)) * POLLS_PER_CONNECTION
 }
 

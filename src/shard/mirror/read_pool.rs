@@ -99,6 +99,18 @@ impl ReadPool {
         }
     }
 
+    /// Records that `feed` wants no further range. Unless another feed has a backlog there, its
+    /// connection joins the pool, because it needs no login and TCP has already grown its window.
+    pub(super) fn withdraw(&mut self, now: Millis, conns: &mut Conns, feed: FeedId, conn: ConnId) {
+        let demand = &mut self.last_demand_by_feed;
+        if demand.remove(&feed).is_some()
+            && !demand.is_empty()
+            && !conns.slot(conn).feeds.iter().any(|other| demand.contains_key(other))
+        {
+            conns.keep_in_read_pool(conn, now + DEMAND_EXPIRY);
+        }
+    }
+
     /// Returns the least busy connection that has room for a poll, and among those the fastest.
     /// Opens the rest of the quota for later calls, if the polls could use more connections.
     pub(super) fn take_free_conn(
@@ -117,8 +129,8 @@ impl ReadPool {
             quota,
             max_conns_worth_opening: worthwhile_logins,
         } = demand;
-        let pooled: Vec<ConnId> =
-            conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
+        let pooled = conns.read_pool_slots(options.source).filter(|conn| *conn != own);
+        let pooled: Vec<ConnId> = pooled.take(quota.max_pooled_conns).collect();
         let load = |conn: &ConnId| conns.slot(*conn).requests_in_flight as usize;
         let duration = |conn: &ConnId| self.last_poll_duration_by_conn.get(conn).copied();
         let candidates = pooled.iter().copied().chain([own]).filter(|it| Some(*it) != stalled_conn);
@@ -190,18 +202,41 @@ mod tests {
     use crate::shard::event::Place;
     use crate::shard::pipeline::conns::Side;
 
-    #[test]
-    fn a_smaller_quota_cancels_the_logins_beyond_it_but_keeps_open_connections() {
-        let second = Duration::from_secs(1);
-        let cluster = Arc::new(ClusterPlan {
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn cluster() -> Arc<ClusterPlan> {
+        Arc::new(ClusterPlan {
             key: "east".into(),
             addresses: vec!["10.0.0.1:8090".into()],
             credentials: Credentials::Password { username: "iggy".into(), password: "iggy".into() },
-            connect_timeout: second,
-            request_timeout: second,
-            settle: Settle::always(second),
+            connect_timeout: SECOND,
+            request_timeout: SECOND,
+            settle: Settle::always(SECOND),
             allow_untested_server: false,
+        })
+    }
+
+    #[test]
+    fn a_connection_joins_the_pool_when_none_of_its_feeds_has_a_backlog_any_more() {
+        let (source, cluster) = (&SourceKey::from("orders"), &cluster());
+        let (mut pool, mut conns, now) = (ReadPool::default(), Conns::default(), Millis(0));
+        let assigned = [0, 1, 2, 3, 4].map(FeedId).map(|feed| {
+            pool.register_and_compute_quota(now, feed, 4, 32);
+            let options = ConnOptions { feed, source, side: Side::Upstream, cluster, node: None };
+            conns.assign(options, now, Backoff::new(SECOND, SECOND))
         });
+        assert_eq!(assigned[0], assigned[4]);
+        for (feed, pooled_count) in [(0, 0), (1, 1), (4, 2), (2, 3)] {
+            pool.withdraw(now, &mut conns, FeedId(feed), assigned[feed as usize]);
+            assert_eq!(conns.read_pool_slots(source).count(), pooled_count, "feed {feed}");
+        }
+        let quota = pool.register_and_compute_quota(now, FeedId(3), 4, 32);
+        assert_eq!((quota.max_pooled_conns, quota.max_ranges_per_feed), (3, 8));
+    }
+
+    #[test]
+    fn a_smaller_quota_cancels_the_logins_beyond_it_but_keeps_open_connections() {
+        let cluster = cluster();
         let source = SourceKey::from("orders");
         let options = ConnOptions {
             feed: FeedId(0),
@@ -215,7 +250,7 @@ mod tests {
             conns.open_read_pool_slot(
                 options,
                 Millis(0),
-                Backoff::new(second, second),
+                Backoff::new(SECOND, SECOND),
                 Millis(10_000),
             );
         }

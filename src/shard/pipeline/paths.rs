@@ -45,7 +45,7 @@ impl PacedPaths {
         if let Some(index) = self.keys.iter().position(|known| known == key) {
             return PathId(index);
         }
-        let first_grant = |shards| PathController::new(shards).grant(Millis(0), 0);
+        let first_grant = |shards| PathController::new(shards, key.direction).grant(Millis(0), 0);
         let window = self.shard_count_if_paced.map(first_grant).map(InFlightWindow::new);
         self.windows.extend(window.map(|window| match key.direction {
             Direction::Read => window,
