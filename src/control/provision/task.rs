@@ -519,8 +519,9 @@ pub(crate) async fn run(
     let measure = measure_backlogs(&control, &source, &clusters[0], &has_stepped);
     let watch = topic_watch::run(&control, &source, clusters[0].link());
     // The first requests go to upstream, and the login to the destination need not wait for them.
+    // A member of a group, or a source that is paused or cut over, may have nothing to copy.
     let log_in = async {
-        if !source.is_paused() {
+        if control.group.is_none() && !source.is_held(None) {
             source.ending.within(Duration::ZERO, clusters[1].link().connect_early()).await;
         }
     };

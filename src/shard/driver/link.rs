@@ -209,7 +209,7 @@ impl SharedLink {
         self.session_cache.needs_logout()
     }
 
-    /// Logs in before the first call. A failure is not reported, because that call dials again.
+    /// Logs in before the first call. A failure is left for the calls to find and report.
     pub async fn connect_early(&self) {
         let failed_dials = self.state.borrow().failed_dials;
         _ = self.connect(failed_dials).await;

@@ -156,6 +156,7 @@ impl Feed {
         IdleFeedView {
             parts: &mut self.parts,
             is_copying: self.stage == FeedStage::Copying,
+            is_at_gap: self.poller.is_at_gap(),
             max_connections: self.poller.read_ahead.max_connections.0,
         }
     }
@@ -259,7 +260,7 @@ impl Feed {
             }
             FeedStage::Copying => {
                 self.poller.take_long_poll_messages(&mut self.parts, ctx);
-                if self.as_idle_feed_view().can_change_conn() && !self.poller.is_at_gap() {
+                if self.as_idle_feed_view().can_change_conn() {
                     self.parts.upstream.change_conn_if_wanted(self.parts.config.id, ctx);
                 }
                 self.read_back.turn(&mut self.parts, ctx)?;

@@ -184,9 +184,20 @@ impl ReadAhead {
         let mut quota = None;
         loop {
             let allowance = ctx.conns.paced_paths.max_request_bytes(path, polls);
-            let Some(next) = self.next_range(parts, allowance, may_cut, is_link_full) else {
+            let fitting = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
+            if fitting < TARGET_MESSAGES_PER_RANGE / 2 {
+                // Each range reads one message twice. With so few messages in a range, that would
+                // waste too much bandwidth.
+                break;
+            }
+            let Some(next) = self.next_range(parts, allowance, fitting, is_link_full) else {
+                if quota.is_none() {
+                    ctx.read_pool.withdraw(now, ctx.conns, parts.config.id, parts.upstream.conn());
+                }
                 break;
             };
+            // A feed that has a backlog again takes its connection back from the pool.
+            ctx.conns.remove_from_read_pool(parts.upstream.conn());
             let for_long_polls = ctx.conns.extra_slots_with_feeds(&parts.config.plan.key);
             let most = self.max_connections.0.saturating_sub(for_long_polls);
             let quota = *quota.get_or_insert_with(|| {
@@ -196,32 +207,22 @@ impl ReadAhead {
                 break;
             }
         }
-        let (config, conns) = (&parts.config, &mut *ctx.conns);
-        match quota {
-            Some(quota) => {
-                ReadPool::cancel_surplus_logins(conns, &config.plan.key, quota, ctx.outputs)
-            }
-            None => ctx.read_pool.withdraw(now, conns, config.id, parts.upstream.conn()),
+        if let Some(quota) = quota {
+            ReadPool::cancel_surplus_logins(ctx.conns, &parts.config.plan.key, quota, ctx.outputs);
         }
         !self.ranges.is_empty()
     }
 
     /// Chooses the range of offsets to request: the first one whose reply is late, or else the next
-    /// one of the backlog. While the link is fully used, no range is requested twice, because all
-    /// are late and the second request would only displace another.
+    /// `most` messages of the backlog. While the link is fully used, no range is requested twice,
+    /// because all are late and the second request would only displace another.
     fn next_range(
         &self,
         parts: &MirrorFeedComponents,
         allowance: u64,
-        may_cut: bool,
+        most: u64,
         is_link_full: bool,
     ) -> Option<NextRange> {
-        let most = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
-        if most < TARGET_MESSAGES_PER_RANGE / 2 {
-            // Each range reads one message twice. With so few messages in a range, that would waste
-            // too much bandwidth.
-            return None;
-        }
         let (count, bytes) = parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
         // The messages of a dropped reply are left to the feed's own poll, which has room for them.

@@ -4,6 +4,9 @@
 //! loss limit it. [`crate::pacing`] says how many connections are needed. For a backlog, the pool
 //! opens as many as are missing beside the feeds' own. It closes a connection that has been unused
 //! for [`IDLE_CONN_LIFETIME`].
+//!
+//! A feed that catches up before the others lends its connection to the pool. Its new messages may
+//! then wait behind two ranges of another feed, but the last backlog still fills the link.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +19,7 @@ use crate::shard::pipeline::conns::{ConnOptions, Conns, UPSTREAM_CONNECTIONS};
 use crate::time::Millis;
 
 /// How long the read pool remembers that a feed had a backlog, or that there were too few
-/// connections.
+/// connections. A lent connection leaves the pool if no other feed uses it within this time.
 const DEMAND_EXPIRY: Duration = Duration::from_secs(2);
 /// How long an unused connection of the read pool stays open.
 const IDLE_CONN_LIFETIME: Duration = Duration::from_secs(10);
@@ -24,7 +27,7 @@ const IDLE_CONN_LIFETIME: Duration = Duration::from_secs(10);
 /// How the connections to upstream are divided between the pool and the feeds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionQuota {
-    /// How many connections the read pool may have, besides those of the feeds.
+    /// How many connections the read pool may have, besides those of the feeds with a backlog.
     pub max_pooled_conns: usize,
     /// How many read-ahead polls one feed may have in flight.
     pub max_ranges_per_feed: usize,
@@ -129,8 +132,8 @@ impl ReadPool {
             quota,
             max_conns_worth_opening: worthwhile_logins,
         } = demand;
-        let pooled = conns.read_pool_slots(options.source).filter(|conn| *conn != own);
-        let pooled: Vec<ConnId> = pooled.take(quota.max_pooled_conns).collect();
+        let pooled: Vec<ConnId> =
+            conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
         let load = |conn: &ConnId| conns.slot(*conn).requests_in_flight as usize;
         let duration = |conn: &ConnId| self.last_poll_duration_by_conn.get(conn).copied();
         let candidates = pooled.iter().copied().chain([own]).filter(|it| Some(*it) != stalled_conn);

@@ -23,7 +23,7 @@ const FEEDS_PER_CONN: usize = 26;
 const MAX_SPREAD_CONNS: usize = 16;
 
 /// If the feed's connection is crowded, moves the feed to one that is not, or opens more. Returns
-/// when the feed needs its next turn for that.
+/// when the feed needs its next turn, in which it checks its log or tries again.
 pub(super) fn move_feed_if_conn_is_crowded(
     now: Millis,
     conns: &mut Conns,

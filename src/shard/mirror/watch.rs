@@ -59,6 +59,8 @@ pub(crate) enum IdleEvent {
 pub(crate) struct IdleFeedView<'a> {
     pub(super) parts: &'a mut MirrorFeedComponents,
     pub(super) is_copying: bool,
+    /// Whether a jump in the offsets is being explained or skipped.
+    pub(super) is_at_gap: bool,
     /// The source's `max_upstream_connections`.
     pub(super) max_connections: usize,
 }
@@ -84,7 +86,8 @@ impl IdleFeedView<'_> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = &*self.parts;
         let can_check_log =
             upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_none();
-        upstream.is_topic_verified() && !upstream.reader().is_waiting() && can_check_log
+        let is_waiting = upstream.reader().is_waiting() || self.is_at_gap;
+        upstream.is_topic_verified() && !is_waiting && can_check_log
     }
 
     fn has_nothing_to_read(&self) -> bool {

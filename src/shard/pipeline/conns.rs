@@ -257,6 +257,11 @@ impl Conns {
         self.slots[conn.0 as usize].in_read_pool_until = Some(until);
     }
 
+    /// Takes a slot that feeds use out of the read pool. It stays open for those feeds.
+    pub(crate) fn remove_from_read_pool(&mut self, conn: ConnId) {
+        self.slots[conn.0 as usize].in_read_pool_until = None;
+    }
+
     /// Gives up a connection for reading ahead that has not logged in yet. Its login may still be
     /// queued behind other logins, and is then never sent.
     pub(crate) fn cancel_read_pool_dial(&mut self, conn: ConnId, out: &mut Vec<Output>) {

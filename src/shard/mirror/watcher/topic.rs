@@ -13,7 +13,8 @@ use crate::time::Millis;
 /// A topic that changes twice within this time is *active* for the same time afterwards.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
 /// A topic that has changed in this many of its latest 16 checks is *hot*. It will probably change
-/// again, so it is looked up after every listing, and only its changed partitions are polled.
+/// again, so it is looked up after every listing, and only its changed partitions are polled. A
+/// topic of many partitions becomes hot sooner; see [`WatchedTopic::is_hot`].
 const HOT_CHANGE_COUNT: u32 = 12;
 /// If a listing shows a change in a topic with at most this many partitions, all of them are
 /// polled. The polls that find nothing cost as much as a lookup, and save its round trip.
