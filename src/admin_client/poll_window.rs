@@ -163,12 +163,14 @@ mod tests {
     use super::*;
     use crate::pacing::Grant;
 
-    /// A window with the first budget. The stagger period is too short to delay a poll.
+    /// A window with the first budget, on a path that has been measured. The stagger period is too
+    /// short to delay a poll.
     fn window(is_long: bool) -> PollWindow {
         let polls = PollWindow::new();
         let mut paced = polls.paced.borrow_mut();
         let grant = Grant {
             stagger_period: Duration::from_micros(is_long.into()),
+            max_read_connections: 4,
             ..*paced.window.grant()
         };
         paced.window.handle_grant(grant);

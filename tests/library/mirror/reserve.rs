@@ -87,9 +87,10 @@ fn waits(feed: &FeedSnapshot) -> bool {
 /// Everything is copied, and nothing stays lent.
 fn finishes(w: &mut World) {
     until(w, "all go on", |w| all(w, |feed| feed.position == BEFORE + 1));
-    until(w, "nothing is lent", |w| w.reserve() == (0, 0));
+    // A connection that a large reply has closed may still be waiting for its next dial.
+    let runs = |feed: &FeedSnapshot| feed.condition.status == Status::Running;
+    until(w, "all run, and nothing is lent", |w| all(w, runs) && w.reserve() == (0, 0));
     assert_equal(w, FEEDS);
-    assert!(w.feeds().iter().all(|feed| feed.condition.status == Status::Running));
 }
 
 /// Runs until a good part of the feeds has finished and many still wait.
