@@ -3,10 +3,9 @@
 //! **budget = gain × highest recent delivery rate × least recent round trip**.
 //!
 //! * The highest rate expires within seconds, but only while the path holds the requests back.
-//! * The round trip is the latency of a small request, or 50 ms on a short path. After ten seconds,
+//! * The round trip is the latency of a small request, or 50 ms on a short path. After 10 to 30 s,
 //!   or when the rate has halved, our own bytes are *drained* from the path to measure it again.
 //!   Jitter, a slow disk and a queue that other traffic keeps filled therefore count as distance.
-//!   Polls are drained only every 30 s while the round trip is about the least that TCP has seen.
 //! * The gain is 4 while TCP's packets meet no queue, and falls to 1.8 as the queue grows to half a
 //!   round trip. If only a few requests can be in flight, it is raised, by at most 4 s for each.
 //! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
