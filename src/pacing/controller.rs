@@ -199,9 +199,9 @@ impl PathController {
         floor.max((self.rate.get() * self.target_latency_secs(now)) as u64 + self.arrived_bytes())
     }
 
-    /// An allowance for the parts of replies that have arrived. A poll counts as in flight until
-    /// its last byte, although on average half of it has left the link. That matters on a thin
-    /// link, where a few of the smallest polls are as much as a round trip holds.
+    /// Extra budget for replies that are partly received. A poll counts in full until its last byte
+    /// arrives, although on average only half of its reply is still outstanding. On a slow link,
+    /// that error is a large part of the bandwidth-delay product, and would leave the link idle.
     fn arrived_bytes(&self) -> u64 {
         let halves = REQUESTS_PER_BUDGET as u64 * MIN_REQUEST_BYTES / 2;
         match self.direction {
@@ -314,9 +314,9 @@ impl PathController {
         now.since(self.held_back.start)
     }
 
-    /// For how long the round trip is valid. If it is about the least that TCP has seen, it
-    /// includes nobody else's queue, and only a shorter route can lower it. Sends are drained at
-    /// the usual interval even then, because otherwise they use less of the link in the model.
+    /// The time after which the path is drained to measure its round trip again. If the estimate is
+    /// close to TCP's minimum, other traffic has not inflated it, so polls are drained less often.
+    /// Sends keep the usual interval, because fewer drains lowered their throughput in the model.
     fn round_trip_lifetime(&self, report: &TransferReport) -> Duration {
         let excess = self.delay_secs() / report.tcp_min_round_trip.get() - 1.0;
         let is_minimal =

@@ -9,7 +9,7 @@
 //! * The gain is 4 while TCP's packets meet no queue, and falls to 1.8 as the queue grows to half a
 //!   round trip. If only a few requests can be in flight, it is raised, by at most 4 s for each.
 //! * The budget is at least 256 KiB, or two requests of the smallest size on a saturated path.
-//!   Polls get up to 64 KiB more, for the parts of their replies that have already arrived.
+//!   The budget of polls has up to 64 KiB added, because a partly received reply counts in full.
 //!
 //! The shards that have a backlog share the budget equally, and spread the starts of their requests
 //! over one or two round trips. `connections` chooses how many carry a backlog.

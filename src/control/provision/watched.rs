@@ -18,11 +18,11 @@ use crate::iggy_wire::{Reply, TopicInfo};
 use crate::shard::mirror::watcher::{StreamSummary, WatchRequest, totals_of};
 use crate::time::{Millis, Now};
 
-/// A mirror with more topics than this lets summaries extend the validity of its replies. The
-/// periodic requests for this many topics cost 4 kB/s.
+/// A mirror with more topics than this reuses a reply while the counts of its stream are unchanged.
+/// A smaller mirror always asks again, which costs it at most 4 kB/s.
 const FEW_TOPICS: usize = 16;
-/// The longest time since a lookup was last known to be valid. The watcher looks a topic up again
-/// when its partitions or its identity change, so this delays only the news of an option.
+/// The oldest lookup that may be reused. The watcher repeats a lookup at once if the topic is
+/// recreated or gains partitions, so this limit only delays the detection of a changed option.
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(5);
 /// The same limit for a listing. A new topic may be found that much later.
 const MAX_LISTING_AGE: Duration = Duration::from_millis(500);

@@ -12,7 +12,7 @@ use super::compare::{
     MAX_COMPARED_BYTES, MAX_COMPARED_MESSAGES, MESSAGE_OVERHEAD_BYTES, last_message_len,
 };
 
-/// What the resumes of one feed have learned about the size of their replies.
+/// The reply size that a feed must allow for when it resumes, as seen in earlier attempts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QuerySize {
     /// The size of the largest reply that has not fitted.

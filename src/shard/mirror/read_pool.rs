@@ -102,8 +102,8 @@ impl ReadPool {
         }
     }
 
-    /// Records that `feed` wants no further range. Unless another feed has a backlog there, its
-    /// connection joins the pool, because it needs no login and TCP has already grown its window.
+    /// Records that `feed` has requested all of its backlog. If no other feed on its connection has
+    /// one, the pool borrows that connection, which saves a login and TCP's slow start.
     pub(super) fn withdraw(&mut self, now: Millis, conns: &mut Conns, feed: FeedId, conn: ConnId) {
         let demand = &mut self.last_demand_by_feed;
         if demand.remove(&feed).is_some()
