@@ -522,6 +522,11 @@ impl Reader {
         self.latest_message_size
     }
 
+    /// The likely bytes of one of upstream's records.
+    pub(crate) fn record_bytes(&self) -> u64 {
+        self.record_size.messages().saturating_mul(self.latest_message_size)
+    }
+
     /// Lets the next poll ask for `count` messages of a known backlog at once. Normally the count
     /// grows from poll to poll, but with a distant server each such step costs a long round trip.
     pub(crate) fn raise_messages_per_poll(&mut self, count: u64) {
@@ -738,7 +743,7 @@ impl Reader {
             return None;
         }
         let prefers_time = self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
-        let start_time = self.proofs.start_time(prefers_time, self.record_size.is_one_message());
+        let start_time = self.proofs.start_time(prefers_time, self.record_size.messages() == 1);
         let start_time = start_time.filter(|_| self.can_poll_by_time);
         let unreplaced_at = self.proofs.unreplaced_at().filter(|_| !is_stalled);
         let by_time = unreplaced_at.map(Proof::AppendedBefore).or(start_time.map(Proof::StartTime));

@@ -24,8 +24,9 @@ impl RecordSize {
         self.messages = before.map_or(self.messages, u64::from).max(self.read);
     }
 
-    pub fn is_one_message(&self) -> bool {
-        self.messages == 1
+    /// The usual number of messages in a record.
+    pub fn messages(&self) -> u64 {
+        self.messages
     }
 
     /// Rounds a message count down to a record boundary, or up to the next one if none lies below.

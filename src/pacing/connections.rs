@@ -26,8 +26,10 @@ pub(super) struct ConnectionCount {
     is_on_trial: bool,
     period_ends_at: Millis,
     rate_before_period: f64,
-    /// No trial starts before this time, because the previous one has failed.
+    /// After a failed trial, no other starts before this time while the rate stays as high as it
+    /// was in that trial.
     no_trial_until: Millis,
+    rate_in_failed_trial: f64,
 }
 
 impl ConnectionCount {
@@ -64,12 +66,16 @@ impl ConnectionCount {
         // new connections were useless.
         let is_starting = !was_on_trial && self.is_rising(rate);
         let speedup = rate / std::mem::replace(&mut self.rate_before_period, rate);
+        // New connections are fast until their first lost packets, so an early trial often fails
+        // because something else is the limit. Its result is void once the rate has fallen.
+        let may_try =
+            now >= self.no_trial_until || rate * MIN_TRIAL_SPEEDUP < self.rate_in_failed_trial;
         if was_on_trial && speedup < MIN_TRIAL_SPEEDUP {
             self.count /= 2;
-            self.no_trial_until = now + RARE_PROBE_INTERVAL;
+            (self.no_trial_until, self.rate_in_failed_trial) = (now + RARE_PROBE_INTERVAL, rate);
         } else if !is_tcp_slow {
             self.count -= self.count / MIN_CONNECTIONS;
-        } else if now >= self.no_trial_until && !is_starting {
+        } else if may_try && !is_starting {
             self.count = self.total().saturating_mul(2);
             self.is_on_trial = true;
         }
@@ -89,5 +95,16 @@ mod tests {
             connections.total() != MIN_CONNECTIONS
         });
         assert_eq!(Vec::from_iter(trial_seconds), [2, 3, 34, 35, 66, 67]);
+    }
+
+    #[test]
+    fn a_failed_trial_is_repeated_as_soon_as_the_rate_has_fallen() {
+        let mut connections = ConnectionCount::default();
+        let trial_seconds = (0..40).filter(|second| {
+            let rate = if *second < 10 { 1e6 } else { 0.7e6 };
+            connections.handle_rate(Millis(second * 1000), rate, true, Duration::from_secs(2));
+            connections.total() != MIN_CONNECTIONS
+        });
+        assert_eq!(Vec::from_iter(trial_seconds), [2, 3, 10, 11]);
     }
 }

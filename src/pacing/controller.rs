@@ -91,7 +91,8 @@ struct RoundTrip {
     /// Whether TCP has measured a round trip below [`LONG_PATH`].
     is_near: bool,
     measured_at: Millis,
-    highest_rate_since_drain: f64,
+    /// The highest rate since the round trip was last measured, or shown to be long enough.
+    highest_rate: f64,
     drain_count: u32,
     /// Set during a drain, to the time at which the path is expected to be empty.
     drain: Option<Millis>,
@@ -121,7 +122,7 @@ impl RoundTrip {
         };
         if measured.is_some() {
             (self.least, self.measured_at) = (measured, now);
-            (self.drain, self.highest_rate_since_drain) = (None, 0.0);
+            (self.drain, self.highest_rate) = (None, 0.0);
         }
         if report.tcp_min_round_trip.bytes > 0 {
             self.is_near = secs(report.tcp_min_round_trip.get()) < LONG_PATH;
@@ -132,9 +133,9 @@ impl RoundTrip {
     /// Begins a drain if the round trip has expired. A rate that has halved also ends its validity:
     /// if the real round trip has grown, the old one would shrink the budget again and again.
     fn drain_if_outdated(&mut self, now: Millis, lifetime: Duration, rate: f64, empty_at: Millis) {
-        self.highest_rate_since_drain = self.highest_rate_since_drain.max(rate);
+        self.highest_rate = self.highest_rate.max(rate);
         let is_outdated =
-            now >= self.measured_at + lifetime || rate < self.highest_rate_since_drain / 2.0;
+            now >= self.measured_at + lifetime || rate < self.highest_rate / 2.0;
         if is_outdated && self.drain.is_none() {
             self.drain = Some(empty_at);
             self.drain_count = self.drain_count.wrapping_add(1);
@@ -300,6 +301,11 @@ impl PathController {
         // drain, the first to do so would still meet the bytes of the others.
         let part = self.budget(now) / REQUESTS_PER_BUDGET as u64;
         let wait = if self.shares.must_take_turns(now, part) { latency } else { 0.0 };
+        if report.min_latency.is_some_and(|least| least < self.target_latency_secs(now)) {
+            // Requests that are this fast do not shrink the budget. If the rate falls all the
+            // same, as when packet loss narrows TCP's windows, a drain would not raise it.
+            self.round_trip.highest_rate = rate;
+        }
         let lifetime = self.round_trip_lifetime(report);
         self.round_trip.drain_if_outdated(now, lifetime, rate, now + secs(wait));
     }

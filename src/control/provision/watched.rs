@@ -167,7 +167,7 @@ impl WatchedReplies {
         let (mut listings, mut current) = (std::mem::take(&mut self.listings), Vec::new());
         for (stream, listing) in listings.iter_mut().filter(|(_, it)| !it.is_superseded) {
             let mut names = listing.topics.iter().map(|it| TopicName::new(stream, &it.name));
-            let valid_at = match names.all(|name| is_mirrored(&name)) {
+            let valid_at = match self.has_many_topics && names.all(|name| is_mirrored(&name)) {
                 true => self.valid_at(now, stream, listing.asked_at),
                 false => listing.asked_at,
             };

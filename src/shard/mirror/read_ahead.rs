@@ -32,6 +32,9 @@ const MIN_MESSAGES_PER_RANGE: u32 = 4;
 /// One connection is opened for every this many read-ahead polls that the backlog needs, because a
 /// login is expensive.
 const BACKLOG_RANGES_PER_NEW_CONN: u64 = 4;
+/// While there are new ranges to request, a range counts as late only if this many have overtaken
+/// it. Fewer are usual among connections of different speeds. TCP waits for three packets too.
+const MIN_OVERTAKING_RANGES: usize = 3;
 /// After a read-ahead poll has failed or its reply was unusable, no new one is sent for this long.
 const PAUSE_AFTER_FAILED_RANGE: Duration = Duration::from_secs(1);
 
@@ -231,7 +234,8 @@ impl ReadAhead {
             .max(parts.upstream.reader().dropped_reply().end_offset);
         let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
-        if let Some(late) = first_late_range_index(arrivals).filter(|_| !is_link_full) {
+        let least = if backlog > 0 { MIN_OVERTAKING_RANGES } else { 1 };
+        if let Some(late) = first_late_range_index(arrivals, least).filter(|_| !is_link_full) {
             let RequestedRange { offsets, reserved_bytes: bytes, .. } = &self.ranges[late];
             let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
             return Some(NextRange {
@@ -326,12 +330,13 @@ impl ReadAhead {
         true
     }
 
-    /// Whether another range may be requested, if `share` ranges may be in flight. The same number
-    /// may have arrived and wait for an earlier range, so that the other connections keep reading
-    /// while one is slow.
+    /// Whether another range may be requested. The feed may have its `share` of ranges in flight,
+    /// and one more for a connection that another feed leaves unused. The same number may have
+    /// arrived and wait for an earlier range, so that the other connections keep reading while one
+    /// is slow.
     fn has_room_for_range(&self, share: usize) -> bool {
         let in_flight = self.ranges.iter().filter(|range| !range.has_arrived()).count();
-        in_flight < share && self.ranges.len() < 2 * share
+        in_flight <= share && self.ranges.len() < 2 * (share + 1)
     }
 
     /// The size to which the feed's own poll is limited while its backlog is read in ranges. Larger
@@ -437,25 +442,30 @@ pub(super) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usi
     connections.min(ctx.conns.paced_paths.max_read_connections(path)) * POLLS_PER_CONNECTION
 }
 
-/// The bytes that one read-ahead poll asks for, before pacing limits them.
+/// The bytes that one read-ahead poll asks for, before pacing limits them. Half a record is added,
+/// because the poll is then rounded down to whole records. Otherwise a range would have only one
+/// record of just over 1 MiB, and the server would read two to answer it, because of the overlap.
 fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
-    let wanted = READ_AHEAD_POLL_BYTES
-        .max(parts.upstream.reader().message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
+    let reader = parts.upstream.reader();
+    let wanted = (READ_AHEAD_POLL_BYTES + reader.record_bytes().min(READ_AHEAD_POLL_BYTES) / 2)
+        .max(reader.message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
     wanted.min(parts.config.plan.max_batch_bytes.into())
 }
 
 /// The index of the first range that is worth a second request, given each range's start and
 /// whether it has arrived. Packet loss can leave one connection a hundred times slower than the
-/// others, and all of them would wait for it.
+/// others, and all of them would wait for it. At least `min_overtaking` later ranges must have
+/// arrived.
 fn first_late_range_index(
     ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone,
+    min_overtaking: usize,
 ) -> Option<usize> {
     let (count, mut arrived_after) =
         (ranges.len(), ranges.clone().filter(|(_, has_arrived)| *has_arrived).count());
     for (index, (start, has_arrived)) in ranges.clone().enumerate() {
         // If the first range has arrived, the destination is the limit, and a second request would
         // not help.
-        if (index == 0 && has_arrived) || arrived_after * 3 < count {
+        if (index == 0 && has_arrived) || arrived_after < min_overtaking.max(count.div_ceil(3)) {
             break;
         } else if has_arrived {
             arrived_after -= 1;
@@ -473,11 +483,12 @@ mod tests {
     #[test]
     fn a_range_is_requested_twice_when_a_third_of_the_ranges_have_overtaken_it() {
         // A letter names a range, and a capital one has arrived.
-        let late = |text: &str| {
-            first_late_range_index(
-                text.bytes().map(|letter| (letter.to_ascii_lowercase().into(), letter < b'a')),
-            )
+        let late_behind = |text: &str, least| {
+            let range = |letter: u8| (letter.to_ascii_lowercase().into(), letter < b'a');
+            first_late_range_index(text.bytes().map(range), least)
         };
+        assert_eq!(["aB", "aBCd", "aBCD"].map(|text| late_behind(text, 3)), [None, None, Some(0)]);
+        let late = |text| late_behind(text, 1);
         assert_eq!(["aBCdef", "aabCDE", "aaBcDEF"].map(late), [Some(0), Some(2), Some(3)]);
         for text in ["", "abc", "aBcdef", "AbCDEF", "aaBCDE", "aaBCDef"] {
             assert_eq!(late(text), None, "{text}");
