@@ -4,7 +4,7 @@
 //! The released types call such a report a snapshot. It has nothing to do with the snapshot of a
 //! Postgres table.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub(crate) struct ShardStatus {
     /// For each mirror feed that is copying, the last time at which upstream had no message beyond
     /// the feed's end offset.
     pub ends_seen_at: HashMap<FeedId, UnixMicros>,
+    /// The mirror feeds whose positions say nothing about what a failover would lose.
+    pub copies_in_doubt: BTreeSet<FeedId>,
     /// The parts of what a failover would lose. The control thread derives them from the above.
     pub losses: Vec<(SourceKey, Option<FailoverLoss>)>,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
@@ -75,6 +77,7 @@ impl ShardStatus {
             routed: Vec::new(),
             lag_times: LagTimes::default(),
             ends_seen_at: HashMap::new(),
+            copies_in_doubt: BTreeSet::new(),
             losses: Vec::new(),
             lags: HashMap::new(),
             unstarted: HashMap::new(),

@@ -21,8 +21,7 @@ use crate::shard::driver::link::Link;
 use crate::shard::event::{CallError, Failure};
 use crate::shard::pipeline::conns::topic_lookup_request;
 use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
-use crate::status::failover::FailoverLoss;
-use crate::status::lag::{LagFigures, UnstartedLag};
+use crate::status::lag::UnstartedLag;
 use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -89,11 +88,7 @@ impl Backlogs {
         self.due.retain(|(_, of, _)| *of != shard);
         for feed in status.shard.feeds.iter().filter(|it| *it.source == *source) {
             if !feed.knows_end {
-                // A topic that was deleted before the start never shows an end.
-                let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
-                status.lags.extend(is_deleted.then_some((feed.id, LagFigures::CAUGHT_UP)));
-                let loss = is_deleted.then(|| FailoverLoss::since(now.wall));
-                status.losses.push((feed.source.clone(), loss));
+                status.losses.push((feed.source.clone(), None));
                 continue;
             }
             let tracked = self.feeds.entry(feed.id).or_default();
@@ -103,7 +98,9 @@ impl Backlogs {
             (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
             let end_seen_at = status.ends_seen_at.get(&feed.id).map(|at| now.mono_time_of(*at));
             tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
-            status.losses.push((feed.source.clone(), tracked.backlog.failover_loss(now)));
+            let is_in_doubt = status.copies_in_doubt.contains(&feed.id);
+            let loss = tracked.backlog.failover_loss(now).filter(|_| !is_in_doubt);
+            status.losses.push((feed.source.clone(), loss));
             let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));
             let (lookup_at, mut retention) = known.flatten().copied().unwrap_or_default();
             let copied = mean(feed.counters.bytes, feed.counters.messages);
@@ -184,7 +181,7 @@ fn sample_of(feed: &FeedSnapshot, end_seen_at: Option<Millis>) -> FeedSample {
         end: feed.upstream_end,
         is_current: feed.upstream_node.is_some() && !is_lost,
         is_running: feed.condition.status == Status::Running,
-        end_seen_at: end_seen_at.filter(|_| !is_lost),
+        end_seen_at,
     }
 }
 

@@ -6,7 +6,8 @@
 //!    ▲                    └─────────▶ known: absent for reset_grace is deleted
 //!    └── discovery_interval
 //! ```
-//! A topic that was added stays until the process ends, also if it is deleted upstream.
+//! A topic that was added stays until the process ends, also if it is deleted upstream. A listing
+//! from which all topics have vanished is doubted until they count as deleted.
 //!
 //! If two sources want the same destination topic, the one with saved positions keeps it. Copies
 //! that a pattern skips count toward `max_topics`, and topics with saved positions resume even
@@ -194,9 +195,6 @@ impl Discovery {
         let shown: BTreeSet<TopicName> = self.listing.topics().cloned().collect();
         let is_complete = self.listing.problems.is_empty();
         let mut changes = DiscoveryChanges::default();
-        if is_complete {
-            self.listed_at = Some(began_at);
-        }
         if is_complete || !shown.is_empty() {
             changes.seen = Some((began_at, self.listing.newest()));
         }
@@ -213,9 +211,14 @@ impl Discovery {
                 changes.deleted.push((topic.name.clone(), is_deleted));
             }
         }
+        let vanished = self.topics.values().find(|it| shown.is_empty() && !it.is_deleted);
+        let vanished = vanished.filter(|_| is_complete).map(|it| it.name.upstream.clone());
+        if is_complete && vanished.is_none() {
+            self.listed_at = Some(began_at);
+        }
         self.refused.clear();
         changes.added = shown.iter().filter_map(|name| self.admit(name, destinations)).collect();
-        self.update_findings(now);
+        self.update_findings(now, vanished);
         Some(changes)
     }
 
@@ -304,7 +307,8 @@ impl Discovery {
             && (has_the_name || destinations.is_written_by(&self.plan, name))
     }
 
-    fn update_findings(&mut self, now: Now) {
+    /// `vanished` is one of the known topics, if upstream has listed none at all.
+    fn update_findings(&mut self, now: Now, vanished: Option<TopicName>) {
         let (over, refused): (Vec<&Refusal>, Vec<&Refusal>) =
             self.refused.iter().partition(|it| it.reason == reason::TOO_MANY_TOPICS);
         let mut found: Vec<(Option<TopicName>, ListingProblem)> = Vec::new();
@@ -316,6 +320,8 @@ impl Discovery {
         }));
         let refused = refused.into_iter().take(MAX_FINDINGS);
         found.extend(refused.map(|it| (Some(it.upstream.clone()), (it.reason, it.why.clone()))));
+        let detail = "upstream lists no topic that the patterns select; it may be starting";
+        found.extend(vanished.map(|name| (Some(name), (reason::TOPIC_GONE, detail.to_owned()))));
         if found.is_empty() && self.topics.is_empty() {
             let patterns = self.listing.selection.patterns.iter();
             let patterns: Vec<String> = patterns.map(|it| it.pattern.to_string()).collect();

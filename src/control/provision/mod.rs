@@ -310,8 +310,11 @@ impl Provisioner {
 
     /// The time up to which every partition of the running topics has a feed.
     pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
-        let is_running =
-            |topic: &&ProvisionedTopic| topic.condition.status == Status::Running && !topic.is_held;
+        let is_running = |topic: &&ProvisionedTopic| {
+            topic.condition.status == Status::Running
+                && !topic.is_held
+                && !self.deleted.contains_key(&topic.index)
+        };
         self.topics.values().filter(is_running).filter_map(|topic| topic.found_at).min()
     }
 
@@ -359,12 +362,15 @@ impl Provisioner {
 
     /// What the feeds of a topic have been told for good. A feed that starts later needs it too.
     pub(crate) fn lasting_events(&self, topic: usize) -> impl Iterator<Item = MirrorEvent> + use<> {
-        let ProvisionedTopic { condition, checks, .. } = &self.topics[&self.names[topic]];
+        let ProvisionedTopic { condition, checks, is_discovered, .. } =
+            &self.topics[&self.names[topic]];
         let other_mirror = checks.other_mirror.clone().map(Some).map(MirrorEvent::OtherMirror);
         let loop_detail = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
         let deleted =
             self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
-        loop_detail.map(MirrorEvent::LoopDetected).into_iter().chain(deleted).chain(other_mirror)
+        let discovered = is_discovered.then_some(MirrorEvent::Discovered);
+        let events = [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
+        events.into_iter().flatten()
     }
 
     /// Looks for a topic or its new partitions now, because another member has found them.
@@ -705,6 +711,10 @@ impl Provisioner {
         self.unseen.extend(unseen.filter(|_| !is_answered));
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
         self.rounds.records.handle_topic(topic);
+        if topic.is_discovered && topic.is_missing && !self.deleted.contains_key(&topic.index) {
+            // Until discovery watches for the topic's return, the failover bound rests on its rounds.
+            topic.due = topic.due.min(now.mono + self.plan.discovery_interval);
+        }
         // The topic keeps its turn, unless the answer has made it due later.
         self.due.extend(request.due_at.map(|at| (at, key.clone())));
     }

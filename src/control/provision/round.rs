@@ -222,6 +222,7 @@ impl ProvisionRounds {
     fn upstream_missing(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
+        topic.is_missing = true;
         self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is
@@ -233,7 +234,10 @@ impl ProvisionRounds {
         }
         match self.plan.on_missing_upstream {
             // A discovered topic is missing only because somebody has deleted it.
-            _ if topic.is_discovered => self.retry(now, topic, reason::WAITING_UPSTREAM, detail),
+            _ if topic.is_discovered => {
+                topic.found_at = Some(now.wall);
+                self.retry(now, topic, reason::UPSTREAM_DELETED, detail);
+            }
             OnMissingUpstream::Create if is_new && !created => {
                 topic.go(ProvisionStep::CreateUpstreamStream, now.mono);
             }

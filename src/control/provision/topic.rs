@@ -73,6 +73,8 @@ pub(super) struct ProvisionedTopic {
     saved_count: Option<u32>,
     /// When upstream was first seen missing.
     pub missing_at: Option<UnixMicros>,
+    /// Whether the latest lookup of upstream has not found the topic.
+    pub is_missing: bool,
     /// The creation time of the upstream topic in the saved entries.
     pub saved_upstream: u64,
     /// Whether the topic was created or grown in this round. The next lookup must show the change.
@@ -184,6 +186,7 @@ impl ProvisionedTopic {
             known_count: None,
             saved_count: None,
             missing_at: None,
+            is_missing: false,
             saved_upstream: 0,
             changed: false,
             is_stream_denied: false,
@@ -331,13 +334,14 @@ impl ProvisionedTopic {
             self.known_count.get_or_insert(count);
         }
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
-        (self.destination, self.watched_at) = (None, None);
+        (self.destination, self.watched_at, self.is_missing) = (None, None, false);
     }
 
     /// Whether the next step is the first of a round that nothing but the time has made due.
     pub fn awaits_periodic_round(&self) -> bool {
         self.step == ProvisionStep::FindUpstream
             && self.condition.status == Status::Running
+            && !self.is_missing
             && self.ensuring.is_empty()
     }
 

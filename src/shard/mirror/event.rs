@@ -31,6 +31,8 @@ pub(crate) enum MirrorEvent {
     /// The partitions at the destination of a balanced mirror end lower than at the previous
     /// lookup. The topic may have been purged, and written to since.
     DestinationShrunk,
+    /// A pattern has added the topic. The event is sent before the feed is added.
+    Discovered,
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
     /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.

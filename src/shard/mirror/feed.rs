@@ -11,37 +11,34 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::bottleneck::FeedWaitCause;
 use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
 use super::kept_copy::KeptCopyCheck;
 use super::known_end::KnownEnd;
 use super::parts::{
-    FeedConfig, FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
+    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
 };
 use super::poll::FeedPoller;
 use super::read_back::ReadBack;
+use super::report::FeedReport;
 use super::resume::Resume;
 use super::stop::UnresolvedStop;
 use super::watch::IdleFeedView;
-use super::{bad_record, send};
-use crate::batch::{FeedId, SourceKey};
+use super::{absence, bad_record, send};
 use crate::iggy_wire::Reply;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::buffer_wait::BufferWait;
-use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
-use crate::shard::snapshot::{FeedMap, FeedSnapshot};
 use crate::statefile::FeedState;
 use crate::statefile::balanced_acks::BalancedAcks;
 use crate::statefile::control::StopCause;
 use crate::statefile::held_topics::TopicHold;
 use crate::status::losses::Loss;
 use crate::status::reason::{self, Reason};
-use crate::time::{Millis, Now};
+use crate::time::Millis;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FeedStage {
@@ -171,7 +168,11 @@ impl Feed {
         if let Some(rate) = self.parts.upstream.throttle_mut().new_rate.take() {
             ctx.rate_limit_bucket.set_rate(ctx.now.mono, rate);
         }
-        self.record_deleted_backlog(ctx);
+        // What a cutover leaves behind is reported by that command.
+        if !self.has_resumed() && !ctx.draining && self.cutover_pause.is_none() {
+            let is_resuming = self.stage == FeedStage::Resuming;
+            absence::record_deleted_backlog(&mut self.parts, ctx, is_resuming);
+        }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
@@ -196,33 +197,6 @@ impl Feed {
         let known_end = &mut self.parts.upstream.history_mut().known_end;
         if known_end.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
             self.parts.checkpoint.mark_changed(ctx);
-        }
-    }
-
-    /// Records the uncopied messages of a deleted partition as a gap, once the feed has no more of
-    /// them to send. What a cutover leaves behind is reported by that command.
-    fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>) {
-        let MirrorFeedComponents { upstream, checkpoint, .. } = &mut self.parts;
-        if matches!(self.stage, FeedStage::Saving(_) | FeedStage::Copying)
-            || ctx.draining
-            || self.cutover_pause.is_some()
-        {
-            return;
-        }
-        let (history, now) = (upstream.history(), ctx.now.wall.0);
-        let (created_at, known_end) = (history.topic_created_at(), history.known_end.highest());
-        let entry = checkpoint.state_entry();
-        if created_at > entry.upstream_created_at {
-            // After `from` and `to` were swapped, the newer topic is the copy, and none is deleted.
-            if !entry.is_reversed(created_at) {
-                // The gap is dated before the new topic, so that it never counts as one of its own.
-                checkpoint.record_deleted_backlog(ctx, known_end, now.min(created_at - 1));
-            }
-        } else if history.is_partition_deleted(ctx.now.mono) && self.stage != FeedStage::Resuming {
-            if known_end > upstream.reader().reported_end().max(entry.position) {
-                upstream.reader_mut().saw_end(known_end);
-            }
-            checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end(), now);
         }
     }
 
@@ -401,6 +375,14 @@ impl Feed {
             FeedTransition::RetryLater(reason, detail) => {
                 let until = now + parts.backoff.failed(ctx.rng);
                 self.leave_with_error(ctx, FeedStage::BackingOff(until), reason, detail);
+            }
+            FeedTransition::AwaitTopic(detail) => {
+                parts.set_status(ctx, reason::TOPIC_GONE, detail);
+                let mut delay = parts.backoff.failed(ctx.rng);
+                if !parts.upstream.history().absence.is_topic_deleted {
+                    delay = delay.min(parts.config.plan.discovery_interval);
+                }
+                self.leave_stage_for(ctx, FeedStage::BackingOff(now + delay));
             }
             FeedTransition::Relogin(conn, reason, detail) => {
                 self.apply_transition(ctx, retry_later(reason, detail));
@@ -725,8 +707,11 @@ impl Feed {
             MirrorEvent::DestinationEnd(end) => {
                 self.control_findings.destination_end_offset = Some(end)
             }
+            MirrorEvent::Discovered => {
+                self.parts.upstream.history_mut().absence.is_discovered = true
+            }
             MirrorEvent::UpstreamDeleted(is_deleted) => {
-                self.parts.upstream.history_mut().is_topic_deleted = is_deleted
+                self.parts.upstream.history_mut().absence.is_topic_deleted = is_deleted
             }
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
@@ -798,103 +783,31 @@ impl Feed {
         }
     }
 
-    /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
-    /// includes every message that upstream had then.
-    pub fn source_and_lag_confirmed_at(&self) -> (&SourceKey, Option<Millis>) {
-        let confirmed_at = self.parts.upstream.reader().end_confirmed_at();
-        (
-            &self.parts.config.plan.key,
-            self.has_topic_ended().then_some(Millis::NEVER).or(confirmed_at),
-        )
-    }
-
-    /// Returns the last time at which upstream had no message beyond the feed's end offset. This
-    /// relies on the watcher of the source too, which `watched_at` dates. A feed that is not
-    /// copying returns `None`, because upstream may have another log by now.
-    pub fn end_seen_at(
-        &self,
-        watched_at: impl Fn(&SourceKey) -> Option<Millis>,
-    ) -> Option<(FeedId, Millis)> {
-        let (config, reader) = (&self.parts.config, self.parts.upstream.reader());
-        let is_following = self.stage == FeedStage::Copying && reader.not_ready_since().is_none();
-        let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
-        Some((config.id, self.has_topic_ended().then_some(Millis::NEVER).or(seen_at)?))
-    }
-
-    /// Whether nothing more is to be copied, because the topic was deleted or cut over.
-    fn has_topic_ended(&self) -> bool {
-        self.parts.upstream.history().is_topic_deleted
-            || self.cutover_pause == Some(TopicHold::CutOver)
-    }
-
-    /// What limits the feed's speed at this moment, or `None` unless it is copying a backlog.
-    pub fn wait_cause(&self) -> Option<FeedWaitCause> {
-        self.poller.wait_cause(&self.parts).filter(|_| self.stage == FeedStage::Copying)
-    }
-
-    /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
-    /// returns that cause.
-    pub fn stop_cause(&self) -> Option<(FeedId, StopCause)> {
-        Some((self.parts.config.id, self.parts.health.stop_cause()?))
-    }
-
-    pub fn offset_map(&self) -> Option<(FeedId, FeedMap)> {
-        Some((self.parts.config.id, self.parts.checkpoint.feed_map()?))
-    }
-
-    pub fn snapshot(&self, now: Now, conns: &Conns) -> FeedSnapshot {
-        let MirrorFeedComponents { checkpoint, health, rtt, .. } = &self.parts;
-        let FeedConfig { plan, topic, .. } = &self.parts.config;
-        let reader = self.parts.upstream.reader();
-        let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
-        let (entry, position, end) =
-            (checkpoint.state_entry(), checkpoint.position(), reader.reported_end());
-        let own = health.current_condition(
-            now,
-            plan,
-            self.poller.awaited_memory_name(),
-            checkpoint.last_error(),
-        );
-        let own = self.parts.upstream.history().condition_if_topic_deleted(
-            own,
-            end.saturating_sub(position),
-            now,
-        );
-        let has_backlog = end > position || !reader.knows_end();
-        let is_throttled =
-            has_backlog && self.parts.upstream.throttle().has_delayed_recently(now.mono);
-        let own = own.or_note(reason::THROTTLED, || {
-            is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
-        });
-        let own = own.or_note(reason::DESTINATION_EMPTY, || {
-            self.control_findings.empty_destination_detail(&self.parts, now)
-        });
-        let own = self.control_findings.condition_beside_other_mirror(own);
-        FeedSnapshot {
-            id: self.parts.config.id,
-            source: plan.key.clone(),
-            upstream: topic.upstream.clone(),
-            downstream: topic.downstream.clone(),
-            partition: self.parts.config.partition,
-            condition: self.parts.destination.condition_for_conn_resets(conns, position, own),
-            knows_end: reader.knows_end(),
-            upstream_end: end,
-            position,
-            // A new epoch may begin below the saved position of the old one.
-            durable_position: self.durable_position.min(position),
-            delta: checkpoint.map().delta(position),
-            lag_messages: end.saturating_sub(position),
-            counters: checkpoint.counters(),
-            gaps: entry.gaps.clone(),
-            repeats: entry.repeats.clone(),
-            last_error: checkpoint.last_error().into(),
-            epoch: entry.epoch,
-            upstream_node: node(self.parts.upstream.conn()),
-            downstream_node: node(self.parts.destination.conn()),
-            foreign_nodes: self.parts.destination.leader().quarantine.shown(),
-            sends: rtt.acked_send_count,
-            sent_records: rtt.acked_record_count,
-            round_trip: rtt.min_round_trip(),
+    /// Returns the view from which the shard makes its status report.
+    pub fn report(&self) -> FeedReport<'_> {
+        let is_copy_in_doubt = match self.stage {
+            FeedStage::Saving(_) | FeedStage::Copying => false,
+            FeedStage::Recreating => true,
+            FeedStage::Waiting
+            | FeedStage::WaitingForPermit
+            | FeedStage::Resuming
+            | FeedStage::CheckingKeptCopy
+            | FeedStage::BackingOff(_)
+            | FeedStage::Paused
+            | FeedStage::Closing(_)
+            | FeedStage::Ended => {
+                self.resume.doubts_copy()
+                    || self.parts.upstream.history().is_position_void(&self.parts.checkpoint)
+            }
+        };
+        FeedReport {
+            parts: &self.parts,
+            poller: &self.poller,
+            control_findings: &self.control_findings,
+            durable_position: self.durable_position,
+            is_copying: self.stage == FeedStage::Copying,
+            is_cut_over: self.cutover_pause == Some(TopicHold::CutOver),
+            is_copy_in_doubt,
         }
     }
 }

@@ -9,6 +9,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
+use super::absence::{MissingPart, UpstreamAbsence};
 use super::checkpoint::MirrorCheckpoint;
 use super::event::SavedStartOffset;
 use super::known_end::KnownEnd;
@@ -47,11 +48,8 @@ pub(super) struct UpstreamHistory {
     pub fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
     pub tried_message_before_start: bool,
-    /// Whether the topic, which a pattern had matched, was deleted upstream.
-    pub is_topic_deleted: bool,
+    pub absence: UpstreamAbsence,
     pub known_end: KnownEnd,
-    /// Since when the lookups of a resume have not shown the partition.
-    partition_missing_since: Option<Millis>,
     /// The topic's creation time at the latest lookup, in microseconds.
     topic_created_at: u64,
     /// The partition as the latest lookup has shown it.
@@ -73,9 +71,8 @@ impl UpstreamHistory {
             new_copy_cause: None,
             fixed_start: None,
             tried_message_before_start: false,
-            is_topic_deleted: false,
+            absence: UpstreamAbsence::default(),
             known_end: KnownEnd::default(),
-            partition_missing_since: None,
             topic_created_at: spec.upstream_created_at,
             partition: None,
             retention_may_have_removed: true,
@@ -98,13 +95,25 @@ impl UpstreamHistory {
 
     /// Whether upstream has lacked the partition for `reset_grace`.
     pub fn is_partition_deleted(&self, now: Millis) -> bool {
-        let has_lasted = |since| now.since(since) >= self.plan.reset_grace;
-        self.is_topic_deleted || self.partition_missing_since.is_some_and(has_lasted)
+        self.absence.has_lasted(now, self.plan.reset_grace)
+    }
+
+    /// See [`UpstreamAbsence::confirmed_at`].
+    pub fn absent_at(&self) -> Option<Millis> {
+        self.absence.confirmed_at(self.plan.reset_grace)
+    }
+
+    /// Whether upstream has shown another log than the one that `checkpoint` has a position in, or
+    /// a new copy has to start for another reason.
+    pub fn is_position_void(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        self.new_copy_cause.is_some()
+            || self.topic_created_at != checkpoint.state_entry().upstream_created_at
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
     pub fn condition_if_topic_deleted(&self, own: Condition, lag: u64, now: Now) -> Condition {
-        if !self.is_topic_deleted || !matches!(own.status, Status::Starting | Status::Degraded) {
+        let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
+        if !is_waiting || !self.absence.is_routine() {
             return own;
         }
         let detail = describe_deleted(&self.topic);
@@ -138,7 +147,7 @@ impl UpstreamHistory {
     pub fn restart_grace_periods(&mut self) {
         self.log_too_short_since = None;
         self.older_topic_seen_since = None;
-        self.partition_missing_since = None;
+        self.absence.restart();
     }
 
     /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
@@ -155,6 +164,8 @@ impl UpstreamHistory {
         checkpoint: &MirrorCheckpoint,
         info: Option<&TopicInfo>,
     ) -> Flow<Option<u64>> {
+        let missing = MissingPart::of(info, checkpoint.state_entry().partition);
+        self.absence.handle_lookup(ctx.now.mono, missing);
         let Some(info) = info else { return Continue(None) };
         let seen = info.created_at;
         self.retention_may_have_removed = info.may_have_removed_any(ctx.now.wall);
@@ -176,18 +187,19 @@ impl UpstreamHistory {
 
     /// Records what a lookup shows of the partition. The feed waits if it does not exist.
     pub fn check_partition(&mut self, info: Option<&TopicInfo>, partition: u32) -> Flow {
-        let row = info.and_then(|info| info.partition(partition));
-        let Some(row) = row else {
-            let detail = format!("upstream {} has no partition {partition}", self.topic);
-            let reason = match info {
-                None => reason::TOPIC_GONE,
-                Some(info) if info.partitions_count <= partition => reason::PARTITION_REMOVED,
-                Some(_) => reason::WAITING_UPSTREAM,
-            };
-            return retry_later(reason, detail);
+        let Some(missing) = MissingPart::of(info, partition) else {
+            self.partition = info.and_then(|info| info.partition(partition)).copied();
+            return Continue(());
         };
-        self.partition = Some(*row);
-        Continue(())
+        let detail = format!("upstream {} has no partition {partition}", self.topic);
+        match missing {
+            MissingPart::Topic if self.absence.is_discovered => {
+                Break(FeedTransition::AwaitTopic(detail))
+            }
+            MissingPart::Topic => retry_later(reason::TOPIC_GONE, detail),
+            MissingPart::Partition => retry_later(reason::PARTITION_REMOVED, detail),
+            MissingPart::Description => retry_later(reason::WAITING_UPSTREAM, detail),
+        }
     }
 
     /// Makes the feed wait if its poll was answered from a deleted topic. The check is skipped in a
@@ -279,8 +291,6 @@ pub(super) fn check_upstream(
 ) -> Flow {
     let history = parts.upstream.history_mut();
     let row = info.and_then(|info| info.partition(parts.config.partition));
-    history.partition_missing_since =
-        row.is_none().then(|| history.partition_missing_since.unwrap_or(ctx.now.mono));
     let other = history.check_topic_creation_time(ctx, &parts.checkpoint, info)?;
     if let Some(row) = row.filter(|_| other.is_none()) {
         history.known_end.check_for_shrinking(row.end());

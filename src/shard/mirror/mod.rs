@@ -5,7 +5,7 @@
 //!
 //! * [`resume`] reads the destination's log to find the position from which it is safe to send. Its
 //!   steps are [`leader_discovery`], [`tail`], and then [`locate`] or [`compare`]. With balanced
-//!   partitions, [`ack_check`] takes their place. [`kept_copy`] covers deleted upstream topics.
+//!   partitions, [`ack_check`] takes their place. [`absence`] and [`kept_copy`] cover deletions.
 //! * The copy phase reads upstream in [`poll`] and writes to the destination in [`send`]. [`gap`]
 //!   explains missing offsets, [`bad_record`] skips a message that cannot be copied, and
 //!   [`throttle`] limits the rate. For a distant cluster, [`read_ahead`] and [`send_claims`] spread
@@ -14,6 +14,7 @@
 //! Both phases work on the same [`parts`], mainly the [`upstream`] side, the [`destination`] side
 //! and the [`checkpoint`]. Idle feeds rarely poll: [`watch`] wakes them when their topic changes.
 
+mod absence;
 mod ack_check;
 mod bad_record;
 pub(crate) mod bottleneck;
@@ -43,6 +44,7 @@ mod query_size;
 mod read_ahead;
 mod read_back;
 pub(crate) mod read_pool;
+pub(crate) mod report;
 mod resume;
 mod rtt;
 mod send;

@@ -64,6 +64,9 @@ pub(super) enum FeedTransition {
     ReportAndRecheck(Reason, String),
     /// Count an error, show this status, and resume again after a growing delay.
     RetryLater(Reason, String),
+    /// Upstream lacks a topic that a pattern had matched. Look for it again later, and count no
+    /// error.
+    AwaitTopic(String),
     /// Like [`FeedTransition::RetryLater`], but also close this connection, because its session has
     /// expired.
     Relogin(ConnId, Reason, String),
@@ -330,6 +333,9 @@ impl MirrorFeedComponents {
     /// Looks up the topic on the side of `purpose`.
     pub fn look_up_topic(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) {
         self.rtt.handle_request(purpose, ctx.now);
+        if is_upstream(purpose) {
+            self.upstream.history_mut().absence.looked_up_at = ctx.now.mono;
+        }
         self.look_up_topic_on_conn(ctx, self.conn_for(purpose), purpose);
     }
 

@@ -717,7 +717,11 @@ impl FeedPoller {
                 }
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
-            parts.set_status(ctx, reason, detail);
+            // The lookup below shows whether a topic of a pattern was merely deleted.
+            let is_discovered = parts.upstream.history().absence.is_discovered;
+            if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
+                parts.set_status(ctx, reason, detail);
+            }
             parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.upstream.require_topic_lookup();
             if (ServerError { code }).is_unauthenticated() {

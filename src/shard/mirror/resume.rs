@@ -115,6 +115,14 @@ impl Resume {
         self.query_size.bytes_to_borrow(&parts.checkpoint)
     }
 
+    /// Whether the feed has seen a sign that the two logs differ, which no resume has ruled out.
+    pub fn doubts_copy(&self) -> bool {
+        self.unresolved_stop.is_some()
+            || self.topic_missing_since.is_some()
+            || self.destination_behind_detail.is_some()
+            || self.last_attempt_saw_difference
+    }
+
     pub fn awaits_roster(&self) -> bool {
         matches!(self.step, ResumeStep::Searching(LeaderSearch::AwaitingRoster))
     }

@@ -143,5 +143,6 @@ fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
     let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
     !feed.is_caught_up_and_idle()
         && !is_renewing
+        && !feed.parts.upstream.history().absence.is_routine()
         && now.since(reader.replied_at()) >= LAG_STALE_AFTER
 }

@@ -12,6 +12,7 @@ use crate::shard::event::{ConnFailure, ConnId, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
+use crate::shard::mirror::report::FeedReport;
 use crate::shard::routed::RoutedFeed;
 use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
 use crate::statefile::FeedState;
@@ -223,11 +224,19 @@ impl Feeds {
     }
 
     pub fn stop_causes(&self) -> StopCauses {
-        self.mirrors().filter_map(Feed::stop_cause).collect()
+        self.reports().filter_map(FeedReport::stop_cause).collect()
+    }
+
+    pub fn copies_in_doubt(&self) -> BTreeSet<FeedId> {
+        self.reports().filter_map(FeedReport::id_if_copy_in_doubt).collect()
+    }
+
+    pub fn reports(&self) -> impl Iterator<Item = FeedReport<'_>> {
+        self.mirrors().map(Feed::report)
     }
 
     pub fn offset_maps(&self) -> FeedMaps {
-        self.mirrors().filter_map(Feed::offset_map).collect()
+        self.reports().filter_map(FeedReport::offset_map).collect()
     }
 
     pub fn lag_times(&self, now: Now) -> LagTimes {
@@ -236,7 +245,8 @@ impl Feeds {
             .filter_map(|id| self.routed(id))
             .map(RoutedFeed::source_key_and_lag_time);
         let mut times = LagTimes::default();
-        for (source, at) in self.mirrors().map(Feed::source_and_lag_confirmed_at).chain(routed) {
+        let mirrors = self.reports().map(FeedReport::source_and_lag_confirmed_at);
+        for (source, at) in mirrors.chain(routed) {
             times.add(source.clone(), at.map(|at| now.wall_time_of(at).0));
         }
         times

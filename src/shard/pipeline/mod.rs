@@ -175,7 +175,7 @@ impl Pipeline {
     /// Returns the status of every mirror feed.
     pub fn snapshot(&self, now: Now) -> Vec<FeedSnapshot> {
         let status = |feed: &Feed| {
-            let mut status = feed.snapshot(now, &self.conns);
+            let mut status = feed.report().snapshot(now, &self.conns);
             let source = self.sources.get(&status.source)?;
             if !feed.is_ended() {
                 status.condition = source.status_condition(status.condition, now);
@@ -185,10 +185,10 @@ impl Pipeline {
         self.feeds.mirrors().filter_map(status).collect()
     }
 
-    /// Returns [`Feed::end_seen_at`] of every mirror feed that knows it.
+    /// Returns when upstream was last seen to end at the end offset of each mirror feed.
     pub(crate) fn ends_seen_at(&self, now: Now) -> HashMap<FeedId, UnixMicros> {
         let watched_at = |source: &SourceKey| self.idle_topic_watches.watched_at(source);
-        let seen = self.feeds.mirrors().filter_map(|feed| feed.end_seen_at(watched_at));
+        let seen = self.feeds.reports().filter_map(|feed| feed.end_seen_at(watched_at));
         seen.map(|(id, at)| (id, now.wall_time_of(at))).collect()
     }
 

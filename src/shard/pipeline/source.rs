@@ -194,7 +194,7 @@ impl ShardSource {
             is_adding_connections: is_growing,
             ..BottleneckSample::default()
         };
-        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.wait_cause()) {
+        for awaited in self.feeds.iter().filter_map(|id| feeds.mirror(*id)?.report().wait_cause()) {
             sample.feed_counts_by_wait_cause[awaited as usize] += 1;
         }
         let counters =

@@ -92,7 +92,7 @@ fn a_gap_before_large_messages_is_crossed() {
 }
 
 #[test]
-fn the_backlog_of_a_deleted_topic_is_a_gap_and_stays_its_lag() {
+fn the_backlog_of_a_deleted_topic_is_a_gap_and_no_lag_any_more() {
     let mut w = world(1);
     copy(&mut w, 30);
     w.cut(false, false);
@@ -105,7 +105,7 @@ fn the_backlog_of_a_deleted_topic_is_a_gap_and_stays_its_lag() {
         w.run(200 * SECOND);
         let feed = w.feed(0);
         let gaps: Vec<_> = feed.gaps.iter().map(|gap| (gap.first, gap.last)).collect();
-        assert_eq!((gaps, feed.counters.gap_messages, feed.lag_messages), (vec![(30, 49)], 20, 20));
+        assert_eq!((gaps, feed.counters.gap_messages, feed.lag_messages), (vec![(30, 49)], 20, 0));
         w.kill();
         w.start(1);
     }

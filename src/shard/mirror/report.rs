@@ -1,0 +1,137 @@
+//! What a mirror feed contributes to the status report of its shard.
+
+use super::absence::end_of_absent_log;
+use super::bottleneck::FeedWaitCause;
+use super::findings::TopicLookupFindings;
+use super::parts::{FeedConfig, MirrorFeedComponents};
+use super::poll::FeedPoller;
+use crate::batch::{FeedId, SourceKey};
+use crate::shard::pipeline::conns::Conns;
+use crate::shard::snapshot::{FeedMap, FeedSnapshot};
+use crate::statefile::control::StopCause;
+use crate::status::reason;
+use crate::time::{Millis, Now};
+
+/// The parts of a feed that status reads.
+#[derive(Clone, Copy)]
+pub(crate) struct FeedReport<'a> {
+    pub(super) parts: &'a MirrorFeedComponents,
+    pub(super) poller: &'a FeedPoller,
+    pub(super) control_findings: &'a TopicLookupFindings,
+    pub(super) durable_position: u64,
+    pub(super) is_copying: bool,
+    pub(super) is_cut_over: bool,
+    /// Whether the destination may lack acked messages, or upstream has another log than the copied
+    /// one. The position then says nothing about what a failover would lose.
+    pub(super) is_copy_in_doubt: bool,
+}
+
+impl<'a> FeedReport<'a> {
+    /// The feed's id, if what a failover would lose is unknown however small its lag is.
+    pub fn id_if_copy_in_doubt(self) -> Option<FeedId> {
+        self.is_copy_in_doubt.then_some(self.parts.config.id)
+    }
+
+    /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
+    /// includes every message that upstream had then.
+    pub fn source_and_lag_confirmed_at(self) -> (&'a SourceKey, Option<Millis>) {
+        let confirmed_at = self.parts.upstream.reader().end_confirmed_at();
+        (
+            &self.parts.config.plan.key,
+            self.ended_at().or(confirmed_at),
+        )
+    }
+
+    /// Returns the last time at which upstream had no message beyond the feed's end offset. This
+    /// relies on the watcher of the source too, which `watched_at` dates. A feed that is not
+    /// copying returns `None` unless its log has ended, because upstream may have another by now.
+    pub fn end_seen_at(
+        self,
+        watched_at: impl Fn(&SourceKey) -> Option<Millis>,
+    ) -> Option<(FeedId, Millis)> {
+        let (config, reader) = (&self.parts.config, self.parts.upstream.reader());
+        let is_following = self.is_copying
+            && reader.not_ready_since().is_none()
+            && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
+        let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
+        Some((config.id, self.ended_at().or(seen_at)?))
+    }
+
+    /// The time up to which no message was added, because the partition was deleted or cut over.
+    fn ended_at(self) -> Option<Millis> {
+        self.is_cut_over.then_some(Millis::NEVER).or(self.parts.upstream.history().absent_at())
+    }
+
+    /// What limits the feed's speed at this moment, or `None` unless it is copying a backlog.
+    pub fn wait_cause(self) -> Option<FeedWaitCause> {
+        self.poller.wait_cause(self.parts).filter(|_| self.is_copying)
+    }
+
+    /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
+    /// returns that cause.
+    pub fn stop_cause(self) -> Option<(FeedId, StopCause)> {
+        Some((self.parts.config.id, self.parts.health.stop_cause()?))
+    }
+
+    pub fn offset_map(self) -> Option<(FeedId, FeedMap)> {
+        Some((self.parts.config.id, self.parts.checkpoint.feed_map()?))
+    }
+
+    pub fn snapshot(self, now: Now, conns: &Conns) -> FeedSnapshot {
+        let MirrorFeedComponents { checkpoint, health, rtt, .. } = &self.parts;
+        let FeedConfig { plan, topic, .. } = &self.parts.config;
+        let reader = self.parts.upstream.reader();
+        let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
+        let (entry, position) = (checkpoint.state_entry(), checkpoint.position());
+        let polled_end = reader.knows_end().then(|| reader.reported_end());
+        let known_end = end_of_absent_log(self.parts).or(polled_end);
+        let end = known_end.unwrap_or(reader.reported_end());
+        let own = health.current_condition(
+            now,
+            plan,
+            self.poller.awaited_memory_name(),
+            checkpoint.last_error(),
+        );
+        let own = self.parts.upstream.history().condition_if_topic_deleted(
+            own,
+            end.saturating_sub(position),
+            now,
+        );
+        let has_backlog = end > position || known_end.is_none();
+        let is_throttled =
+            has_backlog && self.parts.upstream.throttle().has_delayed_recently(now.mono);
+        let own = own.or_note(reason::THROTTLED, || {
+            is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
+        });
+        let own = own.or_note(reason::DESTINATION_EMPTY, || {
+            self.control_findings.empty_destination_detail(self.parts, now)
+        });
+        let own = self.control_findings.condition_beside_other_mirror(own);
+        FeedSnapshot {
+            id: self.parts.config.id,
+            source: plan.key.clone(),
+            upstream: topic.upstream.clone(),
+            downstream: topic.downstream.clone(),
+            partition: self.parts.config.partition,
+            condition: self.parts.destination.condition_for_conn_resets(conns, position, own),
+            knows_end: known_end.is_some(),
+            upstream_end: end,
+            position,
+            // A new epoch may begin below the saved position of the old one.
+            durable_position: self.durable_position.min(position),
+            delta: checkpoint.map().delta(position),
+            lag_messages: end.saturating_sub(position),
+            counters: checkpoint.counters(),
+            gaps: entry.gaps.clone(),
+            repeats: entry.repeats.clone(),
+            last_error: checkpoint.last_error().into(),
+            epoch: entry.epoch,
+            upstream_node: node(self.parts.upstream.conn()),
+            downstream_node: node(self.parts.destination.conn()),
+            foreign_nodes: self.parts.destination.leader().quarantine.shown(),
+            sends: rtt.acked_send_count,
+            sent_records: rtt.acked_record_count,
+            round_trip: rtt.min_round_trip(),
+        }
+    }
+}
