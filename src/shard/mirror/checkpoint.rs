@@ -16,6 +16,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::known_end::KnownEnd;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
@@ -25,6 +26,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::snapshot::FeedMap;
 use crate::statefile::balanced_acks::{AckedSpan, BalancedAcks, short_fingerprint};
 use crate::statefile::{Counters, FeedState, LastMessage};
+use crate::status::losses::{Loss, LossKind, partition_subject};
 use crate::time::Millis;
 
 /// Prepares `entry` for a copy that starts at destination offset `end`. If that is 0, trailing
@@ -69,6 +71,8 @@ pub(super) struct MirrorCheckpoint {
     /// again. The status report adds them to the saved count of copied messages, so that the
     /// reported counter never falls.
     messages_lost_after_ack: u64,
+    /// See [`MirrorCheckpoint::suspect_loss`].
+    pub suspected_loss: Option<Loss>,
     last_error: String,
     /// Why the current epoch began. It is kept apart from `last_error`, which a later error may
     /// replace before the control thread logs the cause.
@@ -96,6 +100,7 @@ impl MirrorCheckpoint {
             has_stopped_cleanly: is_clean,
             lost_send_at: (is_started && !is_clean && maps_offsets).then_some(now),
             messages_lost_after_ack: 0,
+            suspected_loss: None,
             last_error: String::new(),
             epoch_cause: None,
         }
@@ -459,19 +464,38 @@ impl MirrorCheckpoint {
         self.save_before_send(ctx);
     }
 
-    /// Counts the uncopied messages below `upstream_end` as a gap, because their history has ended.
-    /// They get no gap record, which would cover the messages that reuse their offsets.
-    pub fn count_purged_backlog(&mut self, upstream_end: u64, destination_end: u64) {
+    /// Counts the uncopied messages of a history that has ended as a gap, and suspects the loss of
+    /// those that may belong to the next one. They get no gap record, which would cover the messages
+    /// that reuse their offsets.
+    pub fn count_purged_backlog(&mut self, ctx: &Ctx<'_>, known: &KnownEnd, destination_end: u64) {
         let first = self.position();
-        // A send whose ack was lost has taken the destination beyond its expected end.
+        if !self.has_position || self.has_current_gap_at(first) {
+            return;
+        }
+        // Messages beyond the expected end were copied without an ack, so they are not lost.
         let expected_end = self.expected_destination_end().unwrap_or(destination_end);
-        let unacked = destination_end.saturating_sub(expected_end);
-        let count = upstream_end.saturating_sub(first).saturating_sub(unacked);
-        if self.has_position && count > 0 && !self.has_current_gap_at(first) {
+        let copied_end = first.saturating_add(destination_end.saturating_sub(expected_end));
+        let count = known.before_purge().saturating_sub(copied_end);
+        if count > 0 {
             self.record_error(format!("upstream lost {count} messages before they were copied"));
             self.state_entry.counters.gaps += 1;
             self.state_entry.counters.gap_messages += count;
         }
+        let doubtful = known.suspected_before_purge().saturating_sub(copied_end + count);
+        if doubtful > 0 {
+            let cause = format!(
+                "the upstream partition had a backlog of up to {doubtful} messages when it was \
+                 purged or lost its tail"
+            );
+            self.suspect_loss(ctx, "possible_gap", doubtful, &cause);
+        }
+    }
+
+    /// Keeps a loss of up to `count` messages that is not certain, until the shard reports it.
+    pub fn suspect_loss(&mut self, ctx: &Ctx<'_>, reason: &str, count: u64, cause: &str) {
+        let subject = partition_subject(&self.state_entry.upstream, self.state_entry.partition);
+        let loss = Loss::new(reason, &subject, count, cause, ctx.now.wall);
+        self.suspected_loss = Some(Loss { kind: LossKind::Suspected, ..loss });
     }
 
     /// The gap of [`MirrorCheckpoint::record_deleted_backlog`], if the current upstream topic has

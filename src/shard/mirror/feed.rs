@@ -119,7 +119,7 @@ impl Feed {
     }
 
     pub fn take_suspected_loss(&mut self) -> Option<Loss> {
-        self.kept_copy.suspected_loss.take()
+        self.parts.checkpoint.suspected_loss.take()
     }
 
     pub fn is_ended(&self) -> bool {

@@ -93,6 +93,11 @@ impl UpstreamHistory {
         self.partition.map_or(0, |row| row.messages_count)
     }
 
+    /// Whether the latest lookup has shown a partition that ends at `end` and has no message left.
+    pub fn is_emptied_up_to(&self, end: u64) -> bool {
+        self.partition.is_some_and(|row| row.messages_count == 0 && row.end() == end)
+    }
+
     /// Whether upstream has lacked the partition for `reset_grace`.
     pub fn is_partition_deleted(&self, now: Millis) -> bool {
         self.absence.has_lasted(now, self.plan.reset_grace)
@@ -313,9 +318,9 @@ pub(super) fn check_upstream(
 
 /// Counts what a purge has taken of the copied history, and forgets its end. The copy of the next
 /// history begins at `destination_end`.
-pub(super) fn end_history(parts: &mut MirrorFeedComponents, destination_end: u64) {
+pub(super) fn end_history(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, destination_end: u64) {
     let known_end = std::mem::take(&mut parts.upstream.history_mut().known_end);
-    parts.checkpoint.count_purged_backlog(known_end.before_purge(), destination_end);
+    parts.checkpoint.count_purged_backlog(ctx, &known_end, destination_end);
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

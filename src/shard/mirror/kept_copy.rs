@@ -13,6 +13,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::ack_check::AckCheck;
+use super::checkpoint::MirrorCheckpoint;
 use super::history::NewCopyCause;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, records_of, retry_later};
 use super::purge::PurgeDetector;
@@ -22,7 +23,6 @@ use crate::ingest::holes::LastBelow;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::RequestPurpose;
-use crate::status::losses::{Loss, LossKind, partition_subject};
 use crate::status::reason;
 use crate::time::Millis;
 
@@ -44,8 +44,6 @@ pub(super) struct KeptCopyCheck {
     /// The cause of the loss that the check has just recorded as a gap. It is kept here until the
     /// shard reports that loss.
     pub gap_cause: Option<&'static str>,
-    /// A loss that the check can only suspect, until it is reported.
-    pub suspected_loss: Option<Loss>,
 }
 
 impl KeptCopyCheck {
@@ -116,7 +114,7 @@ impl KeptCopyCheck {
                 self.ack_check.may_lag = !is_one_node;
                 let flow = self.ack_check.handle_reply(parts, ctx, info, polled, may_have_crashed);
                 if let Some(place) = self.ack_check.suspected_loss.take() {
-                    self.suspected_loss = Some(suspected_loss_at(parts, ctx, place));
+                    suspect_loss_at(&mut parts.checkpoint, ctx, place);
                 }
                 if matches!(flow, Break(FeedTransition::ReportAndRecheck(..))) {
                     // The verdict is pending, so the next attempt continues the check.
@@ -183,20 +181,14 @@ impl KeptCopyCheck {
     }
 }
 
-/// The loss to report if a node of a cluster has long lacked the message at this destination
-/// partition and offset.
-fn suspected_loss_at(
-    parts: &MirrorFeedComponents,
-    ctx: &Ctx<'_>,
-    (partition, offset): (u32, u64),
-) -> Loss {
-    let entry = parts.checkpoint.state_entry();
+/// Reports that a node of a cluster has long lacked the message at this destination partition and
+/// offset.
+fn suspect_loss_at(checkpoint: &mut MirrorCheckpoint, ctx: &Ctx<'_>, place: (u32, u64)) {
+    let (partition, offset) = place;
     let cause = format!(
         "partition {partition} of {} lacks the acked offset {offset}: the cluster lost its tail, \
          an operator removed it, or the node lags",
-        entry.downstream
+        checkpoint.state_entry().downstream
     );
-    let subject = partition_subject(&entry.upstream, entry.partition);
-    let loss = Loss::new("possibly_lost_tail", &subject, 0, &cause, ctx.now.wall);
-    Loss { kind: LossKind::Suspected, ..loss }
+    checkpoint.suspect_loss(ctx, "possibly_lost_tail", 0, &cause);
 }

@@ -2,8 +2,8 @@
 //! uncopied messages can be counted after upstream has removed them.
 //!
 //! A purge keeps the topic's creation time, so an end that a lookup shows may already be that of
-//! the next history. Such an end therefore counts as purged only if the log was seen to shrink,
-//! whereas an end that came with copied records always does.
+//! the next history. Such an end counts as purged if the log was seen to shrink, and is otherwise
+//! only suspected. An end that came with a message of the copied log always counts.
 //!
 //! The end of a backlog is saved with the position, because upstream may remove the messages while
 //! the daemon is down. A feed that keeps up saves none.
@@ -22,8 +22,12 @@ pub(super) struct KnownEnd {
     confirmed: u64,
     /// The highest confirmed end that a later lookup has not shown any more, or 0.
     before_shrinking: u64,
-    /// The latest end that came with records which continue the copied log.
+    /// The latest end that came with a message of the copied log.
     read: u64,
+    /// The end that was saved, or that was confirmed before the latest lookup raised it.
+    earlier: u64,
+    /// Whether a poll has shown that lookups describe another log by now.
+    has_log_ended: bool,
     /// An end that the position has not reached yet, and since when it is known.
     awaited: Option<(u64, Millis)>,
     /// Whether a lookup has confirmed the end since the last [`KnownEnd::update_saved`].
@@ -35,7 +39,7 @@ pub(super) struct KnownEnd {
 impl KnownEnd {
     /// Continues with an end that was saved.
     pub fn restored(end: u64) -> KnownEnd {
-        KnownEnd { confirmed: end, saved: end, ..KnownEnd::default() }
+        KnownEnd { confirmed: end, earlier: end, saved: end, ..KnownEnd::default() }
     }
 
     pub fn highest(&self) -> u64 {
@@ -47,16 +51,34 @@ impl KnownEnd {
         self.before_shrinking.max(self.read)
     }
 
-    /// Takes the end that came with records which continue the copied log.
-    pub fn confirm_by_read(&mut self, end: u64) {
-        (self.confirmed, self.read, self.before_shrinking) = (end, end, 0);
+    /// The end that the copied history had probably reached before a purge.
+    pub fn suspected_before_purge(&self) -> u64 {
+        if self.before_shrinking > 0 { self.before_purge() } else { self.earlier.max(self.read) }
     }
 
-    /// Takes the end from a lookup for a feed that does not poll.
-    pub fn confirm_by_lookup(&mut self, end: u64) {
+    /// Takes the end that came with a message of the copied log.
+    pub fn confirm_by_read(&mut self, end: u64) {
+        (self.confirmed, self.read, self.before_shrinking) = (end, end, 0);
+        (self.earlier, self.has_log_ended) = (0, false);
+    }
+
+    /// Takes the end from a lookup for a feed that does not poll. Returns whether it has risen.
+    pub fn confirm_by_lookup(&mut self, end: u64) -> bool {
+        if self.has_log_ended {
+            return false;
+        }
         self.check_for_shrinking(end);
-        self.confirmed = end;
+        let before = std::mem::replace(&mut self.confirmed, end);
+        if end > before {
+            self.earlier = before;
+        }
         self.is_from_lookup = true;
+        end > before
+    }
+
+    /// Takes back the latest lookup, because a poll has found another log in place of the copied one.
+    pub fn handle_other_log(&mut self) {
+        (self.confirmed, self.has_log_ended) = (self.earlier.max(self.read), true);
     }
 
     /// Compares the confirmed end with the `end` that a lookup of the same topic shows.
@@ -94,9 +116,19 @@ mod tests {
         for (later_ends, before_purge) in [([60, 100], 50), ([60, 3], 60), ([3, 100], 50)] {
             let mut known = KnownEnd::default();
             known.confirm_by_read(50);
-            later_ends.into_iter().for_each(|end| known.confirm_by_lookup(end));
+            later_ends.into_iter().for_each(|end| _ = known.confirm_by_lookup(end));
             assert_eq!(known.before_purge(), before_purge, "{later_ends:?}");
         }
+    }
+
+    #[test]
+    fn a_saved_end_is_suspected_and_the_ends_of_the_next_log_are_not() {
+        let mut known = KnownEnd::restored(150);
+        assert!(known.confirm_by_lookup(200));
+        known.handle_other_log();
+        assert!(!known.confirm_by_lookup(300));
+        assert_eq!((known.before_purge(), known.suspected_before_purge()), (0, 150));
+        assert_eq!(known.saved_beyond(100), Some(150));
     }
 
     #[test]

@@ -272,9 +272,9 @@ fn initial_offset(
     }
 }
 
-/// The start for a log that returns no message. A server that is starting returns none either. A
-/// log that has had messages therefore counts as empty only after `reset_grace`, and only if its
-/// message count is 0 or the copy starts at `latest`.
+/// The start for a log that returns no message. A server that is starting returns none either, but
+/// then contradicts the topic's lookup. Such a log counts as empty only after `reset_grace`, and only
+/// if its message count is 0 or the copy starts at `latest`.
 fn start_of_empty_log(
     history: &mut UpstreamHistory,
     ctx: &Ctx<'_>,
@@ -287,7 +287,7 @@ fn start_of_empty_log(
         return Continue(offset);
     }
     let (now, counts_some) = (ctx.now.mono, history.message_count() > 0);
-    if log_end > 0 || counts_some {
+    if (log_end > 0 || counts_some) && !history.is_emptied_up_to(log_end) {
         let is_recent = history.is_short_within_grace(now);
         // After a crash, the reported end may follow lost messages. It is still right for `latest`,
         // because new messages get higher offsets.

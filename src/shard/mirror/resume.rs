@@ -743,7 +743,7 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
-            end_history(parts, end);
+            end_history(parts, ctx, end);
             parts.checkpoint.mark_outdated_gaps(upstream);
             parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             parts.checkpoint.set_message_before_start(anchor);

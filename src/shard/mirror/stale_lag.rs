@@ -1,16 +1,22 @@
 //! Keeps the lag current for feeds that do not poll, because they have stopped or wait for the
 //! destination or the disk. Their topics are looked up every [`IdlePace::lag_lookup`].
+//!
+//! A lookup cannot tell growth from a purge that was followed by more messages. When the end of a
+//! partition has risen, its *anchor*, the last copied message, is therefore polled too. If it is
+//! still there, the end in that reply belongs to the copied log, and a later purge is a known loss.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::compare::last_message_len;
 use super::parts::MirrorFeedComponents;
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
-use crate::iggy_wire::Reply;
-use crate::shard::event::{Failure, Wake};
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
+use crate::ingest::history::fingerprint;
+use crate::shard::event::Wake;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::time::Millis;
@@ -18,8 +24,7 @@ use crate::time::Millis;
 /// A feed's reported lag counts as stale if the feed is not idle and yet has had no reply to a poll
 /// for this long.
 const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
-/// At most this many lookups are sent per [`IDLE_REQUEST_RETRY_DELAY`]. The other topics stay
-/// queued.
+/// At most this many requests are sent per [`IDLE_REQUEST_RETRY_DELAY`]. The others stay queued.
 const LOOKUPS_AT_ONCE: usize = 12;
 
 #[derive(Debug, Default)]
@@ -27,8 +32,8 @@ pub(super) struct StaleLagLookups {
     next_turn_at: Millis,
     /// When each source's stale lags are looked up next.
     next_lookup_by_source: BTreeMap<SourceKey, Millis>,
-    /// One feed of each topic that is yet to be looked up.
-    queued_feeds: VecDeque<FeedId>,
+    /// The requests that are yet to be sent, each with the feed whose connection carries it.
+    queued_requests: VecDeque<(FeedId, Request)>,
 }
 
 impl StaleLagLookups {
@@ -46,11 +51,11 @@ impl StaleLagLookups {
             return None;
         }
         if cx.now >= self.next_turn_at {
-            if self.queued_feeds.is_empty() {
+            if self.queued_requests.is_empty() {
                 self.queue_stale_feeds(cx, pace_of);
             }
             self.send_lookups(cx);
-            let is_done = self.queued_feeds.is_empty();
+            let is_done = self.queued_requests.is_empty();
             self.next_turn_at =
                 cx.now + if is_done { LAG_STALE_AFTER } else { IDLE_REQUEST_RETRY_DELAY };
         }
@@ -72,7 +77,8 @@ impl StaleLagLookups {
                 && due_at.is_none_or(|at| *at <= cx.now)
                 && seen.insert(source_and_topic(&feed))
             {
-                self.queued_feeds.push_back(feed.parts.config.id);
+                let lookup = topic_lookup_request(&feed.parts.config.topic.upstream);
+                self.queued_requests.push_back((feed.parts.config.id, lookup));
             }
         }
         for (source, _) in seen {
@@ -89,22 +95,15 @@ impl StaleLagLookups {
             if reserve.waiting() > 0 || reserve.lent() + MAX_TOPIC_REPLY_BYTES > SHARD_RESERVE {
                 break;
             }
-            let Some(id) = self.queued_feeds.pop_front() else { break };
-            let lookup =
-                cx.feed(id).map(|it| topic_lookup_request(&it.parts.config.topic.upstream));
-            if let Some(lookup) = lookup.filter(|_| cx.is_connected(id)) {
-                cx.request(id, lookup, RequestPurpose::InactiveLookup, MAX_TOPIC_REPLY_BYTES);
+            let Some((id, request)) = self.queued_requests.pop_front() else { break };
+            if cx.is_connected(id) {
+                cx.request(id, request, RequestPurpose::InactiveLookup, MAX_TOPIC_REPLY_BYTES);
             }
         }
     }
 
     /// Updates the stale lags among the `feeds` of one topic from the reply to its lookup.
-    pub fn handle_reply(
-        cx: &mut IdleMonitorCtx<'_>,
-        feeds: &[FeedId],
-        reply: Result<Reply, Failure>,
-    ) {
-        let (Ok(Reply::Topic(Some(info))), false) = (reply, cx.draining) else { return };
+    pub fn handle_lookup(&mut self, cx: &mut IdleMonitorCtx<'_>, feeds: &[FeedId], info: &TopicInfo) {
         for id in feeds {
             let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
             let feed = feed.as_idle_feed_view();
@@ -121,15 +120,45 @@ impl StaleLagLookups {
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
                 let end = reader.reported_end();
-                feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
+                let has_risen = feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
                 feed.parts.track_progress(cx.now, false);
                 if end > feed.parts.checkpoint.position() {
                     // The feed saves the end of its backlog in its turn.
-                    cx.ready_feeds.push_back(feed.parts.config.id);
+                    cx.ready_feeds.push_back(*id);
+                    let poll = anchor_poll(feed.parts).filter(|_| has_risen && !feed.is_copying);
+                    self.queued_requests.extend(poll.map(|poll| (*id, poll)));
                 }
             }
         }
+        if !self.queued_requests.is_empty() {
+            self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
+        }
     }
+
+    /// Takes the reply to the poll of a feed's anchor. A reply without that offset proves nothing,
+    /// because retention may have removed the message.
+    pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
+        let Some(IdleFeedView { parts, is_copying: false, .. }) = cx.feed(id) else { return };
+        let Some(anchor) = parts.checkpoint.state_entry().last else { return };
+        let records = polled.scan(Verify::Full).unwrap_or_default();
+        let first = records.iter().flat_map(Record::messages).next();
+        let known_end = &mut parts.upstream.history_mut().known_end;
+        match first.filter(|message| message.offset == anchor.offset) {
+            Some(message) if fingerprint(&message) == anchor.fingerprint => {
+                known_end.confirm_by_read(polled.current_offset.saturating_add(1));
+            }
+            Some(_) => known_end.handle_other_log(),
+            None => {}
+        }
+    }
+}
+
+/// The poll for the last copied message, unless there is none or its reply might not fit.
+fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
+    let fits = last_message_len(&parts.checkpoint) <= MAX_TOPIC_REPLY_BYTES / 2;
+    let from = PollFrom::Offset(parts.checkpoint.state_entry().last.filter(|_| fits)?.offset);
+    let TopicName { stream, topic } = parts.config.topic.upstream.clone();
+    Some(Request::Poll { stream, topic, partition: parts.config.partition, from, count: 1 })
 }
 
 fn source_and_topic(feed: &IdleFeedView<'_>) -> (SourceKey, TopicName) {

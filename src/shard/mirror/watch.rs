@@ -310,11 +310,15 @@ impl IdleTopicMonitors {
     ) {
         let Some(config) = cx.feed(to.feed).map(|feed| &feed.parts.config) else { return };
         let Some(source) = self.sources.get_mut(&config.plan.key) else { return };
-        if to.purpose == RequestPurpose::InactiveLookup {
-            let feeds = source.feeds_of(&config.topic.upstream);
-            StaleLagLookups::handle_reply(cx, &feeds, reply);
-        } else {
-            source.handle_reply(cx, to, reply);
+        if to.purpose != RequestPurpose::InactiveLookup {
+            return source.handle_reply(cx, to, reply);
+        }
+        let feeds = source.feeds_of(&config.topic.upstream);
+        match reply {
+            _ if cx.draining => {}
+            Ok(Reply::Topic(Some(info))) => self.stale_lags.handle_lookup(cx, &feeds, &info),
+            Ok(Reply::Polled(polled)) => StaleLagLookups::handle_anchor(cx, to.feed, &polled),
+            _ => {}
         }
     }
 }
