@@ -750,6 +750,16 @@ impl Reader {
         by_time.or(Some(Proof::Overlap))
     }
 
+    /// Whether the reply to the next poll will show that it comes from the log that was read.
+    pub(crate) fn has_proof(&self, now: Millis) -> bool {
+        self.next_proof(now).is_some()
+    }
+
+    /// Whether a reply or a watcher has reported messages beyond the cursor.
+    pub(crate) fn has_known_backlog(&self) -> bool {
+        self.reported_end_offset > self.cursor || self.pending_hints.is_some()
+    }
+
     /// Whether the latest reply has only repeated the last message, although later ones exist.
     pub(crate) fn has_read_overlap_alone(&self) -> bool {
         self.has_read_overlap_alone

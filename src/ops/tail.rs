@@ -155,6 +155,12 @@ impl<'a> TopicReader<'a> {
             waiting.extend(cursor.next_time(share).await?.map(|time| (time, index)));
             cursor.shrink_to(share);
         }
+        // The polls may have reached a topic that has taken this one's name since its lookup.
+        if !waiting.is_empty() && self.look_up_same_topic().await?.is_none() {
+            complain(&format!("warning: {} was deleted while it was read", self.topic));
+            self.cursors.iter_mut().for_each(PartitionCursor::abandon);
+            waiting.clear();
+        }
         while let Some((_, index)) = waiting.pop_first() {
             let cursor = &mut self.cursors[index];
             while let Some(time) = cursor.next_time(share).await? {
@@ -226,12 +232,15 @@ impl<'a> TopicReader<'a> {
         Ok(Exit::Ok)
     }
 
+    /// Returns `None` if the topic was deleted, even if another has its name by now.
+    async fn look_up_same_topic(&self) -> Result<Option<TopicInfo>, AdminError> {
+        let info = self.cluster.topic(&self.topic).await?;
+        Ok(info.filter(|info| info.created_at == self.info.created_at))
+    }
+
     /// Learns of new messages and new partitions. Returns false if the topic no longer exists.
     async fn refresh(&mut self, is_in_outage: bool) -> Result<bool, AdminError> {
-        let info = self.cluster.topic(&self.topic).await?;
-        let Some(info) = info.filter(|info| info.created_at == self.info.created_at) else {
-            return Ok(false);
-        };
+        let Some(info) = self.look_up_same_topic().await? else { return Ok(false) };
         self.info = info;
         self.cursors.retain(|cursor| cursor.partition < self.info.partitions_count);
         self.refresh_cursors(is_in_outage).await?;

@@ -134,8 +134,7 @@ impl RoundTrip {
     /// if the real round trip has grown, the old one would shrink the budget again and again.
     fn drain_if_outdated(&mut self, now: Millis, lifetime: Duration, rate: f64, empty_at: Millis) {
         self.highest_rate = self.highest_rate.max(rate);
-        let is_outdated =
-            now >= self.measured_at + lifetime || rate < self.highest_rate / 2.0;
+        let is_outdated = now >= self.measured_at + lifetime || rate < self.highest_rate / 2.0;
         if is_outdated && self.drain.is_none() {
             self.drain = Some(empty_at);
             self.drain_count = self.drain_count.wrapping_add(1);

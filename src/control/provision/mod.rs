@@ -369,7 +369,8 @@ impl Provisioner {
         let deleted =
             self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
         let discovered = is_discovered.then_some(MirrorEvent::Discovered);
-        let events = [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
+        let events =
+            [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
         events.into_iter().flatten()
     }
 

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::admin_client::{AdminClient, AdminError, PartitionClient};
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
 use crate::batch::TopicName;
 use crate::iggy_wire::{PollFrom, Record, TopicInfo};
 use crate::ops::text::complain;
@@ -50,7 +50,14 @@ impl<'a> PartitionCursor<'a> {
         info: &TopicInfo,
     ) -> Result<PartitionCursor<'a>, AdminError> {
         let log = cluster.partition(topic, partition, info).await?;
-        let end = log.reported_end().await?;
+        let mut end = log.reported_end().await?;
+        // Iggy 0.9 can answer for an unwritten partition from a deleted topic that had its id. On
+        // 0.10, whose sessions need a logout, it is the lookup that may be wrong.
+        let is_unwritten = |it: &TopicInfo| it.partition(partition).is_some_and(|it| it.end() == 0);
+        if end > 0 && is_unwritten(info) && !cluster.needs_logout() {
+            let is_written = cluster.topic(topic).await?.is_some_and(|info| !is_unwritten(&info));
+            end = if is_written { log.reported_end().await? } else { 0 };
+        }
         Ok(PartitionCursor {
             log,
             partition,
@@ -77,6 +84,12 @@ impl<'a> PartitionCursor<'a> {
     pub fn seek(&mut self, offsets: Range<u64>) {
         self.unread = offsets;
         self.polled.clear();
+    }
+
+    /// Gives up the unread messages, because they may belong to another topic.
+    pub fn abandon(&mut self) {
+        self.has_missed_messages |= !self.is_at_end();
+        self.seek(self.unread.end..self.unread.end);
     }
 
     /// Whether [`PartitionCursor::refresh`] would notice that the log was purged and refilled.

@@ -15,9 +15,7 @@ use super::event::MirrorEvent;
 use super::findings::TopicLookupFindings;
 use super::kept_copy::KeptCopyCheck;
 use super::known_end::KnownEnd;
-use super::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later,
-};
+use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
 use super::poll::FeedPoller;
 use super::read_back::ReadBack;
 use super::report::FeedReport;
@@ -153,7 +151,7 @@ impl Feed {
         IdleFeedView {
             parts: &mut self.parts,
             is_copying: self.stage == FeedStage::Copying,
-            is_at_gap: self.poller.is_at_gap(),
+            has_query: self.poller.is_at_gap() || self.poller.is_lookup_in_flight,
             max_connections: self.poller.read_ahead.max_connections.0,
         }
     }
@@ -177,7 +175,9 @@ impl Feed {
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
-        self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
+        if !self.poller.lookup_tie.holds_records() {
+            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
+        }
         self.save_backlog_end(ctx);
         self.parts.record_pacing_wait(ctx);
         self.parts.track_progress(ctx.now.mono, self.poller.buffer_wait.has_no_room_to_poll());
@@ -217,6 +217,9 @@ impl Feed {
                 self.stage = FeedStage::Copying;
                 self.parts.set_status(ctx, reason::RUNNING, "");
                 self.advance(ctx)?;
+            }
+            FeedStage::Copying if self.poller.lookup_tie.holds_records() => {
+                self.poller.turn(&mut self.parts, ctx)?
             }
             FeedStage::Copying if self.parts.bad_records.has_pending_skip() => {
                 if bad_record::turn(&mut self.parts, ctx)? {

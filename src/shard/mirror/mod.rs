@@ -35,6 +35,7 @@ mod known_end;
 mod leader;
 mod leader_discovery;
 mod locate;
+mod lookup_tie;
 mod parts;
 mod poison;
 mod poll;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::bad_record::{self, BadRecordCause};
 use super::bottleneck::FeedWaitCause;
 use super::gap::GapDetector;
+use super::lookup_tie::LookupTie;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, describe_failure, fail};
 use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
@@ -75,6 +76,7 @@ pub(super) struct FeedPoller {
     gap_detector: GapDetector,
     /// Whether a lookup of the upstream topic or of the cluster's nodes is in flight.
     pub is_lookup_in_flight: bool,
+    pub lookup_tie: LookupTie,
     unreadable_record: Option<UnreadableRecord>,
     /// Whether the next message is too large for the shard's buffers, so that the feed needs the
     /// oversize permit.
@@ -98,6 +100,7 @@ impl FeedPoller {
         self.forget_queries();
         self.gap_detector.forget_gap();
         self.read_ahead.stop();
+        self.lookup_tie = LookupTie::default();
     }
 
     /// Prepares the poller when the feed enters the copy phase at `position`.
@@ -145,7 +148,11 @@ impl FeedPoller {
         if !may_read_ahead {
             self.read_ahead.clear(&mut parts.buffers, ctx);
         }
-        if !ctx.conns.is_up(parts.upstream.conn()) || self.gap_detector.has_offsets_to_skip() {
+        let is_up = ctx.conns.is_up(parts.upstream.conn());
+        if is_up && self.lookup_tie.holds_records() {
+            self.look_up_topic(parts, ctx);
+        }
+        if !is_up || self.gap_detector.has_offsets_to_skip() {
             return Continue(());
         }
         if self.gap_detector.has_unexplained_jump() {
@@ -263,6 +270,7 @@ impl FeedPoller {
             && !parts.request_roster(ctx, RequestPurpose::UpstreamRoster)
         {
             parts.look_up_topic(ctx, RequestPurpose::Identity);
+            self.lookup_tie.handle_lookup_sent();
         }
     }
 
@@ -391,7 +399,7 @@ impl FeedPoller {
     }
 
     fn send_poll(
-        &self,
+        &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         poll: PollRequest,
@@ -409,6 +417,8 @@ impl FeedPoller {
             poll,
             if is_probe { 1 } else { paced.max_new_messages },
         );
+        let has_proof = parts.upstream.reader().has_proof(now);
+        self.lookup_tie.handle_poll_sent(has_proof);
         let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
         if parts.upstream.is_throttled() {
             parts.upstream.throttle_mut().handle_poll();
@@ -420,6 +430,10 @@ impl FeedPoller {
             None => parts.poll_with_limit(ctx, RequestPurpose::Poll, from, count, reserve),
         }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
+        if !has_proof && parts.upstream.reader().has_known_backlog() {
+            // The lookup that the reply will need travels behind the poll, to save a round trip.
+            self.look_up_topic(parts, ctx);
+        }
     }
 
     /// Shortens `poll` so that it ends before an unreadable record, a recorded gap, or the first
@@ -472,6 +486,7 @@ impl FeedPoller {
         }
         parts.upstream.history_mut().check_partition(info, parts.config.partition)?;
         parts.upstream.mark_topic_verified();
+        self.lookup_tie.handle_same_topic();
         if parts.upstream.reader().not_ready_since().is_none() {
             parts.set_status(ctx, reason::RUNNING, "");
         }
@@ -535,7 +550,10 @@ impl FeedPoller {
             }
         }
         match outcome {
-            Outcome::Records(run) => self.queue_run(parts, ctx, *run, bytes),
+            Outcome::Records(run) => {
+                self.lookup_tie.handle_records();
+                self.queue_run(parts, ctx, *run, bytes);
+            }
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.
             Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}

@@ -36,10 +36,7 @@ impl<'a> FeedReport<'a> {
     /// includes every message that upstream had then.
     pub fn source_and_lag_confirmed_at(self) -> (&'a SourceKey, Option<Millis>) {
         let confirmed_at = self.parts.upstream.reader().end_confirmed_at();
-        (
-            &self.parts.config.plan.key,
-            self.ended_at().or(confirmed_at),
-        )
+        (&self.parts.config.plan.key, self.ended_at().or(confirmed_at))
     }
 
     /// Returns the last time at which upstream had no message beyond the feed's end offset. This

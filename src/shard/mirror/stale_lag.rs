@@ -103,7 +103,12 @@ impl StaleLagLookups {
     }
 
     /// Updates the stale lags among the `feeds` of one topic from the reply to its lookup.
-    pub fn handle_lookup(&mut self, cx: &mut IdleMonitorCtx<'_>, feeds: &[FeedId], info: &TopicInfo) {
+    pub fn handle_lookup(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        feeds: &[FeedId],
+        info: &TopicInfo,
+    ) {
         for id in feeds {
             let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
             let feed = feed.as_idle_feed_view();

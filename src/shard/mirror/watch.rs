@@ -59,8 +59,8 @@ pub(crate) enum IdleEvent {
 pub(crate) struct IdleFeedView<'a> {
     pub(super) parts: &'a mut MirrorFeedComponents,
     pub(super) is_copying: bool,
-    /// Whether a jump in the offsets is being explained or skipped.
-    pub(super) is_at_gap: bool,
+    /// Whether the topic is being looked up, or a jump in the offsets explained or skipped.
+    pub(super) has_query: bool,
     /// The source's `max_upstream_connections`.
     pub(super) max_connections: usize,
 }
@@ -86,7 +86,7 @@ impl IdleFeedView<'_> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = &*self.parts;
         let can_check_log =
             upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_none();
-        let is_waiting = upstream.reader().is_waiting() || self.is_at_gap;
+        let is_waiting = upstream.reader().is_waiting() || self.has_query;
         upstream.is_topic_verified() && !is_waiting && can_check_log
     }
 
