@@ -16,6 +16,7 @@ mod hint;
 mod outcome;
 pub(super) mod proof;
 mod read_ahead;
+mod request;
 
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ use self::hint::PendingHints;
 pub use self::outcome::Outcome;
 use self::proof::{Proof, ProofChoice, ProvenReply};
 pub(crate) use self::read_ahead::ReadAheadReply;
+pub(crate) use self::request::DroppedReply;
+pub use self::request::PollRequest;
 use super::history::{end_of_log_read, fingerprint};
 use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
@@ -59,25 +62,6 @@ const INITIAL_MESSAGE_BYTES_GUESS: u64 = 4096;
 pub const RESERVE_LEAST: u64 = 64 * 1024;
 /// The bytes reserved for the headers of a reply and of its records, in addition to the messages.
 const REPLY_HEADER_MARGIN_BYTES: u64 = 4096;
-
-/// A poll to send upstream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PollRequest {
-    /// The offset or the end of the log at which the poll starts.
-    pub from: PollFrom,
-    /// The most messages to return.
-    pub count: u32,
-    /// The bytes to reserve for the reply before the poll is sent.
-    pub reserve: u64,
-}
-
-/// A reply that was dropped because it exceeded the memory that was reserved for it.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DroppedReply {
-    /// The offset after the messages that its poll asked for.
-    pub end_offset: u64,
-    pub bytes: u64,
-}
 
 /// The reader of one partition.
 #[derive(Debug)]

@@ -225,6 +225,17 @@ fn following_prints_every_message_of_a_refill_whatever_its_size() {
 }
 
 #[test]
+fn the_messages_of_a_deleted_topic_that_is_still_being_removed_are_not_printed() {
+    let Some(rig) = Rig::new("tail_of_a_deleted_topic", ServerVersion::V0_9, 1) else { return };
+    rig.append(0, 0..20);
+    rig.brokers.down.recreate_before_removal("shop", "orders").expect("a topic");
+    rig.assert_prints("", 0..0);
+    rig.brokers.down.finish_removal("shop", "orders").expect("a topic");
+    rig.append(0, 20..23);
+    rig.assert_prints("", 20..23);
+}
+
+#[test]
 fn topics_are_listed_and_a_mistyped_name_gets_the_nearest() {
     let Some(rig) = Rig::new("topics_are_listed", ServerVersion::V0_9, 1) else { return };
     rig.append(0, 0..5);

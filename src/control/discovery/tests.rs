@@ -195,6 +195,18 @@ fn an_absence_is_a_deletion_after_reset_grace_until_the_topic_returns() {
 }
 
 #[test]
+fn a_listing_is_doubted_only_if_all_topics_have_vanished_from_it() {
+    let mut rig = Rig::new(&config("b", ALL));
+    rig.pass(&mut Upstream::of(&["s/a", "s/b"]));
+    rig.pass(&mut Upstream::of(&["s/a"]));
+    let listed_at = rig.discovery.listed_at();
+    assert_eq!(rig.findings(), []);
+    rig.pass(&mut Upstream::default());
+    assert!(matches!(rig.findings()[..], [("waiting_upstream", _)]), "{:?}", rig.findings());
+    assert_eq!(rig.discovery.listed_at(), listed_at);
+}
+
+#[test]
 fn a_destination_has_one_writer_in_the_daemon() {
     let keys = format!(
         "{ALL}[sources.r]\nkind = \"random\"\nto = \"b\"\nstream = \"s\"\ntopic = \"routed\"\n"

@@ -713,7 +713,7 @@ impl Provisioner {
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
         self.rounds.records.handle_topic(topic);
         if topic.is_discovered && topic.is_missing && !self.deleted.contains_key(&topic.index) {
-            // Until discovery watches for the topic's return, the failover bound rests on its rounds.
+            // The loss in a failover counts from this lookup, until the topic counts as deleted.
             topic.due = topic.due.min(now.mono + self.plan.discovery_interval);
         }
         // The topic keeps its turn, unless the answer has made it due later.

@@ -45,7 +45,7 @@ struct MissingPeriod {
 pub(super) struct UpstreamAbsence {
     /// Whether a pattern has added the topic.
     pub is_discovered: bool,
-    /// Whether discovery has missed the topic for `reset_grace`. It also reports the topic's return.
+    /// Whether discovery has missed the topic for `reset_grace`. It also reports its return.
     pub is_topic_deleted: bool,
     /// When the feed has last requested a lookup of the upstream topic.
     pub looked_up_at: Millis,

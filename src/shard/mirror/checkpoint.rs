@@ -465,8 +465,8 @@ impl MirrorCheckpoint {
     }
 
     /// Counts the uncopied messages of a history that has ended as a gap, and suspects the loss of
-    /// those that may belong to the next one. They get no gap record, which would cover the messages
-    /// that reuse their offsets.
+    /// those that may belong to the next one. They get no gap record, which would cover the
+    /// messages that reuse their offsets.
     pub fn count_purged_backlog(&mut self, ctx: &Ctx<'_>, known: &KnownEnd, destination_end: u64) {
         let first = self.position();
         if !self.has_position || self.has_current_gap_at(first) {

@@ -76,7 +76,7 @@ impl KnownEnd {
         end > before
     }
 
-    /// Takes back the latest lookup, because a poll has found another log in place of the copied one.
+    /// Takes back the latest lookup, because a poll has found another log than the copied one.
     pub fn handle_other_log(&mut self) {
         (self.confirmed, self.has_log_ended) = (self.earlier.max(self.read), true);
     }

@@ -273,8 +273,8 @@ fn initial_offset(
 }
 
 /// The start for a log that returns no message. A server that is starting returns none either, but
-/// then contradicts the topic's lookup. Such a log counts as empty only after `reset_grace`, and only
-/// if its message count is 0 or the copy starts at `latest`.
+/// then contradicts the topic's lookup. Such a log counts as empty only after `reset_grace`, and
+/// only if its message count is 0 or the copy starts at `latest`.
 fn start_of_empty_log(
     history: &mut UpstreamHistory,
     ctx: &Ctx<'_>,

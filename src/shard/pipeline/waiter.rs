@@ -53,7 +53,7 @@ pub(crate) enum RequestPurpose {
     Watch,
     /// To list the topics of a stream, which replaces one lookup for each idle topic.
     ListTopics,
-    /// To keep the lag current for partitions that do not poll, by a lookup or a poll of one message.
+    /// To keep the lag current for partitions that do not poll, by a lookup or a small poll.
     InactiveLookup,
     /// To read the next messages that a mirror copies.
     Poll,

@@ -141,7 +141,20 @@ fn the_lag_of_a_replaced_topic_is_unknown_and_not_zero() {
     rig.pair.up.create_topic(&rig.topic, 1);
     rig.write(0, 0..5);
     rig.reason(&mut daemon, 0, "history_changed");
-    totals(&daemon, "an unknown lag", |it| age(it).is_none());
+    totals(&daemon, "an unknown lag", |it| age(it).is_none() && loss(it).is_none());
+    daemon.stop();
+}
+
+#[test]
+fn what_a_failover_would_lose_is_unknown_once_the_copy_is_gone() {
+    let rig = Rig::new(&Pair::start(), 1);
+    rig.write(0, 0..20);
+    let mut daemon = rig.start();
+    rig.copied(&mut daemon);
+    totals(&daemon, "a known loss", |it| loss(it).is_some());
+    rig.pair.down.delete_topic(&rig.topic);
+    rig.reason(&mut daemon, 0, "destination_lost");
+    assert_eq!(loss(&totals(&daemon, "the totals", |_| true)), None);
     daemon.stop();
 }
 

@@ -165,3 +165,25 @@ fn a_deletion_is_reported_and_neither_propagated_nor_undone() {
     assert!(it.rig.pair.up.topic(&gone).is_none());
     assert_eq!(it.rig.pair.down.total(&gone, 2), 20);
 }
+
+#[test]
+fn deleting_a_copied_topic_keeps_the_source_running_unless_all_topics_vanish() {
+    let mut it = Patterns::new(&["a"]);
+    it.rig.set(|config| config.source("reset_grace", "10m"));
+    let [kept, gone] = ["kept", "gone"].map(|topic| it.create("a", topic));
+    let mut daemon = it.rig.start();
+    it.wait_caught_up();
+    it.rig.pair.up.delete_topic(&gone);
+    for _ in 0..2 {
+        daemon.wait_for_reason(limit(), &gone, 0, "upstream_deleted");
+        ready(&mut daemon);
+        it.wait_caught_up();
+        let loss = || source(&daemon, "mirror")?["totals"]["failover_loss_seconds"].as_f64();
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        eventually(limit(), "a small loss in a failover", || loss().filter(|it| *it < 3.0));
+        daemon.stop();
+        daemon = it.rig.start();
+    }
+    it.rig.pair.up.delete_topic(&kept);
+    assert!(text(&finding(&daemon, "waiting_upstream")["detail"]).contains("lists no topic"));
+}

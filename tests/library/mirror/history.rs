@@ -120,3 +120,50 @@ fn a_recreated_upstream_topic_is_another_history() {
         assert_eq!(w.feed(0).lag_messages, 0);
     }
 }
+
+#[test]
+fn a_known_backlog_that_a_purge_takes_is_a_gap_even_if_the_refill_is_longer() {
+    let restart = MirrorPlan { on_history_changed: OnHistoryChanged::Restart, ..plan() };
+    let mut w = world_with(restart, 1);
+    copy(&mut w, 100);
+    w.cut(false, false);
+    w.run(10 * SECOND);
+    w.write(true, 0, 100, 50);
+    w.until("the lag", |w| w.feed(0).lag_messages == 50);
+    w.run(SECOND);
+    w.up.core.log("orders", "events", 0).unwrap().clear();
+    w.write(true, 0, 5000, 200);
+    w.run(10 * SECOND);
+    w.cut(false, true);
+    w.until("restarted", |w| w.feed(0).epoch == 1 && copied(w, 0, 200));
+    assert_eq!((w.feed(0).counters.gap_messages, w.read(false, 0).len()), (50, 300));
+}
+
+#[test]
+fn the_first_messages_of_a_partition_are_not_sent_if_another_topic_has_taken_its_name() {
+    for millis in (0..400).step_by(37) {
+        let mut w = world(1);
+        w.start(1);
+        w.run(Duration::from_millis(100 + millis));
+        w.up.core.forget_topic("orders", "events");
+        w.create(true, "orders", "events", 1);
+        w.write(true, 0, 7000, 10);
+        w.until("stopped", |w| w.feed(0).condition.reason == "history_changed");
+        let seen = (w.read(false, 0).len(), w.feed(0).counters.gap_messages);
+        assert_eq!(seen, (0, 0), "after {millis} ms");
+    }
+}
+
+#[test]
+fn the_copy_of_a_log_whose_messages_have_all_expired_begins_at_once() {
+    let mut w = world(1);
+    w.write(true, 0, 0, 3000);
+    w.up.core.log("orders", "events", 0).unwrap().retain_from(3000);
+    w.start(1);
+    w.run(2 * SECOND);
+    let feed = w.feed(0);
+    assert_eq!(
+        (feed.condition.status, feed.position, feed.lag_messages),
+        (Status::Running, 3000, 0)
+    );
+}
