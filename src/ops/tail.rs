@@ -83,14 +83,21 @@ impl TailRequest<'_> {
         let mut reader =
             TopicReader { request: self, cluster, topic, info, cursors, printed, has_restarted };
         reader.open().await.map_err(failed)?;
-        if reader.print_unread(output).await.map_err(failed)?.is_break() {
-            return Ok(Exit::Ok);
+        if let ControlFlow::Break(end) = reader.print_unread(output).await.map_err(failed)? {
+            return reader.exit_for(end);
         }
         if self.follow {
             return reader.follow(output).await;
         }
         Ok(reader.conclude())
     }
+}
+
+/// Why the command ends before it has printed all messages.
+#[derive(Clone, Copy)]
+enum TailEnd {
+    OutputClosed,
+    TopicDeleted,
 }
 
 struct TopicReader<'a> {
@@ -148,7 +155,7 @@ impl<'a> TopicReader<'a> {
     async fn print_unread(
         &mut self,
         output: &mut impl TailOutput,
-    ) -> Result<ControlFlow<()>, AdminError> {
+    ) -> Result<ControlFlow<TailEnd>, AdminError> {
         let share = self.share();
         let mut waiting = BTreeSet::new();
         for (index, cursor) in self.cursors.iter_mut().enumerate() {
@@ -157,9 +164,7 @@ impl<'a> TopicReader<'a> {
         }
         // The polls may have reached a topic that has taken this one's name since its lookup.
         if !waiting.is_empty() && self.look_up_same_topic().await?.is_none() {
-            complain(&format!("warning: {} was deleted while it was read", self.topic));
-            self.cursors.iter_mut().for_each(PartitionCursor::abandon);
-            waiting.clear();
+            return Ok(ControlFlow::Break(TailEnd::TopicDeleted));
         }
         while let Some((_, index)) = waiting.pop_first() {
             let cursor = &mut self.cursors[index];
@@ -174,13 +179,23 @@ impl<'a> TopicReader<'a> {
                     self.printed += 1;
                     let tailed = TailedMessage { topic, partition, appended_at: time, message };
                     if output.print(&tailed).is_break() {
-                        return Ok(ControlFlow::Break(()));
+                        return Ok(ControlFlow::Break(TailEnd::OutputClosed));
                     }
                 }
             }
             cursor.shrink_to(share);
         }
-        Ok(output.flush())
+        Ok(output.flush().map_break(|()| TailEnd::OutputClosed))
+    }
+
+    fn exit_for(&self, end: TailEnd) -> Result<Exit, CommandFailure> {
+        let (cluster, topic) = (self.cluster.key(), &self.topic);
+        match end {
+            TailEnd::OutputClosed => Ok(Exit::Ok),
+            TailEnd::TopicDeleted => {
+                Err((Exit::Findings, format!("{topic} was deleted on {cluster}")))
+            }
+        }
     }
 
     /// Says why nothing was printed, or which of the requested offsets do not exist.
@@ -212,14 +227,11 @@ impl<'a> TopicReader<'a> {
             self.cluster.sleep(FOLLOW_INTERVAL).await;
             let printed = match self.refresh(is_in_outage).await {
                 Ok(true) => self.print_unread(output).await,
-                Ok(false) => {
-                    let (cluster, topic) = (self.cluster.key(), &self.topic);
-                    return Err((Exit::Findings, format!("{topic} was deleted on {cluster}")));
-                }
+                Ok(false) => Ok(ControlFlow::Break(TailEnd::TopicDeleted)),
                 Err(error) => Err(error),
             };
             match printed {
-                Ok(ControlFlow::Break(())) => break,
+                Ok(ControlFlow::Break(end)) => return self.exit_for(end),
                 Ok(ControlFlow::Continue(())) => is_in_outage = false,
                 Err(error) if error.is_unavailable() => {
                     if !std::mem::replace(&mut is_in_outage, true) {

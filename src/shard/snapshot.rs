@@ -4,7 +4,7 @@
 //! The released types call such a report a snapshot. It has nothing to do with the snapshot of a
 //! Postgres table.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,8 +50,8 @@ pub(crate) struct ShardStatus {
     /// For each mirror feed that is copying, the last time at which upstream had no message beyond
     /// the feed's end offset.
     pub ends_seen_at: HashMap<FeedId, UnixMicros>,
-    /// The mirror feeds whose positions say nothing about what a failover would lose.
-    pub copies_in_doubt: BTreeSet<FeedId>,
+    /// The mirror feeds whose lag does not show what a failover would lose.
+    pub copy_verdicts: BTreeMap<FeedId, CopyVerdict>,
     /// The parts of what a failover would lose. The control thread derives them from the above.
     pub losses: Vec<(SourceKey, Option<FailoverLoss>)>,
     /// The lag of the mirror feeds that know theirs. The control thread adds it.
@@ -77,7 +77,7 @@ impl ShardStatus {
             routed: Vec::new(),
             lag_times: LagTimes::default(),
             ends_seen_at: HashMap::new(),
-            copies_in_doubt: BTreeSet::new(),
+            copy_verdicts: BTreeMap::new(),
             losses: Vec::new(),
             lags: HashMap::new(),
             unstarted: HashMap::new(),
@@ -94,6 +94,17 @@ impl ShardStatus {
         self.lag_times.add(source.clone(), at.map(|at| at.0));
         self.losses.push((source.clone(), at.map(FailoverLoss::since)));
     }
+}
+
+/// What a failover would lose of a partition, in the cases that its lag does not cover.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CopyVerdict {
+    /// The loss is unknown, because the destination may lack acked messages, or upstream has
+    /// another log than the one that was copied.
+    InDoubt,
+    /// Nothing would be lost, because upstream had no such partition at this time. That time must
+    /// not date any message, since a server may have hidden the partition only for a while.
+    CompleteAt(UnixMicros),
 }
 
 /// What a report carries for and about the sync of consumer offsets.

@@ -301,7 +301,7 @@ reasons! {
          topic",
         "leave it without a copy: add it to exclude in [sources.<source>], and <reload>";
     /// A discovered topic was [deleted upstream](mirrors.md#deleted-topics). The status is
-    /// `Degraded` if messages were still uncopied.
+    /// `Degraded` until its uncopied messages are recorded as a gap.
     UPSTREAM_DELETED = Running "upstream_deleted",
         "<topic> was deleted on <from>, and <to> keeps what was copied" =>
         "to forget the topic, <pause>run `tidegate state reset --config <config> --source \

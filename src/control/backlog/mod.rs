@@ -20,7 +20,8 @@ use crate::iggy_wire::{PollFrom, Record, Reply, Request, Verify};
 use crate::shard::driver::link::Link;
 use crate::shard::event::{CallError, Failure};
 use crate::shard::pipeline::conns::topic_lookup_request;
-use crate::shard::snapshot::{FeedSnapshot, ShardStatus};
+use crate::shard::snapshot::{CopyVerdict, FeedSnapshot, ShardStatus};
+use crate::status::failover::FailoverLoss;
 use crate::status::lag::UnstartedLag;
 use crate::status::{Status, reason};
 use crate::time::{Millis, Now, UnixMicros};
@@ -98,8 +99,11 @@ impl Backlogs {
             (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
             let end_seen_at = status.ends_seen_at.get(&feed.id).map(|at| now.mono_time_of(*at));
             tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
-            let is_in_doubt = status.copies_in_doubt.contains(&feed.id);
-            let loss = tracked.backlog.failover_loss(now).filter(|_| !is_in_doubt);
+            let loss = match status.copy_verdicts.get(&feed.id) {
+                Some(CopyVerdict::InDoubt) => None,
+                Some(CopyVerdict::CompleteAt(time)) => Some(FailoverLoss::since(*time)),
+                None => tracked.backlog.failover_loss(now),
+            };
             status.losses.push((feed.source.clone(), loss));
             let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));
             let (lookup_at, mut retention) = known.flatten().copied().unwrap_or_default();

@@ -310,6 +310,9 @@ impl Provisioner {
 
     /// The time up to which every partition of the running topics has a feed.
     pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
+        if !self.deleted.is_empty() && self.deleted.len() == self.topics.len() {
+            return self.listed_at();
+        }
         let is_running = |topic: &&ProvisionedTopic| {
             topic.condition.status == Status::Running
                 && !topic.is_held

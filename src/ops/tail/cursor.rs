@@ -86,12 +86,6 @@ impl<'a> PartitionCursor<'a> {
         self.polled.clear();
     }
 
-    /// Gives up the unread messages, because they may belong to another topic.
-    pub fn abandon(&mut self) {
-        self.has_missed_messages |= !self.is_at_end();
-        self.seek(self.unread.end..self.unread.end);
-    }
-
     /// Whether [`PartitionCursor::refresh`] would notice that the log was purged and refilled.
     pub fn has_seen_messages(&self) -> bool {
         self.seen_end > 0

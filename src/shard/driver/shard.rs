@@ -113,7 +113,7 @@ impl Decider for Pipeline {
         status.offsets.maps = self.feeds.offset_maps();
         status.stop_causes = self.feeds.stop_causes();
         status.lag_times = self.feeds.lag_times(now);
-        status.copies_in_doubt = self.feeds.copies_in_doubt();
+        status.copy_verdicts = self.feeds.copy_verdicts(now);
         status.ends_seen_at = self.ends_seen_at(now);
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }

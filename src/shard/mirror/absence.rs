@@ -43,6 +43,10 @@ struct MissingPeriod {
 
 #[derive(Debug, Default)]
 pub(super) struct UpstreamAbsence {
+    reset_grace: Duration,
+    /// Discovery confirms a deletion within this time. If it does not, its node still lists the
+    /// topic, and the feed's node is at fault.
+    confirmation_timeout: Duration,
     /// Whether a pattern has added the topic.
     pub is_discovered: bool,
     /// Whether discovery has missed the topic for `reset_grace`. It also reports its return.
@@ -53,34 +57,48 @@ pub(super) struct UpstreamAbsence {
 }
 
 impl UpstreamAbsence {
+    pub fn new(reset_grace: Duration, discovery_interval: Duration) -> UpstreamAbsence {
+        // Discovery needs one listing before `reset_grace` and one after it, which may be slow.
+        let confirmation_timeout = reset_grace + 4 * discovery_interval;
+        UpstreamAbsence { reset_grace, confirmation_timeout, ..UpstreamAbsence::default() }
+    }
+
     pub fn handle_lookup(&mut self, now: Millis, part: Option<MissingPart>) {
         let (since, until) = (self.missing.map_or(now, |it| it.since), self.looked_up_at);
         self.missing = part.map(|part| MissingPeriod { part, since, until });
     }
 
-    /// Forgets the lookups, because the feed could not see upstream for a while.
+    /// Forgets the lookups, because the partition is back or the feed could not see upstream.
     pub fn restart(&mut self) {
         self.missing = None;
     }
 
-    /// Whether upstream has lacked the partition for the time `grace`.
-    pub fn has_lasted(&self, now: Millis, grace: Duration) -> bool {
-        self.is_topic_deleted || self.missing.is_some_and(|it| now.since(it.since) >= grace)
+    /// Whether upstream has lacked the partition for `reset_grace`.
+    pub fn has_lasted(&self, now: Millis) -> bool {
+        self.is_topic_deleted
+            || self.missing.is_some_and(|it| now.since(it.since) >= self.reset_grace)
     }
 
     /// Whether the missing topic is one of a pattern, so that its deletion needs no operator.
     pub fn is_routine(&self) -> bool {
-        let lacks_topic = self.missing.is_some_and(|it| it.part == MissingPart::Topic);
-        self.is_topic_deleted || (self.is_discovered && lacks_topic)
+        let awaits_discovery = |it: MissingPeriod| {
+            it.part == MissingPart::Topic && it.until.since(it.since) < self.confirmation_timeout
+        };
+        self.is_topic_deleted || (self.is_discovered && self.missing.is_some_and(awaits_discovery))
     }
 
     /// The time up to which upstream is taken to have had no such partition, and so no new message.
-    pub fn confirmed_at(&self, grace: Duration) -> Option<Millis> {
+    pub fn confirmed_at(&self) -> Option<Millis> {
         if self.is_topic_deleted {
             return Some(Millis::NEVER);
         }
-        let missing = self.missing.filter(|it| it.part != MissingPart::Description)?;
-        (self.is_routine() || self.has_lasted(missing.until, grace)).then_some(missing.until)
+        let MissingPeriod { part, until, .. } = self.missing?;
+        let is_confirmed = match part {
+            MissingPart::Topic if self.is_discovered => self.is_routine(),
+            MissingPart::Topic | MissingPart::Partition => self.has_lasted(until),
+            MissingPart::Description => false,
+        };
+        is_confirmed.then_some(until)
     }
 }
 
@@ -101,7 +119,7 @@ pub(super) fn record_deleted_backlog(
             // The gap is dated before the new topic, so that it never counts as one of its own.
             checkpoint.record_deleted_backlog(ctx, known_end, now.min(created_at - 1));
         }
-    } else if history.is_partition_deleted(ctx.now.mono) && !is_resuming {
+    } else if history.absence.has_lasted(ctx.now.mono) && !is_resuming {
         if known_end > upstream.reader().reported_end().max(entry.position) {
             upstream.reader_mut().saw_end(known_end);
         }
@@ -113,10 +131,11 @@ pub(super) fn record_deleted_backlog(
 /// only until it is recorded as a gap.
 pub(super) fn end_of_absent_log(parts: &MirrorFeedComponents) -> Option<u64> {
     let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
-    upstream.history().absent_at()?;
     let known_end = upstream.reader().reported_end().max(upstream.history().known_end.highest());
-    let uncounted_end = if checkpoint.deleted_backlog().is_some() { 0 } else { known_end };
-    Some(uncounted_end.max(checkpoint.position()))
+    if checkpoint.deleted_backlog().is_some_and(|gap| known_end <= gap.last + 1) {
+        return Some(checkpoint.position());
+    }
+    upstream.history().absence.confirmed_at().map(|_| known_end.max(checkpoint.position()))
 }
 
 #[cfg(test)]
@@ -124,22 +143,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_topic_of_a_pattern_counts_as_absent_before_the_grace_period_has_passed() {
-        for case @ (is_discovered, part, first_second) in [
-            (true, MissingPart::Topic, Some(0)),
-            (true, MissingPart::Partition, Some(60)),
-            (false, MissingPart::Topic, Some(60)),
-            (true, MissingPart::Description, None),
+    fn a_topic_of_a_pattern_counts_as_absent_at_once_but_not_for_ever_and_others_after_the_grace() {
+        for (is_discovered, part, seconds) in [
+            (true, MissingPart::Topic, 0..80),
+            (true, MissingPart::Partition, 60..100),
+            (false, MissingPart::Topic, 60..100),
+            (true, MissingPart::Description, 0..0),
         ] {
-            let mut absence = UpstreamAbsence { is_discovered, ..UpstreamAbsence::default() };
-            let confirmed_at = (0..100).find_map(|second| {
+            let mut absence = UpstreamAbsence::new(Duration::from_secs(60), Duration::from_secs(5));
+            absence.is_discovered = is_discovered;
+            let confirmed = (0..100).filter(|second| {
                 absence.looked_up_at = Millis(second * 1000);
                 absence.handle_lookup(absence.looked_up_at, Some(part));
-                absence.confirmed_at(Duration::from_secs(60))
+                absence.confirmed_at() == Some(absence.looked_up_at)
             });
-            assert_eq!(confirmed_at, first_second.map(|it| Millis(it * 1000)), "{case:?}");
+            assert!(confirmed.eq(seconds), "{part:?}");
             absence.handle_lookup(Millis(100_000), None);
-            assert_eq!(absence.confirmed_at(Duration::ZERO), None);
+            assert_eq!(absence.confirmed_at(), None);
         }
     }
 }

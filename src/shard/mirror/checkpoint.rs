@@ -484,14 +484,14 @@ impl MirrorCheckpoint {
         let doubtful = known.suspected_before_purge().saturating_sub(copied_end + count);
         if doubtful > 0 {
             let cause = format!(
-                "the upstream partition had a backlog of up to {doubtful} messages when it was \
-                 purged or lost its tail"
+                "the upstream partition was purged or lost its tail after it had shown a backlog \
+                 of {doubtful} messages"
             );
             self.suspect_loss(ctx, "possible_gap", doubtful, &cause);
         }
     }
 
-    /// Keeps a loss of up to `count` messages that is not certain, until the shard reports it.
+    /// Keeps a loss of `count` messages that is not certain, until the shard reports it.
     pub fn suspect_loss(&mut self, ctx: &Ctx<'_>, reason: &str, count: u64, cause: &str) {
         let subject = partition_subject(&self.state_entry.upstream, self.state_entry.partition);
         let loss = Loss::new(reason, &subject, count, cause, ctx.now.wall);

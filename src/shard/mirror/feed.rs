@@ -650,7 +650,11 @@ impl Feed {
         let needs_comparison = is_fault
             && self.parts.checkpoint.state_entry().last.is_some()
             && self.parts.upstream.reader().last_read().is_none();
-        if is_up && self.has_resumed() && !needs_comparison {
+        // Records that wait for a lookup must not keep the oversize permit during an outage.
+        let blocks_permit = is_fault
+            && self.poller.lookup_tie.holds_records()
+            && self.parts.buffers.has_oversize_permit();
+        if is_up && self.has_resumed() && !needs_comparison && !blocks_permit {
             // Only upstream is affected, so the queued records are still sent. The poll in flight
             // will be repeated.
             ctx.budget.arrived(&mut self.parts.buffers.poll_reservation, 0, 0);

@@ -71,7 +71,7 @@ impl UpstreamHistory {
             new_copy_cause: None,
             fixed_start: None,
             tried_message_before_start: false,
-            absence: UpstreamAbsence::default(),
+            absence: UpstreamAbsence::new(spec.plan.reset_grace, spec.plan.discovery_interval),
             known_end: KnownEnd::default(),
             topic_created_at: spec.upstream_created_at,
             partition: None,
@@ -98,21 +98,13 @@ impl UpstreamHistory {
         self.partition.is_some_and(|row| row.messages_count == 0 && row.end() == end)
     }
 
-    /// Whether upstream has lacked the partition for `reset_grace`.
-    pub fn is_partition_deleted(&self, now: Millis) -> bool {
-        self.absence.has_lasted(now, self.plan.reset_grace)
-    }
-
-    /// See [`UpstreamAbsence::confirmed_at`].
-    pub fn absent_at(&self) -> Option<Millis> {
-        self.absence.confirmed_at(self.plan.reset_grace)
-    }
-
     /// Whether upstream has shown another log than the one that `checkpoint` has a position in, or
     /// a new copy has to start for another reason.
     pub fn is_position_void(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        let saved = checkpoint.entry_with_position().map(|entry| entry.upstream_created_at);
         self.new_copy_cause.is_some()
-            || self.topic_created_at != checkpoint.state_entry().upstream_created_at
+            || self.known_end.has_log_ended()
+            || saved.is_some_and(|created_at| created_at != self.topic_created_at)
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.

@@ -49,7 +49,7 @@ pub(super) struct KeptCopyCheck {
 impl KeptCopyCheck {
     pub fn is_due(&self, parts: &MirrorFeedComponents, now: Millis) -> bool {
         let (history, entry) = (parts.upstream.history(), parts.checkpoint.state_entry());
-        let is_deleted = history.is_partition_deleted(now) && !parts.is_new_copy();
+        let is_deleted = history.absence.has_lasted(now) && !parts.is_new_copy();
         let is_recreated = history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
             && history.topic_created_at() != entry.upstream_created_at;
         now >= self.due

@@ -42,6 +42,10 @@ impl KnownEnd {
         KnownEnd { confirmed: end, earlier: end, saved: end, ..KnownEnd::default() }
     }
 
+    pub fn has_log_ended(&self) -> bool {
+        self.has_log_ended
+    }
+
     pub fn highest(&self) -> u64 {
         self.confirmed.max(self.before_shrinking)
     }
@@ -76,9 +80,10 @@ impl KnownEnd {
         end > before
     }
 
-    /// Takes back the latest lookup, because a poll has found another log than the copied one.
-    pub fn handle_other_log(&mut self) {
-        (self.confirmed, self.has_log_ended) = (self.earlier.max(self.read), true);
+    /// Ignores further lookups, because a poll has found another log, which ends at `end`.
+    pub fn handle_other_log(&mut self, end: u64) {
+        self.check_for_shrinking(end);
+        self.has_log_ended = true;
     }
 
     /// Compares the confirmed end with the `end` that a lookup of the same topic shows.
@@ -88,15 +93,20 @@ impl KnownEnd {
         }
     }
 
+    /// The highest end, without a latest lookup that has probably shown the next log.
+    fn end_to_save(&self) -> u64 {
+        if self.has_log_ended { self.suspected_before_purge() } else { self.highest() }
+    }
+
     /// The end to save together with `position`, if there is a backlog.
     pub fn saved_beyond(&self, position: u64) -> Option<u64> {
-        Some(self.saved.min(self.highest())).filter(|end| *end > position)
+        Some(self.saved.min(self.end_to_save())).filter(|end| *end > position)
     }
 
     /// Chooses the current end for the state file if the feed does not keep up, or if it stops with
     /// a backlog. Returns whether that has changed the end to save.
     pub fn update_saved(&mut self, now: Millis, position: u64, is_stopping: bool) -> bool {
-        let (end, is_from_lookup) = (self.highest(), std::mem::take(&mut self.is_from_lookup));
+        let (end, is_from_lookup) = (self.end_to_save(), std::mem::take(&mut self.is_from_lookup));
         self.awaited.take_if(|(awaited, _)| end.min(*awaited) <= position);
         if end <= position {
             return false;
@@ -125,7 +135,7 @@ mod tests {
     fn a_saved_end_is_suspected_and_the_ends_of_the_next_log_are_not() {
         let mut known = KnownEnd::restored(150);
         assert!(known.confirm_by_lookup(200));
-        known.handle_other_log();
+        known.handle_other_log(200);
         assert!(!known.confirm_by_lookup(300));
         assert_eq!((known.before_purge(), known.suspected_before_purge()), (0, 150));
         assert_eq!(known.saved_beyond(100), Some(150));

@@ -7,7 +7,7 @@ use super::parts::{FeedConfig, MirrorFeedComponents};
 use super::poll::FeedPoller;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::pipeline::conns::Conns;
-use crate::shard::snapshot::{FeedMap, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
 use crate::statefile::control::StopCause;
 use crate::status::reason;
 use crate::time::{Millis, Now};
@@ -27,21 +27,28 @@ pub(crate) struct FeedReport<'a> {
 }
 
 impl<'a> FeedReport<'a> {
-    /// The feed's id, if what a failover would lose is unknown however small its lag is.
-    pub fn id_if_copy_in_doubt(self) -> Option<FeedId> {
-        self.is_copy_in_doubt.then_some(self.parts.config.id)
+    /// Returns what a failover would lose of this partition, if its lag does not show that.
+    pub fn copy_verdict(self, now: Now) -> Option<(FeedId, CopyVerdict)> {
+        let MirrorFeedComponents { config, upstream, checkpoint, .. } = self.parts;
+        if self.is_copy_in_doubt {
+            return Some((config.id, CopyVerdict::InDoubt));
+        }
+        let absent_at = upstream.history().absence.confirmed_at()?;
+        let is_complete = end_of_absent_log(self.parts) == Some(checkpoint.position());
+        is_complete.then(|| (config.id, CopyVerdict::CompleteAt(now.wall_time_of(absent_at))))
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
     /// includes every message that upstream had then.
     pub fn source_and_lag_confirmed_at(self) -> (&'a SourceKey, Option<Millis>) {
-        let confirmed_at = self.parts.upstream.reader().end_confirmed_at();
-        (&self.parts.config.plan.key, self.ended_at().or(confirmed_at))
+        let MirrorFeedComponents { config, upstream, .. } = self.parts;
+        let ended_at = self.cut_over_at().or(upstream.history().absence.confirmed_at());
+        (&config.plan.key, ended_at.or(upstream.reader().end_confirmed_at()))
     }
 
     /// Returns the last time at which upstream had no message beyond the feed's end offset. This
     /// relies on the watcher of the source too, which `watched_at` dates. A feed that is not
-    /// copying returns `None` unless its log has ended, because upstream may have another by now.
+    /// copying returns `None`, because upstream may have another log by now.
     pub fn end_seen_at(
         self,
         watched_at: impl Fn(&SourceKey) -> Option<Millis>,
@@ -51,12 +58,12 @@ impl<'a> FeedReport<'a> {
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
         let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
-        Some((config.id, self.ended_at().or(seen_at)?))
+        Some((config.id, self.cut_over_at().or(seen_at)?))
     }
 
-    /// The time up to which no message was added, because the partition was deleted or cut over.
-    fn ended_at(self) -> Option<Millis> {
-        self.is_cut_over.then_some(Millis::NEVER).or(self.parts.upstream.history().absent_at())
+    /// After a cutover, nothing more is to be copied at any time.
+    fn cut_over_at(self) -> Option<Millis> {
+        self.is_cut_over.then_some(Millis::NEVER)
     }
 
     /// What limits the feed's speed at this moment, or `None` unless it is copying a backlog.

@@ -112,6 +112,9 @@ impl StaleLagLookups {
         for id in feeds {
             let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
             let feed = feed.as_idle_feed_view();
+            if info.partition(feed.parts.config.partition).is_some() {
+                feed.parts.upstream.history_mut().absence.restart();
+            }
             let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
             let known = checkpoint
                 .entry_with_position()
@@ -148,11 +151,12 @@ impl StaleLagLookups {
         let records = polled.scan(Verify::Full).unwrap_or_default();
         let first = records.iter().flat_map(Record::messages).next();
         let known_end = &mut parts.upstream.history_mut().known_end;
+        let end = polled.current_offset.saturating_add(1);
         match first.filter(|message| message.offset == anchor.offset) {
             Some(message) if fingerprint(&message) == anchor.fingerprint => {
-                known_end.confirm_by_read(polled.current_offset.saturating_add(1));
+                known_end.confirm_by_read(end);
             }
-            Some(_) => known_end.handle_other_log(),
+            Some(_) => known_end.handle_other_log(end),
             None => {}
         }
     }
@@ -177,6 +181,6 @@ fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
     let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
     !feed.is_caught_up_and_idle()
         && !is_renewing
-        && !feed.parts.upstream.history().absence.is_routine()
+        && !feed.parts.upstream.history().absence.is_topic_deleted
         && now.since(reader.replied_at()) >= LAG_STALE_AFTER
 }

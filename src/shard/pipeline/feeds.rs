@@ -14,7 +14,7 @@ use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::report::FeedReport;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
+use crate::shard::snapshot::{CopyVerdict, FeedMaps, LagTimes, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::status::losses::LedgerChange;
@@ -227,8 +227,8 @@ impl Feeds {
         self.reports().filter_map(FeedReport::stop_cause).collect()
     }
 
-    pub fn copies_in_doubt(&self) -> BTreeSet<FeedId> {
-        self.reports().filter_map(FeedReport::id_if_copy_in_doubt).collect()
+    pub fn copy_verdicts(&self, now: Now) -> BTreeMap<FeedId, CopyVerdict> {
+        self.reports().filter_map(|feed| feed.copy_verdict(now)).collect()
     }
 
     pub fn reports(&self) -> impl Iterator<Item = FeedReport<'_>> {

@@ -260,6 +260,13 @@ fn another_history(rng: &mut fastrand::Rng, w: &mut World, written: &mut [Writte
     let partitions = u32::try_from(written.len()).unwrap();
     if rng.bool() {
         let partition = rng.u32(0..partitions);
+        // Until a copied message is saved, only upstream's log can show after a kill that the
+        // copies are not another writer's. Without that log, the feed stops with `diverged`.
+        let copies = i64::try_from(w.read(false, partition).len()).unwrap();
+        let feed = w.feeds().into_iter().find(|feed| feed.partition == partition);
+        if feed.is_none_or(|feed| feed.durable_position == 0 && copies > feed.delta) {
+            return "too early for a purge".into();
+        }
         w.up.core.log("orders", "events", partition).unwrap().clear();
         written[partition as usize].forget();
         // A log that another one replaces between two polls looks like the same one.
@@ -414,8 +421,8 @@ fn live(seed: u64, beside: Beside) -> usize {
             w.feed(partition)
         );
     }
-    // The poll that reads a message back may have met a fault that delays its reply by 3 s.
-    for _ in 0..3100 {
+    // A poll for a copied message may have met a fault that delays its reply by 12 s.
+    for _ in 0..12_100 {
         if w.reserve() == (0, 0) {
             return w.most_waiting;
         }
