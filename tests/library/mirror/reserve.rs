@@ -304,9 +304,8 @@ fn a_send_that_timed_out_stays_in_the_books_until_its_connection_is_down() {
     let sends = || Scope::sends();
     w.down.core.faults().set(Fault::Slow(SECOND), sends(), Times::UntilCleared);
     w.start(3);
-    w.until("read", |w| w.memory.replies > MIB);
-    // The first send of each partition has a single message, and waits for a lookup.
-    w.run(SECOND / 10);
+    // The first sends have one message each. The ones that are dropped must be large.
+    w.until("begun", |w| all(w, |feed| feed.position > 0) && w.memory.replies > MIB);
     w.down.core.faults().clear_all();
     w.down.core.faults().set(Fault::DropRequest, sends(), Times::Next(6));
     until(&mut w, "copied", |w| all(w, |feed| feed.position == 400));
