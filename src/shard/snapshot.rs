@@ -96,7 +96,7 @@ impl ShardStatus {
     }
 }
 
-/// What a failover would lose of a partition, in the cases that its lag does not cover.
+/// Overrides a partition's loss in a failover, which is normally computed from its lag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CopyVerdict {
     /// The loss is unknown, because the destination may lack acked messages, or upstream has

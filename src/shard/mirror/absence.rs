@@ -47,9 +47,10 @@ pub(super) struct UpstreamAbsence {
     /// Discovery confirms a deletion within this time. If it does not, its node still lists the
     /// topic, and the feed's node is at fault.
     confirmation_timeout: Duration,
-    /// Whether a pattern has added the topic.
+    /// Whether the topic is mirrored because it matches a wildcard in `include`.
     pub is_discovered: bool,
-    /// Whether discovery has missed the topic for `reset_grace`. It also reports its return.
+    /// Whether upstream's listings have lacked the topic for `reset_grace`. Discovery clears this
+    /// if the topic returns.
     pub is_topic_deleted: bool,
     /// When the feed has last requested a lookup of the upstream topic.
     pub looked_up_at: Millis,

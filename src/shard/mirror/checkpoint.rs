@@ -472,7 +472,8 @@ impl MirrorCheckpoint {
         if !self.has_position || self.has_current_gap_at(first) {
             return;
         }
-        // Messages beyond the expected end were copied without an ack, so they are not lost.
+        // If the destination ends later than expected, a send was stored but its ack never arrived.
+        // Those messages are not lost.
         let expected_end = self.expected_destination_end().unwrap_or(destination_end);
         let copied_end = first.saturating_add(destination_end.saturating_sub(expected_end));
         let count = known.before_purge().saturating_sub(copied_end);

@@ -31,7 +31,8 @@ pub(crate) enum MirrorEvent {
     /// The partitions at the destination of a balanced mirror end lower than at the previous
     /// lookup. The topic may have been purged, and written to since.
     DestinationShrunk,
-    /// A pattern has added the topic. The event is sent before the feed is added.
+    /// The topic matches a wildcard in `include`, so its deletion is not a fault. The event is sent
+    /// before the feed is added.
     Discovered,
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),

@@ -93,7 +93,8 @@ impl KnownEnd {
         }
     }
 
-    /// The highest end, without a latest lookup that has probably shown the next log.
+    /// The highest known end offset. After a purge was detected, the latest lookup is left out,
+    /// because it has probably counted the messages of the refill.
     fn end_to_save(&self) -> u64 {
         if self.has_log_ended { self.suspected_before_purge() } else { self.highest() }
     }

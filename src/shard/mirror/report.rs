@@ -21,8 +21,8 @@ pub(crate) struct FeedReport<'a> {
     pub(super) durable_position: u64,
     pub(super) is_copying: bool,
     pub(super) is_cut_over: bool,
-    /// Whether the destination may lack acked messages, or upstream has another log than the copied
-    /// one. The position then says nothing about what a failover would lose.
+    /// Whether the destination may have lost acked messages, or upstream's log was purged or
+    /// replaced. A small lag then does not mean that a failover would lose little.
     pub(super) is_copy_in_doubt: bool,
 }
 
