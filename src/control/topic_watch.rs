@@ -25,10 +25,10 @@ use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
-use crate::shard::mirror::topic_proof::TopicProof;
-use crate::shard::mirror::waits::MAX_LONG_POLLS_PER_CLUSTER;
-use crate::shard::mirror::watch::IdleEvent;
-use crate::shard::mirror::watcher::{StreamSummary, TopicWatcher};
+use crate::shard::mirror::idling::topic_proof::TopicProof;
+use crate::shard::mirror::idling::waits::MAX_LONG_POLLS_PER_CLUSTER;
+use crate::shard::mirror::idling::watch::IdleEvent;
+use crate::shard::mirror::idling::watcher::{StreamSummary, TopicWatcher};
 use crate::time::Millis;
 
 /// The time before the watch begins, in which the source finds its topics and starts their feeds.

@@ -27,7 +27,7 @@ use crate::pacing::{Grant, PathKey};
 use crate::shard::admin_command::{Abandon, SnapshotOrder};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::mirror::watch::IdleEvent;
+use crate::shard::mirror::idling::watch::IdleEvent;
 use crate::shard::pipeline::leaving::RemovedSource;
 use crate::shard::routed::RoutedFeedSpec;
 use crate::shard::wait::{ConnEvent, WaitCommand};

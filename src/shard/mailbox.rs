@@ -18,7 +18,7 @@ use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 
 use super::admin_command::Answer;
 use super::event::Input;
-use super::mirror::topic_proof::TopicProof;
+use super::mirror::idling::topic_proof::TopicProof;
 use super::pipeline::leaving::RemovedSource;
 use super::routed::RoutedFeedSpec;
 use super::snapshot::ShardStatus;

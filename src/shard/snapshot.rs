@@ -16,7 +16,7 @@ pub use crate::fanout::admission::Reason as Rejection;
 pub use crate::fanout::producer::{DestinationSnapshot, Latency, ProducerCounters};
 pub(crate) use crate::ingest::source::SourceStatus;
 use crate::pg_wire::Lsn;
-use crate::shard::mirror::bottleneck::ShardResourceUsage;
+use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 pub use crate::statefile::LsnGap;
 use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;

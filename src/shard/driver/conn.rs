@@ -38,7 +38,7 @@ use crate::shard::client::{
     parse_handshake_header,
 };
 use crate::shard::event::{ConnFailure, ConnId, Input, Ticket};
-use crate::shard::mirror::bottleneck::TcpCounters;
+use crate::shard::mirror::copying::bottleneck::TcpCounters;
 use crate::shard::wait::{ConnEvent, WaitCommand};
 use crate::time::Millis;
 

@@ -47,7 +47,7 @@ use crate::shard::event::{
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
 };
-use crate::shard::mirror::bottleneck::ShardResourceUsage;
+use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 use crate::shard::pin;
 use crate::shard::pipeline::Pipeline;
 use crate::shard::pipeline::leaving::RemovedSource;

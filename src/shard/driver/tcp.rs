@@ -8,7 +8,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::config::access::CongestionControl;
 use crate::pacing::TcpRoundTrip;
-use crate::shard::mirror::bottleneck::TcpCounters;
+use crate::shard::mirror::copying::bottleneck::TcpCounters;
 use crate::status::bottleneck::LONG_PATH;
 
 /// The send buffer that is requested on a long path. The kernel doubles it.

@@ -13,7 +13,7 @@ use crate::time::Millis;
 
 /// What a lookup lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MissingPart {
+pub(crate) enum MissingPart {
     Topic,
     /// The topic has fewer partitions than before.
     Partition,
@@ -42,7 +42,7 @@ struct MissingPeriod {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct UpstreamAbsence {
+pub(crate) struct UpstreamAbsence {
     reset_grace: Duration,
     /// Discovery confirms a deletion within this time. If it does not, its node still lists the
     /// topic, and the feed's node is at fault.
@@ -105,7 +105,7 @@ impl UpstreamAbsence {
 
 /// Records the uncopied messages of a deleted partition as a gap. The feed must have no more of
 /// them to send. While it `is_resuming`, a lookup in flight may yet show the partition.
-pub(super) fn record_deleted_backlog(
+pub(crate) fn record_deleted_backlog(
     parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
     is_resuming: bool,
@@ -130,7 +130,7 @@ pub(super) fn record_deleted_backlog(
 
 /// The end offset that status shows for a partition that upstream no longer has. Its backlog is lag
 /// only until it is recorded as a gap.
-pub(super) fn end_of_absent_log(parts: &MirrorFeedComponents) -> Option<u64> {
+pub(crate) fn end_of_absent_log(parts: &MirrorFeedComponents) -> Option<u64> {
     let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
     let known_end = upstream.reader().reported_end().max(upstream.history().known_end.highest());
     if checkpoint.deleted_backlog().is_some_and(|gap| known_end <= gap.last + 1) {

@@ -6,7 +6,7 @@
 //! When a feed goes back to resume, replies to its earlier requests still arrive. Their memory
 //! stays booked until the last one has ended, so the budget never counts less than is in use.
 
-use super::compare::MAX_COMPARED_BYTES;
+use super::resuming::compare::MAX_COMPARED_BYTES;
 use crate::batch::FeedId;
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
@@ -16,15 +16,15 @@ use crate::shard::pipeline::reserve::Use;
 
 /// The most bytes that a feed borrows from the shard's reserve for its queries: enough for the
 /// compared messages and their record headers.
-pub(super) const MAX_QUERY_REPLY_BYTES: u64 = MAX_COMPARED_BYTES + 64 * 1024;
+pub(crate) const MAX_QUERY_REPLY_BYTES: u64 = MAX_COMPARED_BYTES + 64 * 1024;
 /// The least bytes that it borrows for them. The reserve then serves 512 feeds at once, which is as
 /// many requests as the feeds' connections have in flight.
-pub(super) const MIN_QUERY_REPLY_BYTES: u64 = 16 << 10;
+pub(crate) const MIN_QUERY_REPLY_BYTES: u64 = 16 << 10;
 /// How many nodes a resume queries for the end offset at once. They share the borrowed memory.
-pub(super) const MAX_PARALLEL_NODE_QUERIES: usize = 4;
+pub(crate) const MAX_PARALLEL_NODE_QUERIES: usize = 4;
 /// The largest reply with a cluster's list of nodes. A connection requests that list only once, so
 /// like the reply to its login, it takes no memory from the shard's budget.
-pub(super) const MAX_ROSTER_REPLY_BYTES: u64 = 160 << 10;
+pub(crate) const MAX_ROSTER_REPLY_BYTES: u64 = 160 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OversizePermit {
@@ -36,7 +36,7 @@ enum OversizePermit {
     Held,
 }
 
-pub(super) struct FeedBuffers {
+pub(crate) struct FeedBuffers {
     feed: FeedId,
     /// The bytes that the shard's budget has booked for this feed's polled messages.
     pub poll_reservation: Reservation,

@@ -40,7 +40,7 @@ fn gaps_found_before(entry: &FeedState, time: u64) -> Vec<Gap> {
     entry.gaps.iter().copied().filter(|gap| gap.found_at < time).collect()
 }
 
-pub(super) struct MirrorCheckpoint {
+pub(crate) struct MirrorCheckpoint {
     state_entry: FeedState,
     /// Translates between upstream and destination offsets. It is saved as the entry's deltas.
     map: OffsetMap,

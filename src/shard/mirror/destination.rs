@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use super::copying::read_back::AckedSample;
 use super::leader::DestinationLeader;
 use super::parts::{FeedConfig, FeedTransition};
-use super::read_back::AckedSample;
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
 use crate::fanout::dispatch::Writer;
@@ -26,7 +26,7 @@ use crate::time::Millis;
 type BatchOffsetsAndCount = (u64, u64, u32);
 
 /// A send that the destination had the chance to answer, but did not.
-pub(super) struct UnansweredSend {
+pub(crate) struct UnansweredSend {
     pub batch: BatchOffsetsAndCount,
     /// When the destination had last acked any feed of the source, at the time of this send.
     pub previous_source_ack_at: Option<Millis>,
@@ -41,7 +41,7 @@ struct LatestSend {
     previous_source_ack_at: Option<Millis>,
 }
 
-pub(super) struct Destination {
+pub(crate) struct Destination {
     leader: DestinationLeader,
     writer: Writer,
     latest_send: LatestSend,

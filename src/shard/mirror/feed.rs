@@ -11,18 +11,19 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use super::absence;
+use super::copying::findings::TopicLookupFindings;
+use super::copying::poll::FeedPoller;
+use super::copying::read_back::ReadBack;
+use super::copying::{bad_record, send};
 use super::event::MirrorEvent;
-use super::findings::TopicLookupFindings;
-use super::kept_copy::KeptCopyCheck;
+use super::idling::watch::IdleFeedView;
 use super::known_end::KnownEnd;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
-use super::poll::FeedPoller;
-use super::read_back::ReadBack;
 use super::report::FeedReport;
-use super::resume::Resume;
+use super::resuming::kept_copy::KeptCopyCheck;
+use super::resuming::resume::Resume;
 use super::stop::UnresolvedStop;
-use super::watch::IdleFeedView;
-use super::{absence, bad_record, send};
 use crate::iggy_wire::Reply;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output};
 use crate::shard::mailbox::ShardMessage;

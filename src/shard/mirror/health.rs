@@ -9,7 +9,7 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
-pub(super) struct FeedHealth {
+pub(crate) struct FeedHealth {
     condition: Condition,
     /// The cause of the stop that `condition` reports, if any. It is cleared whenever the condition
     /// is replaced.

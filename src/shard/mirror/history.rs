@@ -30,14 +30,14 @@ use crate::time::{Millis, Now, UnixMicros};
 
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NewCopyCause {
+pub(crate) enum NewCopyCause {
     /// The upstream topic was replaced, or has lost messages that were copied.
     HistoryChanged,
     /// The destination topic was lost.
     Refill,
 }
 
-pub(super) struct UpstreamHistory {
+pub(crate) struct UpstreamHistory {
     plan: Arc<MirrorPlan>,
     topic: TopicName,
     conn: ConnId,
@@ -281,7 +281,7 @@ impl UpstreamHistory {
 }
 
 /// Checks the upstream topic before a resume.
-pub(super) fn check_upstream(
+pub(crate) fn check_upstream(
     parts: &mut MirrorFeedComponents,
     ctx: &Ctx<'_>,
     info: Option<&TopicInfo>,
@@ -310,7 +310,7 @@ pub(super) fn check_upstream(
 
 /// Counts what a purge has taken of the copied history, and forgets its end. The copy of the next
 /// history begins at `destination_end`.
-pub(super) fn end_history(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, destination_end: u64) {
+pub(crate) fn end_history(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, destination_end: u64) {
     let known_end = std::mem::take(&mut parts.upstream.history_mut().known_end);
     parts.checkpoint.count_purged_backlog(ctx, &known_end, destination_end);
 }
@@ -325,7 +325,7 @@ pub(crate) fn describe_reversed(upstream: &TopicName) -> String {
     format!("upstream topic {upstream} is the one that the saved positions were copied to")
 }
 
-pub(super) fn describe_older_topic(side: &str, topic: &TopicName, seen: u64, known: u64) -> String {
+pub(crate) fn describe_older_topic(side: &str, topic: &TopicName, seen: u64, known: u64) -> String {
     format!(
         "{side} topic {topic} is shown as created at {}, the one created at {} was \
          seen before",

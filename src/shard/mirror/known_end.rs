@@ -16,7 +16,7 @@ use crate::time::Millis;
 const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct KnownEnd {
+pub(crate) struct KnownEnd {
     /// The latest end offset that certainly belongs to the copied topic. The end in a poll's reply
     /// may be that of a new topic with the same name.
     confirmed: u64,

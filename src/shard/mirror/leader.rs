@@ -21,7 +21,7 @@ use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
-pub(super) struct DestinationLeader {
+pub(crate) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
     dialer: Dialer,
     conn: ConnId,

@@ -5,12 +5,12 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::bad_record::BadRecords;
 use super::buffers::{FeedBuffers, MAX_ROSTER_REPLY_BYTES};
 use super::checkpoint::MirrorCheckpoint;
+use super::copying::bad_record::BadRecords;
+use super::copying::read_back::AckedSample;
 use super::destination::Destination;
 use super::health::FeedHealth;
-use super::read_back::AckedSample;
 use super::rtt::RttEstimator;
 use super::upstream::Upstream;
 use crate::batch::{FeedId, Fingerprint, TopicName};
@@ -33,11 +33,11 @@ use crate::status::reason::{self, Reason};
 use crate::time::{Millis, UnixMicros};
 
 /// How long a feed waits after [`FeedTransition::Recheck`] before it resumes.
-pub(super) const RESUME_RECHECK_DELAY: Duration = Duration::from_millis(250);
+pub(crate) const RESUME_RECHECK_DELAY: Duration = Duration::from_millis(250);
 
 /// A change of the feed's stage. A step returns it in a [`Flow`], and only the feed carries it out.
 #[derive(Debug)]
-pub(super) enum FeedTransition {
+pub(crate) enum FeedTransition {
     /// Start copying, because resume has finished. The destination ends at this offset.
     Resumed(u64),
     /// Stop sending until the checkpoint has been saved.
@@ -82,32 +82,32 @@ pub(super) enum FeedTransition {
 
 /// The result of a step: `Continue` stays in the current stage, and `Break` leaves it. The `?`
 /// operator passes a transition up to the feed.
-pub(super) type Flow<T = ()> = ControlFlow<FeedTransition, T>;
+pub(crate) type Flow<T = ()> = ControlFlow<FeedTransition, T>;
 
 /// Leaves the stage with [`FeedTransition::RetryLater`].
-pub(super) fn retry_later<T>(reason: Reason, detail: String) -> Flow<T> {
+pub(crate) fn retry_later<T>(reason: Reason, detail: String) -> Flow<T> {
     Break(FeedTransition::RetryLater(reason, detail))
 }
 
 /// Leaves the stage with [`FeedTransition::ReportAndRecheck`].
-pub(super) fn report_and_recheck<T>(reason: Reason, detail: String) -> Flow<T> {
+pub(crate) fn report_and_recheck<T>(reason: Reason, detail: String) -> Flow<T> {
     Break(FeedTransition::ReportAndRecheck(reason, detail))
 }
 
 /// Stops the feed. No cause is saved with the stop, because the next resume would find the same
 /// fault again by itself.
-pub(super) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
+pub(crate) fn fail<T>(reason: Reason, detail: String) -> Flow<T> {
     Break(FeedTransition::Fail { reason, detail, cause: None })
 }
 
 /// Stops the feed, and lets it resume only with proof that `cause` is gone.
-pub(super) fn fail_with_cause<T>(cause: StopCause, reason: Reason, detail: String) -> Flow<T> {
+pub(crate) fn fail_with_cause<T>(cause: StopCause, reason: Reason, detail: String) -> Flow<T> {
     Break(FeedTransition::Fail { reason, detail, cause: Some(cause) })
 }
 
 /// Splits the reply to a query into its records. Checksums are not verified, because resume
 /// compares the messages themselves.
-pub(super) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
+pub(crate) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
     match record::scan(&polled.records, Verify::FramingOnly) {
         Ok(records) => Continue(records),
         Err(error) => retry_later(reason::RESUMING, format!("a message to compare: {error}")),
@@ -116,7 +116,7 @@ pub(super) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
 
 /// A small poll of the feed's partition that inspects a log. Its messages are not copied.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PartitionQuery {
+pub(crate) struct PartitionQuery {
     /// Decides which side is polled, and which step gets the reply.
     pub purpose: RequestPurpose,
     pub from: PollFrom,
@@ -131,7 +131,7 @@ impl PartitionQuery {
 }
 
 /// What a feed mirrors. It never changes while the feed exists.
-pub(super) struct FeedConfig {
+pub(crate) struct FeedConfig {
     pub id: FeedId,
     pub plan: Arc<MirrorPlan>,
     pub topic: TopicPlan,
@@ -148,7 +148,7 @@ impl FeedConfig {
 
 /// The components of a feed that both phases use. Each one guards its own state. This type adds
 /// the bookkeeping of requests in flight, which involves several of them.
-pub(super) struct MirrorFeedComponents {
+pub(crate) struct MirrorFeedComponents {
     pub config: FeedConfig,
     pub upstream: Upstream,
     pub destination: Destination,
@@ -529,7 +529,7 @@ impl MirrorFeedComponents {
 }
 
 /// Names a failed request and the cause, for the operator.
-pub(super) fn describe_failure(purpose: RequestPurpose, failure: &Failure) -> String {
+pub(crate) fn describe_failure(purpose: RequestPurpose, failure: &Failure) -> String {
     let request = match purpose {
         RequestPurpose::UpstreamTopic
         | RequestPurpose::DownstreamTopic
@@ -544,7 +544,7 @@ pub(super) fn describe_failure(purpose: RequestPurpose, failure: &Failure) -> St
 }
 
 /// Names the first offset of a poll's reply, for the operator.
-pub(super) fn describe_offset(first: Option<u64>) -> String {
+pub(crate) fn describe_offset(first: Option<u64>) -> String {
     first.map_or_else(|| "no message".to_owned(), |offset| format!("offset {offset}"))
 }
 

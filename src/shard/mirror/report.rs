@@ -1,10 +1,10 @@
 //! What a mirror feed contributes to the status report of its shard.
 
 use super::absence::end_of_absent_log;
-use super::bottleneck::FeedWaitCause;
-use super::findings::TopicLookupFindings;
+use super::copying::bottleneck::FeedWaitCause;
+use super::copying::findings::TopicLookupFindings;
+use super::copying::poll::FeedPoller;
 use super::parts::{FeedConfig, MirrorFeedComponents};
-use super::poll::FeedPoller;
 use crate::batch::{FeedId, SourceKey};
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};

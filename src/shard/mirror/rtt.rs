@@ -15,7 +15,7 @@ use crate::time::Now;
 const MAX_NEAR_ROUND_TRIP: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RttEstimator {
+pub(crate) struct RttEstimator {
     /// The request that is being timed at the destination, and when it went out.
     timed_destination_request: Option<(RequestPurpose, Now)>,
     timed_upstream_request: Option<(RequestPurpose, Now)>,

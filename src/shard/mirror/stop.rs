@@ -14,7 +14,7 @@ use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason::{self, Reason};
 
 #[derive(Clone, Debug)]
-pub(super) struct UnresolvedStop {
+pub(crate) struct UnresolvedStop {
     pub cause: StopCause,
     pub detail: String,
     /// Whether the operator has used the `restart` command since the stop. A restart of the daemon
@@ -23,7 +23,7 @@ pub(super) struct UnresolvedStop {
 }
 
 /// Stops the feed because its destination differs from the copy.
-pub(super) fn fail_diverged<T>(
+pub(crate) fn fail_diverged<T>(
     config: &FeedConfig,
     divergence: Divergence,
     detail: String,
@@ -34,7 +34,7 @@ pub(super) fn fail_diverged<T>(
 
 /// Stops the feed because the logs differ. That is a loss if the destination's `end` is below the
 /// offset up to which it had acknowledged messages.
-pub(super) fn fail_different_logs(parts: &MirrorFeedComponents, detail: String, end: u64) -> Flow {
+pub(crate) fn fail_different_logs(parts: &MirrorFeedComponents, detail: String, end: u64) -> Flow {
     let expected_end = parts.checkpoint.expected_destination_end().unwrap_or(0);
     if end >= expected_end {
         return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
@@ -63,7 +63,7 @@ pub(crate) fn destination_lost_reason(plan: &MirrorPlan) -> Reason {
 
 /// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
 /// upstream's first message.
-pub(super) fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
+pub(crate) fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
     match parts.config.plan.on_destination_lost {
         OnDestinationLost::Fail => {
             let reason = destination_lost_reason(&parts.config.plan);

@@ -7,8 +7,8 @@
 use std::ops::Range;
 
 use super::checkpoint::MirrorCheckpoint;
+use super::copying::throttle::Throttle;
 use super::history::UpstreamHistory;
-use super::throttle::Throttle;
 use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
@@ -24,7 +24,7 @@ use crate::time::Millis;
 /// backlog, so that the partitions of a topic do not read theirs over one connection.
 const BACKLOG_BYTES_TO_MOVE_BACK: u64 = 16 << 20;
 
-pub(super) struct Upstream {
+pub(crate) struct Upstream {
     conn: ConnId,
     /// The connection that the feed was assigned at its start.
     first_conn: ConnId,

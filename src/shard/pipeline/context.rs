@@ -7,9 +7,9 @@ use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::iggy_wire::run::Scanned;
 use crate::shard::event::Output;
-use crate::shard::mirror::read_pool::ReadPool;
-use crate::shard::mirror::send_claims::DestinationConnClaims;
-use crate::shard::mirror::throttle::ByteTokenBucket;
+use crate::shard::mirror::copying::read_pool::ReadPool;
+use crate::shard::mirror::copying::send_claims::DestinationConnClaims;
+use crate::shard::mirror::copying::throttle::ByteTokenBucket;
 use crate::time::{Millis, Now};
 
 /// The shard's resources that a feed may use.

@@ -12,10 +12,12 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
-use crate::shard::mirror::bottleneck::{BottleneckDiagnosis, BottleneckSample, ShardResourceUsage};
-use crate::shard::mirror::read_pool::ReadPool;
-use crate::shard::mirror::send_claims::DestinationConnClaims;
-use crate::shard::mirror::throttle::ByteTokenBucket;
+use crate::shard::mirror::copying::bottleneck::{
+    BottleneckDiagnosis, BottleneckSample, ShardResourceUsage,
+};
+use crate::shard::mirror::copying::read_pool::ReadPool;
+use crate::shard::mirror::copying::send_claims::DestinationConnClaims;
+use crate::shard::mirror::copying::throttle::ByteTokenBucket;
 use crate::statefile::balanced_acks::{BalancedAcks, SavedAcks};
 use crate::statefile::routed::RoutedState;
 use crate::statefile::{FeedState, SourceState, StateFile};

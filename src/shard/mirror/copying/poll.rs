@@ -1,0 +1,844 @@
+//! The reading half of the copy phase. It polls upstream while earlier messages are still being
+//! sent, as far as the feed's buffers allow, and queues the records for [`super::send`].
+
+use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
+
+use super::bad_record::{self, BadRecordCause};
+use super::bottleneck::FeedWaitCause;
+use super::gap::GapDetector;
+use super::lookup_tie::LookupTie;
+use super::read_ahead::{ReadAhead, parallel_polls};
+use super::send::is_making_progress;
+use super::throttle::PollByteDemand;
+use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
+use crate::fanout::send_size;
+use crate::iggy_wire::run::PARTS_MOST;
+use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo};
+use crate::ingest::iggy::{Outcome, PollRequest, Reader};
+use crate::sabotage::{self, Sabotage};
+use crate::shard::event::Failure;
+use crate::shard::mirror::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, describe_failure, fail,
+};
+use crate::shard::mirror::upstream::Upstream;
+use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
+use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::paths::PathId;
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::bottleneck::LONG_PATH;
+use crate::status::reason;
+use crate::time::UnixMicros;
+
+/// The pause between polls while upstream's log is shorter than it was, as when the server is
+/// starting.
+const SHORT_LOG_POLL_PAUSE: Duration = Duration::from_millis(250);
+
+/// The bytes of a poll and of its reply, without any message.
+const EMPTY_POLL_BYTES: u64 = 600;
+/// A poll that reads the last message again asks for at least this many new ones, even if pacing
+/// allows fewer, so that the repeated message is a small part of the reply. This minimum never
+/// exceeds [`send_size::LEAST`] bytes.
+const MIN_NEW_MESSAGES_WITH_REREAD: u64 = 8;
+
+/// From a distant upstream, the second poll of a backlog may already ask for this many bytes.
+/// Growing in small steps would cost a round trip for each step.
+const DISTANT_POLL_START_BYTES: u64 = 256 << 10;
+
+/// An upstream record that has failed its checks.
+#[derive(Debug)]
+struct UnreadableRecord {
+    offset: u64,
+    error_detail: String,
+    /// How many times the record has failed when it was the next one to read. After two, it counts
+    /// as corrupt.
+    failed_reads: u32,
+    /// The reader's cursor when it was found.
+    cursor_when_found: u64,
+    /// Whether the latest poll asked for this message alone, without the one before it.
+    was_polled_alone: bool,
+}
+
+/// The limits that pacing sets for one poll.
+#[derive(Clone, Copy, Debug)]
+struct PollPacingLimits {
+    path: PathId,
+    /// The bytes that one request may have on this path.
+    max_request_bytes: u64,
+    /// The largest number of new messages to ask for.
+    max_new_messages: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct FeedPoller {
+    /// The feed's wait for buffer memory, if its latest turn ended in one.
+    pub buffer_wait: BufferWait,
+    pub read_ahead: ReadAhead,
+    gap_detector: GapDetector,
+    /// Whether a lookup of the upstream topic or of the cluster's nodes is in flight.
+    pub is_lookup_in_flight: bool,
+    pub lookup_tie: LookupTie,
+    unreadable_record: Option<UnreadableRecord>,
+    /// Whether the next message is too large for the shard's buffers, so that the feed needs the
+    /// oversize permit.
+    needs_oversize_permit: bool,
+    /// The cursor at which a poll has returned another previous message than the one read earlier.
+    /// The feed acts on this only if a new connection shows the same.
+    unconfirmed_mismatch_cursor: Option<u64>,
+    /// The bytes of the latest reply, which predict those of the next if no backlog is known.
+    latest_reply_bytes: u64,
+}
+
+impl FeedPoller {
+    /// Forgets the lookup and the queries in flight, whose replies will not be used.
+    pub fn forget_queries(&mut self) {
+        self.is_lookup_in_flight = false;
+        self.gap_detector.set_unexplained_jump(None);
+    }
+
+    /// Resets the poller when the feed leaves the copy phase.
+    pub fn stop(&mut self) {
+        self.forget_queries();
+        self.gap_detector.forget_gap();
+        self.read_ahead.stop();
+        self.lookup_tie = LookupTie::default();
+    }
+
+    /// Prepares the poller when the feed enters the copy phase at `position`.
+    pub fn start(&mut self, position: u64) {
+        self.needs_oversize_permit = false;
+        // Forget an unreadable record that was found at another position: the messages before it
+        // must be read and copied first.
+        self.unreadable_record.take_if(|record| record.cursor_when_found != position);
+    }
+
+    /// Names the memory that the feed is waiting for, if any, for the status detail.
+    pub fn awaited_memory_name(&self) -> Option<&'static str> {
+        if self.buffer_wait.has_no_room_to_poll() {
+            return Some("room in max_buffered_bytes");
+        }
+        self.needs_oversize_permit.then_some("the buffer for large messages")
+    }
+
+    /// What limits the feed's speed at this moment. Returns `None` if it has no backlog, is
+    /// throttled, or has a fault.
+    pub fn wait_cause(&self, parts: &MirrorFeedComponents) -> Option<FeedWaitCause> {
+        let MirrorFeedComponents { upstream, destination, checkpoint, health, .. } = parts;
+        let reader = upstream.reader();
+        let backlog = reader.reported_end().saturating_sub(checkpoint.position());
+        let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
+        let is_free = health.has_reason(reason::RUNNING) && !upstream.is_throttled();
+        let lacks_memory = self.awaited_memory_name().is_some() || self.read_ahead.lacks_memory;
+        (has_backlog && is_free).then(|| match destination.writer().waiting() {
+            1.. => FeedWaitCause::Ack,
+            0 if lacks_memory => FeedWaitCause::Memory,
+            0 if self.read_ahead.is_disabled_by_conn_limit() => FeedWaitCause::SoleConnection,
+            0 => FeedWaitCause::Reply,
+        })
+    }
+
+    pub fn forget_bad_record(&mut self) {
+        self.unreadable_record = None;
+    }
+
+    /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
+    /// offsets, is investigated before more messages are read.
+    pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
+        self.gap_detector.skip_when_acked(parts, ctx)?;
+        let may_read_ahead = self.may_read_ahead(parts);
+        if !may_read_ahead {
+            self.read_ahead.clear(&mut parts.buffers, ctx);
+        }
+        let is_up = ctx.conns.is_up(parts.upstream.conn());
+        if is_up && self.lookup_tie.holds_records() {
+            self.look_up_topic(parts, ctx);
+        }
+        if !is_up || self.gap_detector.has_offsets_to_skip() {
+            return Continue(());
+        }
+        if self.gap_detector.has_unexplained_jump() {
+            self.query_offset_jump(parts, ctx);
+        } else if !parts.upstream.is_topic_verified() {
+            self.look_up_topic(parts, ctx);
+        } else if let Some(record) =
+            self.unreadable_record.as_ref().filter(|record| record.failed_reads > 1)
+        {
+            if parts.destination.writer().is_empty() {
+                let detail = format!("upstream offset {}: {}", record.offset, record.error_detail);
+                ctx.request_turn_at(Some(ctx.now.mono));
+                return bad_record::reject_message(
+                    parts,
+                    record.offset,
+                    BadRecordCause::Corrupt,
+                    detail,
+                );
+            }
+        } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
+            if parts.destination.writer().is_empty() {
+                parts.checkpoint.move_past_recorded_gap(ctx, to);
+                parts.seek_reader_to_position(None);
+                ctx.request_turn_at(Some(ctx.now.mono));
+            }
+        } else {
+            while !has_read_enough(parts) && self.read_ahead.pass_next_range_to_writer(parts, ctx) {
+            }
+            let reads_ahead = may_read_ahead
+                && is_making_progress(parts, ctx.now.mono)
+                && self.read_ahead.request_ranges(parts, ctx);
+            let is_covered = self
+                .read_ahead
+                .first_range_offset()
+                .is_some_and(|at| at <= parts.upstream.reader().cursor());
+            if !has_read_enough(parts) && !is_covered {
+                self.poll(parts, ctx, reads_ahead);
+            }
+        }
+        Continue(())
+    }
+
+    /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
+    /// reply can be checked against it.
+    fn may_read_ahead(&self, parts: &MirrorFeedComponents) -> bool {
+        parts.upstream.reader().last_read().is_some() && self.is_undisturbed(parts)
+    }
+
+    /// Whether no gap, bad record, oversize message, rate limit or outage needs attention.
+    fn is_undisturbed(&self, parts: &MirrorFeedComponents) -> bool {
+        let MirrorFeedComponents { upstream, destination, bad_records, buffers, .. } = parts;
+        let is_plain = self.unreadable_record.is_none()
+            && !bad_records.has_pending_skip()
+            && upstream.next_recorded_gap().is_none();
+        let is_large = self.needs_oversize_permit || buffers.holds_or_awaits_permit();
+        let is_known =
+            upstream.is_topic_verified() && upstream.reader().not_ready_since().is_none();
+        is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_in_outage()
+    }
+
+    /// Whether a jump in the offsets is being explained or skipped.
+    pub fn is_at_gap(&self) -> bool {
+        self.gap_detector.has_unexplained_jump() || self.gap_detector.has_offsets_to_skip()
+    }
+
+    /// Queues the messages that a long poll has brought. If anything is unusual or memory is short,
+    /// they are dropped, and an ordinary poll reads them again.
+    pub fn take_long_poll_messages(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        let Some(polled) = parts.upstream.long_poll_messages.take() else { return };
+        if !self.is_undisturbed(parts) || self.is_at_gap() || has_read_enough(parts) {
+            return;
+        }
+        // The index of the records takes up to a twelfth of their size.
+        let (bytes, is_progressing) = (polled.body_len(), is_making_progress(parts, ctx.now.mono));
+        let reservation = &mut parts.buffers.poll_reservation;
+        if !ctx.budget.reserve(reservation, bytes + bytes / 12, is_progressing) {
+            return;
+        }
+        match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
+            Some(run) => self.queue_run(parts, ctx, run, bytes),
+            None => ctx.budget.arrived(reservation, 0, 0),
+        }
+    }
+
+    /// Passes the new records of a reply of `bytes` to the writer, and charges the feed for them.
+    fn queue_run(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        run: Run,
+        bytes: u64,
+    ) {
+        let held = (bytes + run.index_memory_bytes())
+            .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
+        ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
+        self.unreadable_record.take_if(|record| record.offset < run.next_offset());
+        if parts.destination.writer().is_empty() {
+            parts.health.record_progress(ctx.now.mono);
+        }
+        parts.destination.writer_mut().push(run);
+        self.report_running(parts, ctx);
+    }
+
+    /// Sends the next poll that finds out why upstream skipped offsets. While a topic lookup is in
+    /// flight it waits, because the topic may have been replaced.
+    fn query_offset_jump(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        if !self.is_lookup_in_flight {
+            self.gap_detector.query(parts, ctx);
+        }
+    }
+
+    /// Each new connection looks up the nodes and then the topic before its first poll.
+    fn look_up_topic(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        if !std::mem::replace(&mut self.is_lookup_in_flight, true)
+            && !parts.request_roster(ctx, RequestPurpose::UpstreamRoster)
+        {
+            parts.look_up_topic(ctx, RequestPurpose::Identity);
+            self.lookup_tie.handle_lookup_sent();
+        }
+    }
+
+    /// Sizes the next poll, reserves memory for its reply and sends it, unless something makes the
+    /// feed wait. While the feed `reads_ahead`, the poll shares the pacing budget with its ranges.
+    fn poll(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, reads_ahead: bool) {
+        let now = ctx.now.mono;
+        if self.needs_oversize_permit && !parts.buffers.has_oversize_permit() {
+            return request_permit(parts, ctx);
+        }
+        let (is_progressing, is_outage) =
+            (is_making_progress(parts, now), parts.destination.is_in_outage());
+        // During an outage at the destination, read only one message. That is enough to test
+        // whether sends work again.
+        let room = if is_outage {
+            0
+        } else {
+            ctx.budget.available(&parts.buffers.poll_reservation, is_progressing)
+        };
+        let range_size = self.read_ahead.own_poll_bytes(parts, ctx);
+        let size = range_size.unwrap_or_else(|| target_poll_bytes(parts));
+        let (count, bytes) = parts.upstream.reader().size_poll_to_whole_records(size);
+        // Reserve more than a small poll expects, so that a rare large message fits the reply.
+        let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
+        let usual = bytes.max(range_size.unwrap_or(USUAL_BATCH.into()));
+        let target = usual.max(2 * parts.upstream.reader().dropped_reply().bytes).min(most);
+        let Some(mut poll) = plan_poll(parts, ctx, target) else {
+            return ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
+        };
+        self.trim_poll_to_readable_range(&parts.upstream, &mut poll);
+        let Some(paced) = self.pacing_limits_for_poll(parts, ctx, poll, reads_ahead) else {
+            return;
+        };
+        let Some(count) =
+            rate_limited_message_count(parts, ctx, poll, count.min(paced.max_new_messages))
+        else {
+            return;
+        };
+        let wanted = WantedPoll {
+            feed: parts.config.id,
+            source: &parts.config.plan.key,
+            conns: [parts.upstream.conn(), parts.destination.conn()],
+            backlog_bytes: parts.upstream.reader().appetite(),
+            target_bytes: size,
+            available_bytes: most,
+        };
+        if parts.buffers.has_oversize_permit() {
+            poll.count = 1;
+            poll.reserve = OVERSIZE_PERMIT_BYTES;
+        } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
+            self.needs_oversize_permit = true;
+            return request_permit(parts, ctx);
+        } else {
+            // A large message that has no room yet must not join the feeds that wait for a
+            // full-sized poll, or it would lose its place in the budget's own queue for memory.
+            let may_wait = is_progressing && !is_outage && poll.reserve <= room.max(FEED_SHARE);
+            let waits = may_wait && self.buffer_wait.should_wait_for_large_poll(ctx, wanted);
+            if waits || !self.reserve_or_wait(parts, ctx, poll.reserve, is_progressing) {
+                return;
+            }
+        }
+        self.send_poll(parts, ctx, poll, PollPacingLimits { max_new_messages: count, ..paced });
+    }
+
+    /// Reserves `bytes` of memory for the reply to a poll. Returns false if the feed has to wait.
+    fn reserve_or_wait(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        bytes: u64,
+        is_progressing: bool,
+    ) -> bool {
+        if ctx.budget.reserve(&mut parts.buffers.poll_reservation, bytes, is_progressing) {
+            parts.buffers.withdraw_permit_request();
+            return true;
+        }
+        // Drop the ranges that were read ahead, because they may hold the memory that this poll
+        // needs.
+        self.read_ahead.clear(&mut parts.buffers, ctx);
+        // A feed whose sends are not being acked does not queue for memory. Its next ack frees
+        // some, and gives the feed another turn.
+        if is_progressing {
+            self.wait_for_memory(parts, ctx, bytes);
+        }
+        false
+    }
+
+    /// Returns how many messages pacing allows this poll to ask for. Returns `None` if the feed
+    /// has to wait, because too many bytes from upstream are in flight already.
+    fn pacing_limits_for_poll(
+        &self,
+        parts: &MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        poll: PollRequest,
+        reads_ahead: bool,
+    ) -> Option<PollPacingLimits> {
+        let (reader, path) = (parts.upstream.reader(), parts.path_for(ctx, RequestPurpose::Poll));
+        let side_by_side = if reads_ahead { parallel_polls(parts, ctx) } else { 1 };
+        let paths = &mut ctx.conns.paced_paths;
+        // A feed that waits for memory has passed this check before. It would lose its place in the
+        // queue for memory if it had to wait here again.
+        let expected = self.expected_bytes(reader, poll);
+        if !self.buffer_wait.was_waiting_for_memory()
+            && !paths.admit_or_enqueue(path, parts.config.id, expected)
+        {
+            return None;
+        }
+        let allowance = paths.max_request_bytes(path, side_by_side);
+        let least = match reader.rereads_last_message(ctx.now.mono) {
+            true => {
+                (MIN_NEW_MESSAGES_WITH_REREAD * reader.likely_message_size()).min(send_size::LEAST)
+            }
+            false => 0,
+        };
+        let count =
+            reader.messages_fitting_bytes(allowance.max(least), paths.is_path_saturated(path));
+        Some(PollPacingLimits { path, max_request_bytes: allowance, max_new_messages: count })
+    }
+
+    /// Estimates the bytes that a poll and its reply will put on the path.
+    fn expected_bytes(&self, reader: &Reader, poll: PollRequest) -> u64 {
+        let message = reader.likely_message_size();
+        let backlog = (reader.end() - reader.cursor()).saturating_mul(message);
+        let asked = u64::from(poll.count).saturating_mul(message).min(poll.reserve);
+        asked.min(backlog.max(self.latest_reply_bytes)) + EMPTY_POLL_BYTES
+    }
+
+    fn send_poll(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        poll: PollRequest,
+        paced: PollPacingLimits,
+    ) {
+        let now = ctx.now.mono;
+        // Now and then a poll asks for only one message, to measure the network delay. While the
+        // link is fully used, pacing decides the size anyway, so such a poll would only waste
+        // bandwidth.
+        let is_probe = parts.rtt.poll_size.wants_probe()
+            && !ctx.conns.paced_paths.is_path_saturated(paced.path);
+        parts.rtt.poll_measures_delay = is_probe;
+        let poll = parts.upstream.reader().limit_poll_count(
+            now,
+            poll,
+            if is_probe { 1 } else { paced.max_new_messages },
+        );
+        let has_proof = parts.upstream.reader().has_proof(now);
+        self.lookup_tie.handle_poll_sent(has_proof);
+        let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
+        if parts.upstream.is_throttled() {
+            parts.upstream.throttle_mut().handle_poll();
+        }
+        let expected = self.expected_bytes(parts.upstream.reader(), poll);
+        let PollRequest { from, count, reserve } = poll;
+        match since {
+            Some(time) => parts.poll_since(ctx, time, count, reserve),
+            None => parts.poll_with_limit(ctx, RequestPurpose::Poll, from, count, reserve),
+        }
+        parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
+        if !has_proof && parts.upstream.reader().has_known_backlog() {
+            // The lookup that the reply will need travels behind the poll, to save a round trip.
+            self.look_up_topic(parts, ctx);
+        }
+    }
+
+    /// Shortens `poll` so that it ends before an unreadable record, a recorded gap, or the first
+    /// range that is being read ahead.
+    fn trim_poll_to_readable_range(&mut self, upstream: &Upstream, poll: &mut PollRequest) {
+        let PollFrom::Offset(from) = poll.from else { return };
+        let mut end_before = |offset: u64| {
+            let most = offset.saturating_sub(from).max(1);
+            poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
+        };
+        if let Some(record) = &mut self.unreadable_record {
+            record.was_polled_alone = from == record.offset;
+            end_before(record.offset);
+        }
+        if let Some(gap) = upstream.next_recorded_gap() {
+            end_before(gap.start);
+        }
+        self.read_ahead.first_range_offset().into_iter().for_each(end_before);
+    }
+
+    /// Queues the feed for `bytes` of buffer memory. Slow feeds may hold the buffers for minutes,
+    /// so a large message that has waited long also requests the oversize permit, and uses
+    /// whichever comes first.
+    fn wait_for_memory(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, bytes: u64) {
+        ctx.budget.enqueue_for_memory(&parts.buffers.poll_reservation, bytes);
+        if self.buffer_wait.record_no_room(ctx.now.mono) && bytes > FEED_SHARE {
+            request_permit(parts, ctx);
+        }
+    }
+
+    /// Checks that a lookup shows the upstream topic that the position belongs to.
+    pub fn handle_topic_lookup(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &Ctx<'_>,
+        info: Option<&TopicInfo>,
+    ) -> Flow {
+        self.is_lookup_in_flight = false;
+        if let Some(created_at) =
+            parts.upstream.history_mut().check_topic_creation_time(ctx, &parts.checkpoint, info)?
+        {
+            let detail = format!(
+                "upstream topic {} was created at {}, expected the topic created at {}",
+                parts.config.topic.upstream,
+                UnixMicros(created_at),
+                UnixMicros(parts.checkpoint.state_entry().upstream_created_at)
+            );
+            parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
+            return Break(FeedTransition::ResumeAgain);
+        }
+        parts.upstream.history_mut().check_partition(info, parts.config.partition)?;
+        parts.upstream.mark_topic_verified();
+        self.lookup_tie.handle_same_topic();
+        if parts.upstream.reader().not_ready_since().is_none() {
+            parts.set_status(ctx, reason::RUNNING, "");
+        }
+        Continue(())
+    }
+
+    /// Handles the reply to a query that explains a jump in the offsets.
+    pub fn handle_jump_query_reply(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+    ) -> Flow {
+        let had_jump = self.gap_detector.has_unexplained_jump();
+        let loss = self.gap_detector.handle_reply(parts, ctx, polled);
+        if had_jump && !self.gap_detector.has_unexplained_jump() {
+            parts.buffers.release_permit(ctx);
+            self.needs_oversize_permit = false;
+        }
+        loss?.map_or(Continue(()), |detail| self.handle_last_message_mismatch(parts, ctx, detail))
+    }
+
+    /// Handles the reply to a poll. New records go to the writer's queue.
+    pub fn handle_poll(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        polled: Polled,
+    ) -> Flow {
+        let now = ctx.now.mono;
+        let bytes = polled.body_len();
+        let (asked, answered) = (parts.config.partition, polled.partition);
+        parts.rtt.handle_poll(bytes);
+        self.latest_reply_bytes = bytes;
+        let outcome = if answered == asked {
+            parts.upstream.reader_mut().handle_reply(now, polled, ctx.reply_verification.take())
+        } else {
+            Outcome::Wrong(format!(
+                "polled partition {asked}, but the reply is for partition {answered}"
+            ))
+        };
+        let has_records = matches!(outcome, Outcome::Records(_));
+        if !has_records {
+            ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
+        }
+        let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
+        if parts.upstream.is_throttled() {
+            // A poll that only confirms the end of the log is not counted, or an idle source could
+            // use up its rate limit. Nor is an overlap alone, because a poll that has to wait long
+            // would repeat that overlap, and the feed would never advance.
+            let is_overlap = parts.upstream.reader().has_read_overlap_alone();
+            let counted = if has_records || (has_more && !is_overlap) { bytes } else { 0 };
+            parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, now, counted);
+        }
+        let keeps_permit =
+            matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
+        if parts.buffers.has_oversize_permit() && !keeps_permit {
+            self.needs_oversize_permit = false;
+            if !has_records {
+                parts.buffers.release_permit(ctx);
+            }
+        }
+        match outcome {
+            Outcome::Records(run) => {
+                self.lookup_tie.handle_records();
+                self.queue_run(parts, ctx, *run, bytes);
+            }
+            // Only the message that was read before has arrived, although upstream reports later
+            // ones. Keep the status that reports this problem.
+            Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
+            Outcome::Idle => {
+                if parts.destination.writer().is_empty() && !has_more {
+                    // Nothing is left to send, so earlier failures no longer matter.
+                    parts.destination.handle_caught_up();
+                    parts.health.clear_failures();
+                }
+                self.report_running(parts, ctx);
+            }
+            Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
+            Outcome::Jump { found } => self.handle_jump(parts, ctx, found),
+            Outcome::Wrong(detail) => reject_reply(parts, ctx, detail),
+            Outcome::OtherHistory(why) => self.handle_last_message_mismatch(parts, ctx, why)?,
+            Outcome::Bad(error) => self.handle_bad_record(parts, ctx, error.offset, error.why),
+        }
+        Continue(())
+    }
+
+    fn report_running(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) {
+        self.unconfirmed_mismatch_cursor = None;
+        parts.backoff.reset();
+        parts.set_status(ctx, reason::RUNNING, "");
+    }
+
+    fn handle_jump(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, found: u64) {
+        self.gap_detector.set_unexplained_jump(Some(found));
+        self.query_offset_jump(parts, ctx);
+    }
+
+    /// Handles a poll that returned another message at the offset of the last one read. The feed
+    /// reconnects and polls again before it concludes anything, to rule out damage in transit.
+    fn handle_last_message_mismatch(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+    ) -> Flow {
+        let cursor = parts.upstream.reader().cursor();
+        if self.unconfirmed_mismatch_cursor.replace(cursor) != Some(cursor) {
+            parts.checkpoint.record_error(detail);
+            parts.upstream.close(ctx);
+            return Continue(());
+        }
+        parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+        self.unconfirmed_mismatch_cursor = None;
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    /// Handles a log that is shorter than before or withholds messages. The server may be starting,
+    /// so the feed waits for `reset_grace` before it concludes that messages were lost.
+    fn handle_not_ready(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        detail: String,
+    ) -> Flow {
+        let now = ctx.now.mono;
+        let since = parts.upstream.reader().not_ready_since().unwrap_or(now);
+        let (reason, detail) = parts.upstream.history().describe_lagging_node(ctx, since, detail);
+        let is_lasting = now.since(since) >= parts.config.plan.reset_grace
+            || sabotage::is(Sabotage::EmptyAnswerIsReset);
+        let end = parts.upstream.reader().reported_end();
+        if is_lasting && end > parts.upstream.reader().cursor() {
+            // Retention or a crash may have removed the messages. A query for the start of the log
+            // will show which.
+            self.handle_jump(parts, ctx, end);
+            return Continue(());
+        }
+        if is_lasting && !parts.upstream.history().may_be_lagging_follower(ctx) {
+            parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+            return Break(FeedTransition::ResumeAgain);
+        }
+        if !parts.health.has_reason(reason) {
+            parts.checkpoint.record_error(detail.clone());
+        }
+        parts.set_status(ctx, reason, detail);
+        parts.upstream.reader_mut().sleep_until(now + SHORT_LOG_POLL_PAUSE);
+        parts.upstream.require_topic_lookup();
+        Continue(())
+    }
+
+    fn handle_bad_record(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        offset: u64,
+        why: String,
+    ) {
+        let cursor = parts.upstream.reader().cursor();
+        parts.checkpoint.record_error(format!("upstream offset {offset}: {why}"));
+        let earlier =
+            self.unreadable_record.take().filter(|record| record.cursor_when_found == cursor);
+        if offset > cursor && earlier.is_none() {
+            // The messages before the unreadable record are copied first.
+            self.unreadable_record = Some(UnreadableRecord {
+                offset,
+                error_detail: why,
+                failed_reads: 0,
+                cursor_when_found: cursor,
+                was_polled_alone: false,
+            });
+            return;
+        }
+        // The offset in a damaged header cannot be trusted, so the record at the cursor is taken to
+        // be the damaged one.
+        let earlier = earlier.filter(|record| record.offset == cursor);
+        let mut failed_reads = 1 + earlier.as_ref().map_or(0, |record| record.failed_reads);
+        if parts.bad_records.may_skip && earlier.is_some_and(|record| !record.was_polled_alone) {
+            // The damage may be in the repeated previous message, which is already copied. Poll
+            // again without it.
+            parts.upstream.reader_mut().seek(cursor, None);
+            failed_reads = 1;
+        }
+        self.unreadable_record = Some(UnreadableRecord {
+            offset: cursor,
+            error_detail: why,
+            failed_reads,
+            cursor_when_found: cursor,
+            was_polled_alone: false,
+        });
+        if failed_reads == 1 {
+            // Reconnect and read again, to tell damage in transit from damage on disk.
+            parts.upstream.close(ctx);
+        }
+    }
+
+    /// Handles a failed poll, lookup or query. A later turn repeats it, on a new connection if the
+    /// failure has ended this one.
+    pub fn handle_failure(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        purpose: RequestPurpose,
+        failure: &Failure,
+    ) -> Flow {
+        parts.checkpoint.record_error(describe_failure(purpose, failure));
+        let is_poll = purpose == RequestPurpose::Poll;
+        if is_poll {
+            ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
+            // The size of the poll may have caused the failure, so start again with small polls.
+            parts.rtt.poll_size.restart();
+            // The messages count towards the rate limit only when they are read again.
+            parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, ctx.now.mono, 0);
+        } else {
+            self.forget_queries();
+        }
+        match failure {
+            Failure::TooLarge { size } if parts.buffers.has_oversize_permit() => {
+                let detail = format!(
+                    "the message at upstream offset {} needs a frame of {size} bytes, at most \
+                     {OVERSIZE_PERMIT_BYTES} can be buffered",
+                    parts.upstream.reader().cursor()
+                );
+                if !is_poll {
+                    return fail(reason::BAD_RECORD, detail);
+                }
+                let offset = parts.upstream.reader().cursor();
+                bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail)?;
+                return Break(FeedTransition::ResumeAgain);
+            }
+            Failure::TooLarge { size } if is_poll => {
+                parts.upstream.reader_mut().too_large(u64::from(*size))
+            }
+            Failure::TooLarge { .. } => {
+                self.needs_oversize_permit = true;
+                parts.upstream.reader_mut().unanswered();
+            }
+            _ if is_poll => parts.upstream.reader_mut().unanswered(),
+            _ => {}
+        }
+        // Let another feed use the oversize permit until the poll is repeated.
+        parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
+        if let Failure::Refused(code) = *failure {
+            let (reason, detail) = match code {
+                ServerError::UNAUTHORIZED => {
+                    (reason::UNAUTHORIZED, parts.describe_denied_read(parts.upstream.conn()))
+                }
+                _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
+            };
+            // The lookup below shows whether a topic of a pattern was merely deleted.
+            let is_discovered = parts.upstream.history().absence.is_discovered;
+            if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
+                parts.set_status(ctx, reason, detail);
+            }
+            parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+            parts.upstream.require_topic_lookup();
+            if (ServerError { code }).is_unauthenticated() {
+                parts.upstream.close(ctx);
+            }
+        }
+        Continue(())
+    }
+}
+
+/// Plans the next poll, for a reply of about `target` bytes. Returns `None` if no poll is due.
+fn plan_poll(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, target: u64) -> Option<PollRequest> {
+    let now = ctx.now.mono;
+    let limits_bytes = ctx.conns.slot(parts.upstream.conn()).capabilities.limits_bytes;
+    let distance = parts.rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
+    let reader = parts.upstream.reader_mut();
+    reader.set_server_caps_reply_bytes(limits_bytes);
+    reader.set_can_poll_by_time(ctx.conns.can_send_calls);
+    reader.set_long_round_trip(distance);
+    if distance.is_some() {
+        let count = DISTANT_POLL_START_BYTES / reader.likely_message_size();
+        reader.raise_messages_per_poll(count);
+    }
+    let poll = reader.ask(now, target)?;
+    if poll.reserve > ctx.budget.ceiling() {
+        // With the repeated previous message, the reply would never fit, so ask for less.
+        return Some(reader.ask(now, 0).unwrap_or(poll));
+    }
+    Some(poll)
+}
+
+/// The number of bytes to poll for. It grows with the delay to upstream. It is also at least a
+/// quarter of the size of a send, because a feed holds at most [`PARTS_MOST`] replies, which must
+/// fill both the send in flight and the next one.
+fn target_poll_bytes(parts: &MirrorFeedComponents) -> u64 {
+    let most = u64::from(parts.config.plan.max_batch_bytes);
+    let part = parts.rtt.send_size.bytes().min(most) / (PARTS_MOST as u64 / 4);
+    parts.rtt.poll_size.bytes().max(part).min(most)
+}
+
+/// Lowers the message `count` of a poll to what `max_bytes_per_second` allows, or returns `None` if
+/// the feed must wait. A feed with the oversize permit never waits here, because it would keep the
+/// permit from others.
+fn rate_limited_message_count(
+    parts: &mut MirrorFeedComponents,
+    ctx: &mut Ctx<'_>,
+    poll: PollRequest,
+    count: u64,
+) -> Option<u64> {
+    if !parts.upstream.is_throttled() || parts.buffers.has_oversize_permit() {
+        return Some(count);
+    }
+    let (reader, message) = (parts.upstream.reader(), parts.upstream.reader().message_size());
+    let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
+    let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
+    let demand = PollByteDemand {
+        max_reply_bytes: most,
+        known_backlog_bytes: backlog.saturating_mul(message),
+        bytes_per_message: message,
+    };
+    let admitted =
+        parts.upstream.throttle_mut().admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
+    admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.request_turn_at(Some(at))).ok()
+}
+
+/// Whether the feed has read enough for its next send, or has a poll in flight.
+pub(crate) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
+    // A reply that ends with a whole record may have as little as half of the requested size.
+    let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
+    let most = match parts.destination.writer().waiting() + target_poll_bytes(parts).min(size) / 2
+        > size
+    {
+        _ if parts.buffers.has_oversize_permit() => 1,
+        // Two replies are enough: one that is being sent, and one that is ready for the next send.
+        true => 2,
+        false => PARTS_MOST,
+    };
+    parts.upstream.reader().is_waiting() || parts.buffers.poll_reservation.replies() >= most
+}
+
+/// Requests the oversize permit once a poll is due and the feed holds no other messages.
+fn request_permit(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+    if ctx.now.mono < parts.upstream.reader().next_at() {
+        ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
+    } else if parts.destination.writer().is_empty()
+        && parts.buffers.poll_reservation.total() == 0
+        && !ctx.commit_lane.failing()
+    {
+        parts.buffers.request_permit(ctx);
+    }
+}
+
+/// Rejects a reply that contradicts its request or an earlier reply. The poll is repeated on a new
+/// connection after a delay.
+pub(crate) fn reject_reply(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, detail: String) {
+    parts.checkpoint.record_error(detail.clone());
+    parts.set_status(ctx, reason::WAITING_UPSTREAM, detail);
+    let until = ctx.now.mono + parts.backoff.failed(ctx.rng);
+    parts.upstream.reconnect_at(ctx, until);
+}

@@ -1,0 +1,186 @@
+//! Keeps the lag current for feeds that do not poll, because they have stopped or wait for the
+//! destination or the disk. Their topics are looked up every [`IdlePace::lag_lookup`].
+//!
+//! A lookup cannot tell growth from a purge that was followed by more messages. When the end of a
+//! partition has risen, its *anchor*, the last copied message, is therefore polled too. If it is
+//! still there, the end in that reply belongs to the copied log, and a later purge is a known loss.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
+use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::config::IdlePace;
+use crate::config::budget::SHARD_RESERVE;
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
+use crate::ingest::history::fingerprint;
+use crate::shard::event::Wake;
+use crate::shard::mirror::parts::MirrorFeedComponents;
+use crate::shard::mirror::resuming::compare::last_message_len;
+use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::time::Millis;
+
+/// A feed's reported lag counts as stale if the feed is not idle and yet has had no reply to a poll
+/// for this long.
+const LAG_STALE_AFTER: Duration = Duration::from_secs(1);
+/// At most this many requests are sent per [`IDLE_REQUEST_RETRY_DELAY`]. The others stay queued.
+const LOOKUPS_AT_ONCE: usize = 12;
+
+#[derive(Debug, Default)]
+pub(crate) struct StaleLagLookups {
+    next_turn_at: Millis,
+    /// When each source's stale lags are looked up next.
+    next_lookup_by_source: BTreeMap<SourceKey, Millis>,
+    /// The requests that are yet to be sent, each with the feed whose connection carries it.
+    queued_requests: VecDeque<(FeedId, Request)>,
+}
+
+impl StaleLagLookups {
+    pub fn remove_source(&mut self, source: &SourceKey) {
+        self.next_lookup_by_source.remove(source);
+    }
+
+    /// Looks up the next topics that have a feed with a stale lag. Returns when to call it again.
+    pub fn turn(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        pace_of: impl Fn(&SourceKey) -> IdlePace,
+    ) -> Wake {
+        if !cx.feeds.has_mirrors() || cx.draining {
+            return None;
+        }
+        if cx.now >= self.next_turn_at {
+            if self.queued_requests.is_empty() {
+                self.queue_stale_feeds(cx, pace_of);
+            }
+            self.send_lookups(cx);
+            let is_done = self.queued_requests.is_empty();
+            self.next_turn_at =
+                cx.now + if is_done { LAG_STALE_AFTER } else { IDLE_REQUEST_RETRY_DELAY };
+        }
+        Some(self.next_turn_at)
+    }
+
+    /// Queues one feed of each topic whose reported lag is out of date, if it is time to refresh
+    /// the lags of its source.
+    fn queue_stale_feeds(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        pace_of: impl Fn(&SourceKey) -> IdlePace,
+    ) {
+        let mut seen = BTreeSet::new();
+        for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
+            let due_at = self.next_lookup_by_source.get(&feed.parts.config.plan.key);
+            if cx.conns.is_up(feed.parts.upstream.conn())
+                && has_stale_lag(&feed, cx.now)
+                && due_at.is_none_or(|at| *at <= cx.now)
+                && seen.insert(source_and_topic(&feed))
+            {
+                let lookup = topic_lookup_request(&feed.parts.config.topic.upstream);
+                self.queued_requests.push_back((feed.parts.config.id, lookup));
+            }
+        }
+        for (source, _) in seen {
+            let next_lookup_at = cx.now + pace_of(&source).lag_lookup();
+            self.next_lookup_by_source.insert(source, next_lookup_at);
+        }
+    }
+
+    fn send_lookups(&mut self, cx: &mut IdleMonitorCtx<'_>) {
+        for _ in 0..LOOKUPS_AT_ONCE {
+            // While the reserve has no memory for the reply, the topic stays at the front of the
+            // queue.
+            let reserve = &cx.budget.reserve;
+            if reserve.waiting() > 0 || reserve.lent() + MAX_TOPIC_REPLY_BYTES > SHARD_RESERVE {
+                break;
+            }
+            let Some((id, request)) = self.queued_requests.pop_front() else { break };
+            if cx.is_connected(id) {
+                cx.request(id, request, RequestPurpose::InactiveLookup, MAX_TOPIC_REPLY_BYTES);
+            }
+        }
+    }
+
+    /// Updates the stale lags among the `feeds` of one topic from the reply to its lookup.
+    pub fn handle_lookup(
+        &mut self,
+        cx: &mut IdleMonitorCtx<'_>,
+        feeds: &[FeedId],
+        info: &TopicInfo,
+    ) {
+        for id in feeds {
+            let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
+            let feed = feed.as_idle_feed_view();
+            if info.partition(feed.parts.config.partition).is_some() {
+                feed.parts.upstream.history_mut().absence.restart();
+            }
+            let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
+            let known = checkpoint
+                .entry_with_position()
+                .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
+            if known == info.created_at
+                && has_stale_lag(&feed, cx.now)
+                && let Some(row) = info.partition(config.partition)
+            {
+                let counters_lag = cx.conns.may_topic_counts_lag(feed.parts.upstream.conn());
+                let reader = feed.parts.upstream.reader_mut();
+                let least = if counters_lag { reader.reported_end() } else { 0 };
+                reader.saw_end(row.end().max(least));
+                let end = reader.reported_end();
+                let has_risen = feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
+                feed.parts.track_progress(cx.now, false);
+                if end > feed.parts.checkpoint.position() {
+                    // The feed saves the end of its backlog in its turn.
+                    cx.ready_feeds.push_back(*id);
+                    let poll = anchor_poll(feed.parts).filter(|_| has_risen && !feed.is_copying);
+                    self.queued_requests.extend(poll.map(|poll| (*id, poll)));
+                }
+            }
+        }
+        if !self.queued_requests.is_empty() {
+            self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
+        }
+    }
+
+    /// Takes the reply to the poll of a feed's anchor. A reply without that offset proves nothing,
+    /// because retention may have removed the message.
+    pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
+        let Some(IdleFeedView { parts, is_copying: false, .. }) = cx.feed(id) else { return };
+        let Some(anchor) = parts.checkpoint.state_entry().last else { return };
+        let records = polled.scan(Verify::Full).unwrap_or_default();
+        let first = records.iter().flat_map(Record::messages).next();
+        let known_end = &mut parts.upstream.history_mut().known_end;
+        let end = polled.current_offset.saturating_add(1);
+        match first.filter(|message| message.offset == anchor.offset) {
+            Some(message) if fingerprint(&message) == anchor.fingerprint => {
+                known_end.confirm_by_read(end);
+            }
+            Some(_) => known_end.handle_other_log(end),
+            None => {}
+        }
+    }
+}
+
+/// The poll for the last copied message, unless there is none or its reply might not fit.
+fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
+    let fits = last_message_len(&parts.checkpoint) <= MAX_TOPIC_REPLY_BYTES / 2;
+    let from = PollFrom::Offset(parts.checkpoint.state_entry().last.filter(|_| fits)?.offset);
+    let TopicName { stream, topic } = parts.config.topic.upstream.clone();
+    Some(Request::Poll { stream, topic, partition: parts.config.partition, from, count: 1 })
+}
+
+fn source_and_topic(feed: &IdleFeedView<'_>) -> (SourceKey, TopicName) {
+    (feed.parts.config.plan.key.clone(), feed.parts.config.topic.upstream.clone())
+}
+
+/// Whether the feed's reported lag is out of date, because the feed has not polled lately although
+/// it is not caught up and idle.
+fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
+    let reader = feed.parts.upstream.reader();
+    let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
+    !feed.is_caught_up_and_idle()
+        && !is_renewing
+        && !feed.parts.upstream.history().absence.is_topic_deleted
+        && now.since(reader.replied_at()) >= LAG_STALE_AFTER
+}

@@ -1,0 +1,508 @@
+//! The step of resume that checks that the last messages readable on both sides are equal.
+//!
+//! ```text
+//! destination's last 16 ─▶ the same messages upstream ─┬─ equal ────────────▶ go on
+//!                                                      ├─ different ────────▶ diverged
+//!                                                      └─ gone (retention) ─▶ saved fingerprint
+//! ```
+//!
+//! If the destination has a new hole, the messages before it are compared first, and then those
+//! after it.
+
+use std::ops::ControlFlow::Continue;
+
+use super::tail::{DestinationLogTail, Hole};
+use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
+use crate::iggy_wire::{PollFrom, Polled, Record};
+use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::history::UpstreamHistory;
+use crate::shard::mirror::parts::{
+    Flow, PartitionQuery, records_of, report_and_recheck, retry_later,
+};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::reason;
+
+/// The most messages that are compared.
+pub(crate) const MAX_COMPARED_MESSAGES: u64 = 16;
+/// The most bytes that are compared at once. A larger message needs the oversize permit.
+pub(crate) const MAX_COMPARED_BYTES: u64 = 1024 * 1024;
+/// The header bytes to allow for each message: its own header, and a record header in case the
+/// message is alone in its record.
+pub(crate) const MESSAGE_OVERHEAD_BYTES: u64 = 48 + 256;
+
+/// The result of one step of a comparison.
+pub(crate) enum ComparisonOutcome {
+    /// The comparison needs the reply to this poll.
+    Poll(PartitionQuery),
+    /// The two logs agree. The fingerprint is that of the destination's last message, if that
+    /// message could be verified.
+    Equal(Option<Fingerprint>),
+    /// The offset map has changed, so the comparison must be repeated.
+    Repeat,
+    /// The destination holds messages that were not copied from upstream.
+    Diverged(String),
+    /// Upstream holds other messages than those that were copied from it.
+    OtherHistory(String),
+    /// Upstream's log has ended below the copied messages for `reset_grace`.
+    HistoryLost(String),
+}
+
+#[derive(Debug)]
+pub(crate) struct LogTailComparison {
+    pub tail: DestinationLogTail,
+    /// The destination offset at which the compared messages end. It is the end of the log, unless
+    /// a new hole or messages that upstream never had come last.
+    compared_end_offset: u64,
+    /// Whether the destination has messages after the compared ones that upstream never had, and
+    /// that an operator has accepted.
+    has_foreign_tail: bool,
+    /// The upstream offset that corresponds to the end of the compared destination messages.
+    pub upstream_end_offset: u64,
+    /// Whether the destination's last messages were found upstream, and were equal.
+    pub found_equal_messages: bool,
+    /// Once the comparison has passed a new hole: the upstream and the destination offset of the
+    /// first message after it.
+    pub offsets_after_hole: Option<(u64, u64)>,
+    /// The checkpoint's offset map, with the new hole added.
+    map: OffsetMap,
+    /// Whether to compare only the last message, because several did not fit one reply.
+    compares_only_last_message: bool,
+    /// Offsets and fingerprints of the destination's last messages, ascending.
+    destination_tail: Vec<(u64, Fingerprint)>,
+}
+
+impl LogTailComparison {
+    /// Starts a comparison of the messages before `tail`, and returns it with its first outcome.
+    pub fn begin(
+        checkpoint: &mut MirrorCheckpoint,
+        tail: DestinationLogTail,
+        is_last_only: bool,
+    ) -> (LogTailComparison, ComparisonOutcome) {
+        let end = tail.end;
+        let mut comparison = LogTailComparison {
+            tail,
+            compared_end_offset: end,
+            has_foreign_tail: false,
+            upstream_end_offset: checkpoint.position(),
+            found_equal_messages: false,
+            offsets_after_hole: None,
+            map: checkpoint.map().clone(),
+            compares_only_last_message: is_last_only,
+            destination_tail: Vec::new(),
+        };
+        let expected_end = checkpoint.expected_destination_end().unwrap_or(0);
+        let outcome = match tail.hole {
+            None => comparison.compare_before_offset(checkpoint, end),
+            Some(Hole::Between { from, to }) if from < expected_end => {
+                let detail =
+                    format!("the destination has messages from offset {to} on, after a hole");
+                ComparisonOutcome::Diverged(detail)
+            }
+            Some(Hole::Between { from, .. }) => comparison.compare_before_offset(checkpoint, from),
+            Some(Hole::First { to } | Hole::Lost { to } | Hole::Possible { to }) => {
+                comparison.continue_after_hole(checkpoint, to)
+            }
+        };
+        let outcome = comparison.start_next_part(checkpoint, outcome);
+        (comparison, outcome)
+    }
+
+    /// Compares the messages before destination offset `end`.
+    fn compare_before_offset(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        end: u64,
+    ) -> ComparisonOutcome {
+        let first = self.map.pieces().first().map_or(0, target);
+        self.compared_end_offset = end;
+        self.found_equal_messages = false;
+        self.destination_tail = Vec::new();
+        let Some(position) = self.map.upstream(end) else {
+            let place = if end < first {
+                format!("below offset {first} where this copy began")
+            } else {
+                "among offsets that it had skipped".to_owned()
+            };
+            return ComparisonOutcome::Diverged(format!(
+                "the destination ends at offset {end}, {place}"
+            ));
+        };
+        self.upstream_end_offset = position;
+        self.compared_end_offset = self.map.shared_end(end);
+        self.has_foreign_tail = self.compared_end_offset < end;
+        let end = self.compared_end_offset;
+        if end == first {
+            return ComparisonOutcome::Equal(None);
+        }
+        if self.lacks_only_copied_message(checkpoint) {
+            // The only copied message was missing at the destination. The destination's first
+            // offset shows whether it was lost or removed by retention.
+            return ComparisonOutcome::Poll(PartitionQuery::single_message(
+                RequestPurpose::CompareSaved,
+                PollFrom::First,
+            ));
+        }
+        let fit = MAX_COMPARED_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD_BYTES);
+        let most =
+            if self.compares_only_last_message { 1 } else { fit.clamp(1, MAX_COMPARED_MESSAGES) };
+        let count = most.min(end - first);
+        let from = PollFrom::Offset(end - count);
+        let count = u32::try_from(count).unwrap_or(1);
+        ComparisonOutcome::Poll(PartitionQuery {
+            purpose: RequestPurpose::CompareDownstream,
+            from,
+            count,
+        })
+    }
+
+    /// Compares the messages after a hole that ends at destination offset `to`. They must be the
+    /// copies of the upstream messages from the position on.
+    fn continue_after_hole(&mut self, checkpoint: &MirrorCheckpoint, to: u64) -> ComparisonOutcome {
+        self.map.push_hole(self.upstream_end_offset, to);
+        self.offsets_after_hole = Some((self.upstream_end_offset, to));
+        self.compare_before_offset(checkpoint, self.tail.end)
+    }
+
+    /// Starts the next part of the comparison, if one has ended and another follows.
+    fn start_next_part(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        outcome: ComparisonOutcome,
+    ) -> ComparisonOutcome {
+        match (self.tail.hole, self.offsets_after_hole, &outcome) {
+            (_, _, ComparisonOutcome::Poll(_)) => outcome,
+            (Some(Hole::Between { to, .. }), None, ComparisonOutcome::Equal(_)) => {
+                self.continue_after_hole(checkpoint, to)
+            }
+            _ if self.assumes_unconfirmed_hole() && !self.found_equal_messages => {
+                self.map = checkpoint.map().clone();
+                self.offsets_after_hole = None;
+                self.compare_before_offset(checkpoint, self.tail.end)
+            }
+            (
+                Some(Hole::First { to } | Hole::Possible { to }),
+                Some(_),
+                ComparisonOutcome::Equal(_),
+            ) if checkpoint.has_copied_messages() => {
+                checkpoint.record_error(format!(
+                    "the destination crashed and has no message below offset {to}: retention is \
+                     assumed to have removed them, and they are not sent again"
+                ));
+                outcome
+            }
+            _ => outcome,
+        }
+    }
+
+    /// Whether the comparison assumes a hole in the destination's log that is not certain. The
+    /// assumption is kept only if the messages after the hole equal those upstream.
+    fn assumes_unconfirmed_hole(&self) -> bool {
+        matches!(self.tail.hole, Some(Hole::Possible { .. })) && self.offsets_after_hole.is_some()
+    }
+
+    fn lacks_only_copied_message(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint.missing_only_message().is_some() && self.offsets_after_hole.is_none()
+    }
+
+    pub fn handle_reply(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        history: &mut UpstreamHistory,
+        ctx: &Ctx<'_>,
+        purpose: RequestPurpose,
+        polled: &Polled,
+    ) -> Flow<ComparisonOutcome> {
+        let records = records_of(polled)?;
+        let outcome = match purpose {
+            RequestPurpose::CompareDownstream => {
+                self.handle_destination_messages(checkpoint, polled, &records)?
+            }
+            RequestPurpose::CompareUpstream => {
+                self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?
+            }
+            _ if !self.lacks_only_copied_message(checkpoint) => {
+                self.check_saved_fingerprint(checkpoint, &records)
+            }
+            _ => {
+                match records.first().map(Record::first_offset) {
+                    Some(0) => checkpoint.record_only_message_lost(ctx),
+                    None if end_of_empty_reply(polled) != self.compared_end_offset => {
+                        return self.retry_destination_not_ready();
+                    }
+                    _ => checkpoint.record_only_message_expired(),
+                }
+                ComparisonOutcome::Repeat
+            }
+        };
+        Continue(self.start_next_part(checkpoint, outcome))
+    }
+
+    /// Takes the destination's last messages and polls upstream for the same ones.
+    fn handle_destination_messages(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        polled: &Polled,
+        records: &[Record],
+    ) -> Flow<ComparisonOutcome> {
+        let end = self.compared_end_offset;
+        let messages =
+            records.iter().flat_map(Record::messages).filter(|message| message.offset < end);
+        self.destination_tail =
+            messages.map(|message| (message.offset, fingerprint(&message))).collect();
+        let last = self.destination_tail.last().map(|(offset, _)| *offset);
+        let reported = end_of_empty_reply(polled);
+        if last.is_none() && (reported == end || self.has_foreign_tail && reported > end) {
+            // Retention has removed all copies, so only the length of the upstream log can be
+            // checked. Avoid polling a message that was skipped, since it may be unreadable.
+            let before = self.upstream_end_offset.saturating_sub(1);
+            let is_skipped = checkpoint.state_entry().has_gap_at(before);
+            let from = PollFrom::Offset(if is_skipped { self.upstream_end_offset } else { before });
+            return Continue(ComparisonOutcome::Poll(PartitionQuery::single_message(
+                RequestPurpose::CompareUpstream,
+                from,
+            )));
+        }
+        let Some((last, piece)) = last.zip(self.map.piece_of(end - 1)) else {
+            return self.retry_destination_not_ready();
+        };
+        if last + 1 != end {
+            let detail = format!("asked for the message before {end}, got {last}");
+            return retry_later(reason::DESTINATION_NOT_READY, detail);
+        }
+        // Keep only the messages since the last change of the delta, because only those have
+        // consecutive upstream offsets.
+        self.destination_tail.retain(|(offset, _)| *offset >= target(&piece));
+        let first = self.destination_tail.first().map_or(last, |(offset, _)| *offset);
+        let from = PollFrom::Offset(first.saturating_add_signed(-piece.delta));
+        let count = u32::try_from(end - first).unwrap_or(1);
+        Continue(ComparisonOutcome::Poll(PartitionQuery {
+            purpose: RequestPurpose::CompareUpstream,
+            from,
+            count,
+        }))
+    }
+
+    fn handle_upstream_messages(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        history: &mut UpstreamHistory,
+        ctx: &Ctx<'_>,
+        polled: &Polled,
+        records: &[Record],
+    ) -> Flow<ComparisonOutcome> {
+        let map = &self.map;
+        let first = records.first().map(Record::first_offset);
+        // A reply may begin after the requested offset because of retention, but never before it.
+        let asked = self.destination_tail.first().and_then(|(at, _)| map.upstream(*at));
+        if let Some((asked, got)) = asked.zip(first).filter(|(asked, got)| got < asked) {
+            let detail = format!("asked upstream for offset {asked}, got {got}");
+            return retry_later(reason::WAITING_UPSTREAM, detail);
+        }
+        let until = asked.unwrap_or(0) + self.destination_tail.len() as u64;
+        let (mut has_match, mut next) = (false, u64::MAX);
+        for message in records.iter().flat_map(Record::messages) {
+            if next < message.offset.min(until) {
+                return Continue(self.outcome_for_missing_offset(checkpoint, records, next));
+            }
+            next = message.offset + 1;
+            let Some(there) = map.downstream(message.offset) else { continue };
+            let Some(seen) = self.destination_fingerprint_at(there) else { continue };
+            if fingerprint(&message) != seen {
+                let detail = format!(
+                    "upstream offset {} and destination offset {there} hold different messages",
+                    message.offset
+                );
+                return Continue(self.decide_which_side_changed(
+                    checkpoint,
+                    records,
+                    first.unwrap_or(0),
+                    detail,
+                ));
+            }
+            has_match = true;
+        }
+        let log_end = match records.last() {
+            Some(last) => end_of_reply(polled, last),
+            None => end_of_log_read(polled, self.upstream_end_offset),
+        };
+        if log_end < self.upstream_end_offset {
+            return self.handle_short_upstream_log(checkpoint, history, ctx, log_end);
+        }
+        if has_match {
+            self.found_equal_messages = true;
+            return Continue(ComparisonOutcome::Equal(
+                self.destination_tail.last().map(|(_, seen)| *seen),
+            ));
+        }
+        let (now, shown) = (ctx.now.mono, first.map_or(0, |first| log_end.saturating_sub(first)));
+        if let Some(asked) = asked.filter(|_| history.message_count() > shown) {
+            if history.is_short_within_grace(now) {
+                let detail =
+                    "upstream returns no message to compare, and fewer messages than it reports";
+                return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
+            }
+            if first.is_some() {
+                // Upstream has older messages, so retention has not removed these.
+                return Continue(self.outcome_for_missing_offset(checkpoint, records, asked));
+            }
+        }
+        Continue(self.compare_with_saved(checkpoint, history.topic()))
+    }
+
+    /// The outcome when upstream has no message at `offset`, although the destination has a copy of
+    /// one.
+    fn outcome_for_missing_offset(
+        &self,
+        checkpoint: &MirrorCheckpoint,
+        records: &[Record],
+        offset: u64,
+    ) -> ComparisonOutcome {
+        let detail = format!("upstream skips offset {offset}, which the destination has a copy of");
+        self.decide_which_side_changed(checkpoint, records, offset, detail)
+    }
+
+    /// Decides which side has changed. It is upstream if the destination still has the message that
+    /// was saved as the last one, while upstream has another message or none in its place. Messages
+    /// below upstream offset `from` may be missing because of retention.
+    fn decide_which_side_changed(
+        &self,
+        checkpoint: &MirrorCheckpoint,
+        records: &[Record],
+        from: u64,
+        why: String,
+    ) -> ComparisonOutcome {
+        let Some(saved) = checkpoint.state_entry().last else {
+            return ComparisonOutcome::Diverged(why);
+        };
+        let is_copy = |(at, seen): &(u64, Fingerprint)| {
+            checkpoint.map().downstream(saved.offset) == Some(*at) && *seen == saved.fingerprint
+        };
+        let mut messages = records.iter().flat_map(Record::messages);
+        let upstream = messages.find(|message| message.offset == saved.offset);
+        let has_changed = from <= saved.offset
+            && self.destination_tail.iter().any(is_copy)
+            && upstream.is_none_or(|message| fingerprint(&message) != saved.fingerprint);
+        if has_changed {
+            ComparisonOutcome::OtherHistory(why)
+        } else {
+            ComparisonOutcome::Diverged(why)
+        }
+    }
+
+    /// Handles an upstream log that ends below the messages that the destination has. The server
+    /// may be starting or lagging, so the feed waits for `reset_grace` before it concludes that
+    /// data was lost.
+    fn handle_short_upstream_log(
+        &self,
+        checkpoint: &MirrorCheckpoint,
+        history: &mut UpstreamHistory,
+        ctx: &Ctx<'_>,
+        log_end: u64,
+    ) -> Flow<ComparisonOutcome> {
+        let since = history.log_too_short_since(ctx.now.mono);
+        let detail = format!(
+            "the upstream log ends at offset {log_end}, but messages were copied up to {}",
+            self.upstream_end_offset
+        );
+        let (reason, detail) = history.describe_lagging_node(ctx, since, detail);
+        if history.is_short_within_grace(ctx.now.mono) || history.may_be_lagging_follower(ctx) {
+            return report_and_recheck(reason, detail);
+        }
+        // If the comparison has only assumed a hole, it is repeated without the hole, and
+        // upstream's log will still be too short. Keep the timer, so that the feed does not wait
+        // for `reset_grace` twice.
+        if !self.assumes_unconfirmed_hole() {
+            history.forget_short_log();
+        }
+        // If upstream has everything up to the saved position, it has lost nothing, and the extra
+        // messages at the destination come from elsewhere.
+        let is_intact = log_end >= checkpoint.position();
+        Continue(if is_intact {
+            ComparisonOutcome::Diverged(detail)
+        } else {
+            ComparisonOutcome::HistoryLost(detail)
+        })
+    }
+
+    /// Compares the destination with the saved fingerprint of the last copied message, because
+    /// retention has removed the upstream messages.
+    fn compare_with_saved(
+        &self,
+        checkpoint: &mut MirrorCheckpoint,
+        upstream: &TopicName,
+    ) -> ComparisonOutcome {
+        let Some((at, saved)) =
+            last_copied_message(checkpoint).filter(|(at, _)| *at < self.compared_end_offset)
+        else {
+            let detail =
+                "no message is left to compare; the mirror relies on the saved offset mapping";
+            checkpoint.record_error(format!("{upstream}: {detail}"));
+            return ComparisonOutcome::Equal(None);
+        };
+        if let Some(seen) = self.destination_fingerprint_at(at) {
+            return self.outcome_for_saved(at, seen == saved);
+        }
+        ComparisonOutcome::Poll(PartitionQuery::single_message(
+            RequestPurpose::CompareSaved,
+            PollFrom::Offset(at),
+        ))
+    }
+
+    /// Handles the destination's message that should match the saved fingerprint.
+    fn check_saved_fingerprint(
+        &self,
+        checkpoint: &mut MirrorCheckpoint,
+        records: &[Record],
+    ) -> ComparisonOutcome {
+        let Some((at, saved)) = last_copied_message(checkpoint) else {
+            return ComparisonOutcome::Repeat;
+        };
+        if let Some(seen) =
+            records.iter().flat_map(Record::messages).find(|message| message.offset == at)
+        {
+            return self.outcome_for_saved(at, fingerprint(&seen) == saved);
+        }
+        checkpoint.record_error(
+            "retention removed what could be compared on both sides; the mirror relies on the \
+             saved offset mapping",
+        );
+        ComparisonOutcome::Equal(None)
+    }
+
+    fn outcome_for_saved(&self, at: u64, is_equal: bool) -> ComparisonOutcome {
+        if is_equal {
+            let last = self
+                .destination_tail
+                .last()
+                .filter(|(offset, _)| *offset + 1 == self.compared_end_offset);
+            return ComparisonOutcome::Equal(last.map(|(_, seen)| *seen));
+        }
+        ComparisonOutcome::Diverged(format!(
+            "destination offset {at} does not hold the message saved for it"
+        ))
+    }
+
+    fn destination_fingerprint_at(&self, at: u64) -> Option<Fingerprint> {
+        self.destination_tail.iter().find(|(offset, _)| *offset == at).map(|(_, seen)| *seen)
+    }
+
+    fn retry_destination_not_ready(&self) -> Flow<ComparisonOutcome> {
+        let detail =
+            format!("the destination returned nothing below its end {}", self.compared_end_offset);
+        retry_later(reason::DESTINATION_NOT_READY, detail)
+    }
+}
+
+/// The destination offset and the fingerprint of the last message that was copied.
+fn last_copied_message(checkpoint: &MirrorCheckpoint) -> Option<(u64, Fingerprint)> {
+    let last = checkpoint.state_entry().last?;
+    Some((checkpoint.map().downstream(last.offset)?, last.fingerprint))
+}
+
+/// Bytes of payload and headers of the last message that was copied.
+pub(crate) fn last_message_len(checkpoint: &MirrorCheckpoint) -> u64 {
+    let last = checkpoint.state_entry().last.map(|last| last.fingerprint);
+    last.map_or(0, |last| u64::from(last.payload_len) + u64::from(last.headers_len))
+}

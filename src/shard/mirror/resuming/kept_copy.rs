@@ -1,0 +1,196 @@
+//! Checks the copy of a partition that upstream has deleted, and may have created again.
+//!
+//! No resume gets past the missing upstream partition, so none would notice that the destination
+//! has lost acked messages. This check therefore takes turns with the resumes. It looks up the copy
+//! and runs an [`AckCheck`]. After a loss the position moves back, as it would before the messages
+//! are sent again, and they become part of the deleted backlog's gap.
+//!
+//! The check is repeated every `discovery_interval`, because a purge can be told from a crash only
+//! until the next lost connection. A copy that was deleted is no loss. If the topic is recreated,
+//! the check runs once more before the copy of the new history begins.
+
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+use super::ack_check::AckCheck;
+use super::purge::PurgeDetector;
+use crate::fanout::verdict::is_counted;
+use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
+use crate::ingest::holes::LastBelow;
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::history::NewCopyCause;
+use crate::shard::mirror::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, records_of, retry_later,
+};
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::lookups::SharedTopicLookup;
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::reason;
+use crate::time::Millis;
+
+#[derive(Debug, Default)]
+enum KeptCopyStep {
+    #[default]
+    LookingUp,
+    CheckingAcks(Arc<TopicInfo>),
+    /// The last message of an exact copy is lost for this cause, and the newest one that is left is
+    /// being searched for.
+    FindingEnd(LastBelow, &'static str),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct KeptCopyCheck {
+    step: KeptCopyStep,
+    due: Millis,
+    ack_check: AckCheck,
+    /// The cause of the loss that the check has just recorded as a gap. It is kept here until the
+    /// shard reports that loss.
+    pub gap_cause: Option<&'static str>,
+}
+
+impl KeptCopyCheck {
+    pub fn is_due(&self, parts: &MirrorFeedComponents, now: Millis) -> bool {
+        let (history, entry) = (parts.upstream.history(), parts.checkpoint.state_entry());
+        let is_deleted = history.absence.has_lasted(now) && !parts.is_new_copy();
+        let is_recreated = history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
+            && history.topic_created_at() != entry.upstream_created_at;
+        now >= self.due
+            && (is_deleted || is_recreated)
+            && parts.checkpoint.newest_ack_below(0, u64::MAX).is_some()
+    }
+
+    /// Looks up the copy. The feed has borrowed memory for the replies, as for a resume.
+    pub fn begin(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
+        self.step = KeptCopyStep::LookingUp;
+        self.due = ctx.now.mono + parts.config.plan.discovery_interval;
+        parts.request_roster(ctx, RequestPurpose::Roster);
+        parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
+    }
+
+    /// Makes the next attempt repeat the check, because a reply did not fit the borrowed memory.
+    pub fn handle_too_large(&mut self) {
+        (self.due, self.ack_check) = Default::default();
+    }
+
+    pub fn handle_lookup(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        purge_detector: &mut PurgeDetector,
+        lookup: &SharedTopicLookup,
+    ) -> Flow {
+        let info = lookup.info.as_ref();
+        let created_at = parts.checkpoint.state_entry().downstream_created_at;
+        let knows_nodes = ctx.conns.nodes(parts.destination.conn()).is_some();
+        let Some(info) = info.filter(|info| info.created_at == created_at && knows_nodes) else {
+            return Break(FeedTransition::ResumeAgain);
+        };
+        let checkpoint = &mut parts.checkpoint;
+        checkpoint.retain_acks(|partition, _| partition < info.partitions_count);
+        let first = checkpoint.newest_ack_below(0, u64::MAX);
+        let mut newest =
+            std::iter::successors(first, |(id, _)| checkpoint.newest_ack_below(*id, 0));
+        let is_all_counted = newest.all(|(id, span)| {
+            info.partition(id).is_some_and(|row| is_counted(span.last_offset, row))
+        });
+        // Only a server that has crashed counts messages that it does not return.
+        if is_all_counted && purge_detector.rules_out_server_crash(true) {
+            return Break(FeedTransition::ResumeAgain);
+        }
+        self.step = KeptCopyStep::CheckingAcks(info.clone());
+        self.advance(parts, ctx, purge_detector)
+    }
+
+    pub fn handle_poll(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        purge_detector: &mut PurgeDetector,
+        polled: &Polled,
+    ) -> Flow {
+        match &mut self.step {
+            KeptCopyStep::LookingUp => return Continue(()),
+            KeptCopyStep::CheckingAcks(info) => {
+                let is_one_node = parts.is_destination_one_node(ctx);
+                let may_have_crashed = !purge_detector.rules_out_server_crash(is_one_node);
+                self.ack_check.may_lag = !is_one_node;
+                let flow = self.ack_check.handle_reply(parts, ctx, info, polled, may_have_crashed);
+                if let Some(place) = self.ack_check.suspected_loss.take() {
+                    suspect_loss_at(&mut parts.checkpoint, ctx, place);
+                }
+                if matches!(flow, Break(FeedTransition::ReportAndRecheck(..))) {
+                    // The verdict is pending, so the next attempt continues the check.
+                    self.due = ctx.now.mono;
+                }
+                if !flow? {
+                    return Continue(());
+                }
+            }
+            KeptCopyStep::FindingEnd(search, _) => {
+                let first = records_of(polled)?.first().map(Record::first_offset);
+                if let Err(detail) = search.handle_reply(first) {
+                    return retry_later(reason::DESTINATION_NOT_READY, detail);
+                }
+            }
+        }
+        self.advance(parts, ctx, purge_detector)
+    }
+
+    /// Sends the next poll. If none is left, it records any loss and ends the check.
+    fn advance(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        purge_detector: &mut PurgeDetector,
+    ) -> Flow {
+        if let KeptCopyStep::FindingEnd(search, cause) = &self.step {
+            if let Some(from) = search.probe().map(PollFrom::Offset) {
+                let (id, limit) = (parts.config.partition, parts.buffers.max_query_reply_bytes());
+                parts.poll_destination(ctx, RequestPurpose::CompareSaved, id, from, limit);
+                return Continue(());
+            }
+            let (end, cause) = (search.end().unwrap_or(0), *cause);
+            let first = parts.checkpoint.first_copied_from(end);
+            self.record_loss(parts, ctx, first, cause);
+        } else if self.ack_check.poll_next(parts, ctx) {
+            return Continue(());
+        } else if let Some((first, cause)) = self.ack_check.finish() {
+            if !parts.config.is_balanced() {
+                let lost = parts.checkpoint.map().downstream(first).unwrap_or(0);
+                self.step = KeptCopyStep::FindingEnd(LastBelow::new(lost, 0), cause);
+                return self.advance(parts, ctx, purge_detector);
+            }
+            self.record_loss(parts, ctx, first, cause);
+        }
+        // A resume that follows at once must still allow for a server that is starting.
+        if parts.upstream.history().new_copy_cause.is_none() {
+            purge_detector.handle_resumed();
+        }
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    fn record_loss(
+        &mut self,
+        parts: &mut MirrorFeedComponents,
+        ctx: &mut Ctx<'_>,
+        first: u64,
+        cause: &'static str,
+    ) {
+        let end = parts.checkpoint.position().max(parts.upstream.reader().reported_end());
+        parts.upstream.reader_mut().saw_end(end);
+        parts.checkpoint.record_lost_copies(ctx, first, cause);
+        self.gap_cause = Some(cause);
+    }
+}
+
+/// Reports that a node of a cluster has long lacked the message at this destination partition and
+/// offset.
+fn suspect_loss_at(checkpoint: &mut MirrorCheckpoint, ctx: &Ctx<'_>, place: (u32, u64)) {
+    let (partition, offset) = place;
+    let cause = format!(
+        "partition {partition} of {} lacks the acked offset {offset}: the cluster lost its tail, \
+         an operator removed it, or the node lags",
+        checkpoint.state_entry().downstream
+    );
+    checkpoint.suspect_loss(ctx, "possibly_lost_tail", 0, &cause);
+}

@@ -1,0 +1,55 @@
+//! Decides how a feed goes on when one of the requests of its resume has failed.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use crate::iggy_wire::ServerError;
+use crate::shard::event::Failure;
+use crate::shard::mirror::parts::{
+    FeedTransition, Flow, MirrorFeedComponents, describe_failure, retry_later,
+};
+use crate::shard::pipeline::conns::{MAX_PARTITIONS, MAX_TOPIC_REPLY_BYTES};
+use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::status::reason;
+
+pub(crate) fn is_lookup(purpose: RequestPurpose) -> bool {
+    matches!(purpose, RequestPurpose::UpstreamTopic | RequestPurpose::DownstreamTopic)
+}
+
+/// A lost request needs no transition here, because the end of its connection restarts the resume.
+pub(crate) fn handle_failed_query(
+    parts: &mut MirrorFeedComponents,
+    purpose: RequestPurpose,
+    why: &Failure,
+) -> Flow {
+    let (conn, detail) = (parts.conn_for(purpose), describe_failure(purpose, why));
+    let waiting = if conn == parts.upstream.conn() {
+        reason::WAITING_UPSTREAM
+    } else {
+        reason::WAITING_DESTINATION
+    };
+    match why {
+        Failure::TooLarge { size } if is_lookup(purpose) => {
+            let detail = format!(
+                "the topic's description has {size} bytes, expected at most \
+                 {MAX_TOPIC_REPLY_BYTES}: a mirrored topic may have {MAX_PARTITIONS} partitions"
+            );
+            retry_later(waiting, detail)
+        }
+        Failure::TooLarge { .. } => {
+            parts.checkpoint.record_error(detail);
+            Break(FeedTransition::ResumeAgain)
+        }
+        Failure::Lost => {
+            parts.checkpoint.record_error(detail);
+            Continue(())
+        }
+        Failure::Refused(ServerError::UNAUTHORIZED) => {
+            retry_later(reason::UNAUTHORIZED, parts.describe_denied_read(conn))
+        }
+        &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
+            Break(FeedTransition::Relogin(conn, waiting, detail))
+        }
+        Failure::Refused(_) => retry_later(waiting, detail),
+        Failure::TimedOut | Failure::Malformed(_) => retry_later(reason::RESUMING, detail),
+    }
+}
