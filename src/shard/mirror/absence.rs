@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
+use super::checkpoint::MirrorCheckpoint;
 use super::parts::MirrorFeedComponents;
+use super::upstream::Upstream;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
@@ -106,11 +108,11 @@ impl UpstreamAbsence {
 /// Records the uncopied messages of a deleted partition as a gap. The feed must have no more of
 /// them to send. While it `is_resuming`, a lookup in flight may yet show the partition.
 pub(crate) fn record_deleted_backlog(
-    parts: &mut MirrorFeedComponents,
+    upstream: &mut Upstream,
+    checkpoint: &mut MirrorCheckpoint,
     ctx: &mut Ctx<'_>,
     is_resuming: bool,
 ) {
-    let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
     let (history, now) = (upstream.history(), ctx.now.wall.0);
     let (created_at, known_end) = (history.topic_created_at(), history.known_end.highest());
     let entry = checkpoint.state_entry();

@@ -6,14 +6,18 @@
 //! because a send is too large; see [`crate::fanout::send_limit`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::copying::read_back::AckedSample;
 use super::leader::DestinationLeader;
 use super::parts::{FeedConfig, FeedTransition};
 use crate::batch::SourceKey;
 use crate::commit::policy::Backoff;
+use crate::config::ClusterPlan;
 use crate::fanout::dispatch::Writer;
 use crate::fanout::send_limit::{Resets, SMALL_SEND};
+use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, FeedSpec, Output};
 use crate::shard::mailbox::ShardMessage;
@@ -42,6 +46,7 @@ struct LatestSend {
 }
 
 pub(crate) struct Destination {
+    cluster: Arc<ClusterPlan>,
     leader: DestinationLeader,
     writer: Writer,
     latest_send: LatestSend,
@@ -72,6 +77,7 @@ impl Destination {
             backoff: backoff.clone(),
         };
         Destination {
+            cluster: spec.plan.to.clone(),
             leader: DestinationLeader::new(dialer, ctx),
             writer: Writer::default(),
             latest_send: LatestSend { partition: spec.partition, ..LatestSend::default() },
@@ -89,6 +95,16 @@ impl Destination {
     /// The connection to the node that the feed currently sends to.
     pub fn conn(&self) -> ConnId {
         self.leader.conn()
+    }
+
+    /// Whether the destination is known to be a single server, and not a cluster.
+    pub fn is_one_node(&self, ctx: &Ctx<'_>) -> bool {
+        ctx.conns.nodes(self.conn()).is_some_and(|nodes| !nodes.are_several())
+    }
+
+    /// How long the destination may still append a send whose connection was lost.
+    pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
+        self.cluster.settle.among(ctx.conns.nodes(self.conn()).is_some_and(Nodes::are_several))
     }
 
     pub fn leader(&self) -> &DestinationLeader {

@@ -170,7 +170,8 @@ impl Feed {
         // What a cutover leaves behind is reported by that command.
         if !self.has_resumed() && !ctx.draining && self.cutover_pause.is_none() {
             let is_resuming = self.stage == FeedStage::Resuming;
-            absence::record_deleted_backlog(&mut self.parts, ctx, is_resuming);
+            let MirrorFeedComponents { upstream, checkpoint, .. } = &mut self.parts;
+            absence::record_deleted_backlog(upstream, checkpoint, ctx, is_resuming);
         }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
@@ -233,7 +234,7 @@ impl Feed {
             {
                 self.control_findings.has_destination_shrunk = false;
                 ctx.request_turn_at(Some(ctx.now.mono));
-                self.resume.handle_suspected_purge(&self.parts, ctx)?;
+                self.resume.handle_suspected_purge(&self.parts.destination, ctx)?;
                 self.advance(ctx)?;
             }
             FeedStage::Copying => {
@@ -283,9 +284,11 @@ impl Feed {
         } else {
             // A stop has already told the operator that the copy is not intact.
             let has_stopped = self.resume.unresolved_stop.is_some();
-            if !has_stopped && self.kept_copy.is_due(parts, ctx.now.mono) {
+            if !has_stopped && self.kept_copy.is_due(&parts.copy(), ctx.now.mono) {
                 self.stage = FeedStage::CheckingKeptCopy;
-                self.kept_copy.begin(parts, ctx);
+                self.kept_copy.begin(ctx.now.mono + parts.config.plan.discovery_interval);
+                parts.request_roster(ctx, RequestPurpose::Roster);
+                parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
             } else {
                 parts.set_status(ctx, reason::RESUMING, "");
                 self.stage = FeedStage::Resuming;
@@ -344,6 +347,21 @@ impl Feed {
         let (parts, now) = (&mut self.parts, ctx.now.mono);
         match transition {
             FeedTransition::Resumed(end) => self.start_copying(ctx, end),
+            FeedTransition::CopyStarted(end) => {
+                parts.upstream.reader_mut().set_known_since(None);
+                self.start_copying(ctx, end);
+            }
+            FeedTransition::ResumeOnNewConns => {
+                parts.upstream.close(ctx);
+                parts.destination.close(ctx);
+                self.leave_stage_for(ctx, FeedStage::Waiting);
+            }
+            FeedTransition::SendUnanswered(why) => {
+                parts.checkpoint.record_error(format!("outcome of a send is unknown: {why}"));
+                parts.rtt.send_size.restart();
+                parts.abandon_send(ctx, true);
+                self.leave_stage_for(ctx, FeedStage::Waiting);
+            }
             FeedTransition::SaveBeforeSend => {
                 self.stage = FeedStage::Saving(parts.checkpoint.save_before_send(ctx))
             }
@@ -388,7 +406,8 @@ impl Feed {
                 }
                 self.leave_stage_for(ctx, FeedStage::BackingOff(now + delay));
             }
-            FeedTransition::Relogin(conn, reason, detail) => {
+            FeedTransition::Relogin(purpose, reason, detail) => {
+                let conn = parts.conn_for(purpose);
                 self.apply_transition(ctx, retry_later(reason, detail));
                 ctx.conns.close_slot(conn, ctx.outputs);
             }
@@ -436,7 +455,7 @@ impl Feed {
         parts.buffers.return_query_memory(ctx);
         parts.buffers.release_permit(ctx);
         self.poller.start(parts.checkpoint.position());
-        self.read_back.handle_resumed(parts);
+        self.read_back.handle_resumed(&mut parts.destination);
         self.kept_copy = KeptCopyCheck::default();
         self.stage =
             parts.checkpoint.handle_resumed(ctx).map_or(FeedStage::Copying, FeedStage::Saving);
@@ -458,7 +477,7 @@ impl Feed {
     /// abandoned, so the outcome of a send in flight becomes unknown.
     fn leave_stage_for(&mut self, ctx: &mut Ctx<'_>, next: FeedStage) {
         if self.parts.destination.writer().is_waiting() {
-            send::abandon_send(&mut self.parts, ctx, false);
+            self.parts.abandon_send(ctx, false);
         }
         self.parts.destination.writer_mut().clear_queue();
         self.parts.upstream.reader_mut().reconnected();
@@ -525,7 +544,9 @@ impl Feed {
                     resume.handle_reply(parts, ctx, conn, waiter.purpose, reply)
                 }
                 _ if self.stage == FeedStage::CheckingKeptCopy => {
-                    kept_copy.handle_lookup(parts, ctx, &mut resume.purge_detector, lookup)
+                    let purges = &mut resume.purge_detector;
+                    let query = kept_copy.handle_lookup(&mut parts.copy(), ctx, purges, lookup);
+                    query.map_continue(|query| parts.send_query(ctx, query))
                 }
                 purpose => resume.handle_lookup(parts, ctx, purpose, lookup),
             };
@@ -545,7 +566,8 @@ impl Feed {
         use RequestPurpose::Earliest;
         let Feed { parts, poller, .. } = self;
         if purpose == RequestPurpose::Poll && poller.read_ahead.is_reply_for_range(ctx) {
-            poller.read_ahead.handle_reply(parts, ctx, conn, reply);
+            let partition = (parts.config.partition, parts.upstream.reader_mut());
+            poller.read_ahead.handle_reply(partition, &mut parts.buffers, ctx, conn, reply);
             return Continue(());
         }
         if reply.is_ok() {
@@ -588,18 +610,28 @@ impl Feed {
         let is_checking_copy = self.stage == FeedStage::CheckingKeptCopy;
         match (purpose, reply) {
             (RequestPurpose::CompareSaved, Ok(Reply::Polled(polled))) if is_checking_copy => {
-                kept_copy.handle_poll(parts, ctx, &mut resume.purge_detector, &polled)
+                let purges = &mut resume.purge_detector;
+                let query = kept_copy.handle_poll(&mut parts.copy(), ctx, purges, &polled);
+                query.map_continue(|query| parts.send_query(ctx, query))
             }
             (_, Err(failure @ Failure::TooLarge { .. })) if is_checking_copy => {
                 kept_copy.handle_too_large();
-                resume.handle_failure(parts, purpose, &failure)
+                resume.handle_failure(&mut parts.copy(), purpose, &failure)
             }
             (RequestPurpose::Tail, reply) if parts.buffers.is_checking_destination() => {
                 self.control_findings.handle_emptiness_check_reply(parts, ctx, &reply)
             }
-            (RequestPurpose::ReadBack, reply) => self.read_back.handle_reply(parts, ctx, &reply),
+            (RequestPurpose::ReadBack, reply) => {
+                parts.buffers.end_destination_check(ctx);
+                self.read_back.handle_reply(&parts.copy(), ctx, &reply)
+            }
             (RequestPurpose::Send, reply) if parts.bad_records.has_pending_skip() => {
-                bad_record::handle_reply(parts, ctx, reply)
+                let Some(mut dead_letters) = parts.bad_records.dead_letters.take() else {
+                    return Continue(());
+                };
+                let progress = dead_letters.handle_reply(parts, ctx, reply);
+                parts.bad_records.dead_letters = Some(dead_letters);
+                bad_record::apply_letter_progress(parts, ctx, progress).map_continue(drop)
             }
             (RequestPurpose::Send, reply) => send::handle_reply(parts, ctx, reply),
             (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
@@ -622,7 +654,8 @@ impl Feed {
             && self.resume.awaits_roster()
             && conn == self.parts.destination.conn()
         {
-            let flow = self.resume.handle_failure(&mut self.parts, RequestPurpose::Roster, failure);
+            let flow =
+                self.resume.handle_failure(&mut self.parts.copy(), RequestPurpose::Roster, failure);
             self.apply_transition(ctx, flow);
         }
     }
@@ -677,7 +710,7 @@ impl Feed {
         if let Some(detail) = too_large.filter(|_| !ctx.draining) {
             self.parts.set_status(ctx, reason::CONNECTING, detail.clone());
             if self.parts.destination.refused_frame_len().is_some() {
-                bad_record::handle_conn_reset(&mut self.parts, detail);
+                self.parts.bad_records.handle_conn_reset(&self.parts.checkpoint, detail);
                 // Back off, because each reset also interrupts the other feeds on this connection.
                 self.apply_transition(ctx, Break(FeedTransition::BackOffForOutage));
             }

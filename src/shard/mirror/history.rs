@@ -13,9 +13,7 @@ use super::absence::{MissingPart, UpstreamAbsence};
 use super::checkpoint::MirrorCheckpoint;
 use super::event::SavedStartOffset;
 use super::known_end::KnownEnd;
-use super::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, fail, report_and_recheck, retry_later,
-};
+use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::{PartitionInfo, Polled, TopicInfo};
@@ -278,41 +276,6 @@ impl UpstreamHistory {
         checkpoint.record_epoch_cause(detail);
         Continue(())
     }
-}
-
-/// Checks the upstream topic before a resume.
-pub(crate) fn check_upstream(
-    parts: &mut MirrorFeedComponents,
-    ctx: &Ctx<'_>,
-    info: Option<&TopicInfo>,
-) -> Flow {
-    let history = parts.upstream.history_mut();
-    let row = info.and_then(|info| info.partition(parts.config.partition));
-    let other = history.check_topic_creation_time(ctx, &parts.checkpoint, info)?;
-    if let Some(row) = row.filter(|_| other.is_none()) {
-        history.known_end.check_for_shrinking(row.end());
-        parts.checkpoint.withdraw_deleted_backlog(row);
-    }
-    if let Some(seen) = other.filter(|_| !parts.is_new_copy()) {
-        let detail = format!(
-            "upstream topic {} was created at {}, the saved position belongs to the one \
-             created at {}",
-            parts.config.topic.upstream,
-            UnixMicros(seen),
-            UnixMicros(parts.checkpoint.state_entry().upstream_created_at)
-        );
-        parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
-        // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
-        return Break(FeedTransition::ResumeAgain);
-    }
-    parts.upstream.history_mut().check_partition(info, parts.config.partition)
-}
-
-/// Counts what a purge has taken of the copied history, and forgets its end. The copy of the next
-/// history begins at `destination_end`.
-pub(crate) fn end_history(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, destination_end: u64) {
-    let known_end = std::mem::take(&mut parts.upstream.history_mut().known_end);
-    parts.checkpoint.count_purged_backlog(ctx, &known_end, destination_end);
 }
 
 /// The detail of [`reason::UPSTREAM_DELETED`].

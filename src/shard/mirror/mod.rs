@@ -9,6 +9,7 @@
 mod absence;
 mod buffers;
 pub(crate) mod checkpoint;
+mod copy_state;
 pub(crate) mod copying;
 mod destination;
 pub(crate) mod event;

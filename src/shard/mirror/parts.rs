@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::buffers::{FeedBuffers, MAX_ROSTER_REPLY_BYTES};
 use super::checkpoint::MirrorCheckpoint;
+use super::copy_state::CopyState;
 use super::copying::bad_record::BadRecords;
 use super::copying::read_back::AckedSample;
 use super::destination::Destination;
@@ -19,10 +20,9 @@ use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::run::PIECE;
-use crate::iggy_wire::{PollFrom, Polled, Record, Request, Verify, record};
+use crate::iggy_wire::{PollFrom, Polled, Record, Request, Run, Verify, record};
 use crate::pacing::PacedTransfer;
 use crate::sabotage::{self, Sabotage};
-use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output, Ticket};
 use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
@@ -40,10 +40,17 @@ pub(crate) const RESUME_RECHECK_DELAY: Duration = Duration::from_millis(250);
 pub(crate) enum FeedTransition {
     /// Start copying, because resume has finished. The destination ends at this offset.
     Resumed(u64),
+    /// The same for a new copy, which may be of another log than the one that was read before.
+    CopyStarted(u64),
     /// Stop sending until the checkpoint has been saved.
     SaveBeforeSend,
     /// Abandon what is in flight, and resume again at once.
     ResumeAgain,
+    /// Close both connections, and resume again on new ones.
+    ResumeOnNewConns,
+    /// The destination has not answered the send in flight, for this reason. Give the send up, and
+    /// resume again to find out whether it was appended.
+    SendUnanswered(&'static str),
     /// Resume again with the oversize permit, and first check that the destination returns this
     /// message.
     ReadBackOversize(AckedSample),
@@ -67,9 +74,9 @@ pub(crate) enum FeedTransition {
     /// Upstream lacks a topic that a pattern had matched. Look for it again later, and count no
     /// error.
     AwaitTopic(String),
-    /// Like [`FeedTransition::RetryLater`], but also close this connection, because its session has
-    /// expired.
-    Relogin(ConnId, Reason, String),
+    /// Like [`FeedTransition::RetryLater`], but also close the connection that requests with this
+    /// purpose use, because its session has expired.
+    Relogin(RequestPurpose, Reason, String),
     /// The destination accepts no sends. Release the feed's memory to other feeds, and resume again
     /// after a growing delay.
     BackOffForOutage,
@@ -114,11 +121,13 @@ pub(crate) fn records_of(polled: &Polled) -> Flow<Vec<Record>> {
     }
 }
 
-/// A small poll of the feed's partition that inspects a log. Its messages are not copied.
+/// A small poll that inspects a log. Its messages are not copied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartitionQuery {
     /// Decides which side is polled, and which step gets the reply.
     pub purpose: RequestPurpose,
+    /// The partition to poll, if it may be another than the feed's own.
+    pub partition: Option<u32>,
     pub from: PollFrom,
     pub count: u32,
 }
@@ -126,7 +135,11 @@ pub(crate) struct PartitionQuery {
 impl PartitionQuery {
     /// A query for a single message.
     pub fn single_message(purpose: RequestPurpose, from: PollFrom) -> PartitionQuery {
-        PartitionQuery { purpose, from, count: 1 }
+        PartitionQuery { purpose, partition: None, from, count: 1 }
+    }
+
+    pub fn in_partition(self, partition: u32) -> PartitionQuery {
+        PartitionQuery { partition: Some(partition), ..self }
     }
 }
 
@@ -143,6 +156,17 @@ impl FeedConfig {
     /// read back, so it delivers at least once.
     pub fn is_balanced(&self) -> bool {
         self.plan.partitions == Partitions::Balanced
+    }
+
+    /// The status detail for a read that the server refused for lack of a permission.
+    pub fn describe_denied_read(&self, purpose: RequestPurpose) -> String {
+        let side = if is_upstream(purpose) { "upstream" } else { "the destination" };
+        let TopicName { stream, topic } = self.topic_for(purpose);
+        format!("reading {side}: {}", Right::ReadTopic.lacking(stream, topic))
+    }
+
+    fn topic_for(&self, purpose: RequestPurpose) -> &TopicName {
+        if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream }
     }
 }
 
@@ -204,27 +228,10 @@ impl MirrorFeedComponents {
         if is_upstream(purpose) { self.upstream.conn() } else { self.destination.conn() }
     }
 
-    fn topic_for(&self, purpose: RequestPurpose) -> &TopicName {
-        if is_upstream(purpose) {
-            &self.config.topic.upstream
-        } else {
-            &self.config.topic.downstream
-        }
-    }
-
-    /// Whether the next resume starts a new copy instead of continuing from a saved position.
-    pub fn is_new_copy(&self) -> bool {
-        self.checkpoint.entry_with_position().is_none()
-            || self.upstream.history().new_copy_cause.is_some()
-    }
-
-    /// The status detail for a read on `conn` that the server refused for lack of a permission.
-    pub fn describe_denied_read(&self, conn: ConnId) -> String {
-        let (side, name) = match conn == self.upstream.conn() {
-            true => ("upstream", &self.config.topic.upstream),
-            false => ("the destination", &self.config.topic.downstream),
-        };
-        format!("reading {side}: {}", Right::ReadTopic.lacking(&name.stream, &name.topic))
+    /// The part of the feed that most steps of a resume work on.
+    pub fn copy(&mut self) -> CopyState<'_> {
+        let MirrorFeedComponents { config, destination, checkpoint, upstream, .. } = self;
+        CopyState { config, destination, checkpoint, history: upstream.history_mut() }
     }
 
     /// Sends a request to the side that `purpose` belongs to. `limit` is the largest reply, in
@@ -346,7 +353,7 @@ impl MirrorFeedComponents {
         conn: ConnId,
         purpose: RequestPurpose,
     ) {
-        let topic = self.topic_for(purpose).clone();
+        let topic = self.config.topic_for(purpose).clone();
         ctx.conns.topic_lookups.request(conn, topic, self.begin_request(purpose));
     }
 
@@ -361,9 +368,8 @@ impl MirrorFeedComponents {
     /// Sends a small poll that inspects a log. Its reply may be as large as the memory that the
     /// feed has borrowed for such queries.
     pub fn send_query(&mut self, ctx: &mut Ctx<'_>, query: PartitionQuery) {
-        let PartitionQuery { purpose, from, count } = query;
-        self.queried_message_count = count;
-        self.poll_with_limit(ctx, purpose, from, count, self.buffers.max_query_reply_bytes());
+        self.queried_message_count = query.count;
+        self.poll_with_limit(ctx, query, self.buffers.max_query_reply_bytes());
     }
 
     /// Whether the reply to [`MirrorFeedComponents::send_query`] has fewer messages than were
@@ -377,35 +383,12 @@ impl MirrorFeedComponents {
         )
     }
 
-    /// Polls the feed's partition on the side of `purpose`. The caller has reserved `limit` bytes
-    /// for the reply.
-    pub fn poll_with_limit(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        purpose: RequestPurpose,
-        from: PollFrom,
-        count: u32,
-        limit: u64,
-    ) {
-        let name = self.topic_for(purpose);
-        let (stream, topic, partition) =
-            (name.stream.clone(), name.topic.clone(), self.config.partition);
+    /// Sends a poll, for whose reply the caller has reserved `limit` bytes.
+    pub fn poll_with_limit(&mut self, ctx: &mut Ctx<'_>, poll: PartitionQuery, limit: u64) {
+        let PartitionQuery { purpose, partition, from, count } = poll;
+        let TopicName { stream, topic } = self.config.topic_for(purpose).clone();
+        let partition = partition.unwrap_or(self.config.partition);
         self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
-    }
-
-    /// Polls one message of any destination partition. The caller has reserved `limit` bytes for
-    /// the reply.
-    pub fn poll_destination(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        purpose: RequestPurpose,
-        partition: u32,
-        from: PollFrom,
-        limit: u64,
-    ) {
-        let TopicName { stream, topic } = self.config.topic.downstream.clone();
-        let poll = Request::Poll { stream, topic, partition, from, count: 1 };
-        self.request(ctx, poll, purpose, limit);
     }
 
     /// Polls upstream for the messages that were appended at or after `time`.
@@ -433,6 +416,14 @@ impl MirrorFeedComponents {
         waiter.feed_attempt_number == self.request_generation
     }
 
+    /// Gives up the send in flight. Its outcome stays unknown until a resume has read the
+    /// destination's end. `is_unanswered` means that the destination had the chance to answer.
+    pub fn abandon_send(&mut self, ctx: &mut Ctx<'_>, is_unanswered: bool) {
+        self.destination.abandon_send(ctx, is_unanswered);
+        self.health.count_failure();
+        self.checkpoint.handle_unknown_outcome(ctx.now.mono);
+    }
+
     /// Abandons all requests in flight. Their memory is released when the last one has ended.
     pub fn abandon_requests(&mut self, ctx: &mut Ctx<'_>) {
         self.request_generation += 1;
@@ -451,30 +442,45 @@ impl MirrorFeedComponents {
         }
     }
 
-    /// Whether the destination is known to be a single server, and not a cluster.
-    pub fn is_destination_one_node(&self, ctx: &Ctx<'_>) -> bool {
-        ctx.conns.nodes(self.destination.conn()).is_some_and(|nodes| !nodes.are_several())
-    }
-
-    /// How long the destination may still append a send whose connection was lost.
-    pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
-        self.config
-            .plan
-            .to
-            .settle
-            .among(ctx.conns.nodes(self.destination.conn()).is_some_and(Nodes::are_several))
-    }
-
     /// The time until which the destination may still append a lost send, or `None` if that time
     /// has passed.
     pub fn lost_send_settles_at(&self, ctx: &Ctx<'_>) -> Option<Millis> {
-        let until = self.checkpoint.lost_send_at()? + self.settle_time(ctx);
+        let until = self.checkpoint.lost_send_at()? + self.destination.settle_time(ctx);
         (ctx.now.mono < until && !sabotage::is(Sabotage::LateAppendIgnored)).then_some(until)
+    }
+
+    /// Requests the oversize permit once a poll is due and the feed holds no other messages.
+    pub fn request_permit_when_idle(&mut self, ctx: &mut Ctx<'_>) {
+        if ctx.now.mono < self.upstream.reader().next_at() {
+            ctx.request_turn_at(Some(self.upstream.reader().next_at()));
+        } else if self.destination.writer().is_empty()
+            && self.buffers.poll_reservation.total() == 0
+            && !ctx.commit_lane.failing()
+        {
+            self.buffers.request_permit(ctx);
+        }
+    }
+
+    /// Rejects a reply of upstream that contradicts its request or an earlier reply. The poll is
+    /// repeated on a new connection after a delay.
+    pub fn reject_reply(&mut self, ctx: &mut Ctx<'_>, detail: String) {
+        self.checkpoint.record_error(detail.clone());
+        self.set_status(ctx, reason::WAITING_UPSTREAM, detail);
+        let until = ctx.now.mono + self.backoff.failed(ctx.rng);
+        self.upstream.reconnect_at(ctx, until);
     }
 
     /// Moves the reader to the checkpoint's position. `last` is the message before it, if known.
     pub fn seek_reader_to_position(&mut self, last: Option<Fingerprint>) {
         self.upstream.seek(&self.checkpoint, self.config.plan.initial_offset, last);
+    }
+
+    /// Passes new records to the writer. The time for which they wait counts from now.
+    pub fn queue_for_sending(&mut self, now: Millis, run: Run) {
+        if self.destination.writer().is_empty() {
+            self.health.record_progress(now);
+        }
+        self.destination.writer_mut().push(run);
     }
 
     /// Tells `health` whether messages are waiting to be copied, because only then can the feed be
@@ -548,7 +554,7 @@ pub(crate) fn describe_offset(first: Option<u64>) -> String {
     first.map_or_else(|| "no message".to_owned(), |offset| format!("offset {offset}"))
 }
 
-fn is_upstream(purpose: RequestPurpose) -> bool {
+pub(crate) fn is_upstream(purpose: RequestPurpose) -> bool {
     use RequestPurpose::{
         CompareUpstream, Earliest, Identity, Locate, Poll, UpstreamRoster, UpstreamTopic,
     };

@@ -5,11 +5,9 @@
 //! That would be wrong after the feed has seen a divergence or a loss, because retention may have
 //! removed only the evidence. Without proof, the feed therefore applies the stop's policy again.
 
-use std::ops::ControlFlow::Continue;
-
-use super::history::NewCopyCause;
-use super::parts::{FeedConfig, Flow, MirrorFeedComponents, fail_with_cause};
-use crate::config::{MirrorPlan, OnDestinationLost, Partitions};
+use super::copy_state::CopyState;
+use super::parts::{FeedConfig, Flow, fail_with_cause};
+use crate::config::{MirrorPlan, Partitions};
 use crate::statefile::control::{Divergence, StopCause};
 use crate::status::reason::{self, Reason};
 
@@ -34,13 +32,13 @@ pub(crate) fn fail_diverged<T>(
 
 /// Stops the feed because the logs differ. That is a loss if the destination's `end` is below the
 /// offset up to which it had acknowledged messages.
-pub(crate) fn fail_different_logs(parts: &MirrorFeedComponents, detail: String, end: u64) -> Flow {
-    let expected_end = parts.checkpoint.expected_destination_end().unwrap_or(0);
+pub(crate) fn fail_different_logs<T>(copy: &CopyState<'_>, detail: String, end: u64) -> Flow<T> {
+    let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(0);
     if end >= expected_end {
-        return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
+        return fail_diverged(copy.config, Divergence::OtherMessages, detail);
     }
     let extent = format!("the destination ends at offset {end}, expected {expected_end}");
-    fail_diverged(&parts.config, Divergence::AckedLost, with_lost_extent(&detail, &extent))
+    fail_diverged(copy.config, Divergence::AckedLost, with_lost_extent(&detail, &extent))
 }
 
 fn with_lost_extent(detail: &str, extent: &str) -> String {
@@ -59,22 +57,6 @@ pub(crate) fn divergence_reason(divergence: Divergence, is_balanced: bool) -> Re
 pub(crate) fn destination_lost_reason(plan: &MirrorPlan) -> Reason {
     let is_balanced = plan.partitions == Partitions::Balanced;
     if is_balanced { reason::BALANCED_COPY_LOST } else { reason::DESTINATION_LOST }
-}
-
-/// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again from
-/// upstream's first message.
-pub(crate) fn apply_on_destination_lost(parts: &mut MirrorFeedComponents, detail: String) -> Flow {
-    match parts.config.plan.on_destination_lost {
-        OnDestinationLost::Fail => {
-            let reason = destination_lost_reason(&parts.config.plan);
-            return fail_with_cause(StopCause::DestinationLost, reason, detail);
-        }
-        OnDestinationLost::Refill => {
-            parts.upstream.history_mut().new_copy_cause = Some(NewCopyCause::Refill)
-        }
-    }
-    parts.checkpoint.record_epoch_cause(detail);
-    Continue(())
 }
 
 impl UnresolvedStop {

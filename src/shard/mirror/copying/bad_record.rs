@@ -15,10 +15,11 @@ use std::ops::Range;
 
 use super::dead_letter::{DeadLetterProgress, DeadLetterWriter};
 use crate::config::BadRecordPolicy;
-use crate::iggy_wire::Reply;
-use crate::shard::event::{Failure, Output};
+use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
-use crate::shard::mirror::parts::{FeedTransition, Flow, MirrorFeedComponents, fail};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::destination::Destination;
+use crate::shard::mirror::parts::{FeedConfig, FeedTransition, Flow, MirrorFeedComponents, fail};
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
 
@@ -98,7 +99,7 @@ impl CountAtOffset {
 pub(crate) struct BadRecords {
     /// Whether `on_bad_record` allows skipping, that is, whether it is not `fail`.
     pub may_skip: bool,
-    dead_letters: Option<Box<DeadLetterWriter>>,
+    pub dead_letters: Option<Box<DeadLetterWriter>>,
     pending_skip: Option<Box<PendingSkip>>,
     consecutive_skips: Option<SkipSeries>,
     send_refusal_count: CountAtOffset,
@@ -144,54 +145,92 @@ impl BadRecords {
         let CountAtOffset { offset: at, count } = self.undone_series_count;
         at == offset && count > 0 && self.disregarded_blame_count.add(offset) <= 2 << count.min(20)
     }
-}
 
-/// Applies `on_bad_record` to the message at `offset`: stops the feed, or makes its next turn skip
-/// the message.
-pub(crate) fn reject_message(
-    parts: &mut MirrorFeedComponents,
-    offset: u64,
-    cause: BadRecordCause,
-    detail: String,
-) -> Flow {
-    if !parts.bad_records.may_skip {
-        return fail(reason::BAD_RECORD, detail);
+    /// Applies `on_bad_record` to the message at `offset`: stops the feed, or makes its next turn
+    /// skip the message.
+    pub fn reject_message(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        offset: u64,
+        cause: BadRecordCause,
+        detail: String,
+    ) -> Flow {
+        if !self.may_skip {
+            return fail(reason::BAD_RECORD, detail);
+        }
+        let epoch = checkpoint.state_entry().epoch;
+        self.pending_skip = Some(Box::new(PendingSkip { epoch, offset, cause, detail }));
+        Continue(())
     }
-    let epoch = parts.checkpoint.state_entry().epoch;
-    parts.bad_records.pending_skip = Some(Box::new(PendingSkip { epoch, offset, cause, detail }));
-    Continue(())
-}
 
-/// Handles a batch that the destination refused for its content or size, when the policy allows
-/// skipping. The batch is sent again in halves until the bad message is found.
-pub(crate) fn handle_refusal(
-    parts: &mut MirrorFeedComponents,
-    offsets: Range<u64>,
-    cause: BadRecordCause,
-    detail: String,
-) -> Flow {
-    parts.checkpoint.record_error(detail.clone());
-    let (first, count) = (offsets.start, offsets.end - offsets.start);
-    parts
-        .destination
-        .writer_mut()
-        .limit_messages_per_send(offsets, u32::try_from(count / 2).unwrap_or(u32::MAX));
-    if count == 1 && parts.bad_records.send_refusal_count.add(first) >= REFUSALS_UNTIL_BAD_RECORD {
-        reject_message(parts, first, cause, detail)?;
+    /// Handles a batch that the destination refused for its content or size, when the policy allows
+    /// skipping.
+    pub fn handle_refusal(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        Range { start, end }: Range<u64>,
+        cause: BadRecordCause,
+        detail: String,
+    ) -> Flow {
+        checkpoint.record_error(detail.clone());
+        if end - start == 1 && self.send_refusal_count.add(start) >= REFUSALS_UNTIL_BAD_RECORD {
+            self.reject_message(checkpoint, start, cause, detail)?;
+        }
+        Break(FeedTransition::ResumeAgain)
     }
-    Break(FeedTransition::ResumeAgain)
-}
 
-/// Counts one more connection reset on the next message. If that decides to skip the message, the
-/// skip takes effect only after a resume has found that it was not appended.
-pub(crate) fn handle_conn_reset(parts: &mut MirrorFeedComponents, detail: String) {
-    let (epoch, offset) = (parts.checkpoint.state_entry().epoch, parts.checkpoint.position());
-    if parts.bad_records.may_skip
-        && parts.bad_records.conn_reset_count.add(offset) >= CONN_RESETS_UNTIL_BAD_RECORD
-        && !parts.bad_records.should_disregard_blame(offset)
-    {
-        parts.bad_records.pending_skip =
-            Some(Box::new(PendingSkip { epoch, offset, cause: BadRecordCause::Reset, detail }));
+    /// Counts one more connection reset on the next message. If that decides to skip the message,
+    /// the skip takes effect only after a resume has found that it was not appended.
+    pub fn handle_conn_reset(&mut self, checkpoint: &MirrorCheckpoint, detail: String) {
+        let offset = checkpoint.position();
+        if self.may_skip
+            && self.conn_reset_count.add(offset) >= CONN_RESETS_UNTIL_BAD_RECORD
+            && !self.should_disregard_blame(offset)
+        {
+            _ = self.reject_message(checkpoint, offset, BadRecordCause::Reset, detail);
+        }
+    }
+
+    /// The series of skipped messages that ends right before the position, if there is one.
+    fn skips_ending_at_position(&self, checkpoint: &MirrorCheckpoint) -> Option<SkipSeries> {
+        let here = (checkpoint.state_entry().epoch, checkpoint.position());
+        self.consecutive_skips.clone().filter(|series| (series.epoch, series.offsets.end) == here)
+    }
+
+    /// Skips the pending message, and returns the warning to log.
+    fn skip_pending_message(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        destination: &mut Destination,
+        ctx: &mut Ctx<'_>,
+    ) -> Option<String> {
+        let PendingSkip { epoch, offset, cause, detail } = *self.pending_skip.take()?;
+        let fresh =
+            SkipSeries { epoch, offsets: offset..offset, has_skip_without_error_code: false };
+        let mut series = self.skips_ending_at_position(checkpoint).unwrap_or(fresh);
+        checkpoint.skip_message(ctx);
+        series.offsets.end += 1;
+        series.has_skip_without_error_code |=
+            matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
+        // If a message was skipped only because of a connection reset or a missing reply, the next
+        // message is sent alone. If that send fails in the same way, the skip is undone.
+        destination.handle_skipped(offset, series.has_skip_without_error_code);
+        self.consecutive_skips = Some(series);
+        self.send_refusal_count = CountAtOffset::default();
+        self.conn_reset_count = CountAtOffset::default();
+        self.disregarded_blame_count = CountAtOffset::default();
+        Some(format!("skipped upstream offset {offset} ({}): {detail}", cause.code()))
+    }
+
+    fn undo_skips(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        destination: &mut Destination,
+        ctx: &mut Ctx<'_>,
+    ) {
+        let Some(series) = self.consecutive_skips.take() else { return };
+        checkpoint.undo_skips(ctx, series.offsets.start);
+        destination.writer_mut().limit_messages_per_send(series.offsets, 1);
     }
 }
 
@@ -202,20 +241,22 @@ pub(crate) fn undo_skips_if_unanswered(
     parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
 ) -> Flow {
-    let Some(series) =
-        skips_ending_at_position(parts).filter(|series| series.has_skip_without_error_code)
+    let Some(series) = parts
+        .bad_records
+        .skips_ending_at_position(&parts.checkpoint)
+        .filter(|series| series.has_skip_without_error_code)
     else {
         return Continue(());
     };
     let first = series.offsets.start;
-    undo_skip_series(parts, ctx, series);
+    parts.bad_records.undo_skips(&mut parts.checkpoint, &mut parts.destination, ctx);
     parts.bad_records.undone_series_count.add(first);
     parts.bad_records.disregarded_blame_count = CountAtOffset::default();
     let detail = format!(
         "the destination acks neither the message at upstream offset {first} nor the one after the \
          gap, so nothing is skipped"
     );
-    warn(parts, ctx, &detail);
+    warn(&parts.config, &mut parts.checkpoint, ctx, &detail);
     parts.set_status(ctx, reason::UNANSWERED, detail);
     Break(FeedTransition::BackOffForOutage)
 }
@@ -233,59 +274,49 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow<
     };
     let is_full =
         |series: &SkipSeries| series.offsets.end - series.offsets.start >= MAX_CONSECUTIVE_SKIPS;
-    if let Some(series) = skips_ending_at_position(parts).filter(is_full) {
+    if let Some(series) =
+        parts.bad_records.skips_ending_at_position(&parts.checkpoint).filter(is_full)
+    {
         let detail = format!(
             "more than {MAX_CONSECUTIVE_SKIPS} messages in a row cannot be copied, from upstream \
              offset {} on, so none of them is skipped; the last one: {}",
             series.offsets.start, pending_skip.detail
         );
-        undo_skip_series(parts, ctx, series);
+        parts.bad_records.undo_skips(&mut parts.checkpoint, &mut parts.destination, ctx);
         parts.bad_records.pending_skip = None;
         return fail(reason::BAD_RECORDS, detail);
     }
-    match with_dead_letters(parts, |dead_letters, parts| {
-        dead_letters.turn(parts, ctx, &pending_skip)
-    }) {
-        None => skip_pending_message(parts, ctx).map_continue(|()| false),
-        Some(progress) => apply_letter_progress(parts, ctx, progress),
-    }
+    let progress = match parts.bad_records.dead_letters.take() {
+        Some(mut dead_letters) => {
+            let progress = dead_letters.turn(parts, ctx, &pending_skip);
+            parts.bad_records.dead_letters = Some(dead_letters);
+            progress
+        }
+        None => DeadLetterProgress::Stored,
+    };
+    apply_letter_progress(parts, ctx, progress)
 }
 
-/// Takes the reply to a request for the dead letter.
-pub(crate) fn handle_reply(
-    parts: &mut MirrorFeedComponents,
-    ctx: &mut Ctx<'_>,
-    reply: Result<Reply, Failure>,
-) -> Flow {
-    let progress = with_dead_letters(parts, |dead_letters, parts| {
-        dead_letters.handle_reply(parts, ctx, reply)
-    });
-    progress.map_or(Continue(()), |progress| {
-        apply_letter_progress(parts, ctx, progress).map_continue(drop)
-    })
-}
-
-fn with_dead_letters(
-    parts: &mut MirrorFeedComponents,
-    act: impl FnOnce(&mut DeadLetterWriter, &mut MirrorFeedComponents) -> DeadLetterProgress,
-) -> Option<DeadLetterProgress> {
-    let mut dead_letters = parts.bad_records.dead_letters.take()?;
-    let progress = act(&mut dead_letters, parts);
-    parts.bad_records.dead_letters = Some(dead_letters);
-    Some(progress)
-}
-
-fn apply_letter_progress(
+/// Acts on the progress of the dead letter. Returns true if the message must first be read for it.
+pub(crate) fn apply_letter_progress(
     parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
     progress: DeadLetterProgress,
 ) -> Flow<bool> {
+    let MirrorFeedComponents { config, bad_records, checkpoint, destination, .. } = parts;
     match progress {
         DeadLetterProgress::Pending => Continue(false),
         DeadLetterProgress::NeedsMessage => Continue(true),
-        DeadLetterProgress::Stored => skip_pending_message(parts, ctx).map_continue(|()| false),
+        DeadLetterProgress::Stored => {
+            let Some(text) = bad_records.skip_pending_message(checkpoint, destination, ctx) else {
+                return Continue(false);
+            };
+            warn(config, checkpoint, ctx, &text);
+            parts.health.clear_failures();
+            Break(FeedTransition::ResumeAgain)
+        }
         DeadLetterProgress::Failed(detail) => {
-            parts.checkpoint.record_error(detail.clone());
+            checkpoint.record_error(detail.clone());
             parts.set_status(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
             ctx.request_turn_at(Some(ctx.now.mono));
             // Back off, so that other feeds can use the buffers meanwhile.
@@ -294,48 +325,10 @@ fn apply_letter_progress(
     }
 }
 
-/// The series of skipped messages that ends right before the position, if there is one.
-fn skips_ending_at_position(parts: &MirrorFeedComponents) -> Option<SkipSeries> {
-    let here = (parts.checkpoint.state_entry().epoch, parts.checkpoint.position());
-    parts
-        .bad_records
-        .consecutive_skips
-        .clone()
-        .filter(|series| (series.epoch, series.offsets.end) == here)
-}
-
-fn skip_pending_message(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-    let Some(pending_skip) = parts.bad_records.pending_skip.take() else { return Continue(()) };
-    let PendingSkip { epoch, offset, cause, detail } = *pending_skip;
-    let fresh = SkipSeries { epoch, offsets: offset..offset, has_skip_without_error_code: false };
-    let mut series = skips_ending_at_position(parts).unwrap_or(fresh);
-    parts.checkpoint.skip_message(ctx);
-    series.offsets.end += 1;
-    series.has_skip_without_error_code |=
-        matches!(cause, BadRecordCause::Reset | BadRecordCause::Unanswered);
-    // If a message was skipped only because of a connection reset or a missing reply, the next
-    // message is sent alone. If that send fails in the same way, the skip is undone.
-    parts.destination.handle_skipped(offset, series.has_skip_without_error_code);
-    parts.bad_records.consecutive_skips = Some(series);
-    parts.bad_records.send_refusal_count = CountAtOffset::default();
-    parts.bad_records.conn_reset_count = CountAtOffset::default();
-    parts.bad_records.disregarded_blame_count = CountAtOffset::default();
-    parts.health.clear_failures();
-    warn(parts, ctx, &format!("skipped upstream offset {offset} ({}): {detail}", cause.code()));
-    Break(FeedTransition::ResumeAgain)
-}
-
-fn undo_skip_series(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, series: SkipSeries) {
-    parts.checkpoint.undo_skips(ctx, series.offsets.start);
-    parts.destination.writer_mut().limit_messages_per_send(series.offsets, 1);
-    parts.bad_records.consecutive_skips = None;
-}
-
 /// Logs a warning, which is also the feed's last error.
-fn warn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, text: &str) {
-    parts.checkpoint.record_error(text);
-    let text =
-        format!("{} partition {}: {text}", parts.config.topic.upstream, parts.config.partition);
-    let source = parts.config.plan.key.clone();
+fn warn(config: &FeedConfig, checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>, text: &str) {
+    checkpoint.record_error(text);
+    let text = format!("{} partition {}: {text}", config.topic.upstream, config.partition);
+    let source = config.plan.key.clone();
     ctx.outputs.push(Output::ToControl(ShardMessage::Note { source, unusual: true, text }));
 }

@@ -160,7 +160,7 @@ impl DeadLetterWriter {
 
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        parts: &MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
         reply: Result<Reply, Failure>,
     ) -> DeadLetterProgress {

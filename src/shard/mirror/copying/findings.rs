@@ -12,7 +12,7 @@ use super::send;
 use crate::iggy_wire::{PollFrom, Reply};
 use crate::shard::event::Failure;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, fail,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, RESUME_RECHECK_DELAY, fail,
 };
 use crate::shard::mirror::resuming::compare::{MAX_COMPARED_BYTES, last_message_len};
 use crate::shard::mirror::stop::UnresolvedStop;
@@ -192,13 +192,8 @@ impl TopicLookupFindings {
             return Break(FeedTransition::ResumeAgain);
         }
         if parts.buffers.begin_destination_check(ctx, message + EMPTINESS_CHECK_REPLY_BYTES) {
-            parts.poll_with_limit(
-                ctx,
-                RequestPurpose::Tail,
-                from,
-                1,
-                message + EMPTINESS_CHECK_REPLY_BYTES,
-            );
+            let query = PartitionQuery::single_message(RequestPurpose::Tail, from);
+            parts.poll_with_limit(ctx, query, message + EMPTINESS_CHECK_REPLY_BYTES);
         } else {
             self.empty_topic_partition_count = Some(partitions);
             ctx.request_turn_at(Some(ctx.now.mono + RESUME_RECHECK_DELAY));
@@ -213,9 +208,9 @@ impl TopicLookupFindings {
         if let Some(partition) = self.unchecked_partitions.next()
             && parts.buffers.begin_destination_check(ctx, EMPTINESS_CHECK_REPLY_BYTES)
         {
-            let (from, limit) =
-                (PollFrom::Offset(OFFSET_BEYOND_ANY_END), EMPTINESS_CHECK_REPLY_BYTES);
-            parts.poll_destination(ctx, RequestPurpose::Tail, partition, from, limit);
+            let from = PollFrom::Offset(OFFSET_BEYOND_ANY_END);
+            let query = PartitionQuery::single_message(RequestPurpose::Tail, from);
+            parts.poll_with_limit(ctx, query.in_partition(partition), EMPTINESS_CHECK_REPLY_BYTES);
         }
     }
 

@@ -11,18 +11,18 @@
 //! The oldest message is polled by its offset to check that the server honours the offset in a poll
 //! at all.
 
-use std::ops::ControlFlow::{Break, Continue};
+use std::ops::ControlFlow::Continue;
 
-use super::poll::reject_reply;
 use crate::batch::Fingerprint;
 use crate::config::{InitialOffset, OnOffsetExpired};
+use crate::fanout::dispatch::Writer;
 use crate::iggy_wire::{PollFrom, Polled, Record, Verify, record};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
 use crate::ingest::holes::is_first_after_crash;
-use crate::shard::mirror::buffers::MAX_QUERY_REPLY_BYTES;
-use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_offset, fail,
-};
+use crate::shard::mirror::buffers::{FeedBuffers, MAX_QUERY_REPLY_BYTES};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::parts::{FeedConfig, Flow, PartitionQuery, describe_offset, fail};
+use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::reason;
@@ -48,6 +48,18 @@ enum OffsetJumpQuery {
 enum ExplainedOffsetJump {
     Gap(u64),
     Hole(u64),
+}
+
+/// What the reply to a query means for the poller.
+pub(crate) enum JumpFinding {
+    /// The poller has nothing to do. The detector has taken note of the reply.
+    None,
+    /// Upstream has lost the last message that was read, as this detail says.
+    OtherHistory(String),
+    /// The reply contradicts an earlier one, as this detail says.
+    Contradiction(String),
+    /// The log begins at this offset, above the reader's cursor.
+    BeginsAt(u64),
 }
 
 #[derive(Debug, Default)]
@@ -86,57 +98,58 @@ impl GapDetector {
         self.jump_to_skip = None;
     }
 
-    /// Sends the next query, unless one is in flight or there is no memory for its reply.
-    pub fn query(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
-        if !self.is_querying && parts.buffers.borrow_for_query(ctx, MAX_QUERY_REPLY_BYTES) {
-            self.is_querying = true;
-            let from = match self.query {
-                OffsetJumpQuery::Earliest => PollFrom::First,
-                OffsetJumpQuery::Oldest(offset) | OffsetJumpQuery::Before(offset, _) => {
-                    PollFrom::Offset(offset)
-                }
-                OffsetJumpQuery::Again => PollFrom::Offset(parts.upstream.reader().cursor()),
-            };
-            parts.send_query(ctx, PartitionQuery::single_message(RequestPurpose::Earliest, from));
+    /// Returns the next query to send, unless one is in flight or there is no memory for its reply.
+    pub fn next_query(
+        &mut self,
+        cursor: u64,
+        buffers: &mut FeedBuffers,
+        ctx: &mut Ctx<'_>,
+    ) -> Option<PartitionQuery> {
+        if self.is_querying || !buffers.borrow_for_query(ctx, MAX_QUERY_REPLY_BYTES) {
+            return None;
         }
+        self.is_querying = true;
+        let from = match self.query {
+            OffsetJumpQuery::Earliest => PollFrom::First,
+            OffsetJumpQuery::Oldest(offset) | OffsetJumpQuery::Before(offset, _) => {
+                PollFrom::Offset(offset)
+            }
+            OffsetJumpQuery::Again => PollFrom::Offset(cursor),
+        };
+        Some(PartitionQuery::single_message(RequestPurpose::Earliest, from))
     }
 
-    /// Handles the reply to a query. Returns a detail for the operator if upstream has lost the
-    /// last message that was read, which means another history.
+    /// Handles the reply to a query.
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        upstream: &mut Upstream,
+        checkpoint: &MirrorCheckpoint,
         polled: &Polled,
-    ) -> Flow<Option<String>> {
-        let Some(found) = self.unexplained_jump_offset.take() else { return Continue(None) };
+    ) -> JumpFinding {
+        let Some(found) = self.unexplained_jump_offset.take() else { return JumpFinding::None };
         let records = match record::scan(&polled.records, Verify::FramingOnly) {
             Ok(records) => records,
-            Err(error) => {
-                reject_reply(parts, ctx, error.to_string());
-                return Continue(None);
-            }
+            Err(error) => return JumpFinding::Contradiction(error.to_string()),
         };
         let message = records.iter().flat_map(Record::messages).next();
         let first = message.map(|message| message.offset);
-        let (cursor, end) = (parts.upstream.reader().cursor(), end_of_empty_reply(polled));
-        let is_all_read = parts.upstream.history().message_count()
-            <= cursor.saturating_sub(self.log_start_offset);
+        let (cursor, end) = (upstream.reader().cursor(), end_of_empty_reply(polled));
+        let is_all_read =
+            upstream.history().message_count() <= cursor.saturating_sub(self.log_start_offset);
         match self.query {
             OffsetJumpQuery::Earliest
-                if first == Some(found) && crash_lost_all_messages(parts, found) =>
+                if first == Some(found) && crash_lost_all_messages(upstream, checkpoint, found) =>
             {
-                return Continue(Some(format!(
+                return JumpFinding::OtherHistory(format!(
                     "the log begins at offset {found} as after a crash, and retention cannot have \
                      removed the messages that were read below {cursor}"
-                )));
+                ));
             }
-            OffsetJumpQuery::Earliest => self.handle_log_start(parts, ctx, found, first, end)?,
+            OffsetJumpQuery::Earliest => return self.handle_log_start(upstream, found, first, end),
             OffsetJumpQuery::Oldest(offset) if first == Some(offset) => {
                 let saved =
-                    parts.checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
-                let last =
-                    parts.upstream.reader().last_read().or(saved).filter(|(at, _)| *at >= offset);
+                    checkpoint.state_entry().last.map(|last| (last.offset, last.fingerprint));
+                let last = upstream.reader().last_read().or(saved).filter(|(at, _)| *at >= offset);
                 let before = last.map(|(at, message)| OffsetJumpQuery::Before(at, message));
                 self.schedule_next_query(found, before.unwrap_or(OffsetJumpQuery::Again));
             }
@@ -146,10 +159,10 @@ impl GapDetector {
                 if message.map(|message| (message.offset, fingerprint(&message)))
                     != Some((offset, expected))
                 {
-                    return Continue(Some(format!(
+                    return JumpFinding::OtherHistory(format!(
                         "the log skips to offset {found}, and the message that was read at offset \
                          {offset} is gone"
-                    )));
+                    ));
                 }
                 self.schedule_next_query(found, OffsetJumpQuery::Again);
             }
@@ -157,7 +170,7 @@ impl GapDetector {
                 self.jump_to_skip = Some(ExplainedOffsetJump::Hole(found))
             }
             OffsetJumpQuery::Again if first.is_none() && end == found && is_all_read => {
-                parts.upstream.reader_mut().ignore_stale_end_offset(end);
+                upstream.reader_mut().ignore_stale_end_offset(end);
             }
             _ => {
                 let why = format!(
@@ -165,10 +178,10 @@ impl GapDetector {
                      hole: it got {} (end {end})",
                     describe_offset(first)
                 );
-                reject_reply(parts, ctx, why);
+                return JumpFinding::Contradiction(why);
             }
         }
-        Continue(None)
+        JumpFinding::None
     }
 
     fn schedule_next_query(&mut self, found: u64, query: OffsetJumpQuery) {
@@ -179,35 +192,29 @@ impl GapDetector {
 
     fn handle_log_start(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        upstream: &mut Upstream,
         found: u64,
         earliest: Option<u64>,
         end: u64,
-    ) -> Flow {
-        let (cursor, counted) =
-            (parts.upstream.reader().cursor(), parts.upstream.history().message_count());
+    ) -> JumpFinding {
+        let (cursor, counted) = (upstream.reader().cursor(), upstream.history().message_count());
         let why = match earliest {
-            Some(earliest) if earliest > cursor => {
-                return self.handle_expired_offsets(parts, ctx, earliest);
-            }
+            Some(earliest) if earliest > cursor => return JumpFinding::BeginsAt(earliest),
             None if counted > 0 => {
                 format!("a poll returned no message, but the partition reports {counted}")
             }
             // No message is left, so the log begins where it ends.
-            None if found > cursor && end == found => {
-                return self.handle_expired_offsets(parts, ctx, found);
-            }
+            None if found > cursor && end == found => return JumpFinding::BeginsAt(found),
             // Retention has removed only the previous message, which the poll wanted to compare. Go
             // on without it.
             Some(earliest) if earliest == cursor && found == cursor => {
-                parts.upstream.reader_mut().seek(cursor, None);
-                return Continue(());
+                upstream.reader_mut().seek(cursor, None);
+                return JumpFinding::None;
             }
             Some(earliest) if earliest < cursor && found > cursor => {
                 self.log_start_offset = earliest;
                 self.schedule_next_query(found, OffsetJumpQuery::Oldest(earliest));
-                return Continue(());
+                return JumpFinding::None;
             }
             earliest => format!(
                 "asked for offset {cursor}, got {found}, but a poll of the first message got {} \
@@ -215,26 +222,27 @@ impl GapDetector {
                 describe_offset(earliest)
             ),
         };
-        reject_reply(parts, ctx, why);
-        Continue(())
+        JumpFinding::Contradiction(why)
     }
 
     /// Applies `on_offset_expired` to a log that begins at `earliest`, above the reader's cursor.
-    fn handle_expired_offsets(
+    pub fn handle_expired_offsets(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        config: &FeedConfig,
+        upstream: &Upstream,
+        checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
         earliest: u64,
     ) -> Flow {
-        let cursor = parts.upstream.reader().cursor();
+        let cursor = upstream.reader().cursor();
         if self.unconfirmed_gap_cursor.replace(cursor) != Some(cursor) {
-            parts.upstream.close(ctx);
+            upstream.close(ctx);
             return Continue(());
         }
         self.unconfirmed_gap_cursor = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if parts.upstream.history().retention_may_have_removed {
-                parts.checkpoint.record_error(format!(
+            if upstream.history().retention_may_have_removed {
+                checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
                 ));
@@ -242,7 +250,7 @@ impl GapDetector {
             self.jump_to_skip = Some(ExplainedOffsetJump::Hole(earliest));
             return Continue(());
         }
-        let to = match (parts.config.plan.on_offset_expired, parts.config.plan.initial_offset) {
+        let to = match (config.plan.on_offset_expired, config.plan.initial_offset) {
             (OnOffsetExpired::Fail, _) => {
                 let last = earliest - 1;
                 let detail =
@@ -250,7 +258,7 @@ impl GapDetector {
                 return fail(reason::OFFSET_EXPIRED, detail);
             }
             (OnOffsetExpired::EarliestAvailable, _) | (_, InitialOffset::Earliest) => earliest,
-            (_, InitialOffset::Latest) => parts.upstream.reader().reported_end().max(earliest),
+            (_, InitialOffset::Latest) => upstream.reader().reported_end().max(earliest),
             (_, InitialOffset::At(offset)) => offset.max(earliest),
         };
         self.jump_to_skip = Some(ExplainedOffsetJump::Gap(to));
@@ -258,16 +266,20 @@ impl GapDetector {
     }
 
     /// Moves the position over the gap or hole that was found, once every message before it has
-    /// been acked. The changed offset map is saved before the next send.
-    pub fn skip_when_acked(&mut self, parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>) -> Flow {
-        let end = parts.destination.writer().next_offset();
-        match self.jump_to_skip.take_if(|_| parts.destination.writer().is_empty()) {
-            Some(ExplainedOffsetJump::Gap(to)) => parts.checkpoint.skip_as_gap(ctx, to, end),
-            Some(ExplainedOffsetJump::Hole(to)) => parts.checkpoint.continue_at(to, end),
-            None => return Continue(()),
+    /// been acked. Returns whether it has done so, and thereby changed the offset map.
+    pub fn skip_when_acked(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        writer: &Writer,
+        ctx: &Ctx<'_>,
+    ) -> bool {
+        let end = writer.next_offset();
+        match self.jump_to_skip.take_if(|_| writer.is_empty()) {
+            Some(ExplainedOffsetJump::Gap(to)) => checkpoint.skip_as_gap(ctx, to, end),
+            Some(ExplainedOffsetJump::Hole(to)) => checkpoint.continue_at(to, end),
+            None => return false,
         }
-        parts.seek_reader_to_position(None);
-        Break(FeedTransition::SaveBeforeSend)
+        true
     }
 }
 
@@ -275,11 +287,15 @@ impl GapDetector {
 /// reserves offsets in blocks, and after a crash it continues at the end of the reserved block.
 /// Only a clean shutdown shifts the block boundaries, and it would have stored the messages. A log
 /// that has lost everything therefore begins exactly at a regular block boundary.
-fn crash_lost_all_messages(parts: &MirrorFeedComponents, earliest: u64) -> bool {
-    let has_read = parts.upstream.reader().last_read().is_some()
-        || parts.checkpoint.state_entry().last.is_some();
+fn crash_lost_all_messages(
+    upstream: &Upstream,
+    checkpoint: &MirrorCheckpoint,
+    earliest: u64,
+) -> bool {
+    let has_read =
+        upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_some();
     has_read
-        && earliest > parts.upstream.reader().cursor()
+        && earliest > upstream.reader().cursor()
         && is_first_after_crash(earliest)
-        && !parts.upstream.history().retention_may_have_removed
+        && !upstream.history().retention_may_have_removed
 }

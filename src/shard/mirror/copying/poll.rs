@@ -4,9 +4,9 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::bad_record::{self, BadRecordCause};
+use super::bad_record::BadRecordCause;
 use super::bottleneck::FeedWaitCause;
-use super::gap::GapDetector;
+use super::gap::{GapDetector, JumpFinding};
 use super::lookup_tie::LookupTie;
 use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
@@ -18,9 +18,12 @@ use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo};
 use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
+use crate::shard::mirror::buffers::FeedBuffers;
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, describe_failure, fail,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail,
 };
+use crate::shard::mirror::rtt::RttEstimator;
 use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
@@ -145,7 +148,11 @@ impl FeedPoller {
     /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
     /// offsets, is investigated before more messages are read.
     pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        self.gap_detector.skip_when_acked(parts, ctx)?;
+        if self.gap_detector.skip_when_acked(&mut parts.checkpoint, parts.destination.writer(), ctx)
+        {
+            parts.seek_reader_to_position(None);
+            return Break(FeedTransition::SaveBeforeSend);
+        }
         let may_read_ahead = self.may_read_ahead(parts);
         if !may_read_ahead {
             self.read_ahead.clear(&mut parts.buffers, ctx);
@@ -158,7 +165,13 @@ impl FeedPoller {
             return Continue(());
         }
         if self.gap_detector.has_unexplained_jump() {
-            self.query_offset_jump(parts, ctx);
+            // The query waits for a lookup in flight, because the topic may have been replaced.
+            let cursor = parts.upstream.reader().cursor();
+            if !self.is_lookup_in_flight
+                && let Some(query) = self.gap_detector.next_query(cursor, &mut parts.buffers, ctx)
+            {
+                parts.send_query(ctx, query);
+            }
         } else if !parts.upstream.is_topic_verified() {
             self.look_up_topic(parts, ctx);
         } else if let Some(record) =
@@ -167,12 +180,8 @@ impl FeedPoller {
             if parts.destination.writer().is_empty() {
                 let detail = format!("upstream offset {}: {}", record.offset, record.error_detail);
                 ctx.request_turn_at(Some(ctx.now.mono));
-                return bad_record::reject_message(
-                    parts,
-                    record.offset,
-                    BadRecordCause::Corrupt,
-                    detail,
-                );
+                let (offset, cause) = (record.offset, BadRecordCause::Corrupt);
+                return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
             }
         } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
             if parts.destination.writer().is_empty() {
@@ -181,7 +190,18 @@ impl FeedPoller {
                 ctx.request_turn_at(Some(ctx.now.mono));
             }
         } else {
-            while !has_read_enough(parts) && self.read_ahead.pass_next_range_to_writer(parts, ctx) {
+            while !has_read_enough(parts)
+                && let Some(run) = self.read_ahead.take_next_run(
+                    parts.upstream.reader_mut(),
+                    &mut parts.buffers,
+                    ctx,
+                )
+            {
+                parts.queue_for_sending(ctx.now.mono, run);
+                if parts.handle_primary_reply(parts.upstream.conn()) {
+                    parts.set_status(ctx, reason::RUNNING, "");
+                }
+                ctx.request_turn_at(Some(ctx.now.mono));
             }
             let reads_ahead = may_read_ahead
                 && is_making_progress(parts, ctx.now.mono)
@@ -251,19 +271,8 @@ impl FeedPoller {
             .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
         ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
         self.unreadable_record.take_if(|record| record.offset < run.next_offset());
-        if parts.destination.writer().is_empty() {
-            parts.health.record_progress(ctx.now.mono);
-        }
-        parts.destination.writer_mut().push(run);
+        parts.queue_for_sending(ctx.now.mono, run);
         self.report_running(parts, ctx);
-    }
-
-    /// Sends the next poll that finds out why upstream skipped offsets. While a topic lookup is in
-    /// flight it waits, because the topic may have been replaced.
-    fn query_offset_jump(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
-        if !self.is_lookup_in_flight {
-            self.gap_detector.query(parts, ctx);
-        }
     }
 
     /// Each new connection looks up the nodes and then the topic before its first poll.
@@ -281,7 +290,7 @@ impl FeedPoller {
     fn poll(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, reads_ahead: bool) {
         let now = ctx.now.mono;
         if self.needs_oversize_permit && !parts.buffers.has_oversize_permit() {
-            return request_permit(parts, ctx);
+            return parts.request_permit_when_idle(ctx);
         }
         let (is_progressing, is_outage) =
             (is_making_progress(parts, now), parts.destination.is_in_outage());
@@ -299,15 +308,16 @@ impl FeedPoller {
         let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
         let usual = bytes.max(range_size.unwrap_or(USUAL_BATCH.into()));
         let target = usual.max(2 * parts.upstream.reader().dropped_reply().bytes).min(most);
-        let Some(mut poll) = plan_poll(parts, ctx, target) else {
+        let Some(mut poll) = plan_poll(&mut parts.upstream, &parts.rtt, ctx, target) else {
             return ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
         };
         self.trim_poll_to_readable_range(&parts.upstream, &mut poll);
         let Some(paced) = self.pacing_limits_for_poll(parts, ctx, poll, reads_ahead) else {
             return;
         };
+        let count = count.min(paced.max_new_messages);
         let Some(count) =
-            rate_limited_message_count(parts, ctx, poll, count.min(paced.max_new_messages))
+            rate_limited_message_count(&mut parts.upstream, &parts.buffers, ctx, poll, count)
         else {
             return;
         };
@@ -324,13 +334,23 @@ impl FeedPoller {
             poll.reserve = OVERSIZE_PERMIT_BYTES;
         } else if poll.count <= 2 && poll.reserve > ctx.budget.ceiling() / 2 {
             self.needs_oversize_permit = true;
-            return request_permit(parts, ctx);
+            return parts.request_permit_when_idle(ctx);
         } else {
             // A large message that has no room yet must not join the feeds that wait for a
             // full-sized poll, or it would lose its place in the budget's own queue for memory.
             let may_wait = is_progressing && !is_outage && poll.reserve <= room.max(FEED_SHARE);
-            let waits = may_wait && self.buffer_wait.should_wait_for_large_poll(ctx, wanted);
-            if waits || !self.reserve_or_wait(parts, ctx, poll.reserve, is_progressing) {
+            if may_wait && self.buffer_wait.should_wait_for_large_poll(ctx, wanted) {
+                return;
+            }
+            if !self.reserve_or_wait(&mut parts.buffers, ctx, poll.reserve, is_progressing) {
+                // Slow feeds may hold the buffers for minutes, so a large message that has waited
+                // long also requests the oversize permit, and uses whichever comes first.
+                if is_progressing
+                    && self.buffer_wait.record_no_room(now)
+                    && poll.reserve > FEED_SHARE
+                {
+                    parts.request_permit_when_idle(ctx);
+                }
                 return;
             }
         }
@@ -340,22 +360,22 @@ impl FeedPoller {
     /// Reserves `bytes` of memory for the reply to a poll. Returns false if the feed has to wait.
     fn reserve_or_wait(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        buffers: &mut FeedBuffers,
         ctx: &mut Ctx<'_>,
         bytes: u64,
         is_progressing: bool,
     ) -> bool {
-        if ctx.budget.reserve(&mut parts.buffers.poll_reservation, bytes, is_progressing) {
-            parts.buffers.withdraw_permit_request();
+        if ctx.budget.reserve(&mut buffers.poll_reservation, bytes, is_progressing) {
+            buffers.withdraw_permit_request();
             return true;
         }
         // Drop the ranges that were read ahead, because they may hold the memory that this poll
         // needs.
-        self.read_ahead.clear(&mut parts.buffers, ctx);
+        self.read_ahead.clear(buffers, ctx);
         // A feed whose sends are not being acked does not queue for memory. Its next ack frees
         // some, and gives the feed another turn.
         if is_progressing {
-            self.wait_for_memory(parts, ctx, bytes);
+            ctx.budget.enqueue_for_memory(&buffers.poll_reservation, bytes);
         }
         false
     }
@@ -429,7 +449,10 @@ impl FeedPoller {
         let PollRequest { from, count, reserve } = poll;
         match since {
             Some(time) => parts.poll_since(ctx, time, count, reserve),
-            None => parts.poll_with_limit(ctx, RequestPurpose::Poll, from, count, reserve),
+            None => {
+                let query = PartitionQuery::single_message(RequestPurpose::Poll, from);
+                parts.poll_with_limit(ctx, PartitionQuery { count, ..query }, reserve);
+            }
         }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
         if !has_proof && parts.upstream.reader().has_known_backlog() {
@@ -454,16 +477,6 @@ impl FeedPoller {
             end_before(gap.start);
         }
         self.read_ahead.first_range_offset().into_iter().for_each(end_before);
-    }
-
-    /// Queues the feed for `bytes` of buffer memory. Slow feeds may hold the buffers for minutes,
-    /// so a large message that has waited long also requests the oversize permit, and uses
-    /// whichever comes first.
-    fn wait_for_memory(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, bytes: u64) {
-        ctx.budget.enqueue_for_memory(&parts.buffers.poll_reservation, bytes);
-        if self.buffer_wait.record_no_room(ctx.now.mono) && bytes > FEED_SHARE {
-            request_permit(parts, ctx);
-        }
     }
 
     /// Checks that a lookup shows the upstream topic that the position belongs to.
@@ -502,13 +515,24 @@ impl FeedPoller {
         ctx: &mut Ctx<'_>,
         polled: &Polled,
     ) -> Flow {
+        let MirrorFeedComponents { config, upstream, checkpoint, buffers, .. } = parts;
         let had_jump = self.gap_detector.has_unexplained_jump();
-        let loss = self.gap_detector.handle_reply(parts, ctx, polled);
+        let finding = self.gap_detector.handle_reply(upstream, checkpoint, polled);
         if had_jump && !self.gap_detector.has_unexplained_jump() {
-            parts.buffers.release_permit(ctx);
+            buffers.release_permit(ctx);
             self.needs_oversize_permit = false;
         }
-        loss?.map_or(Continue(()), |detail| self.handle_last_message_mismatch(parts, ctx, detail))
+        match finding {
+            JumpFinding::None => {}
+            JumpFinding::OtherHistory(detail) => {
+                self.handle_last_message_mismatch(upstream, checkpoint, ctx, detail)?
+            }
+            JumpFinding::Contradiction(detail) => parts.reject_reply(ctx, detail),
+            JumpFinding::BeginsAt(first) => self
+                .gap_detector
+                .handle_expired_offsets(config, upstream, checkpoint, ctx, first)?,
+        }
+        Continue(())
     }
 
     /// Handles the reply to a poll. New records go to the writer's queue.
@@ -568,9 +592,14 @@ impl FeedPoller {
                 self.report_running(parts, ctx);
             }
             Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
-            Outcome::Jump { found } => self.handle_jump(parts, ctx, found),
-            Outcome::Wrong(detail) => reject_reply(parts, ctx, detail),
-            Outcome::OtherHistory(why) => self.handle_last_message_mismatch(parts, ctx, why)?,
+            Outcome::Jump { found } => self.gap_detector.set_unexplained_jump(Some(found)),
+            Outcome::Wrong(detail) => parts.reject_reply(ctx, detail),
+            Outcome::OtherHistory(why) => self.handle_last_message_mismatch(
+                &mut parts.upstream,
+                &mut parts.checkpoint,
+                ctx,
+                why,
+            )?,
             Outcome::Bad(error) => self.handle_bad_record(parts, ctx, error.offset, error.why),
         }
         Continue(())
@@ -582,26 +611,22 @@ impl FeedPoller {
         parts.set_status(ctx, reason::RUNNING, "");
     }
 
-    fn handle_jump(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, found: u64) {
-        self.gap_detector.set_unexplained_jump(Some(found));
-        self.query_offset_jump(parts, ctx);
-    }
-
     /// Handles a poll that returned another message at the offset of the last one read. The feed
     /// reconnects and polls again before it concludes anything, to rule out damage in transit.
     fn handle_last_message_mismatch(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        upstream: &mut Upstream,
+        checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
         detail: String,
     ) -> Flow {
-        let cursor = parts.upstream.reader().cursor();
+        let cursor = upstream.reader().cursor();
         if self.unconfirmed_mismatch_cursor.replace(cursor) != Some(cursor) {
-            parts.checkpoint.record_error(detail);
-            parts.upstream.close(ctx);
+            checkpoint.record_error(detail);
+            upstream.close(ctx);
             return Continue(());
         }
-        parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+        upstream.history_mut().handle_lost_messages(checkpoint, detail)?;
         self.unconfirmed_mismatch_cursor = None;
         Break(FeedTransition::ResumeAgain)
     }
@@ -623,7 +648,7 @@ impl FeedPoller {
         if is_lasting && end > parts.upstream.reader().cursor() {
             // Retention or a crash may have removed the messages. A query for the start of the log
             // will show which.
-            self.handle_jump(parts, ctx, end);
+            self.gap_detector.set_unexplained_jump(Some(end));
             return Continue(());
         }
         if is_lasting && !parts.upstream.history().may_be_lagging_follower(ctx) {
@@ -715,7 +740,12 @@ impl FeedPoller {
                     return fail(reason::BAD_RECORD, detail);
                 }
                 let offset = parts.upstream.reader().cursor();
-                bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail)?;
+                parts.bad_records.reject_message(
+                    &parts.checkpoint,
+                    offset,
+                    BadRecordCause::TooLarge,
+                    detail,
+                )?;
                 return Break(FeedTransition::ResumeAgain);
             }
             Failure::TooLarge { size } if is_poll => {
@@ -733,7 +763,7 @@ impl FeedPoller {
         if let Failure::Refused(code) = *failure {
             let (reason, detail) = match code {
                 ServerError::UNAUTHORIZED => {
-                    (reason::UNAUTHORIZED, parts.describe_denied_read(parts.upstream.conn()))
+                    (reason::UNAUTHORIZED, parts.config.describe_denied_read(purpose))
                 }
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
@@ -753,11 +783,16 @@ impl FeedPoller {
 }
 
 /// Plans the next poll, for a reply of about `target` bytes. Returns `None` if no poll is due.
-fn plan_poll(parts: &mut MirrorFeedComponents, ctx: &Ctx<'_>, target: u64) -> Option<PollRequest> {
+fn plan_poll(
+    upstream: &mut Upstream,
+    rtt: &RttEstimator,
+    ctx: &Ctx<'_>,
+    target: u64,
+) -> Option<PollRequest> {
     let now = ctx.now.mono;
-    let limits_bytes = ctx.conns.slot(parts.upstream.conn()).capabilities.limits_bytes;
-    let distance = parts.rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
-    let reader = parts.upstream.reader_mut();
+    let limits_bytes = ctx.conns.slot(upstream.conn()).capabilities.limits_bytes;
+    let distance = rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
+    let reader = upstream.reader_mut();
     reader.set_server_caps_reply_bytes(limits_bytes);
     reader.set_can_poll_by_time(ctx.conns.can_send_calls);
     reader.set_long_round_trip(distance);
@@ -786,15 +821,16 @@ fn target_poll_bytes(parts: &MirrorFeedComponents) -> u64 {
 /// the feed must wait. A feed with the oversize permit never waits here, because it would keep the
 /// permit from others.
 fn rate_limited_message_count(
-    parts: &mut MirrorFeedComponents,
+    upstream: &mut Upstream,
+    buffers: &FeedBuffers,
     ctx: &mut Ctx<'_>,
     poll: PollRequest,
     count: u64,
 ) -> Option<u64> {
-    if !parts.upstream.is_throttled() || parts.buffers.has_oversize_permit() {
+    if !upstream.is_throttled() || buffers.has_oversize_permit() {
         return Some(count);
     }
-    let (reader, message) = (parts.upstream.reader(), parts.upstream.reader().message_size());
+    let (reader, message) = (upstream.reader(), upstream.reader().message_size());
     let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
     let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
     let demand = PollByteDemand {
@@ -802,8 +838,7 @@ fn rate_limited_message_count(
         known_backlog_bytes: backlog.saturating_mul(message),
         bytes_per_message: message,
     };
-    let admitted =
-        parts.upstream.throttle_mut().admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
+    let admitted = upstream.throttle_mut().admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
     admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.request_turn_at(Some(at))).ok()
 }
 
@@ -820,25 +855,4 @@ pub(crate) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
         false => PARTS_MOST,
     };
     parts.upstream.reader().is_waiting() || parts.buffers.poll_reservation.replies() >= most
-}
-
-/// Requests the oversize permit once a poll is due and the feed holds no other messages.
-fn request_permit(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
-    if ctx.now.mono < parts.upstream.reader().next_at() {
-        ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
-    } else if parts.destination.writer().is_empty()
-        && parts.buffers.poll_reservation.total() == 0
-        && !ctx.commit_lane.failing()
-    {
-        parts.buffers.request_permit(ctx);
-    }
-}
-
-/// Rejects a reply that contradicts its request or an earlier reply. The poll is repeated on a new
-/// connection after a delay.
-pub(crate) fn reject_reply(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, detail: String) {
-    parts.checkpoint.record_error(detail.clone());
-    parts.set_status(ctx, reason::WAITING_UPSTREAM, detail);
-    let until = ctx.now.mono + parts.backoff.failed(ctx.rng);
-    parts.upstream.reconnect_at(ctx, until);
 }

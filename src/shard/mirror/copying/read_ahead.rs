@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
-use crate::iggy_wire::{PollFrom, Reply, Request, ServerError};
-use crate::ingest::iggy::{DroppedReply, ReadAheadReply};
+use crate::iggy_wire::{PollFrom, Reply, Request, Run, ServerError};
+use crate::ingest::iggy::{DroppedReply, ReadAheadReply, Reader};
 use crate::pacing::{MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, READ_AHEAD_POLL_BYTES};
 use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::mirror::buffers::FeedBuffers;
@@ -21,7 +21,6 @@ use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
-use crate::status::reason;
 use crate::time::Millis;
 
 /// A read-ahead poll of large messages is enlarged to hold this many, because each such poll reads
@@ -132,44 +131,30 @@ impl ReadAhead {
         }
     }
 
-    /// Passes the range at the reader's cursor to the writer, or drops it if it does not continue
-    /// the log. Returns false if no such range has arrived.
-    pub fn pass_next_range_to_writer(
+    /// Moves the reader past the range at its cursor, if that has arrived, and returns its new
+    /// messages. A range that does not continue the log is dropped.
+    pub fn take_next_run(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        reader: &mut Reader,
+        buffers: &mut FeedBuffers,
         ctx: &mut Ctx<'_>,
-    ) -> bool {
-        let (now, cursor) = (ctx.now.mono, parts.upstream.reader().cursor());
+    ) -> Option<Run> {
+        let cursor = reader.cursor();
         while let Some(passed) = self.ranges.pop_front_if(|range| range.offsets.end <= cursor) {
-            self.drop_range(&mut parts.buffers, ctx, passed);
+            self.drop_range(buffers, ctx, passed);
         }
         let is_due =
             |range: &mut RequestedRange| range.offsets.start <= cursor && range.has_arrived();
-        let Some(RequestedRange {
-            state: RangeState::Arrived(fetched), reserved_bytes: bytes, ..
-        }) = self.ranges.pop_front_if(is_due)
-        else {
-            return false;
+        let RequestedRange { state, reserved_bytes: bytes, .. } =
+            self.ranges.pop_front_if(is_due)?;
+        let RangeState::Arrived(fetched) = state else { return None };
+        let Some(run) = reader.accept_read_ahead_reply(*fetched) else {
+            ctx.budget.release_read_ahead(&mut buffers.poll_reservation, bytes);
+            self.paused_until = ctx.now.mono + PAUSE_AFTER_FAILED_RANGE;
+            return self.take_next_run(reader, buffers, ctx);
         };
-        let Some(run) = parts.upstream.reader_mut().accept_read_ahead_reply(*fetched) else {
-            ctx.budget.release_read_ahead(&mut parts.buffers.poll_reservation, bytes);
-            self.paused_until = now + PAUSE_AFTER_FAILED_RANGE;
-            return true;
-        };
-        ctx.budget.buffer_read_ahead_reply(
-            &mut parts.buffers.poll_reservation,
-            bytes,
-            run.next_offset(),
-        );
-        if parts.destination.writer().is_empty() {
-            parts.health.record_progress(now);
-        }
-        parts.destination.writer_mut().push(run);
-        if parts.handle_primary_reply(parts.upstream.conn()) {
-            parts.set_status(ctx, reason::RUNNING, "");
-        }
-        ctx.request_turn_at(Some(now));
-        true
+        ctx.budget.buffer_read_ahead_reply(&mut buffers.poll_reservation, bytes, run.next_offset());
+        Some(run)
     }
 
     /// Requests the late ranges again and then the next ones, as far as the path, the connections
@@ -369,7 +354,8 @@ impl ReadAhead {
     /// the same offsets, and reports the failure if it recurs.
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        (partition, reader): (u32, &mut Reader),
+        buffers: &mut FeedBuffers,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
         reply: Result<Reply, Failure>,
@@ -381,8 +367,7 @@ impl ReadAhead {
             }
             Err(_) => {}
         }
-        let (polls, answered) =
-            (&mut parts.buffers.poll_reservation, ctx.conns.ticket_being_delivered());
+        let (polls, answered) = (&mut buffers.poll_reservation, ctx.conns.ticket_being_delivered());
         if let Some(index) =
             self.dropped_ranges_in_flight.iter().position(|(ticket, _)| Some(*ticket) == answered)
         {
@@ -394,21 +379,17 @@ impl ReadAhead {
         let index = self.ranges.iter().position(is_answered).expect("a reply has a request");
         let range = &mut self.ranges[index];
         let arrived = match reply {
-            Ok(Reply::Polled(polled)) if polled.partition == parts.config.partition => {
+            Ok(Reply::Polled(polled)) if polled.partition == partition => {
                 let (time, bytes) = (range.requested_at..ctx.now.mono, polled.body_len());
-                let fetched = ReadAheadReply::new(
-                    parts.upstream.reader(),
-                    time,
-                    polled,
-                    ctx.reply_verification.take(),
-                );
+                let fetched =
+                    ReadAheadReply::new(reader, time, polled, ctx.reply_verification.take());
                 fetched.map(|fetched| {
                     (range.reserved_bytes.min(bytes + fetched.memory_overhead_bytes()), fetched)
                 })
             }
             Err(Failure::TooLarge { size }) => {
                 let dropped = DroppedReply { end_offset: range.offsets.end, bytes: size.into() };
-                parts.upstream.reader_mut().expect_reply(dropped);
+                reader.expect_reply(dropped);
                 None
             }
             _ => None,
@@ -427,7 +408,7 @@ impl ReadAhead {
         let repeated =
             self.ranges.iter().position(|other| other.offsets == offsets && !other.has_arrived());
         if let Some(range) = repeated.and_then(|index| self.ranges.remove(index)) {
-            self.drop_range(&mut parts.buffers, ctx, range);
+            self.drop_range(buffers, ctx, range);
         }
     }
 }

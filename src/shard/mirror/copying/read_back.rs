@@ -21,8 +21,10 @@ use crate::fanout::verdict::{Circumstances, Evidence, is_counted, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record, Reply, TopicInfo, Verify};
 use crate::ingest::history::end_of_empty_reply;
 use crate::shard::event::Failure;
+use crate::shard::mirror::copy_state::CopyState;
+use crate::shard::mirror::destination::Destination;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, RESUME_RECHECK_DELAY,
 };
 use crate::shard::mirror::stop::fail_diverged;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
@@ -66,10 +68,10 @@ pub(crate) struct AckedSample {
 
 impl ReadBack {
     /// Starts afresh, unless the resume has only polled a sample.
-    pub fn handle_resumed(&mut self, parts: &mut MirrorFeedComponents) {
+    pub fn handle_resumed(&mut self, destination: &mut Destination) {
         if !std::mem::take(&mut self.has_caused_resume) {
             *self = ReadBack { pause: FIRST_PAUSE, ..ReadBack::default() };
-            parts.destination.next_samples.clear();
+            destination.next_samples.clear();
         }
     }
 
@@ -109,8 +111,7 @@ impl ReadBack {
             let lookup = topic_lookup_request(&parts.config.topic.downstream);
             parts.request(ctx, lookup, RequestPurpose::ReadBack, limit);
         } else {
-            let from = PollFrom::Offset(sample.offset);
-            parts.poll_destination(ctx, RequestPurpose::ReadBack, sample.partition, from, limit);
+            parts.poll_with_limit(ctx, sample.query(RequestPurpose::ReadBack), limit);
         }
         Continue(())
     }
@@ -123,11 +124,10 @@ impl ReadBack {
     /// Handles the reply to the poll or the lookup. A failure proves nothing, and ends the sample.
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &CopyState<'_>,
+        ctx: &Ctx<'_>,
         reply: &Result<Reply, Failure>,
     ) -> Flow {
-        parts.buffers.end_destination_check(ctx);
         self.needs_lookup = false;
         let Some(sample) = self.samples.pop() else { return Continue(()) };
         match reply {
@@ -136,7 +136,7 @@ impl ReadBack {
                 self.samples.push(sample);
             }
             Ok(Reply::Topic(Some(info))) => {
-                if let Some(missed) = sample.judge_miss(info, parts, ctx)? {
+                if let Some(missed) = sample.judge_miss(info, copy, ctx)? {
                     self.due = ctx.now.mono + RESUME_RECHECK_DELAY;
                     self.samples.push(missed);
                 }
@@ -148,6 +148,11 @@ impl ReadBack {
 }
 
 impl AckedSample {
+    pub fn query(&self, purpose: RequestPurpose) -> PartitionQuery {
+        PartitionQuery::single_message(purpose, PollFrom::Offset(self.offset))
+            .in_partition(self.partition)
+    }
+
     /// Whether the reply lacks the message although the log reaches that far. A shorter log has
     /// lost its tail or was purged, which the next ack or lookup shows. A reply that reports offset
     /// 0 proves nothing, because a server that is starting answers in the same way.
@@ -162,14 +167,14 @@ impl AckedSample {
     pub fn judge_miss(
         self,
         info: &TopicInfo,
-        parts: &MirrorFeedComponents,
+        copy: &CopyState<'_>,
         ctx: &Ctx<'_>,
     ) -> Flow<Option<AckedSample>> {
         let AckedSample { partition, offset, .. } = self;
-        let may_count_removed = ctx.conns.may_topic_counts_lag(parts.destination.conn())
+        let may_count_removed = ctx.conns.may_topic_counts_lag(copy.destination.conn())
             && info.may_have_removed_any(ctx.now.wall);
         let is_conclusive = !may_count_removed
-            && info.created_at == parts.checkpoint.state_entry().downstream_created_at;
+            && info.created_at == copy.checkpoint.state_entry().downstream_created_at;
         let row = info.partition(partition).filter(|row| is_conclusive && is_counted(offset, row));
         let Some(row) = row else { return Continue(None) };
         let misses = self.misses + 1;
@@ -181,8 +186,8 @@ impl AckedSample {
         let detail = format!(
             "the destination acks messages that it does not return: {} partition {partition} \
              counts {} messages, but a poll does not find the one at offset {offset}",
-            parts.config.topic.downstream, row.messages_count
+            copy.config.topic.downstream, row.messages_count
         );
-        fail_diverged(&parts.config, Divergence::Unreadable, detail)
+        fail_diverged(copy.config, Divergence::Unreadable, detail)
     }
 }

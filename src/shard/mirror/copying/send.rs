@@ -4,7 +4,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::bad_record::{self, BadRecordCause};
+use super::bad_record::BadRecordCause;
 use super::read_back::AckedSample;
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
@@ -103,7 +103,12 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
             let detail =
                 format!("the message at upstream offset {offset} exceeds the maximum frame size");
             ctx.request_turn_at(Some(now));
-            return bad_record::reject_message(parts, offset, BadRecordCause::TooLarge, detail);
+            return parts.bad_records.reject_message(
+                &parts.checkpoint,
+                offset,
+                BadRecordCause::TooLarge,
+                detail,
+            );
         }
     }
     Continue(())
@@ -146,35 +151,16 @@ pub(crate) fn handle_reply(
     match reply {
         Ok(Reply::Sent { base_offset }) => handle_ack(parts, ctx, base_offset),
         Err(Failure::Refused(code)) => handle_refusal(parts, ctx, code),
-        Err(Failure::TimedOut) => handle_unknown_outcome(parts, ctx, "no answer in time"),
+        Err(Failure::TimedOut) => Break(FeedTransition::SendUnanswered("no answer in time")),
         Err(Failure::Lost) => {
             parts.checkpoint.record_error("outcome of a send is unknown: the connection ended");
             parts.destination.handle_lost_reply();
             Break(FeedTransition::ResumeAgain)
         }
         Ok(_) | Err(Failure::TooLarge { .. } | Failure::Malformed(_)) => {
-            handle_unknown_outcome(parts, ctx, "the answer cannot be read")
+            Break(FeedTransition::SendUnanswered("the answer cannot be read"))
         }
     }
-}
-
-/// Gives up the send in flight. Its outcome stays unknown until a resume has read the destination's
-/// end. `is_unanswered` means that the destination had the chance to answer.
-pub(crate) fn abandon_send(
-    parts: &mut MirrorFeedComponents,
-    ctx: &mut Ctx<'_>,
-    is_unanswered: bool,
-) {
-    parts.destination.abandon_send(ctx, is_unanswered);
-    parts.health.count_failure();
-    parts.checkpoint.handle_unknown_outcome(ctx.now.mono);
-}
-
-fn handle_unknown_outcome(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, why: &str) -> Flow {
-    parts.checkpoint.record_error(format!("outcome of a send is unknown: {why}"));
-    parts.rtt.send_size.restart();
-    abandon_send(parts, ctx, true);
-    Break(FeedTransition::ResumeAgain)
 }
 
 fn handle_ack(
@@ -192,7 +178,7 @@ fn handle_ack(
     };
     match ack {
         Ack::Done(batch) => record_acked_batch(parts, ctx, &batch, base_offset.unwrap_or(0)),
-        Ack::Unknown => handle_unknown_outcome(parts, ctx, "an empty confirmation"),
+        Ack::Unknown => Break(FeedTransition::SendUnanswered("an empty confirmation")),
         Ack::Diverged { expected: 0, confirmed: 1 }
             if parts.checkpoint.missing_only_message().is_some() =>
         {
@@ -286,7 +272,9 @@ fn check_batch_at_position(checkpoint: &MirrorCheckpoint, found: u64) -> Flow {
 fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32) -> Flow {
     let error = ServerError { code };
     if error.is_unknown_outcome() && !sabotage::is(Sabotage::RetryOfUnknown) {
-        return handle_unknown_outcome(parts, ctx, "the server could not confirm the commit (57)");
+        return Break(FeedTransition::SendUnanswered(
+            "the server could not confirm the commit (57)",
+        ));
     }
     if error.is_not_accepted() || error.is_unknown_outcome() {
         return handle_not_accepted(parts, ctx);
@@ -312,24 +300,22 @@ fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32
             let last = next.saturating_sub(1);
             let what = format!("upstream offsets {first} to {last} with {error}");
             let detail = format!("the destination refused {what}");
-            match error.is_bad_record() {
-                true if parts.bad_records.may_skip => {
-                    bad_record::handle_refusal(parts, first..next, BadRecordCause::Refused, detail)
+            let (cause, flow) = match (error.is_bad_record(), error.is_too_large()) {
+                (true, _) => (BadRecordCause::Refused, fail(reason::BAD_RECORD, detail.clone())),
+                (_, true) => {
+                    let frame_len = parts.destination.latest_frame_len() as u64;
+                    parts.rtt.send_size.handle_too_large(frame_len);
+                    (BadRecordCause::TooLarge, retry_later(reason::BATCH_REFUSED, detail.clone()))
                 }
-                true => fail(reason::BAD_RECORD, detail),
-                false if error.is_too_large() => {
-                    parts
-                        .rtt
-                        .send_size
-                        .handle_too_large(parts.destination.latest_frame_len() as u64);
-                    if parts.bad_records.may_skip {
-                        let cause = BadRecordCause::TooLarge;
-                        return bad_record::handle_refusal(parts, first..next, cause, detail);
-                    }
-                    retry_later(reason::BATCH_REFUSED, detail)
-                }
-                false => retry_later(reason::SEND_REFUSED, detail),
+                _ => return retry_later(reason::SEND_REFUSED, detail),
+            };
+            if !parts.bad_records.may_skip {
+                return flow;
             }
+            // The batch is sent again in halves until the bad message is found.
+            let half = u32::try_from((next - first) / 2).unwrap_or(u32::MAX);
+            parts.destination.writer_mut().limit_messages_per_send(first..next, half);
+            parts.bad_records.handle_refusal(&mut parts.checkpoint, first..next, cause, detail)
         }
     }
 }

@@ -84,7 +84,7 @@ impl SourceWatch {
         match self.announced_pace.filter(|_| !can_wait) {
             Some(pace) => {
                 let watch = (pace, self.watched_at.unwrap_or_default());
-                self.proofs.schedule_poll(now, watch, feed.parts)
+                self.proofs.schedule_poll(now, watch, &feed.parts.config, &mut feed.parts.upstream)
             }
             // Only the control thread passes proofs on, and it watches only servers of version 0.9.
             None => feed.parts.upstream.reader().replied_at() + self.pace().poll(),

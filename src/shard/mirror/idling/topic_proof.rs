@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
-use crate::shard::mirror::parts::MirrorFeedComponents;
+use crate::shard::mirror::parts::FeedConfig;
+use crate::shard::mirror::upstream::Upstream;
 use crate::time::Millis;
 
 /// What a feed's poll has shown. Each thread has its own clock, so times are given as ages.
@@ -77,10 +78,11 @@ impl TopicProofs {
         &mut self,
         now: Millis,
         (pace, watched_at): (IdlePace, Millis),
-        parts: &mut MirrorFeedComponents,
+        config: &FeedConfig,
+        upstream: &mut Upstream,
     ) -> Millis {
-        let (topic, feed) = (&parts.config.topic.upstream, parts.config.id);
-        let reader = parts.upstream.reader_mut();
+        let (topic, feed) = (&config.topic.upstream, config.id);
+        let reader = upstream.reader_mut();
         let (replied_at, usual) = (reader.replied_at(), reader.replied_at() + pace.poll());
         let Some(confirmed_at) = reader.end_confirmed_at() else { return usual };
         // A purge cannot hide messages from the watcher in a partition that has never had any.
@@ -96,7 +98,7 @@ impl TopicProofs {
             return (confirmed_at + pace.proof_wait()).min(replied_at + pace.own_poll());
         }
         let (since, polled_at) = reader.proven_period();
-        let shared_at = &mut parts.upstream.proof_shared_at;
+        let shared_at = &mut upstream.proof_shared_at;
         if shared_at.is_none_or(|at| polled_at >= at + pace.poll() / 2) {
             *shared_at = Some(polled_at);
             let (age, unbroken_for) = (now.since(polled_at), since.map(|at| now.since(at)));

@@ -14,7 +14,9 @@ use crate::fanout::ensure::durability_problem;
 use crate::fanout::verdict::{Circumstances, Evidence, Verdict, judge};
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::history::{end_of_empty_reply, fingerprint};
-use crate::shard::mirror::parts::{Flow, MirrorFeedComponents, records_of, report_and_recheck};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::copy_state::CopyState;
+use crate::shard::mirror::parts::{Flow, PartitionQuery, records_of, report_and_recheck};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::statefile::balanced_acks::{AckedSpan, short_fingerprint};
@@ -26,7 +28,7 @@ use crate::time::{Millis, UnixMicros};
 pub(crate) struct AckCheck {
     /// The partitions below this one are done, and so are its spans from this offset on.
     done_until: Option<(u32, u64)>,
-    /// Whether the poll in flight asks for the partition's oldest message.
+    /// Whether the next poll, or the one in flight, asks for the partition's oldest message.
     is_polling_oldest: bool,
     /// Since when a message has been missing that a starting server may still return.
     missing_since: Option<Millis>,
@@ -41,23 +43,15 @@ pub(crate) struct AckCheck {
 }
 
 impl AckCheck {
-    /// Polls the next span. If none is left, it moves the position back to the oldest loss and
-    /// returns true.
-    pub fn advance(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
-        if self.poll_next(parts, ctx) {
-            return false;
-        }
-        if let Some((position, cause)) = self.finish() {
-            parts.checkpoint.resend_balanced_from(ctx, position, cause);
-        }
-        true
-    }
-
-    /// Polls the next span. Returns false if none is left.
-    pub fn poll_next(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> bool {
-        let Some((partition, span)) = self.next_span(parts) else { return false };
-        self.poll(parts, ctx, partition, PollFrom::Offset(span.last_offset));
-        true
+    /// The poll for the next span, or `None` if no span is left.
+    pub fn next_query(&self, checkpoint: &MirrorCheckpoint) -> Option<PartitionQuery> {
+        let (partition, AckedSpan { last_offset, .. }) = self.next_span(checkpoint)?;
+        let from =
+            if self.is_polling_oldest { PollFrom::First } else { PollFrom::Offset(last_offset) };
+        Some(
+            PartitionQuery::single_message(RequestPurpose::CompareSaved, from)
+                .in_partition(partition),
+        )
     }
 
     /// Ends the check. Returns the lowest upstream offset in a lost span, and the cause.
@@ -70,16 +64,17 @@ impl AckCheck {
         Some((position, cause))
     }
 
-    /// Handles the reply to the latest poll. Returns true if [`AckCheck::advance`] must follow.
+    /// Handles the reply to the latest poll.
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &mut Ctx<'_>,
         info: &TopicInfo,
         polled: &Polled,
         may_have_crashed: bool,
-    ) -> Flow<bool> {
-        let Some((partition, span)) = self.next_span(parts) else { return Continue(true) };
+    ) -> Flow {
+        let Some((partition, span)) = self.next_span(copy.checkpoint) else { return Continue(()) };
+        let was_oldest = std::mem::take(&mut self.is_polling_oldest);
         let (offset, row) = (span.last_offset, info.partition(partition));
         let acked_at = UnixMicros(span.acked_at.saturating_mul(1_000_000));
         let may_have_expired = info.may_have_removed_since(acked_at, ctx.now.wall);
@@ -92,18 +87,18 @@ impl AckCheck {
                 let is_same = short_fingerprint(&fingerprint(&message)) == span.fingerprint;
                 if is_same { Evidence::Returned } else { Evidence::OffsetReused }
             }
-            Some(oldest) if self.is_polling_oldest => {
-                Evidence::of_later_message(offset, oldest.offset, row)
-            }
+            Some(oldest) if was_oldest => Evidence::of_later_message(offset, oldest.offset, row),
             Some(_) => {
-                self.poll(parts, ctx, partition, PollFrom::First);
-                return Continue(false);
+                self.is_polling_oldest = true;
+                return Continue(());
             }
         };
         let patience = match evidence {
-            Evidence::Unwritten => parts.config.plan.reset_grace,
-            _ if self.may_lag => parts.config.plan.reset_grace.max(parts.settle_time(ctx)),
-            _ => parts.settle_time(ctx),
+            Evidence::Unwritten => copy.config.plan.reset_grace,
+            _ if self.may_lag => {
+                copy.config.plan.reset_grace.max(copy.destination.settle_time(ctx))
+            }
+            _ => copy.destination.settle_time(ctx),
         };
         let circumstances = Circumstances {
             may_have_crashed,
@@ -117,13 +112,12 @@ impl AckCheck {
         if verdict == Verdict::Unknown && without_lag.is_loss() {
             self.suspected_loss = Some((partition, offset));
         }
-        self.apply(parts, ctx, (partition, span), verdict)?;
-        Continue(true)
+        self.apply(copy.checkpoint, ctx, (partition, span), verdict)
     }
 
     fn apply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
         (partition, span): (u32, AckedSpan),
         verdict: Verdict,
@@ -140,7 +134,6 @@ impl AckCheck {
                 return report_and_recheck(reason::DESTINATION_NOT_READY, detail);
             }
             Verdict::Expired | Verdict::Removed | Verdict::Unknown => {
-                let checkpoint = &mut parts.checkpoint;
                 checkpoint.retain_acks(|id, span| id != partition || span.last_offset > offset);
                 checkpoint.mark_changed(ctx);
             }
@@ -154,20 +147,8 @@ impl AckCheck {
         Continue(())
     }
 
-    fn next_span(&self, parts: &MirrorFeedComponents) -> Option<(u32, AckedSpan)> {
+    fn next_span(&self, checkpoint: &MirrorCheckpoint) -> Option<(u32, AckedSpan)> {
         let (partition, offset) = self.done_until.unwrap_or((0, u64::MAX));
-        parts.checkpoint.newest_ack_below(partition, offset)
-    }
-
-    fn poll(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        partition: u32,
-        from: PollFrom,
-    ) {
-        self.is_polling_oldest = matches!(from, PollFrom::First);
-        let limit = parts.buffers.max_query_reply_bytes();
-        parts.poll_destination(ctx, RequestPurpose::CompareSaved, partition, from, limit);
+        checkpoint.newest_ack_below(partition, offset)
     }
 }

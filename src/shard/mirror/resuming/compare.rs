@@ -152,6 +152,7 @@ impl LogTailComparison {
         let count = u32::try_from(count).unwrap_or(1);
         ComparisonOutcome::Poll(PartitionQuery {
             purpose: RequestPurpose::CompareDownstream,
+            partition: None,
             from,
             count,
         })
@@ -279,6 +280,7 @@ impl LogTailComparison {
         let count = u32::try_from(end - first).unwrap_or(1);
         Continue(ComparisonOutcome::Poll(PartitionQuery {
             purpose: RequestPurpose::CompareUpstream,
+            partition: None,
             from,
             count,
         }))

@@ -18,10 +18,9 @@ use crate::fanout::verdict::is_counted;
 use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
 use crate::ingest::holes::LastBelow;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::history::NewCopyCause;
-use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, records_of, retry_later,
-};
+use crate::shard::mirror::parts::{FeedTransition, Flow, PartitionQuery, records_of, retry_later};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -49,22 +48,19 @@ pub(crate) struct KeptCopyCheck {
 }
 
 impl KeptCopyCheck {
-    pub fn is_due(&self, parts: &MirrorFeedComponents, now: Millis) -> bool {
-        let (history, entry) = (parts.upstream.history(), parts.checkpoint.state_entry());
-        let is_deleted = history.absence.has_lasted(now) && !parts.is_new_copy();
+    pub fn is_due(&self, copy: &CopyState<'_>, now: Millis) -> bool {
+        let (history, entry) = (&copy.history, copy.checkpoint.state_entry());
+        let is_deleted = history.absence.has_lasted(now) && !copy.is_new_copy();
         let is_recreated = history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
             && history.topic_created_at() != entry.upstream_created_at;
         now >= self.due
             && (is_deleted || is_recreated)
-            && parts.checkpoint.newest_ack_below(0, u64::MAX).is_some()
+            && copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
     }
 
-    /// Looks up the copy. The feed has borrowed memory for the replies, as for a resume.
-    pub fn begin(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) {
-        self.step = KeptCopyStep::LookingUp;
-        self.due = ctx.now.mono + parts.config.plan.discovery_interval;
-        parts.request_roster(ctx, RequestPurpose::Roster);
-        parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
+    /// Begins a check. The feed looks up the copy, and has borrowed memory as for a resume.
+    pub fn begin(&mut self, next_check_at: Millis) {
+        (self.step, self.due) = (KeptCopyStep::LookingUp, next_check_at);
     }
 
     /// Makes the next attempt repeat the check, because a reply did not fit the borrowed memory.
@@ -74,18 +70,18 @@ impl KeptCopyCheck {
 
     pub fn handle_lookup(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &mut Ctx<'_>,
         purge_detector: &mut PurgeDetector,
         lookup: &SharedTopicLookup,
-    ) -> Flow {
+    ) -> Flow<PartitionQuery> {
         let info = lookup.info.as_ref();
-        let created_at = parts.checkpoint.state_entry().downstream_created_at;
-        let knows_nodes = ctx.conns.nodes(parts.destination.conn()).is_some();
+        let created_at = copy.checkpoint.state_entry().downstream_created_at;
+        let knows_nodes = ctx.conns.nodes(copy.destination.conn()).is_some();
         let Some(info) = info.filter(|info| info.created_at == created_at && knows_nodes) else {
             return Break(FeedTransition::ResumeAgain);
         };
-        let checkpoint = &mut parts.checkpoint;
+        let checkpoint = &mut *copy.checkpoint;
         checkpoint.retain_acks(|partition, _| partition < info.partitions_count);
         let first = checkpoint.newest_ack_below(0, u64::MAX);
         let mut newest =
@@ -98,33 +94,31 @@ impl KeptCopyCheck {
             return Break(FeedTransition::ResumeAgain);
         }
         self.step = KeptCopyStep::CheckingAcks(info.clone());
-        self.advance(parts, ctx, purge_detector)
+        self.advance(copy, ctx, purge_detector)
     }
 
     pub fn handle_poll(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &mut Ctx<'_>,
         purge_detector: &mut PurgeDetector,
         polled: &Polled,
-    ) -> Flow {
+    ) -> Flow<PartitionQuery> {
         match &mut self.step {
-            KeptCopyStep::LookingUp => return Continue(()),
+            KeptCopyStep::LookingUp => return Break(FeedTransition::ResumeAgain),
             KeptCopyStep::CheckingAcks(info) => {
-                let is_one_node = parts.is_destination_one_node(ctx);
+                let is_one_node = copy.destination.is_one_node(ctx);
                 let may_have_crashed = !purge_detector.rules_out_server_crash(is_one_node);
                 self.ack_check.may_lag = !is_one_node;
-                let flow = self.ack_check.handle_reply(parts, ctx, info, polled, may_have_crashed);
+                let flow = self.ack_check.handle_reply(copy, ctx, info, polled, may_have_crashed);
                 if let Some(place) = self.ack_check.suspected_loss.take() {
-                    suspect_loss_at(&mut parts.checkpoint, ctx, place);
+                    suspect_loss_at(copy.checkpoint, ctx, place);
                 }
                 if matches!(flow, Break(FeedTransition::ReportAndRecheck(..))) {
                     // The verdict is pending, so the next attempt continues the check.
                     self.due = ctx.now.mono;
                 }
-                if !flow? {
-                    return Continue(());
-                }
+                flow?;
             }
             KeptCopyStep::FindingEnd(search, _) => {
                 let first = records_of(polled)?.first().map(Record::first_offset);
@@ -133,37 +127,38 @@ impl KeptCopyCheck {
                 }
             }
         }
-        self.advance(parts, ctx, purge_detector)
+        self.advance(copy, ctx, purge_detector)
     }
 
-    /// Sends the next poll. If none is left, it records any loss and ends the check.
+    /// Returns the next poll. If none is left, it records any loss and ends the check.
     fn advance(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &mut Ctx<'_>,
         purge_detector: &mut PurgeDetector,
-    ) -> Flow {
+    ) -> Flow<PartitionQuery> {
         if let KeptCopyStep::FindingEnd(search, cause) = &self.step {
             if let Some(from) = search.probe().map(PollFrom::Offset) {
-                let (id, limit) = (parts.config.partition, parts.buffers.max_query_reply_bytes());
-                parts.poll_destination(ctx, RequestPurpose::CompareSaved, id, from, limit);
-                return Continue(());
+                return Continue(PartitionQuery::single_message(
+                    RequestPurpose::CompareSaved,
+                    from,
+                ));
             }
             let (end, cause) = (search.end().unwrap_or(0), *cause);
-            let first = parts.checkpoint.first_copied_from(end);
-            self.record_loss(parts, ctx, first, cause);
-        } else if self.ack_check.poll_next(parts, ctx) {
-            return Continue(());
+            let first = copy.checkpoint.first_copied_from(end);
+            self.record_loss(copy, ctx, first, cause);
+        } else if let Some(query) = self.ack_check.next_query(copy.checkpoint) {
+            return Continue(query);
         } else if let Some((first, cause)) = self.ack_check.finish() {
-            if !parts.config.is_balanced() {
-                let lost = parts.checkpoint.map().downstream(first).unwrap_or(0);
+            if !copy.config.is_balanced() {
+                let lost = copy.checkpoint.map().downstream(first).unwrap_or(0);
                 self.step = KeptCopyStep::FindingEnd(LastBelow::new(lost, 0), cause);
-                return self.advance(parts, ctx, purge_detector);
+                return self.advance(copy, ctx, purge_detector);
             }
-            self.record_loss(parts, ctx, first, cause);
+            self.record_loss(copy, ctx, first, cause);
         }
         // A resume that follows at once must still allow for a server that is starting.
-        if parts.upstream.history().new_copy_cause.is_none() {
+        if copy.history.new_copy_cause.is_none() {
             purge_detector.handle_resumed();
         }
         Break(FeedTransition::ResumeAgain)
@@ -171,14 +166,12 @@ impl KeptCopyCheck {
 
     fn record_loss(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &mut Ctx<'_>,
         first: u64,
         cause: &'static str,
     ) {
-        let end = parts.checkpoint.position().max(parts.upstream.reader().reported_end());
-        parts.upstream.reader_mut().saw_end(end);
-        parts.checkpoint.record_lost_copies(ctx, first, cause);
+        copy.checkpoint.record_lost_copies(ctx, first, cause);
         self.gap_cause = Some(cause);
     }
 }

@@ -18,7 +18,11 @@ use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
 use crate::shard::event::{ConnId, Failure, Place};
 use crate::shard::mirror::buffers::MAX_PARALLEL_NODE_QUERIES;
-use crate::shard::mirror::parts::{FeedTransition, Flow, MirrorFeedComponents, retry_later};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::leader::DestinationLeader;
+use crate::shard::mirror::parts::{
+    FeedConfig, FeedTransition, Flow, MirrorFeedComponents, retry_later,
+};
 use crate::shard::pipeline::conns::Reach;
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -56,7 +60,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
         return Break(FeedTransition::ResumeAgain);
     }
     if !ctx.conns.names_primaries(parts.destination.conn()) {
-        return query_other_nodes_for_end(parts, ctx);
+        return query_other_nodes_for_end(parts.destination.leader_mut());
     }
     let (name, partition) = (parts.config.topic.downstream.clone(), parts.config.partition);
     let request = Request::Primary { stream: name.stream, topic: name.topic, partition };
@@ -67,46 +71,37 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
 /// Handles the reply that names the partition's primary, and moves there if that node can be
 /// reached.
 pub(crate) fn handle_primary(
-    parts: &mut MirrorFeedComponents,
+    leader: &mut DestinationLeader,
     ctx: &mut Ctx<'_>,
     node: &Node,
 ) -> Flow<LeaderSearch> {
-    let slot = ctx.conns.slot(parts.destination.conn());
-    let known = ctx.conns.nodes(parts.destination.conn());
+    let slot = ctx.conns.slot(leader.conn());
+    let known = ctx.conns.nodes(leader.conn());
     match slot.place().and_then(|place| known.unwrap_or(&Nodes::default()).locate(node, place)) {
         Some(address) if slot.is_at(&address) => Continue(LeaderSearch::Here(None)),
-        Some(address) if parts.destination.leader().can_reach(ctx, &address) => Break(
-            parts.destination.leader_mut().follow_redirect(ctx, address, "leads the partition"),
-        ),
-        _ => query_other_nodes_for_end(parts, ctx),
+        Some(address) if leader.can_reach(ctx, &address) => {
+            Break(leader.follow_redirect(ctx, address, "leads the partition"))
+        }
+        _ => query_other_nodes_for_end(leader),
     }
 }
 
 /// Asks the other nodes where the partition ends.
-pub(crate) fn query_other_nodes_for_end(
-    parts: &mut MirrorFeedComponents,
-    ctx: &mut Ctx<'_>,
-) -> Flow<LeaderSearch> {
-    let Some(created_at) = parts.destination.leader().trusted_topic_created_at() else {
-        return Break(parts.destination.leader_mut().restart_at_configured());
-    };
-    QuorumRead { topic_created_at: created_at, ..QuorumRead::default() }
-        .query_other_nodes(parts, ctx)
+pub(crate) fn query_other_nodes_for_end(leader: &mut DestinationLeader) -> Flow<LeaderSearch> {
+    match leader.trusted_topic_created_at() {
+        Some(created_at) => Continue(query_other_nodes(created_at, None)),
+        None => Break(leader.restart_at_configured()),
+    }
 }
 
-/// Asks the other nodes whether the topic created at `created_at` is gone, as `detail` says.
-pub(crate) fn confirm_topic_missing(
-    parts: &mut MirrorFeedComponents,
-    ctx: &mut Ctx<'_>,
-    created_at: u64,
-    detail: String,
-) -> Flow<LeaderSearch> {
-    QuorumRead {
-        topic_created_at: created_at,
-        missing_topic_detail: Some(detail),
-        ..QuorumRead::default()
-    }
-    .query_other_nodes(parts, ctx)
+/// Asks the other nodes about the topic that was created at this time. With a detail that describes
+/// it as missing, they are asked whether it is gone.
+pub(crate) fn query_other_nodes(
+    topic_created_at: u64,
+    missing_topic_detail: Option<String>,
+) -> LeaderSearch {
+    let read = QuorumRead { topic_created_at, missing_topic_detail, ..QuorumRead::default() };
+    LeaderSearch::AwaitingVotes(read)
 }
 
 /// Asks all other nodes of the cluster about the partition, in order to get an answer from a
@@ -125,6 +120,8 @@ pub(crate) struct QuorumRead {
     /// Whether the feed's current node is among the addresses being asked, and so counts towards
     /// the majority.
     counts_current_node: bool,
+    /// Whether `node_queries` has the nodes of the current set of addresses.
+    has_voters: bool,
     node_queries: Vec<NodeEndQuery>,
     /// The most nodes that answered at any set of addresses tried before, for the status detail.
     most_nodes_answering: Heard,
@@ -149,13 +146,15 @@ impl NodeEndQuery {
 }
 
 impl QuorumRead {
-    fn query_other_nodes(
-        mut self,
-        parts: &mut MirrorFeedComponents,
+    /// Connects to the nodes of the current set of addresses.
+    fn choose_voters(
+        &mut self,
+        config: &FeedConfig,
+        leader: &mut DestinationLeader,
         ctx: &mut Ctx<'_>,
-    ) -> Flow<LeaderSearch> {
-        let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
-            return Break(parts.destination.leader_mut().restart_at_configured());
+    ) -> Flow {
+        let Some(nodes) = ctx.conns.nodes(leader.conn()) else {
+            return Break(leader.restart_at_configured());
         };
         let Some(voters) = nodes.voters().into_iter().nth(self.address_set_index) else {
             return self.wait_for_majority(nodes, Heard { nodes: 1, answers: 1 });
@@ -164,14 +163,14 @@ impl QuorumRead {
         self.counts_current_node = false;
         self.node_queries.clear();
         for address in voters.addresses {
-            if ctx.conns.slot(parts.destination.conn()).is_at(&address) {
+            if ctx.conns.slot(leader.conn()).is_at(&address) {
                 self.counts_current_node = true;
                 continue;
             }
-            let conn = parts.destination.leader_mut().connect_to_other_node(ctx, &address);
+            let conn = leader.connect_to_other_node(ctx, &address);
             let query = EndOffsetQuery::new(
-                &parts.config.topic.downstream,
-                parts.config.partition,
+                &config.topic.downstream,
+                config.partition,
                 self.topic_created_at,
             );
             self.node_queries.push(NodeEndQuery {
@@ -182,7 +181,7 @@ impl QuorumRead {
                 answer: None,
             });
         }
-        self.advance(parts, ctx)
+        Continue(())
     }
 
     /// Queries the nodes that are connected, and decides once each node has answered or failed.
@@ -191,6 +190,9 @@ impl QuorumRead {
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
     ) -> Flow<LeaderSearch> {
+        if !std::mem::replace(&mut self.has_voters, true) {
+            self.choose_voters(&parts.config, parts.destination.leader_mut(), ctx)?;
+        }
         let limit = parts.buffers.max_query_reply_bytes() / MAX_PARALLEL_NODE_QUERIES as u64;
         let mut free = MAX_PARALLEL_NODE_QUERIES
             - self.node_queries.iter().filter(|vote| vote.is_in_flight).count();
@@ -216,13 +218,17 @@ impl QuorumRead {
         if self.node_queries.iter().any(|vote| vote.answer.is_none()) {
             return Continue(LeaderSearch::AwaitingVotes(self));
         }
-        self.decide_by_majority(parts, ctx)
+        match self.decide_by_majority(parts.destination.conn(), ctx)? {
+            LeaderSearch::AwaitingVotes(read) => read.advance(parts, ctx),
+            search => Continue(search),
+        }
     }
 
     /// Records one node's reply. The caller must then call [`QuorumRead::advance`].
     pub fn handle_reply(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        leader: &mut DestinationLeader,
+        checkpoint: &mut MirrorCheckpoint,
         ctx: &Ctx<'_>,
         conn: ConnId,
         reply: &Result<Reply, Failure>,
@@ -234,26 +240,18 @@ impl QuorumRead {
         match &answer {
             _ if self.missing_topic_detail.is_some() => {}
             Err(Silence::Stranger(why)) if self.uses_advertised_addresses => {
-                parts.checkpoint.record_error(format!("{} {why}", vote.address));
-                parts.destination.leader_mut().quarantine.insert(
-                    &vote.address,
-                    why.clone(),
-                    ctx.now.mono,
-                );
+                checkpoint.record_error(format!("{} {why}", vote.address));
+                leader.quarantine.insert(&vote.address, why.clone(), ctx.now.mono);
             }
-            _ => parts.destination.leader_mut().quarantine.remove(&vote.address),
+            _ => leader.quarantine.remove(&vote.address),
         }
         vote.answer = Some(answer.map(|end| Shown { place: vote.address_and_peer(ctx), end }));
     }
 
     /// Evaluates the nodes' answers. Both an end offset and a missing topic need a majority, and a
     /// single node that has the topic disproves that it is missing.
-    fn decide_by_majority(
-        mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-    ) -> Flow<LeaderSearch> {
-        let Some(nodes) = ctx.conns.nodes(parts.destination.conn()) else {
+    fn decide_by_majority(mut self, conn: ConnId, ctx: &Ctx<'_>) -> Flow<LeaderSearch> {
+        let Some(nodes) = ctx.conns.nodes(conn) else {
             return Break(FeedTransition::ResumeAgain);
         };
         let mut counted = Vec::new();
@@ -270,8 +268,7 @@ impl QuorumRead {
                 _ => {}
             }
         }
-        let current =
-            ctx.conns.slot(parts.destination.conn()).place().filter(|_| self.counts_current_node);
+        let current = ctx.conns.slot(conn).place().filter(|_| self.counts_current_node);
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
             let here = || LeaderSearch::Here(quorum::highest(&counted).cloned());
@@ -281,12 +278,12 @@ impl QuorumRead {
         self.address_set_index += 1;
         if self.address_set_index < nodes.voters().len() {
             // The advertised addresses may be reachable where the configured ones are not.
-            return self.query_other_nodes(parts, ctx);
+            return Continue(LeaderSearch::AwaitingVotes(QuorumRead { has_voters: false, ..self }));
         }
         self.wait_for_majority(nodes, self.most_nodes_answering)
     }
 
-    fn wait_for_majority(&self, nodes: &Nodes, heard: Heard) -> Flow<LeaderSearch> {
+    fn wait_for_majority<T>(&self, nodes: &Nodes, heard: Heard) -> Flow<T> {
         let silent = self.node_queries.iter().filter_map(|vote| match &vote.answer {
             Some(Err(why)) => Some(format!("; {}: {why}", vote.address)),
             _ => None,

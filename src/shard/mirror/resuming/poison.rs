@@ -54,7 +54,12 @@ pub(crate) fn assess_lost_send(
                 "the destination does not ack the message at upstream offset {offset}: it was sent \
                  {UNKNOWNS_UNTIL_HALVED} times without a reply, while other messages were acked"
             );
-            bad_record::reject_message(parts, offset, BadRecordCause::Unanswered, detail)
+            parts.bad_records.reject_message(
+                &parts.checkpoint,
+                offset,
+                BadRecordCause::Unanswered,
+                detail,
+            )
         }
         Suspicion::Outage(offset) => {
             let detail = format!(

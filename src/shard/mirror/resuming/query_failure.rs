@@ -4,8 +4,9 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use crate::iggy_wire::ServerError;
 use crate::shard::event::Failure;
+use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, describe_failure, retry_later,
+    FeedTransition, Flow, describe_failure, is_upstream, retry_later,
 };
 use crate::shard::pipeline::conns::{MAX_PARTITIONS, MAX_TOPIC_REPLY_BYTES};
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -15,18 +16,20 @@ pub(crate) fn is_lookup(purpose: RequestPurpose) -> bool {
     matches!(purpose, RequestPurpose::UpstreamTopic | RequestPurpose::DownstreamTopic)
 }
 
+pub(crate) fn unexpected_reply<T>(purpose: RequestPurpose) -> Flow<T> {
+    let failure = Failure::Malformed("unexpected reply type".into());
+    retry_later(reason::RESUMING, describe_failure(purpose, &failure))
+}
+
 /// A lost request needs no transition here, because the end of its connection restarts the resume.
 pub(crate) fn handle_failed_query(
-    parts: &mut MirrorFeedComponents,
+    copy: &mut CopyState<'_>,
     purpose: RequestPurpose,
     why: &Failure,
 ) -> Flow {
-    let (conn, detail) = (parts.conn_for(purpose), describe_failure(purpose, why));
-    let waiting = if conn == parts.upstream.conn() {
-        reason::WAITING_UPSTREAM
-    } else {
-        reason::WAITING_DESTINATION
-    };
+    let detail = describe_failure(purpose, why);
+    let waiting =
+        if is_upstream(purpose) { reason::WAITING_UPSTREAM } else { reason::WAITING_DESTINATION };
     match why {
         Failure::TooLarge { size } if is_lookup(purpose) => {
             let detail = format!(
@@ -36,18 +39,18 @@ pub(crate) fn handle_failed_query(
             retry_later(waiting, detail)
         }
         Failure::TooLarge { .. } => {
-            parts.checkpoint.record_error(detail);
+            copy.checkpoint.record_error(detail);
             Break(FeedTransition::ResumeAgain)
         }
         Failure::Lost => {
-            parts.checkpoint.record_error(detail);
+            copy.checkpoint.record_error(detail);
             Continue(())
         }
         Failure::Refused(ServerError::UNAUTHORIZED) => {
-            retry_later(reason::UNAUTHORIZED, parts.describe_denied_read(conn))
+            retry_later(reason::UNAUTHORIZED, copy.config.describe_denied_read(purpose))
         }
         &Failure::Refused(code) if (ServerError { code }).is_unauthenticated() => {
-            Break(FeedTransition::Relogin(conn, waiting, detail))
+            Break(FeedTransition::Relogin(purpose, waiting, detail))
         }
         Failure::Refused(_) => retry_later(waiting, detail),
         Failure::TimedOut | Failure::Malformed(_) => retry_later(reason::RESUMING, detail),

@@ -19,24 +19,24 @@ use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
 use super::poison;
 use super::purge::PurgeDetector;
-use super::query_failure::{handle_failed_query, is_lookup};
+use super::query_failure::{handle_failed_query, is_lookup, unexpected_reply};
 use super::query_size::QuerySize;
 use super::tail::{DestinationLogTail, ExpectedTail, Hole, TailSearch, TailSearchStep};
+use crate::batch::Fingerprint;
 use crate::iggy_wire::{PollFrom, Polled, Reply, ServerError, TopicInfo};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
+use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::copying::read_back::AckedSample;
-use crate::shard::mirror::history::{
-    NewCopyCause, check_upstream, describe_older_topic, end_history,
-};
+use crate::shard::mirror::destination::Destination;
+use crate::shard::mirror::history::{NewCopyCause, describe_older_topic};
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, report_and_recheck, retry_later,
 };
-use crate::shard::mirror::stop::{
-    UnresolvedStop, apply_on_destination_lost, fail_different_logs, fail_diverged,
-};
+use crate::shard::mirror::stop::{UnresolvedStop, fail_different_logs, fail_diverged};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::lookups::SharedTopicLookup;
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -61,6 +61,16 @@ enum ResumeStep {
     ReadingTail(TailSearch),
     Locating(StartOffsetSearch),
     Comparing(LogTailComparison),
+}
+
+/// What a step needs of the feed's other components before the resume can go on.
+enum ResumeAction {
+    Query(PartitionQuery),
+    /// Both topics have passed their checks, and this is the lookup of the destination.
+    AcceptTopics(Arc<TopicInfo>),
+    Search(LeaderSearch),
+    /// The comparison has found the logs equal. The fingerprint is that of the last copy.
+    AcceptComparison(Option<Fingerprint>),
 }
 
 /// The state of a feed's resume: its current step, and what earlier attempts have seen of the
@@ -159,13 +169,13 @@ impl Resume {
 
     /// Resumes to forget the acks that a purge has removed, while the open connection still rules
     /// out a crash. A later resume would take those messages for lost, and send them again.
-    pub fn handle_suspected_purge(&mut self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Flow {
-        self.suspects_purge = !self.may_have_crashed(parts, ctx);
+    pub fn handle_suspected_purge(&mut self, destination: &Destination, ctx: &Ctx<'_>) -> Flow {
+        self.suspects_purge = !self.may_have_crashed(destination, ctx);
         if self.suspects_purge { Break(FeedTransition::ResumeAgain) } else { Continue(()) }
     }
 
-    fn may_have_crashed(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-        !self.purge_detector.rules_out_server_crash(parts.is_destination_one_node(ctx))
+    fn may_have_crashed(&self, destination: &Destination, ctx: &Ctx<'_>) -> bool {
+        !self.purge_detector.rules_out_server_crash(destination.is_one_node(ctx))
     }
 
     /// Starts a resume by looking up both topics.
@@ -184,17 +194,21 @@ impl Resume {
         purpose: RequestPurpose,
         lookup: &SharedTopicLookup,
     ) -> Flow {
+        let mut lookup = lookup.clone();
         if purpose == RequestPurpose::UpstreamTopic {
-            check_upstream(parts, ctx, lookup.info.as_deref())?;
+            parts.copy().check_upstream(ctx, lookup.info.as_deref())?;
             let step = std::mem::replace(&mut self.step, ResumeStep::IdentifyingDestination);
             let ResumeStep::Identifying(Some(early)) = step else { return Continue(()) };
-            return self.check_destination_topic(parts, ctx, &early);
+            lookup = early;
+        } else if let ResumeStep::Identifying(early) = &mut self.step {
+            *early = Some(lookup);
+            return Continue(());
         }
-        let ResumeStep::Identifying(early) = &mut self.step else {
-            return self.check_destination_topic(parts, ctx, lookup);
-        };
-        *early = Some(lookup.clone());
-        Continue(())
+        let (name, info) = (&parts.config.topic.downstream, lookup.info.as_deref());
+        let leader = parts.destination.leader_mut();
+        leader.check_node_shows_same_topic(ctx, &mut parts.checkpoint, name, info)?;
+        let action = self.check_destination_topic(&mut parts.copy(), ctx, &lookup)?;
+        self.carry_out(parts, ctx, action)
     }
 
     /// Continues the search for the leader, which may be waiting for the list of nodes or for
@@ -206,13 +220,13 @@ impl Resume {
             {
                 leader_discovery::begin(parts, ctx)?
             }
-            ResumeStep::Searching(LeaderSearch::AwaitingVotes(read)) => read.advance(parts, ctx)?,
+            ResumeStep::Searching(search @ LeaderSearch::AwaitingVotes(_)) => search,
             step => {
                 self.step = step;
                 return Continue(());
             }
         };
-        self.continue_leader_search(parts, ctx, search)
+        self.carry_out(parts, ctx, ResumeAction::Search(search))
     }
 
     pub fn handle_reply(
@@ -223,184 +237,207 @@ impl Resume {
         purpose: RequestPurpose,
         reply: Result<Reply, Failure>,
     ) -> Flow {
-        match (purpose, &reply, &mut self.step) {
-            (RequestPurpose::Primary, ..) => self.handle_primary(parts, ctx, &reply),
-            (RequestPurpose::Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
-                read.handle_reply(parts, ctx, conn, &reply);
-                self.turn(parts, ctx)
+        use RequestPurpose::{Primary, Vote};
+        let leader = parts.destination.leader_mut();
+        let action = match (purpose, &reply, &mut self.step) {
+            (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
+                read.handle_reply(leader, &mut parts.checkpoint, ctx, conn, &reply);
+                return self.turn(parts, ctx);
             }
-            (
-                RequestPurpose::Tail,
-                Ok(Reply::Polled(polled)),
-                ResumeStep::Searching(LeaderSearch::Here(highest)),
-            ) => {
-                let highest = highest.take();
-                self.handle_last_message_reply(parts, ctx, polled, highest)
+            (Primary, Ok(Reply::Primary(node)), _) => {
+                ResumeAction::Search(leader_discovery::handle_primary(leader, ctx, node)?)
             }
-            (RequestPurpose::Tail, Ok(Reply::Polled(polled)), ResumeStep::ReadingTail(search)) => {
-                search.handle_reply(polled)?;
-                let step = search.advance(&parts.checkpoint);
-                self.continue_tail_search(parts, ctx, step)
-            }
-            (RequestPurpose::Locate, Ok(Reply::Polled(polled)), ResumeStep::Locating(search)) => {
-                let end = search.destination_end_offset;
-                match search.handle_reply(parts.upstream.history_mut(), ctx, polled)? {
-                    StartOffsetSearchStep::Poll(from) => parts.send_query(
-                        ctx,
-                        PartitionQuery::single_message(RequestPurpose::Locate, from),
-                    ),
-                    StartOffsetSearchStep::Found(start) => {
-                        self.start_copy(parts, ctx, start, end)?
-                    }
-                }
-                Continue(())
-            }
-            (
-                _,
-                Ok(Reply::Polled(polled)),
-                ResumeStep::ReadingBack(_) | ResumeStep::CheckingAcks(_),
-            ) => self.handle_acked_message(parts, ctx, polled),
-            (_, Ok(Reply::Polled(polled)), ResumeStep::Comparing(_))
-                if parts.is_truncated(polled)? =>
-            {
-                self.query_size.handle_truncated(parts.buffers.max_query_reply_bytes());
-                Break(FeedTransition::ResumeAgain)
-            }
-            (
-                RequestPurpose::CompareDownstream
-                | RequestPurpose::CompareUpstream
-                | RequestPurpose::CompareSaved,
-                Ok(Reply::Polled(polled)),
-                ResumeStep::Comparing(comparison),
-            ) => {
-                let history = parts.upstream.history_mut();
-                let checkpoint = &mut parts.checkpoint;
-                let outcome = comparison.handle_reply(checkpoint, history, ctx, purpose, polled)?;
-                self.handle_comparison(parts, ctx, outcome)
-            }
-            (_, Err(failure), _) => self.handle_failure(parts, purpose, failure),
-            (_, Ok(_), _) => self.handle_unexpected_reply(parts, purpose),
-        }
-    }
-
-    /// Handles the reply to a poll for a message that the destination has acked.
-    fn handle_acked_message(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        polled: &Polled,
-    ) -> Flow {
-        match std::mem::take(&mut self.step) {
-            ResumeStep::ReadingBack(info) => {
-                let missed = self.oversize_sample.take().filter(|it| it.is_missing_from(polled));
-                if let Some(sample) = missed {
-                    self.oversize_sample = sample.judge_miss(&info, parts, ctx)?;
-                }
-                match self.oversize_sample {
-                    Some(_) => Break(FeedTransition::Recheck),
-                    None => self.handle_topics_verified(parts, ctx, &info),
-                }
-            }
-            ResumeStep::CheckingAcks(info) => {
-                let may_have_crashed = self.may_have_crashed(parts, ctx);
-                let is_judged =
-                    self.ack_check.handle_reply(parts, ctx, &info, polled, may_have_crashed)?;
-                self.step = ResumeStep::CheckingAcks(info);
-                if is_judged { self.check_next_ack(parts, ctx) } else { Continue(()) }
-            }
-            _ => Continue(()),
-        }
-    }
-
-    fn check_next_ack(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        if self.ack_check.advance(parts, ctx) { self.finish(0) } else { Continue(()) }
-    }
-
-    /// Handles the reply to the question which node is the primary of the destination partition.
-    fn handle_primary(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        reply: &Result<Reply, Failure>,
-    ) -> Flow {
-        let search = match reply {
-            Ok(Reply::Primary(node)) => leader_discovery::handle_primary(parts, ctx, node)?,
-            Err(Failure::Refused(ServerError::NOT_ACCEPTED)) => {
+            (Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
                 let detail = "the destination partition has no primary at the moment (58)";
                 return report_and_recheck(reason::NOT_ACCEPTED, detail.into());
             }
-            &Err(Failure::Refused(code)) if (ServerError { code }).is_unsupported() => {
-                ctx.conns.no_primaries(parts.destination.conn());
-                leader_discovery::query_other_nodes_for_end(parts, ctx)?
+            (Primary, &Err(Failure::Refused(code)), _)
+                if (ServerError { code }).is_unsupported() =>
+            {
+                ctx.conns.no_primaries(leader.conn());
+                ResumeAction::Search(leader_discovery::query_other_nodes_for_end(leader)?)
             }
-            Err(failure) => return self.handle_failure(parts, RequestPurpose::Primary, failure),
-            Ok(_) => return self.handle_unexpected_reply(parts, RequestPurpose::Primary),
+            (_, Ok(Reply::Polled(polled)), ResumeStep::Searching(LeaderSearch::Here(highest))) => {
+                let highest = highest.take();
+                let search = TailSearch::new(polled, self.expected_tail(&parts.copy()))?;
+                let end = search.end();
+                if let Some(Shown { place, end: higher }) = highest.filter(|it| it.end > end) {
+                    let why =
+                        format!("has the partition up to offset {higher}, this one up to {end}");
+                    let leader = parts.destination.leader_mut();
+                    return Break(leader.follow_redirect(ctx, place.address, &why));
+                }
+                self.continue_tail_search(&mut parts.copy(), ctx, search)?
+            }
+            (_, Ok(Reply::Polled(polled)), step) => {
+                if matches!(step, ResumeStep::Comparing(_)) && parts.is_truncated(polled)? {
+                    self.query_size.handle_truncated(parts.buffers.max_query_reply_bytes());
+                    return Break(FeedTransition::ResumeAgain);
+                }
+                self.handle_query_reply(&mut parts.copy(), ctx, purpose, polled)?
+            }
+            (_, Err(failure), _) => {
+                return self.handle_failure(&mut parts.copy(), purpose, failure);
+            }
+            (_, Ok(_), _) => return unexpected_reply(purpose),
         };
-        self.continue_leader_search(parts, ctx, search)
+        self.carry_out(parts, ctx, action)
     }
 
-    fn handle_unexpected_reply(
+    fn carry_out(
         &mut self,
         parts: &mut MirrorFeedComponents,
-        purpose: RequestPurpose,
+        ctx: &mut Ctx<'_>,
+        action: ResumeAction,
     ) -> Flow {
-        let failure = Failure::Malformed("unexpected reply type".into());
-        self.handle_failure(parts, purpose, &failure)
+        match action {
+            ResumeAction::Query(query) => parts.send_query(ctx, query),
+            ResumeAction::AcceptTopics(info) => {
+                let next = self.handle_topics_verified(parts, ctx, info)?;
+                self.carry_out(parts, ctx, next)?;
+            }
+            ResumeAction::Search(mut search) => {
+                if let LeaderSearch::AwaitingVotes(read) = search {
+                    search = read.advance(parts, ctx)?;
+                }
+                if let LeaderSearch::Absent(detail) = search {
+                    parts.copy().apply_on_destination_lost(detail)?;
+                    return Break(FeedTransition::RecreateDestination);
+                } else if let LeaderSearch::Here(_) = search {
+                    let last = PartitionQuery::single_message(RequestPurpose::Tail, PollFrom::Last);
+                    parts.send_query(ctx, last);
+                }
+                self.step = ResumeStep::Searching(search);
+            }
+            ResumeAction::AcceptComparison(last) => {
+                let ResumeStep::Comparing(comparison) = &self.step else { return Continue(()) };
+                let end = comparison.tail.end;
+                let position = comparison.upstream_end_offset
+                    + u64::from(sabotage::is(Sabotage::OffByOneResume));
+                poison::assess_lost_send(parts, ctx, position)?;
+                if position > parts.checkpoint.position() {
+                    parts.health.clear_failures();
+                }
+                if let Some((position, to)) = comparison.offsets_after_hole {
+                    parts.checkpoint.record_hole(ctx, position, to);
+                }
+                parts.checkpoint.adopt_compared_position(ctx, position, end, last);
+                return self.finish(end);
+            }
+        }
+        Continue(())
+    }
+
+    /// Passes the reply to a query on to the current step.
+    fn handle_query_reply(
+        &mut self,
+        copy: &mut CopyState<'_>,
+        ctx: &mut Ctx<'_>,
+        purpose: RequestPurpose,
+        polled: &Polled,
+    ) -> Flow<ResumeAction> {
+        match std::mem::take(&mut self.step) {
+            ResumeStep::ReadingTail(mut search) => {
+                search.handle_reply(polled)?;
+                self.continue_tail_search(copy, ctx, search)
+            }
+            ResumeStep::Locating(mut search) => {
+                match search.handle_reply(copy.history, ctx, polled)? {
+                    StartOffsetSearchStep::Poll(from) => {
+                        self.continue_start_offset_search(search, from)
+                    }
+                    StartOffsetSearchStep::Found(start) => {
+                        self.start_copy(copy, ctx, start, search.destination_end_offset)
+                    }
+                }
+            }
+            ResumeStep::Comparing(mut comparison) => {
+                let outcome =
+                    comparison.handle_reply(copy.checkpoint, copy.history, ctx, purpose, polled)?;
+                self.handle_comparison(copy, comparison, outcome)
+            }
+            ResumeStep::ReadingBack(info) => {
+                let missed = self.oversize_sample.take().filter(|it| it.is_missing_from(polled));
+                if let Some(sample) = missed {
+                    self.oversize_sample = sample.judge_miss(&info, copy, ctx)?;
+                }
+                match self.oversize_sample {
+                    Some(_) => Break(FeedTransition::Recheck),
+                    None => Continue(ResumeAction::AcceptTopics(info)),
+                }
+            }
+            ResumeStep::CheckingAcks(info) => {
+                let may_have_crashed = self.may_have_crashed(copy.destination, ctx);
+                self.ack_check.handle_reply(copy, ctx, &info, polled, may_have_crashed)?;
+                self.check_next_ack(copy.checkpoint, ctx, info)
+            }
+            _ => unexpected_reply(purpose),
+        }
+    }
+
+    /// Polls the next span of acks. If none is left, the position moves back to the oldest loss.
+    fn check_next_ack(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &Ctx<'_>,
+        info: Arc<TopicInfo>,
+    ) -> Flow<ResumeAction> {
+        if let Some(query) = self.ack_check.next_query(checkpoint) {
+            self.step = ResumeStep::CheckingAcks(info);
+            return Continue(ResumeAction::Query(query));
+        }
+        if let Some((position, cause)) = self.ack_check.finish() {
+            checkpoint.resend_balanced_from(ctx, position, cause);
+        }
+        self.finish(0)
     }
 
     pub fn handle_failure(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         purpose: RequestPurpose,
         why: &Failure,
     ) -> Flow {
         let Failure::TooLarge { size } = *why else {
-            return handle_failed_query(parts, purpose, why);
+            return handle_failed_query(copy, purpose, why);
         };
         if is_lookup(purpose) || !self.query_size.handle_too_large(size.into()) {
-            return handle_failed_query(parts, purpose, why);
+            return handle_failed_query(copy, purpose, why);
         }
         // The poll for the message before the start has failed only for lack of memory.
-        parts.upstream.history_mut().tried_message_before_start = false;
+        copy.history.tried_message_before_start = false;
         Break(FeedTransition::ResumeAgain)
     }
 
     /// Checks that a lookup shows the destination topic that the feed has copied to.
     fn check_destination_topic(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &mut CopyState<'_>,
+        ctx: &Ctx<'_>,
         lookup: &SharedTopicLookup,
-    ) -> Flow {
-        let (name, info) = (parts.config.topic.downstream.clone(), lookup.info.as_ref());
-        parts.destination.leader_mut().check_node_shows_same_topic(
-            ctx,
-            &mut parts.checkpoint,
-            &name,
-            info.map(Arc::as_ref),
-        )?;
-        let saved = parts.checkpoint.state_entry().downstream_created_at;
+    ) -> Flow<ResumeAction> {
+        let (name, info) = (&copy.config.topic.downstream, lookup.info.as_ref());
+        let saved = copy.checkpoint.state_entry().downstream_created_at;
         let newest = saved.max(self.destination_created_at);
-        let Some(info) = info else { return self.handle_missing_topic(parts, ctx, newest) };
+        let Some(info) = info else { return self.handle_missing_topic(copy, ctx, newest) };
         let seen = info.created_at;
-        if seen < newest && ctx.conns.nodes(parts.destination.conn()).is_none_or(Nodes::are_several)
+        if seen < newest && ctx.conns.nodes(copy.destination.conn()).is_none_or(Nodes::are_several)
         {
-            let node = ctx.conns.slot(parts.destination.conn()).address();
-            let detail = describe_older_topic("destination", &name, seen, newest);
+            let node = ctx.conns.slot(copy.destination.conn()).address();
+            let detail = describe_older_topic("destination", name, seen, newest);
             let detail = format!("{detail}; {node} is one of several nodes and may lag");
             return retry_later(reason::DESTINATION_NOT_READY, detail);
         }
         self.destination_created_at = seen;
         self.topic_missing_since = None;
-        let is_refill = |parts: &MirrorFeedComponents| {
-            parts.upstream.history().new_copy_cause == Some(NewCopyCause::Refill)
-        };
-        if seen == saved && is_refill(parts) {
+        let is_refill =
+            |copy: &CopyState<'_>| copy.history.new_copy_cause == Some(NewCopyCause::Refill);
+        if seen == saved && is_refill(copy) {
             // The topic was unavailable, not lost.
-            parts.upstream.history_mut().new_copy_cause = None;
+            copy.history.new_copy_cause = None;
         } else if seen != saved
-            && !is_refill(parts)
-            && parts.checkpoint.entry_with_position().is_some()
+            && !is_refill(copy)
+            && copy.checkpoint.entry_with_position().is_some()
         {
             let detail = format!(
                 "destination topic {name} was created at {}, messages were copied to the \
@@ -408,30 +445,30 @@ impl Resume {
                 UnixMicros(seen),
                 UnixMicros(saved)
             );
-            apply_on_destination_lost(parts, detail)?;
+            copy.apply_on_destination_lost(detail)?;
         }
         // An ack below the expected offset is harmless only if the destination topic was replaced.
         // A replaced upstream topic does not explain it.
-        if let Some(detail) = self.destination_behind_detail.take().filter(|_| !is_refill(parts)) {
-            return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
+        if let Some(detail) = self.destination_behind_detail.take().filter(|_| !is_refill(copy)) {
+            return fail_diverged(copy.config, Divergence::OtherMessages, detail);
         }
-        if info.partitions_count <= parts.config.partition && !parts.config.is_balanced() {
+        if info.partitions_count <= copy.config.partition && !copy.config.is_balanced() {
             let detail = format!(
                 "destination {name} has {} partitions, partition {} is missing",
-                info.partitions_count, parts.config.partition
+                info.partitions_count, copy.config.partition
             );
             return retry_later(reason::WAITING_DESTINATION, detail);
         }
-        let may_counts_lag = ctx.conns.may_topic_counts_lag(parts.destination.conn());
+        let may_counts_lag = ctx.conns.may_topic_counts_lag(copy.destination.conn());
         if lookup.all_partitions_end_at_zero && !may_counts_lag {
             self.purge_detector.record_all_partitions_empty(info.partitions_count);
         }
-        self.end_check.handle_lookup(info.partition(parts.config.partition), may_counts_lag);
+        self.end_check.handle_lookup(info.partition(copy.config.partition), may_counts_lag);
         let produced =
-            parts.checkpoint.state_entry().last.map_or(0, |last| last.fingerprint.origin_timestamp);
+            copy.checkpoint.state_entry().last.map_or(0, |last| last.fingerprint.origin_timestamp);
         self.retention_may_have_removed =
             info.may_have_removed_since(UnixMicros(produced), ctx.now.wall);
-        self.handle_topics_verified(parts, ctx, info)
+        Continue(ResumeAction::AcceptTopics(info.clone()))
     }
 
     /// Handles a missing destination topic. If the feed has copied to it, it counts as lost only
@@ -439,24 +476,24 @@ impl Resume {
     /// agree.
     fn handle_missing_topic(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &CopyState<'_>,
+        ctx: &Ctx<'_>,
         created_at: u64,
-    ) -> Flow {
-        let detail = format!("destination topic {} does not exist", parts.config.topic.downstream);
-        if parts.checkpoint.entry_with_position().is_none() {
+    ) -> Flow<ResumeAction> {
+        let detail = format!("destination topic {} does not exist", copy.config.topic.downstream);
+        if copy.checkpoint.entry_with_position().is_none() {
             return retry_later(reason::WAITING_DESTINATION, detail);
         }
         let (now, detail) = (ctx.now.mono, detail + " any more");
-        let has_settled =
-            now.since(*self.topic_missing_since.get_or_insert(now)) >= parts.settle_time(ctx);
-        let nodes = ctx.conns.nodes(parts.destination.conn()).filter(|_| has_settled);
+        let has_settled = now.since(*self.topic_missing_since.get_or_insert(now))
+            >= copy.destination.settle_time(ctx);
+        let nodes = ctx.conns.nodes(copy.destination.conn()).filter(|_| has_settled);
         let search = match nodes.map(Nodes::are_several) {
             None => return report_and_recheck(reason::DESTINATION_NOT_READY, detail),
-            Some(true) => leader_discovery::confirm_topic_missing(parts, ctx, created_at, detail)?,
+            Some(true) => leader_discovery::query_other_nodes(created_at, Some(detail)),
             Some(false) => LeaderSearch::Absent(detail),
         };
-        self.continue_leader_search(parts, ctx, search)
+        Continue(ResumeAction::Search(search))
     }
 
     /// Continues after both topics have passed their checks.
@@ -464,35 +501,40 @@ impl Resume {
         &mut self,
         parts: &mut MirrorFeedComponents,
         ctx: &mut Ctx<'_>,
-        info: &Arc<TopicInfo>,
-    ) -> Flow {
+        info: Arc<TopicInfo>,
+    ) -> Flow<ResumeAction> {
         self.step = ResumeStep::Idle;
         parts.upstream.mark_topic_verified();
         parts.destination.partition_count = info.partitions_count;
         self.oversize_sample.take_if(|sample| sample.partition >= info.partitions_count);
-        if let Some(AckedSample { partition, offset, .. }) = self.oversize_sample {
-            let (from, limit) = (PollFrom::Offset(offset), parts.buffers.max_query_reply_bytes());
-            parts.poll_destination(ctx, RequestPurpose::CompareSaved, partition, from, limit);
-            self.step = ResumeStep::ReadingBack(info.clone());
-            return Continue(());
+        if let Some(sample) = self.oversize_sample {
+            self.step = ResumeStep::ReadingBack(info);
+            return Continue(ResumeAction::Query(sample.query(RequestPurpose::CompareSaved)));
         }
         if !parts.config.is_balanced() {
-            let search = leader_discovery::begin(parts, ctx)?;
-            return self.continue_leader_search(parts, ctx, search);
+            return leader_discovery::begin(parts, ctx).map_continue(ResumeAction::Search);
         }
-        // With balanced partitions, the feed has no destination partition of its own, so there is
-        // no end to read.
         parts.destination.forget_lost_send();
-        if parts.is_new_copy() {
-            return self.begin_start_offset_search(parts, ctx, 0);
+        self.resume_balanced_copy(&mut parts.copy(), ctx, info)
+    }
+
+    /// With balanced partitions, the feed has no destination partition of its own, so there is no
+    /// end to read.
+    fn resume_balanced_copy(
+        &mut self,
+        copy: &mut CopyState<'_>,
+        ctx: &Ctx<'_>,
+        info: Arc<TopicInfo>,
+    ) -> Flow<ResumeAction> {
+        if copy.is_new_copy() {
+            return self.begin_start_offset_search(copy, 0);
         }
-        let copied = parts.checkpoint.expected_destination_end().unwrap_or(0);
+        let copied = copy.checkpoint.expected_destination_end().unwrap_or(0);
         if self.purge_detector.is_balanced_topic_purged(copied, self.retention_may_have_removed) {
-            self.await_stable_end(parts, ctx, 0, copied)?;
+            self.await_stable_end(copy, ctx, 0, copied)?;
             return self.apply_stop_policy(
-                parts,
-                ctx,
-                UnresolvedStop::for_purged_destination(&parts.config, copied),
+                copy,
+                UnresolvedStop::for_purged_destination(copy.config, copied),
                 0,
             );
         }
@@ -503,152 +545,109 @@ impl Resume {
             _ => !stop.was_restarted_by_operator,
         };
         if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
-            return self.apply_stop_policy(parts, ctx, stop, 0);
+            return self.apply_stop_policy(copy, stop, 0);
         }
         if self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some() {
             // The operator has chosen to go on without the copies.
-            parts.checkpoint.balanced_acks = BalancedAcks::default();
+            copy.checkpoint.balanced_acks = BalancedAcks::default();
         }
-        if !self.suspects_purge && !self.may_have_crashed(parts, ctx) {
+        if !self.suspects_purge && !self.may_have_crashed(copy.destination, ctx) {
             return self.finish(0);
         }
-        parts.checkpoint.balanced_acks.retain(|partition, _| partition < info.partitions_count);
-        self.step = ResumeStep::CheckingAcks(info.clone());
-        self.check_next_ack(parts, ctx)
+        copy.checkpoint.balanced_acks.retain(|partition, _| partition < info.partitions_count);
+        self.check_next_ack(copy.checkpoint, ctx, info)
     }
 
-    fn continue_leader_search(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        search: LeaderSearch,
-    ) -> Flow {
-        match search {
-            LeaderSearch::Absent(detail) => {
-                apply_on_destination_lost(parts, detail)?;
-                return Break(FeedTransition::RecreateDestination);
-            }
-            LeaderSearch::Here(_) => parts.send_query(
-                ctx,
-                PartitionQuery::single_message(RequestPurpose::Tail, PollFrom::Last),
-            ),
-            _ => {}
+    fn expected_tail(&self, copy: &CopyState<'_>) -> ExpectedTail {
+        ExpectedTail {
+            end: copy.checkpoint.expected_destination_end().filter(|_| !copy.is_new_copy()),
+            includes_every_ack: self.has_ever_finished,
+            retention_may_have_removed: self.retention_may_have_removed,
         }
-        self.step = ResumeStep::Searching(search);
-        Continue(())
-    }
-
-    /// Handles the poll for the destination's last message. `highest` is the highest end that
-    /// another node has shown; if this node has less, the feed moves there.
-    fn handle_last_message_reply(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        polled: &Polled,
-        highest: Option<Shown>,
-    ) -> Flow {
-        let expected_end =
-            parts.checkpoint.expected_destination_end().filter(|_| !parts.is_new_copy());
-        let Resume {
-            has_ever_finished: is_current, retention_may_have_removed: has_retention, ..
-        } = *self;
-        let expected = ExpectedTail {
-            end: expected_end,
-            includes_every_ack: is_current,
-            retention_may_have_removed: has_retention,
-        };
-        let mut search = TailSearch::new(polled, expected)?;
-        let end = search.end();
-        if let Some(Shown { place, end: higher }) = highest.filter(|highest| highest.end > end) {
-            let why = format!("has the partition up to offset {higher}, this one up to {end}");
-            return Break(parts.destination.leader_mut().follow_redirect(ctx, place.address, &why));
-        }
-        let step = search.advance(&parts.checkpoint);
-        self.step = ResumeStep::ReadingTail(search);
-        self.continue_tail_search(parts, ctx, step)
     }
 
     fn continue_tail_search(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        step: TailSearchStep,
-    ) -> Flow {
-        match step {
-            TailSearchStep::Poll(query) => parts.send_query(ctx, query),
-            TailSearchStep::Found(tail) => self.handle_tail(parts, ctx, tail)?,
+        copy: &mut CopyState<'_>,
+        ctx: &Ctx<'_>,
+        mut search: TailSearch,
+    ) -> Flow<ResumeAction> {
+        match search.advance(copy.checkpoint) {
+            TailSearchStep::Poll(query) => {
+                self.step = ResumeStep::ReadingTail(search);
+                Continue(ResumeAction::Query(query))
+            }
+            TailSearchStep::Found(tail) => self.handle_tail(copy, ctx, tail),
         }
-        Continue(())
     }
 
     /// Decides how to go on, now that the end of the destination's log is known.
     fn handle_tail(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &mut CopyState<'_>,
+        ctx: &Ctx<'_>,
         tail: DestinationLogTail,
-    ) -> Flow {
+    ) -> Flow<ResumeAction> {
         let end = tail.end;
-        let saved_end = parts.checkpoint.expected_destination_end();
-        let expected_end = saved_end.filter(|_| !parts.is_new_copy()).unwrap_or(0);
+        let saved_end = copy.checkpoint.expected_destination_end();
+        let expected_end = saved_end.filter(|_| !copy.is_new_copy()).unwrap_or(0);
         let is_foreign = end > expected_end
             && tail.hole.is_none()
-            && parts.upstream.history().new_copy_cause != Some(NewCopyCause::Refill);
+            && copy.history.new_copy_cause != Some(NewCopyCause::Refill);
         if let Some(detail) = self.destination_ahead_detail.take_if(|_| is_foreign) {
-            return fail_diverged(&parts.config, Divergence::OtherMessages, detail);
+            return fail_diverged(copy.config, Divergence::OtherMessages, detail);
         }
         // The copy of a new upstream history is appended to the old copy. Expect the old copy's
         // end, so that a server that is starting is not taken for an empty one.
-        let follows_copy = parts.upstream.history().new_copy_cause
-            == Some(NewCopyCause::HistoryChanged)
-            && self.is_same_topic(parts);
+        let follows_copy = copy.history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
+            && self.is_same_topic(copy);
         let acked = saved_end.filter(|_| follows_copy).unwrap_or(expected_end);
-        self.await_stable_end(parts, ctx, end, acked)?;
+        self.await_stable_end(copy, ctx, end, acked)?;
         let first = tail.hole.and_then(Hole::log_start_offset);
         self.end_check.restart();
         self.messages_appended_after_loss = end - first.unwrap_or(0);
-        if parts.is_new_copy() {
-            return self.begin_start_offset_search(parts, ctx, end);
+        if copy.is_new_copy() {
+            return self.begin_start_offset_search(copy, end);
         }
         let was_lost = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some()
             && expected_end > 0;
         let is_purged = self.purge_detector.is_partition_purged(
             expected_end,
-            parts.is_destination_one_node(ctx),
+            copy.destination.is_one_node(ctx),
             self.retention_may_have_removed,
         );
         if end == 0 && (was_lost || is_purged) {
             return self.apply_stop_policy(
-                parts,
-                ctx,
-                UnresolvedStop::for_purged_destination(&parts.config, expected_end),
+                copy,
+                UnresolvedStop::for_purged_destination(copy.config, expected_end),
                 0,
             );
         }
         let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
         if let Some(first) = first.filter(|_| is_lost || was_lost) {
-            let stop = UnresolvedStop::for_crashed_destination(&parts.config, expected_end, first);
+            let stop = UnresolvedStop::for_crashed_destination(copy.config, expected_end, first);
             if !was_lost {
                 // The topic may have been given an expiry since it was looked up.
-                self.confirm_difference(parts, ctx, &stop.detail)?;
+                self.confirm_difference(copy.checkpoint, &stop.detail)?;
                 self.last_attempt_saw_difference = false;
             }
-            return self.apply_stop_policy(parts, ctx, stop, end);
+            return self.apply_stop_policy(copy, stop, end);
         }
         if let Some(stop) =
             self.unresolved_stop.clone().filter(|stop| stop.needs_operator(end, expected_end))
         {
-            return self.apply_stop_policy(parts, ctx, stop, end);
+            return self.apply_stop_policy(copy, stop, end);
         }
-        if end > expected_end && parts.checkpoint.has_stopped_cleanly() {
+        if end > expected_end && copy.checkpoint.has_stopped_cleanly() {
             let detail = format!(
                 "the destination ends at offset {end}, but it ended at {expected_end} at the \
                  last clean shutdown: another producer wrote to it, or an old state file was \
                  restored"
             );
-            return self.handle_divergence(parts, ctx, detail, end);
+            self.confirm_difference(copy.checkpoint, &detail)?;
+            return fail_different_logs(copy, detail, end);
         }
-        self.begin_comparison(parts, ctx, tail)
+        self.begin_comparison(copy, tail)
     }
 
     fn unresolved_stop_with_cause(&self, cause: StopCause) -> Option<UnresolvedStop> {
@@ -659,31 +658,30 @@ impl Resume {
     /// starts a new copy at the destination's `end`.
     fn apply_stop_policy(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &mut CopyState<'_>,
         stop: UnresolvedStop,
         end: u64,
-    ) -> Flow {
+    ) -> Flow<ResumeAction> {
         let UnresolvedStop { cause, detail, .. } = self.unresolved_stop.insert(stop).clone();
         match cause {
             StopCause::Diverged(Divergence::OtherMessages) => {
-                return fail_different_logs(parts, detail, end);
+                return fail_different_logs(copy, detail, end);
             }
             StopCause::Diverged(divergence) => {
-                return fail_diverged(&parts.config, divergence, detail);
+                return fail_diverged(copy.config, divergence, detail);
             }
-            StopCause::DestinationLost => apply_on_destination_lost(parts, detail)?,
+            StopCause::DestinationLost => copy.apply_on_destination_lost(detail)?,
             StopCause::HistoryLost => {
-                parts.upstream.history_mut().apply_loss_policy(&mut parts.checkpoint, detail)?;
+                copy.history.apply_loss_policy(copy.checkpoint, detail)?;
             }
         }
-        self.begin_start_offset_search(parts, ctx, end)
+        self.begin_start_offset_search(copy, end)
     }
 
     /// Makes the feed wait while the destination's `end` is in doubt.
     fn await_stable_end(
         &mut self,
-        parts: &MirrorFeedComponents,
+        copy: &CopyState<'_>,
         ctx: &Ctx<'_>,
         end: u64,
         acked: u64,
@@ -691,55 +689,52 @@ impl Resume {
         let is_loss_known = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some();
         let expected = ExpectedEnd {
             acked,
-            may_be_starting: !is_loss_known && self.may_have_crashed(parts, ctx),
-            has_lost_send: parts.destination.has_lost_send(),
-            reset_grace: parts.config.plan.reset_grace,
-            settle: parts.settle_time(ctx),
+            may_be_starting: !is_loss_known && self.may_have_crashed(copy.destination, ctx),
+            has_lost_send: copy.destination.has_lost_send(),
+            reset_grace: copy.config.plan.reset_grace,
+            settle: copy.destination.settle_time(ctx),
         };
         self.end_check.confirm(ctx.now.mono, end, expected)
     }
 
-    fn begin_start_offset_search(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        end: u64,
-    ) -> Flow {
-        let is_same_topic = self.is_same_topic(parts);
-        let history = parts.upstream.history();
+    fn begin_start_offset_search(&mut self, copy: &CopyState<'_>, end: u64) -> Flow<ResumeAction> {
+        let CopyState { config, checkpoint, history, .. } = copy;
         let search =
-            StartOffsetSearch::new(&parts.config, &parts.checkpoint, history, end, is_same_topic)?;
-        parts.send_query(
-            ctx,
-            PartitionQuery::single_message(RequestPurpose::Locate, search.first_poll()),
-        );
+            StartOffsetSearch::new(config, checkpoint, history, end, self.is_same_topic(copy))?;
+        let from = search.first_poll();
+        self.continue_start_offset_search(search, from)
+    }
+
+    fn continue_start_offset_search(
+        &mut self,
+        search: StartOffsetSearch,
+        from: PollFrom,
+    ) -> Flow<ResumeAction> {
         self.step = ResumeStep::Locating(search);
-        Continue(())
+        Continue(ResumeAction::Query(PartitionQuery::single_message(RequestPurpose::Locate, from)))
     }
 
     /// Whether the destination is the topic that the feed has a position in.
-    fn is_same_topic(&self, parts: &MirrorFeedComponents) -> bool {
-        parts
-            .checkpoint
+    fn is_same_topic(&self, copy: &CopyState<'_>) -> bool {
+        copy.checkpoint
             .entry_with_position()
             .is_some_and(|entry| entry.downstream_created_at == self.destination_created_at)
     }
 
     fn start_copy(
         &mut self,
-        parts: &mut MirrorFeedComponents,
+        copy: &mut CopyState<'_>,
         ctx: &Ctx<'_>,
         at: CopyStart,
         end: u64,
-    ) -> Flow {
-        let upstream = parts.upstream.history().topic_created_at();
+    ) -> Flow<ResumeAction> {
+        let upstream = copy.history.topic_created_at();
         let CopyStart { offset: start, message_before_start: anchor, forgotten_position } = at;
-        parts.upstream.reader_mut().set_known_since(None);
-        parts.upstream.history_mut().forget_short_log();
-        if parts.upstream.history_mut().new_copy_cause.take() == Some(NewCopyCause::Refill)
-            && parts.checkpoint.state_entry().upstream_created_at == upstream
+        copy.history.forget_short_log();
+        if copy.history.new_copy_cause.take() == Some(NewCopyCause::Refill)
+            && copy.checkpoint.state_entry().upstream_created_at == upstream
         {
-            parts.checkpoint.restart_after_destination_loss(
+            copy.checkpoint.restart_after_destination_loss(
                 ctx,
                 start,
                 end,
@@ -747,129 +742,90 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
-            end_history(parts, ctx, end);
-            parts.checkpoint.mark_outdated_gaps(upstream);
-            parts.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
-            parts.checkpoint.set_message_before_start(anchor);
-            parts.checkpoint.record_gap_of_reset(ctx, forgotten_position);
+            let known_end = std::mem::take(&mut copy.history.known_end);
+            copy.checkpoint.count_purged_backlog(ctx, &known_end, end);
+            copy.checkpoint.mark_outdated_gaps(upstream);
+            copy.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
+            copy.checkpoint.set_message_before_start(anchor);
+            copy.checkpoint.record_gap_of_reset(ctx, forgotten_position);
         }
-        self.finish(end)
+        self.finish(end).map_break(|_| FeedTransition::CopyStarted(end))
     }
 
     fn begin_comparison(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &mut CopyState<'_>,
         tail: DestinationLogTail,
-    ) -> Flow {
+    ) -> Flow<ResumeAction> {
         // Forget that the destination was ahead. The comparison may lead to a new copy, which reads
         // the destination's end again and must not stop the feed for that old observation.
         self.destination_ahead_detail = None;
         let is_last_only = self.query_size.exceeds_reserve();
-        let (comparison, outcome) =
-            LogTailComparison::begin(&mut parts.checkpoint, tail, is_last_only);
-        self.step = ResumeStep::Comparing(comparison);
-        self.handle_comparison(parts, ctx, outcome)
+        let (comparison, outcome) = LogTailComparison::begin(copy.checkpoint, tail, is_last_only);
+        self.handle_comparison(copy, comparison, outcome)
     }
 
     /// Acts on the outcome of one step of the comparison.
     fn handle_comparison(
         &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
+        copy: &mut CopyState<'_>,
+        comparison: LogTailComparison,
         outcome: ComparisonOutcome,
-    ) -> Flow {
-        let ResumeStep::Comparing(LogTailComparison {
-            tail,
-            upstream_end_offset: position,
-            found_equal_messages: has_match,
-            offsets_after_hole: hole,
-            ..
-        }) = self.step
-        else {
-            return Continue(());
-        };
+    ) -> Flow<ResumeAction> {
+        let LogTailComparison { tail, found_equal_messages: has_match, .. } = comparison;
+        self.step = ResumeStep::Comparing(comparison);
         let (end, expected_end) =
-            (tail.end, parts.checkpoint.expected_destination_end().unwrap_or(0));
+            (tail.end, copy.checkpoint.expected_destination_end().unwrap_or(0));
         let stands = |stop: &UnresolvedStop| match outcome {
             ComparisonOutcome::Equal(last) => !stop.is_resolved_by(
                 has_match,
                 end == expected_end,
-                last.is_some() || !parts.checkpoint.has_copied_messages(),
+                last.is_some() || !copy.checkpoint.has_copied_messages(),
             ),
             ComparisonOutcome::Diverged(_) => stop.cause == StopCause::DestinationLost,
             _ => false,
         };
         if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
-            return self.apply_stop_policy(parts, ctx, stop, end);
+            return self.apply_stop_policy(copy, stop, end);
         }
         match outcome {
-            ComparisonOutcome::Poll(query) => {
-                parts.send_query(ctx, query);
-                Continue(())
-            }
-            ComparisonOutcome::Repeat => self.begin_comparison(parts, ctx, tail),
+            ComparisonOutcome::Poll(query) => Continue(ResumeAction::Query(query)),
+            ComparisonOutcome::Repeat => self.begin_comparison(copy, tail),
             ComparisonOutcome::Diverged(detail) => {
                 // The copies end where a hole begins.
                 let end = if let Some(Hole::Between { from, .. }) = tail.hole { from } else { end };
-                self.handle_divergence(parts, ctx, detail, end)
+                self.confirm_difference(copy.checkpoint, &detail)?;
+                fail_different_logs(copy, detail, end)
             }
             ComparisonOutcome::OtherHistory(detail) => {
-                self.confirm_difference(parts, ctx, &detail)?;
-                parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+                self.confirm_difference(copy.checkpoint, &detail)?;
+                copy.history.handle_lost_messages(copy.checkpoint, detail)?;
                 self.last_attempt_saw_difference = false;
-                self.continue_leader_search(parts, ctx, LeaderSearch::Here(None))
+                Continue(ResumeAction::Search(LeaderSearch::Here(None)))
             }
             ComparisonOutcome::HistoryLost(detail) => {
-                parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
-                self.continue_leader_search(parts, ctx, LeaderSearch::Here(None))
+                copy.history.handle_lost_messages(copy.checkpoint, detail)?;
+                Continue(ResumeAction::Search(LeaderSearch::Here(None)))
             }
             ComparisonOutcome::Equal(last) => {
-                let position = position + u64::from(sabotage::is(Sabotage::OffByOneResume));
-                parts.upstream.history_mut().forget_short_log();
+                copy.history.forget_short_log();
                 self.last_attempt_saw_difference = false;
-                poison::assess_lost_send(parts, ctx, position)?;
-                if position > parts.checkpoint.position() {
-                    parts.health.clear_failures();
-                }
-                if let Some((position, to)) = hole {
-                    parts.checkpoint.record_hole(ctx, position, to);
-                }
-                parts.checkpoint.adopt_compared_position(ctx, position, end, last);
-                self.finish(end)
+                Continue(ResumeAction::AcceptComparison(last))
             }
         }
-    }
-
-    fn handle_divergence(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        detail: String,
-        end: u64,
-    ) -> Flow {
-        self.confirm_difference(parts, ctx, &detail)?;
-        fail_different_logs(parts, detail, end)
     }
 
     /// Continues only if the previous attempt saw a difference too. Otherwise it resumes again on
     /// new connections, because acting on a difference stops the feed or starts a new copy.
-    fn confirm_difference(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        detail: &str,
-    ) -> Flow {
+    fn confirm_difference(&mut self, checkpoint: &mut MirrorCheckpoint, detail: &str) -> Flow {
         if std::mem::replace(&mut self.last_attempt_saw_difference, true) {
             return Continue(());
         }
-        parts.checkpoint.record_error(detail);
-        parts.upstream.close(ctx);
-        parts.destination.close(ctx);
-        Break(FeedTransition::ResumeAgain)
+        checkpoint.record_error(detail);
+        Break(FeedTransition::ResumeOnNewConns)
     }
 
-    fn finish(&mut self, end: u64) -> Flow {
+    fn finish<T>(&mut self, end: u64) -> Flow<T> {
         self.step = ResumeStep::Idle;
         self.query_size.handle_resumed();
         self.topic_missing_since = None;

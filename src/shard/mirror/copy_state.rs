@@ -1,0 +1,67 @@
+//! The part of a feed that says how far its copy has come, and from which upstream log.
+//!
+//! Most steps of a resume take this instead of all of the feed's components. They can therefore
+//! change neither its connections, nor its memory, nor its status, and return the next query
+//! instead of sending it.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use super::checkpoint::MirrorCheckpoint;
+use super::destination::Destination;
+use super::history::{NewCopyCause, UpstreamHistory};
+use super::parts::{FeedConfig, FeedTransition, Flow, fail_with_cause};
+use super::stop::destination_lost_reason;
+use crate::config::OnDestinationLost;
+use crate::iggy_wire::TopicInfo;
+use crate::shard::pipeline::context::Ctx;
+use crate::statefile::control::StopCause;
+use crate::time::UnixMicros;
+
+pub(crate) struct CopyState<'a> {
+    pub config: &'a FeedConfig,
+    pub destination: &'a Destination,
+    pub checkpoint: &'a mut MirrorCheckpoint,
+    pub history: &'a mut UpstreamHistory,
+}
+
+impl CopyState<'_> {
+    /// Whether the next resume starts a new copy instead of continuing from a saved position.
+    pub fn is_new_copy(&self) -> bool {
+        self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause.is_some()
+    }
+
+    /// Checks the upstream topic before a resume.
+    pub fn check_upstream(&mut self, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
+        let row = info.and_then(|info| info.partition(self.config.partition));
+        let other = self.history.check_topic_creation_time(ctx, self.checkpoint, info)?;
+        if let Some(row) = row.filter(|_| other.is_none()) {
+            self.history.known_end.check_for_shrinking(row.end());
+            self.checkpoint.withdraw_deleted_backlog(row);
+        }
+        if let Some(seen) = other.filter(|_| !self.is_new_copy()) {
+            let detail = format!(
+                "upstream topic {} was created at {}, the saved position belongs to the one \
+                 created at {}",
+                self.config.topic.upstream,
+                UnixMicros(seen),
+                UnixMicros(self.checkpoint.state_entry().upstream_created_at)
+            );
+            self.history.handle_topic_replaced(self.checkpoint, detail)?;
+            // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
+            return Break(FeedTransition::ResumeAgain);
+        }
+        self.history.check_partition(info, self.config.partition)
+    }
+
+    /// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again
+    /// from upstream's first message.
+    pub fn apply_on_destination_lost(&mut self, detail: String) -> Flow {
+        if self.config.plan.on_destination_lost == OnDestinationLost::Fail {
+            let reason = destination_lost_reason(&self.config.plan);
+            return fail_with_cause(StopCause::DestinationLost, reason, detail);
+        }
+        self.history.new_copy_cause = Some(NewCopyCause::Refill);
+        self.checkpoint.record_epoch_cause(detail);
+        Continue(())
+    }
+}
