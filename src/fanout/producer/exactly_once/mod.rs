@@ -273,6 +273,11 @@ impl ExactlyOnce {
                 return false;
             }
         };
+        if let Ok(Reply::Topic(Some(info))) = reply
+            && let Some(topic) = self.topics.get_mut(&key_of(&cx.destinations.at(dest).topic))
+        {
+            topic.looked_up_rows.clone_from(&info.partitions);
+        }
         let Some(Asked { partition, .. }) = self.asked.remove(&dest) else { return false };
         tokens.release_request_token(dest);
         let record = cx.destinations.at_mut(dest);

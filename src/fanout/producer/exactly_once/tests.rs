@@ -81,6 +81,8 @@ struct World {
     /// Polls are answered from these logs, as by a node that lags.
     stale: Option<BTreeMap<(String, u32), Log>>,
     polls: u32,
+    /// The creation time of every topic. Every message has the append time 1.
+    created_at: u64,
 }
 
 impl World {
@@ -97,6 +99,7 @@ impl World {
             loses_reply: false,
             stale: None,
             polls: 0,
+            created_at: 1,
         };
         world.restart();
         world
@@ -195,14 +198,15 @@ impl World {
 
     fn info(&mut self, topic: &str) -> TopicInfo {
         let (partitions_count, name) = (self.partitions, topic.to_owned());
+        let created_at = self.created_at;
         let row = |id| {
             let log = self.log(topic, id);
             let (current_offset, messages) = (log.end.saturating_sub(1), log.messages.len());
-            PartitionInfo { id, created_at: 1, current_offset, messages_count: messages as u64 }
+            PartitionInfo { id, created_at, current_offset, messages_count: messages as u64 }
         };
         TopicInfo {
             name,
-            created_at: 1,
+            created_at,
             partitions_count,
             message_expiry: 0,
             compression: 1,
@@ -372,6 +376,25 @@ fn a_node_that_shows_nothing_is_asked_again_or_its_answer_is_reported() {
     world.assert_doubted(&[1, 2, 1], "appeared after the read-back");
     world.send(&[2]);
     assert_eq!(world.events("a"), [1, 2, 1, 2]);
+}
+
+#[test]
+fn a_replay_skips_nothing_that_only_a_deleted_topic_has() {
+    let mut world = World::new(2);
+    world.send(&[1]);
+    world.send(&[2]);
+    (world.stale, world.created_at) = (Some(std::mem::take(&mut world.logs)), 2);
+    world.restart();
+    world.close(&[("a", 1), ("a", 2), ("a", 3)]);
+    world.run(5);
+    world.stale = None;
+    world.run(1);
+    world.assert_exact(&[1, 2, 3]);
+
+    // The server's clock has gone back, but the lookup shows that the messages are the topic's own.
+    world.restart();
+    world.send(&[1, 2, 3]);
+    world.assert_exact(&[1, 2, 3]);
 }
 
 #[test]

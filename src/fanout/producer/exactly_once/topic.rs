@@ -11,8 +11,8 @@ use crate::fanout::Failure;
 use crate::fanout::destinations::DestId;
 use crate::fanout::queues::{QueueId, Send};
 use crate::fanout::stamp::{MessagePosition, MessageStamp};
-use crate::iggy_wire::{PollFrom, Polled, Reply, Request, ServerError};
-use crate::time::Millis;
+use crate::iggy_wire::{PartitionInfo, PollFrom, Polled, Reply, Request, ServerError};
+use crate::time::{Millis, UnixMicros};
 
 /// The largest reply to a poll for several messages.
 pub(super) const READ_BYTES: u64 = 1 << 20;
@@ -54,6 +54,8 @@ pub(super) struct ReadBackTopic {
     pub partitions: BTreeMap<u32, ReadBackPartition>,
     /// The partition and offset of each own message that was read back and not matched yet.
     found: BTreeMap<MessagePosition, (u32, u64)>,
+    /// The partitions according to the latest lookup.
+    pub looked_up_rows: Vec<PartitionInfo>,
     pub save: OffsetsSaveState,
     /// The partition and the queue of the send that was held last.
     pub wanted: Option<(u32, QueueId)>,
@@ -197,6 +199,9 @@ impl ReadBackTopic {
         let is_too_large = matches!(reply, Err(Failure::Malformed(_)))
             || matches!(reply, Err(Failure::Refused(code)) if error(code).is_too_large());
         let verdict = match reply {
+            Ok(Reply::Polled(polled)) if self.is_from_deleted_topic(id, polled) => {
+                ReadBackVerdict::Behind
+            }
             Ok(Reply::Polled(polled)) => self.handle_polled(shared, id, polled),
             _ if is_too_large && self.count.replace(1) != Some(1) => return,
             _ if is_too_large => ReadBackVerdict::Behind,
@@ -223,6 +228,14 @@ impl ReadBackTopic {
 
     pub fn pause(&mut self, now: Millis) {
         self.not_before = now + PAUSE;
+    }
+
+    /// Whether a deleted topic has answered in place of this one, as Iggy 0.9 lets it while it
+    /// removes the files. The replay must not skip those messages, because this topic lacks them.
+    fn is_from_deleted_topic(&self, id: u32, polled: &Polled) -> bool {
+        let row = self.looked_up_rows.iter().find(|row| row.id == id);
+        let appended_at = polled.first_appended_at().map(UnixMicros);
+        row.zip(appended_at).is_some_and(|(row, time)| row.is_empty_and_newer_than(time))
     }
 
     fn handle_polled(
