@@ -6,6 +6,9 @@
 //! messages that it does not return. A partition is also checked when a lookup shows that it has
 //! shrunk, because a purge can be told from a crash only until the next lost connection. The checks
 //! run one at a time, and never hold up a send.
+//!
+//! An ack is given up as soon as retention is seen to have removed its messages. A later check
+//! could not tell, because the topic's retention limit may have been raised by then.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,7 +24,7 @@ use crate::batch::TopicName;
 use crate::fanout::Failure;
 use crate::fanout::destinations::DestId;
 use crate::fanout::queues::QueueId;
-use crate::fanout::verdict::{Circumstances, Evidence, judge};
+use crate::fanout::verdict::{Circumstances, Evidence, is_counted, judge};
 use crate::iggy_wire::{Reply, TopicInfo};
 use crate::time::{Millis, Now};
 
@@ -102,11 +105,15 @@ struct TrackedPartition {
     /// Whether lookups have shown an end before this tail since they last caused a check. In a
     /// cluster, a node without a replica always does.
     has_looked_short: bool,
+    /// Whether the offsets have begun at 0 or gone back since the latest lookup. No ack identifies
+    /// its topic, so this tail may belong to one that was recreated meanwhile.
+    has_restarted: bool,
 }
 
 impl TrackedPartition {
     fn new(tail: AckedTail) -> TrackedPartition {
-        TrackedPartition { tail, has_pending_check: false, is_gone: false, has_looked_short: false }
+        let (has_pending_check, is_gone, has_looked_short, has_restarted) = Default::default();
+        TrackedPartition { tail, has_pending_check, is_gone, has_looked_short, has_restarted }
     }
 }
 
@@ -123,8 +130,10 @@ pub(super) struct AckedTails {
     running_check: Option<LostTailCheck>,
     /// Whether the running check has become needless, so that its reply must be ignored.
     is_running_check_cancelled: bool,
-    /// Whether the state file has an ack whose messages an operator has since removed.
+    /// Whether the state file has an ack whose messages have since been removed.
     pub needs_save: bool,
+    /// Whether the latest ack may come from a recreated topic, which only a lookup can tell.
+    pub needs_lookup: bool,
 }
 
 impl AckedTails {
@@ -201,16 +210,30 @@ impl AckedTails {
     }
 
     /// Schedules a check of the partitions that end before their last ack according to a lookup.
-    pub fn handle_lookup(&mut self, now: Millis, topic: &TopicName, info: &TopicInfo) {
+    /// Returns whether some acks have proved to come from a recreated topic.
+    pub fn handle_lookup(&mut self, now: Millis, topic: &TopicName, info: &TopicInfo) -> bool {
         let place = |partition| TopicPartition { topic: topic.clone(), partition };
+        let mut has_new_acks = false;
         for (place, tracked) in self.partitions.range_mut(place(0)..=place(u32::MAX)) {
+            if std::mem::take(&mut tracked.has_restarted)
+                && tracked.tail.topic_created_at != info.created_at
+            {
+                tracked.tail.topic_created_at = info.created_at;
+                (tracked.has_pending_check, has_new_acks) = (false, true);
+            }
             let tail = tracked.tail;
-            let is_short = tail.topic_created_at == info.created_at
-                && tail.age(now) >= LOOKUP_DELAY
-                && info.partition(place.partition).is_some_and(|row| row.end() <= tail.last_offset);
+            let row = info.partition(place.partition).filter(|_| {
+                tail.topic_created_at == info.created_at && tail.age(now) >= LOOKUP_DELAY
+            });
+            let is_short = row.is_some_and(|row| row.end() <= tail.last_offset);
             let has_room = self.due_checks.len() + self.postponed_checks.len() < MAX_WAITING_CHECKS;
             if tracked.has_pending_check || tracked.is_gone || !has_room {
                 continue;
+            }
+            // Without a crash, only the removal of old segments lowers the count but keeps the end.
+            let is_trimmed = !is_short && row.is_some_and(|row| !is_counted(tail.last_offset, row));
+            if is_trimmed && tail.interruptions_when_seen == self.interruptions {
+                (tracked.is_gone, self.needs_save) = (true, true);
             }
             if !std::mem::replace(&mut tracked.has_looked_short, is_short) && is_short {
                 tracked.has_pending_check = true;
@@ -219,6 +242,17 @@ impl AckedTails {
                 self.due_checks.push_back(check);
             }
         }
+        has_new_acks
+    }
+
+    /// Forgets the acks of a deleted topic. `successor` is the creation time of the topic that has
+    /// its name now, if there is one.
+    pub fn forget_deleted_topic(&mut self, topic: &TopicName, successor: Option<u64>) {
+        let is_deleted = |place: &TopicPartition, tail: &AckedTail| {
+            place.topic == *topic && Some(tail.topic_created_at) != successor
+        };
+        self.partitions.retain(|place, tracked| !is_deleted(place, &tracked.tail));
+        self.cancel_checks(|check| is_deleted(&check.place, &check.tail));
     }
 
     /// Records an ack. `expected_offset` is set if the queue saw an offset for the second time, and
@@ -230,8 +264,13 @@ impl AckedTails {
         expected_offset: Option<u64>,
         notice_log: &mut NoticeLog,
     ) -> Option<MessageLoss> {
-        let new = TrackedPartition::new(tail);
-        let before = match self.partitions.get_mut(&place) {
+        let tracked = self.partitions.get_mut(&place);
+        self.needs_lookup =
+            tail.first_offset <= tracked.as_ref().map_or(0, |it| it.tail.last_offset);
+        let has_restarted =
+            self.needs_lookup || tracked.as_ref().is_some_and(|it| it.has_restarted);
+        let new = TrackedPartition { has_restarted, ..TrackedPartition::new(tail) };
+        let before = match tracked {
             Some(tracked) => Some(std::mem::replace(tracked, new)),
             None => self.partitions.insert(place.clone(), new),
         };
@@ -367,6 +406,10 @@ impl AckedTails {
             }
             (LostTailVerdict::Lost, _) => return Some(self.handle_loss(&check)),
             (LostTailVerdict::Removed, _) => notice_log.log_removal(&check.place.topic),
+            (LostTailVerdict::Expired, Some(jump)) => {
+                let text = format!("{jump}, and retention may have removed the acked messages");
+                notice_log.push(Notice::Remark(text));
+            }
             (LostTailVerdict::Unknown(why) | LostTailVerdict::GivenUp(why), Some(jump)) => {
                 let text = format!("{jump}, and acked messages could not be found again: {why}");
                 notice_log.push(Notice::Remark(text));
@@ -380,7 +423,9 @@ impl AckedTails {
                 LostTailVerdict::Intact => {
                     tracked.tail.interruptions_when_seen = self.interruptions
                 }
-                LostTailVerdict::Removed => (tracked.is_gone, self.needs_save) = (true, true),
+                LostTailVerdict::Removed | LostTailVerdict::Expired => {
+                    (tracked.is_gone, self.needs_save) = (true, true)
+                }
                 // A request that times out closes its connection, which would schedule it again.
                 LostTailVerdict::GivenUp(_) | LostTailVerdict::Obsolete => {
                     self.partitions.remove(&check.place);

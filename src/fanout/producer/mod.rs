@@ -47,9 +47,9 @@ use super::route::{BoundRoute, Columns, KeyChoice, RouteError, Routed, Router, c
 use super::transform::TransformBuffers;
 use crate::batch::TopicName;
 use crate::config::{DeliveryPlan, KeyEncoding, RequireDurable};
-use crate::iggy_wire::Reply;
 use crate::iggy_wire::assemble::{Body, LeftOut};
 use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::{Reply, TopicInfo};
 use crate::status::outcomes::{MessageOutcome, Outcomes};
 use crate::time::{Millis, Now};
 
@@ -373,6 +373,9 @@ impl Producer {
             }
             return;
         }
+        if let (Token::Ensure(dest), Ok(Reply::Topic(info))) = (token, &answer) {
+            self.handle_lookup(now, dest, info.as_ref());
+        }
         let Producer {
             topic_lookups: lookups,
             destinations,
@@ -393,9 +396,6 @@ impl Producer {
         }
         match token {
             Token::Ensure(dest) => {
-                if let Ok(Reply::Topic(Some(info))) = &answer {
-                    self.acked_tails.handle_lookup(now, &self.destinations.at(dest).topic, info);
-                }
                 let (lookups, mut cx) = self.topic_lookups(now);
                 if lookups.handle_reply(&mut cx, dest, answer, rng) {
                     self.open_batch.split(dest);
@@ -648,6 +648,32 @@ impl Producer {
         self.notice_log.take_pending()
     }
 
+    /// Compares the result of a lookup, whatever its purpose, with what the topic has acked. If the
+    /// known topic is gone, its acks and its metadata are forgotten.
+    fn handle_lookup(&mut self, now: Millis, dest: DestId, info: Option<&TopicInfo>) {
+        let topic = &self.destinations.at(dest).topic;
+        let has_new_acks = info.is_some_and(|it| self.acked_tails.handle_lookup(now, topic, it));
+        let found = info.map(|info| info.created_at);
+        let (lookups, mut cx) = self.topic_lookups(now);
+        if !lookups.handle_creation_time(&mut cx, dest, found, has_new_acks) {
+            return;
+        }
+        self.acked_tails.forget_deleted_topic(&self.destinations.at(dest).topic, found);
+        self.queues.forget_offsets(dest);
+        // The lookup would create a missing topic, which only a message may cause.
+        if found.is_some() || self.queues.waits_for(dest) {
+            self.topic_lookups.schedule_lookup(dest);
+        }
+        self.forget_metadata(now, dest);
+    }
+
+    /// Holds the messages of a destination until its topic has been looked up again.
+    fn forget_metadata(&mut self, now: Millis, dest: DestId) {
+        self.destinations.at_mut(dest).facts = None;
+        self.open_batch.split(dest);
+        self.queues.refresh(now, &self.destinations, dest);
+    }
+
     fn handle_ack(&mut self, now: Millis, queue: QueueId, offset: u64) {
         let first_id = self.queues.first_outstanding_id(queue).unwrap_or(0);
         let Some(acked) = self.queues.acked(now, &mut self.destinations, queue, offset) else {
@@ -680,6 +706,9 @@ impl Producer {
         let loss = self.acked_tails.handle_ack(place, tail, expected_offset, &mut self.notice_log);
         if let Some(loss) = loss {
             self.notice_log.record_message_loss(now, &mut self.destinations, loss);
+        }
+        if std::mem::take(&mut self.acked_tails.needs_lookup) {
+            self.topic_lookups.periodic_refresh.look_up_now(acked.dest);
         }
         if acked.closed {
             let topic = &self.destinations.at(acked.dest).topic;
@@ -716,10 +745,8 @@ impl Producer {
             entry.count_failure(&text, failure.is_denied());
         }
         if failure.again() == Again::Looked {
-            entry.facts = None;
-            self.open_batch.split(dest);
             self.topic_lookups.schedule_lookup(dest);
-            self.queues.refresh(now, &self.destinations, dest);
+            self.forget_metadata(now, dest);
         }
         if opened {
             self.notice_log.log_breaker_opened(

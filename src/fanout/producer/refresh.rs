@@ -1,5 +1,6 @@
 //! Looks up the known topics periodically, because no reply to a send shows that partitions were
-//! added. A failed lookup is ignored, since the sends reveal every other problem.
+//! added, or that someone else has recreated the topic. A failed lookup is ignored, since the sends
+//! reveal every other problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,6 +48,13 @@ impl TopicRefresh {
             self.due_lookups.extend(known.map(|(dest, _)| dest));
         }
         true
+    }
+
+    /// Looks a topic up without waiting for the next round.
+    pub fn look_up_now(&mut self, dest: DestId) {
+        if !self.due_lookups.contains(&dest) {
+            self.due_lookups.push(dest);
+        }
     }
 
     pub fn poll_request(&mut self, destinations: &Destinations) -> Option<ProducerRequest> {

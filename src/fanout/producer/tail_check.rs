@@ -78,6 +78,8 @@ pub(super) enum LostTailVerdict {
     Lost,
     /// An operator has removed the messages.
     Removed,
+    /// The messages are gone, and retention can have removed them.
+    Expired,
     /// The check cannot tell whether messages were lost, for this reason.
     Unknown(String),
     /// The requests keep failing, for this reason.
@@ -217,6 +219,12 @@ impl LostTailCheck {
         self.verdict_if_lasting = judge(evidence, lasting);
         let has_lasted = now.since(*self.missing_since.get_or_insert(now)) >= LOST_IF_MISSING_FOR;
         let unknown = |why: &str| LostTailVerdict::Unknown(why.to_owned());
+        // Retention empties a partition in this way, and its limit may have been raised since. A
+        // crash rarely does, and then shows at the next ack, which skips offsets.
+        let awaits_ack = evidence == Evidence::Trimmed && self.offset_after_jump.is_none();
+        if awaits_ack && self.verdict_if_lasting.is_loss() {
+            return unknown("an earlier retention limit may have removed them");
+        }
         match judge(evidence, Circumstances { has_lasted, ..lasting }) {
             Verdict::Intact => LostTailVerdict::Intact,
             Verdict::Pending => {
@@ -224,7 +232,7 @@ impl LostTailCheck {
                 LostTailVerdict::Retry
             }
             Verdict::Unknown => unknown("a lagging node may have answered"),
-            Verdict::Expired => unknown("retention may have removed them"),
+            Verdict::Expired => LostTailVerdict::Expired,
             Verdict::Removed => LostTailVerdict::Removed,
             Verdict::Lost | Verdict::LostOrRemoved => LostTailVerdict::Lost,
         }
@@ -285,8 +293,8 @@ impl LostTailCheck {
 pub(super) fn describe_other_cause(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::LostOrRemoved => {
-            "; if an operator has purged the topic or deleted its segments, which looks the same \
-             as a crash, nothing needs to be sent again"
+            "; if an operator has purged the topic, deleted its segments or raised its retention \
+             limit, which looks the same as a crash, nothing needs to be sent again"
         }
         _ => "",
     }

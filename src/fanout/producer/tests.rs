@@ -2,6 +2,7 @@
 
 mod changes;
 mod jumps;
+mod removals;
 
 use std::collections::{BTreeMap, BTreeSet};
 

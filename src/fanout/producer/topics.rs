@@ -175,11 +175,6 @@ impl TopicLookups {
         rng: &mut fastrand::Rng,
     ) -> bool {
         if self.periodic_refresh.has_outstanding_request(dest) {
-            if let Ok(Reply::Topic(Some(info))) = &reply
-                && cx.destinations.at(dest).created_at == Some(info.created_at)
-            {
-                self.seen_since_disconnect.insert(dest);
-            }
             self.periodic_refresh.handle_reply(cx, dest, reply);
             return false;
         }
@@ -222,6 +217,38 @@ impl TopicLookups {
         false
     }
 
+    /// Compares the creation time that a lookup has `found` with the known one. Returns whether the
+    /// known topic is gone, because it was deleted or recreated. `has_new_acks` tells whether the
+    /// topic that was found has already acked messages.
+    pub fn handle_creation_time(
+        &mut self,
+        cx: &mut LookupCtx<'_>,
+        dest: DestId,
+        found: Option<u64>,
+        has_new_acks: bool,
+    ) -> bool {
+        let may_have_crashed = !self.seen_since_disconnect.contains(&dest);
+        self.seen_since_disconnect.extend(found.map(|_| dest));
+        let entry = cx.destinations.at_mut(dest);
+        let known = entry.created_at;
+        // A server that is starting may not show the topic yet.
+        if found == known || found.is_none() && may_have_crashed {
+            return false;
+        }
+        entry.created_at = found.or(known);
+        self.unchecked_creation_times.push((dest, known.is_none()));
+        if known.is_none() {
+            return false;
+        }
+        if std::mem::replace(&mut entry.has_acked, has_new_acks) {
+            let event = if found.is_some() { "recreated" } else { "deleted" };
+            report_vanished_acks(cx, dest, event, may_have_crashed);
+        } else if found.is_some() {
+            cx.notice_log.push(Notice::Done(format!("topic {} was recreated", entry.topic)));
+        }
+        true
+    }
+
     /// Adopts the partition counts that the periodic lookups have found. If a topic still has
     /// queued messages that were partitioned before its previous change, the new count waits for
     /// the next lookup.
@@ -260,7 +287,7 @@ impl TopicLookups {
             let entry = cx.destinations.at_mut(dest);
             let Some(created_at) = entry.created_at else { continue };
             let before = saved.get(&entry.topic).copied();
-            entry.has_acked |= before == Some(created_at);
+            entry.has_acked |= is_first && before == Some(created_at);
             if entry.has_acked {
                 saved.insert(entry.topic.clone(), created_at);
             } else {
@@ -268,7 +295,7 @@ impl TopicLookups {
             }
             has_changed |= before != entry.has_acked.then_some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
-                handle_recreated_topic(cx, dest, true);
+                report_vanished_acks(cx, dest, "recreated", true);
             }
         }
         has_changed
@@ -304,14 +331,6 @@ impl TopicLookups {
         dest: DestId,
         facts: TopicFacts,
     ) -> bool {
-        let before = cx.destinations.at_mut(dest).created_at.replace(facts.created_at);
-        let may_have_crashed = self.seen_since_disconnect.insert(dest);
-        if before != Some(facts.created_at) {
-            self.unchecked_creation_times.push((dest, before.is_none()));
-            if before.is_some() && cx.destinations.at(dest).has_acked {
-                handle_recreated_topic(cx, dest, may_have_crashed);
-            }
-        }
         let (entry, require) = (cx.destinations.at_mut(dest), self.plan.require_durable);
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
             let text = format!("topic {} is not durable: {why}", entry.topic);
@@ -347,9 +366,11 @@ impl TopicLookups {
     }
 }
 
-fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId, may_have_crashed: bool) {
+/// Reports that a topic was deleted or recreated after it had acked messages. That is a loss only
+/// if a crash can be the cause.
+fn report_vanished_acks(cx: &mut LookupCtx<'_>, dest: DestId, event: &str, may_have_crashed: bool) {
     let topic = cx.destinations.at(dest).topic.clone();
-    let text = format!("topic {topic} was recreated: the messages it had acked are gone");
+    let text = format!("topic {topic} was {event}: the messages it had acked are gone");
     let circumstances = Circumstances { may_have_crashed, ..Circumstances::NO_EXCUSE };
     if judge(Evidence::TopicReplaced, circumstances).is_loss() {
         let text = format!("{text}, because an operator deleted it or the server lost its data");
@@ -358,7 +379,6 @@ fn handle_recreated_topic(cx: &mut LookupCtx<'_>, dest: DestId, may_have_crashed
     } else {
         cx.notice_log.push(Notice::Remark(format!("{text}, because an operator deleted it")));
     }
-    cx.queues.forget_offsets(dest);
 }
 
 /// Closes the circuit breaker of a destination that has no waiting message. Only a successful send
