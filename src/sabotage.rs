@@ -98,6 +98,12 @@ pub(crate) enum UnitSabotage {
     ClaimBesideRival,
     /// A range that was read ahead keeps the message that it overlaps with the one before.
     OverlapKept,
+    /// A poll that should start at a time starts at the cursor.
+    TimeTieByOffset,
+    /// A reply that should continue a record may begin with any other.
+    RecordTieUnchecked,
+    /// The messages of a reply without a tie are sent before the next lookup.
+    LaterTieSkipped,
     /// `exactly_once` saves the end of a partition, although the checkpoint covers less.
     LatestEndSaved,
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::bottleneck::FullLink;
 use super::group::Share;
@@ -30,14 +31,21 @@ const FEED_HISTORY: usize = 8;
 /// See [`FEED_HISTORY`].
 const SOURCE_HISTORY: usize = 32;
 
+/// The most feeds that are remembered although no snapshot shows them, as for a deleted topic. The
+/// counters of a forgotten feed are added to its source's totals again if it returns.
+const MAX_ABSENT_FEEDS: usize = 4096;
+/// A feed counts as absent only after this time, because a reload hides it for a while.
+const ABSENT_AFTER: Duration = Duration::from_secs(600);
+
 /// Turns snapshots into views, and keeps the history that rates and totals need.
 #[derive(Debug)]
 pub(super) struct Aggregator {
     info: Arc<DaemonFacts>,
     shards: BTreeMap<u16, ShardMemory>,
     sources: HashMap<SourceKey, SourceMemory>,
-    /// One small entry per partition ever seen, so that a feed that restarts under another id
-    /// continues its counters. A partition of a shared source is forgotten when it leaves.
+    /// One small entry per partition, so that a feed that restarts under another id continues its
+    /// counters. A partition of a shared source is forgotten when it leaves, and any other when too
+    /// many have left.
     feeds: HashMap<FeedKey, FeedMemory>,
     routed: HashMap<SourceKey, RoutedMemory>,
     traffic: TrafficRates,
@@ -74,6 +82,7 @@ struct RoutedMemory {
 struct FeedMemory {
     /// Of a shared source: whether the snapshots that are being read have shown it.
     is_here: Option<bool>,
+    seen_at: Millis,
     high: Totals,
     rates: RateWindow,
     history: StatusHistory,
@@ -136,7 +145,7 @@ impl Aggregator {
         for finding in findings {
             sources.entry(&finding.source.clone()).findings.push(finding);
         }
-        self.feeds.retain(|_, feed| feed.is_here.as_mut().is_none_or(std::mem::take));
+        self.forget_absent_feeds(now.mono);
         let mut sources = sources.list;
         for source in &mut sources {
             let offsets = all_offsets.iter().filter(|(key, _)| *key == source.info.key);
@@ -145,23 +154,32 @@ impl Aggregator {
             source.readiness = readiness.max_by_key(|it| it.1).map(|it| it.2.clone());
             self.derive_source(now, source);
             source.full_link = FullLink::of(source, &clusters);
-            let is_complete = has_all_topics(source);
-            source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
-            let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
-            source.feed_lags = lags.map(Option::unwrap_or_default).collect();
             let unstarted = all_unstarted.iter().filter(|(key, _)| *key == source.info.key);
             let latest = unstarted.map(|(_, it)| *it).max_by_key(|(at, _)| *at);
             source.unstarted = latest.unwrap_or_default().1;
+            let is_complete = has_all_topics(source, 0);
+            source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
+            let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
+            source.feed_lags = lags.map(Option::unwrap_or_default).collect();
             let mut feeds = source.feeds.iter().zip(&source.feed_lags);
             source.unstarted.is_partial |=
                 feeds.any(|(it, lag)| !it.snapshot.knows_end && lag.age.is_none());
             let parts: Vec<_> =
                 source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
             source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
-            source.failover_loss = failover_loss(source, &all_losses).filter(|_| is_complete);
+            source.failover_loss = failover_loss(source, &all_losses);
         }
         let (info, group) = (self.info.clone(), self.group.clone());
         Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
+    }
+
+    fn forget_absent_feeds(&mut self, now: Millis) {
+        let is_absent = |feed: &FeedMemory| now.since(feed.seen_at) >= ABSENT_AFTER;
+        let has_room = self.feeds.values().filter(|it| is_absent(it)).count() <= MAX_ABSENT_FEEDS;
+        self.feeds.retain(|_, feed| {
+            let stays = has_room || !is_absent(feed);
+            feed.is_here.as_mut().map_or(stays, std::mem::take)
+        });
     }
 
     /// The first status carries the traffic of the whole daemon.
@@ -233,6 +251,7 @@ impl Aggregator {
             feed.high = Totals::of(&snapshot);
         }
         source.totals.grow(&mut feed.high, Totals::of(&snapshot));
+        feed.seen_at = now.mono;
         feed.history.note(&snapshot.condition);
         let counters = snapshot.counters;
         FeedView {
@@ -304,6 +323,7 @@ impl FeedMemory {
     fn new() -> FeedMemory {
         FeedMemory {
             is_here: None,
+            seen_at: Millis(0),
             high: Totals::default(),
             rates: RateWindow::default(),
             history: StatusHistory::new(FEED_HISTORY),
@@ -366,9 +386,9 @@ impl SourceList {
     }
 }
 
-/// Whether every configured topic of a mirror has feeds. Otherwise its lag leaves a topic out. In a
-/// group, every topic must have units, and this member's units must have feeds.
-fn has_all_topics(source: &SourceOverview) -> bool {
+/// Whether all topics of a mirror have feeds, apart from `excused` ones. Otherwise its lag leaves a
+/// topic out. In a group, each topic must have units, and this member's units must have feeds.
+fn has_all_topics(source: &SourceOverview, excused: usize) -> bool {
     let topics = source.feeds.iter().map(|it| (&it.snapshot.upstream, &it.snapshot.downstream));
     let topics: BTreeSet<_> = topics.collect();
     let copied: BTreeSet<_> = topics.iter().map(|(upstream, _)| *upstream).collect();
@@ -382,10 +402,10 @@ fn has_all_topics(source: &SourceOverview) -> bool {
     let cut_over = source.findings.iter().filter(is_cut_over).count();
     let has_feeds = match &source.share {
         Some(share) if share.is_elsewhere() => false,
-        Some(share) => share.topics >= source.info.topics && share.has_started(source),
-        None => topics.len() + cut_over >= source.info.topics,
+        Some(share) => share.topics + excused >= source.info.topics && share.has_started(source),
+        None => topics.len() + cut_over + excused >= source.info.topics,
     };
-    has_feeds && !source.findings.iter().any(lacks_a_topic)
+    has_feeds && source.findings.iter().filter(|it| lacks_a_topic(it)).count() <= excused
 }
 
 /// Adds up the `parts` of a mirror's loss. It is unknown while a partition has no feed, or while
@@ -395,7 +415,8 @@ fn failover_loss(
     parts: &[(SourceKey, Option<FailoverLoss>)],
 ) -> Option<FailoverLoss> {
     let reasons = [reason::DESTINATION_NOT_READY.code, reason::CUT_OVER.code];
-    let is_measured = !source.unstarted.is_partial
+    let is_measured = has_all_topics(source, source.unstarted.awaited_topics)
+        && !source.unstarted.is_partial
         && source.unstarted.messages.is_none()
         && !source.conditions().any(|condition| reasons.contains(&condition.reason));
     let parts = parts.iter().filter(|(key, _)| *key == source.info.key);

@@ -74,7 +74,8 @@ impl Share {
                 *count = count.saturating_sub(1);
             }
         }
-        source.feeds.len() + missing.values().sum::<usize>() >= self.by_topic.values().sum()
+        let feeds = source.feeds.len() + source.unstarted.retired_partitions;
+        feeds + missing.values().sum::<usize>() >= self.by_topic.values().sum()
     }
 }
 

@@ -23,7 +23,7 @@ use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
 use crate::ops::state::saved::{Location, SavedState};
 use crate::ops::state::{self, check_source, load};
 use crate::ops::text::{table, utc};
-use crate::statefile::control::{ControlState, TopicPair, is_forgotten};
+use crate::statefile::control::{ControlState, TopicPair, is_remnant};
 use crate::statefile::inspect::{
     CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge,
 };
@@ -401,7 +401,7 @@ struct StopReport {
 
 impl ControlReport {
     pub fn new(state: &ControlState) -> ControlReport {
-        let starts = state.starts.iter().filter(|(topic, _)| !is_forgotten(topic)).flat_map(
+        let starts = state.starts.iter().filter(|(topic, _)| !is_remnant(topic)).flat_map(
             |(topic, start)| {
                 start.offsets.iter().map(|(partition, offset)| StartReport {
                     place: TopicOrPartition::new(topic, Some(*partition)),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::batch::FeedId;
+use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::snapshot::FeedSnapshot;
 
 #[derive(Default)]
@@ -13,7 +14,9 @@ pub(crate) struct MirrorFeeds {
     places: BTreeMap<FeedId, (usize, u32)>,
     /// The feeds that no report of a shard has shown yet.
     unreported: BTreeSet<FeedId>,
-    /// How often a feed has been added or removed.
+    /// The feeds of deleted topics that reports leave out.
+    retired: BTreeSet<FeedId>,
+    /// How often a feed has been added, removed, retired or revived.
     version: u64,
 }
 
@@ -30,6 +33,7 @@ impl MirrorFeeds {
         let place = self.places.remove(&feed)?;
         self.homes.remove(&place);
         self.unreported.remove(&feed);
+        self.retired.remove(&feed);
         self.version += 1;
         Some(place)
     }
@@ -37,6 +41,28 @@ impl MirrorFeeds {
     /// The shard and id of the feed of a topic's partition.
     pub fn get(&self, place: (usize, u32)) -> Option<(u16, FeedId)> {
         self.homes.get(&place).copied()
+    }
+
+    /// Notes what an event changes about a feed, and returns the shard and id to send it to.
+    pub fn address(&mut self, place: (usize, u32), event: &MirrorEvent) -> Option<(u16, FeedId)> {
+        let (shard, id) = self.get(place)?;
+        let has_changed = match event {
+            MirrorEvent::Retire => self.retired.insert(id),
+            MirrorEvent::UpstreamDeleted(false) => {
+                self.retired.remove(&id) && self.unreported.insert(id)
+            }
+            _ => false,
+        };
+        self.version += u64::from(has_changed);
+        Some((shard, id))
+    }
+
+    pub fn is_retired(&self, feed: FeedId) -> bool {
+        self.retired.contains(&feed)
+    }
+
+    pub fn retired_count(&self) -> usize {
+        self.retired.len()
     }
 
     /// The shard and id of each feed of a topic.
@@ -53,8 +79,9 @@ impl MirrorFeeds {
         self.version
     }
 
+    /// The number of feeds that are not retired.
     pub fn count(&self) -> usize {
-        self.places.len()
+        self.places.len() - self.retired.len()
     }
 
     pub fn topic_of(&self, feed: FeedId) -> Option<usize> {

@@ -468,7 +468,9 @@ impl Control {
             ShardMessage::Save(save) => self.handle_save(shard, save),
             ShardMessage::Released(feed) => {
                 self.feeds.borrow_mut().remove(&feed);
-                let unit = self.mirror_of(feed).and_then(|(it, _)| it.handle_released(feed));
+                let unit = self
+                    .mirror_of(feed)
+                    .and_then(|(it, _)| it.handle_released(self.clock.now(), feed));
                 self.group
                     .iter()
                     .zip(unit)

@@ -109,6 +109,23 @@ pub(crate) fn mirror_start_with(
     Ok(saved)
 }
 
+/// The discovered topics that have an entry in the file of another shard than their own. That
+/// shard may never save again, so such an entry cannot be removed while the source runs.
+pub(crate) fn misplaced_topics(
+    found: &StateFiles,
+    source: &SourceKey,
+    placement: Placement,
+) -> BTreeSet<TopicName> {
+    let files = found.usable().filter(|file| file.source == *source);
+    let entries = files.flat_map(|file| file.feeds.iter().map(|entry| (file.shard, entry)));
+    let home =
+        |entry: &FeedState| placement.shard(discovered_number(&entry.upstream), entry.partition);
+    entries
+        .filter(|(shard, entry)| home(entry) != *shard)
+        .map(|(_, it)| it.upstream.clone())
+        .collect()
+}
+
 /// A mirror's saves would drop the entries of a routed source that had its key before.
 pub(crate) fn refuse_routed_entries(found: &StateFiles) -> Result<(), String> {
     for file in found.iter() {

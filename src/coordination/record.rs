@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{Key, Unit};
 use crate::batch::SourceKey;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::{self, ControlState, TopicPair, TopicStart, is_forgotten};
+use crate::statefile::control::{self, ControlState, TopicPair, TopicStart, is_remnant};
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -137,7 +137,7 @@ pub(crate) fn of_start(
     start: &TopicStart,
 ) -> Vec<(Unit, Record)> {
     // No member runs the partitions of such a name, so they are no units.
-    if is_forgotten(topic) {
+    if is_remnant(topic) {
         let starts = [(topic.clone(), start.clone())].into();
         let control = ControlState { starts, ..ControlState::default() };
         return vec![(Unit::of_topic(source, topic.clone(), None), Record { control, file: None })];

@@ -3,8 +3,8 @@
 //! The reader owns the *cursor*, the next offset to read, which is ahead of the acked position. It
 //! never accepts a jump in the offsets by itself, because only further polls can explain it.
 //!
-//! Each poll proves that the log has not been replaced since the previous one, in one of the ways
-//! that `proof` describes. The usual one is the *overlap*: the poll starts one message early.
+//! Each poll is tied to the last message read, in one of the ways that `ingest::anchor` describes.
+//! The usual one is the *overlap*: the poll starts one message early.
 //!
 //! A server that can limit a reply by bytes is asked for as much as fits the reserved memory. For
 //! other servers the message count is estimated from earlier messages, and a reply that turns out
@@ -14,7 +14,6 @@
 mod continuity;
 mod hint;
 mod outcome;
-pub(super) mod proof;
 mod read_ahead;
 mod request;
 
@@ -24,10 +23,10 @@ use self::continuity::Continuity;
 pub(crate) use self::hint::ChangeHint;
 use self::hint::PendingHints;
 pub use self::outcome::Outcome;
-use self::proof::{Proof, ProofChoice, ProvenReply};
 pub(crate) use self::read_ahead::ReadAheadReply;
 pub(crate) use self::request::DroppedReply;
 pub use self::request::PollRequest;
+use super::anchor::{Anchor, AnchorReply, Tie, TimePolls};
 use super::history::{end_of_log_read, fingerprint};
 use super::poll_timer::{PollTimer, ReplySize};
 use super::record_size::RecordSize;
@@ -37,15 +36,15 @@ use crate::batch::Fingerprint;
 pub use crate::compat::paths::ingest_iggy::*;
 use crate::iggy_wire::run::Scanned;
 use crate::iggy_wire::{PollFrom, Polled, Run, Verify};
-use crate::sabotage::{self, Sabotage};
+use crate::sabotage::{self, Sabotage, UnitSabotage};
 use crate::time::{Millis, UnixMicros};
 
 /// Longest pause between two polls of an idle partition.
 pub const IDLE_LONGEST: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls of an idle partition.
 pub const IDLE_FIRST: Duration = Duration::from_millis(1);
-/// After a longer pause between polls, an old append time no longer shows that upstream's log is
-/// unchanged. The next poll reads the last message again instead, or starts at a time.
+/// A long poll must follow the previous reply within this time. After a longer pause, an ordinary
+/// poll checks first that upstream's log is unchanged.
 pub const STALL: Duration = Duration::from_secs(1);
 /// A server finds a time in a log of fewer messages at little cost. A distant one is therefore
 /// polled by time, which saves the bytes of the overlap.
@@ -72,16 +71,12 @@ pub struct Reader {
     last_read_fingerprint: Option<Fingerprint>,
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
-    proofs: ProofChoice,
-    /// Whether the latest reply had room for the overlap alone. The next poll then has no proof, or
-    /// a message that fills a whole reply could never be read.
-    has_read_overlap_alone: bool,
+    anchor: Anchor,
     can_poll_by_time: bool,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
-    /// Its proof, unless that is an overlap, which its start shows.
-    proof_in_flight: Option<Proof>,
+    tie_in_flight: Tie,
     pending_hints: Option<PendingHints>,
     /// Whether the server truncates a reply to the reserved bytes.
     server_caps_reply_bytes: bool,
@@ -124,12 +119,11 @@ impl Reader {
             cursor: 0,
             last_read_fingerprint: None,
             awaits_initial_offset: false,
-            proofs: ProofChoice::default(),
-            has_read_overlap_alone: false,
+            anchor: Anchor::default(),
             can_poll_by_time: false,
             continuity: Continuity::Unknown,
             poll_in_flight: None,
-            proof_in_flight: None,
+            tie_in_flight: Tie::Later,
             pending_hints: None,
             server_caps_reply_bytes: false,
             keeps_partial_records: false,
@@ -159,7 +153,7 @@ impl Reader {
         self.awaits_initial_offset = false;
         self.end_confirmed_at = None;
         self.proven_period.0.take_if(|_| last.is_none());
-        self.require_overlap();
+        self.anchor.require_overlap();
         self.continuity = Continuity::Unknown;
         self.poll_in_flight = None;
         self.timer.make_due();
@@ -175,7 +169,7 @@ impl Reader {
     /// Forgets the outstanding poll after a reconnect.
     pub fn reconnected(&mut self) {
         self.poll_in_flight = None;
-        self.require_overlap();
+        self.anchor.require_overlap();
         self.continuity = Continuity::Unknown;
         self.timer.make_due();
         self.timer.wake_after_back_off();
@@ -358,7 +352,7 @@ impl Reader {
         self.move_cursor_past(&run);
         self.saw_end(polled.current_offset.saturating_add(1).max(self.cursor));
         self.update_size_estimate(polled.count, size);
-        self.proofs.handle_reply(self.describe_reply(&run, size));
+        self.anchor.handle_reply(self.describe_reply(&run, size), false);
         self.sleep_until(now + IDLE_LONGEST);
         if self.reported_end_offset > self.cursor {
             self.timer.make_due();
@@ -441,8 +435,7 @@ impl Reader {
         if self.poll_in_flight.is_some() || now < self.timer.next_poll_at {
             return None;
         }
-        let prove = self.rereads_last_message(now);
-        let lead = u64::from(prove);
+        let lead = u64::from(self.next_tie() == Tie::Overlap);
         // A dropped reply that would fill most of `target` is split by the larger estimate instead.
         let dropped = Some(self.dropped_reply().bytes).filter(|it| *it <= target / 2).unwrap_or(0);
         let fits = (target - dropped) / self.message_size_estimate.max(1);
@@ -471,14 +464,9 @@ impl Reader {
     }
 
     /// Limits `poll` to `count` new messages, without changing the memory that it reserves.
-    pub(crate) fn limit_poll_count(
-        &self,
-        now: Millis,
-        poll: PollRequest,
-        count: u64,
-    ) -> PollRequest {
+    pub(crate) fn limit_poll_count(&self, poll: PollRequest, count: u64) -> PollRequest {
         let count =
-            u32::try_from(count + u64::from(self.rereads_last_message(now))).unwrap_or(u32::MAX);
+            u32::try_from(count + u64::from(self.next_tie() == Tie::Overlap)).unwrap_or(u32::MAX);
         PollRequest { count: poll.count.min(count), ..poll }
     }
 
@@ -530,8 +518,7 @@ impl Reader {
 
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
-        (self.poll_in_flight, self.proof_in_flight) = (Some(ask), None);
-        self.has_read_overlap_alone = false;
+        (self.poll_in_flight, self.tie_in_flight) = (Some(ask), self.next_tie());
         self.continuity = Continuity::Unknown;
         self.pending_hints.iter_mut().for_each(PendingHints::handle_poll_sent);
     }
@@ -540,11 +527,10 @@ impl Reader {
     /// the log had no later message at that time. If this returns a time, the poll must start at
     /// that time instead of its offset.
     pub(crate) fn poll_sent_at(&mut self, now: Millis, ask: PollRequest) -> Option<UnixMicros> {
-        let proof = self.next_proof(now).filter(|proof| *proof != Proof::Overlap);
         self.asked(ask);
-        (self.poll_sent_at, self.proof_in_flight) = (now, proof);
-        match proof {
-            Some(Proof::StartTime(time)) => Some(time),
+        self.poll_sent_at = now;
+        match self.tie_in_flight {
+            Tie::Time(time) if !UnitSabotage::TimeTieByOffset.is_on() => Some(time),
             _ => None,
         }
     }
@@ -611,14 +597,10 @@ impl Reader {
             Ok(run) => run,
             Err(error) => return Outcome::Bad(error),
         };
-        let has_failed_proof = match self.proof_in_flight {
-            Some(Proof::StartTime(_)) => !self.continues_at_cursor(&polled, run.as_ref()),
-            Some(Proof::AppendedBefore(time)) => first_appended_at.is_none_or(|at| at >= time),
-            Some(Proof::Overlap) | None => false,
-        };
-        if has_failed_proof {
-            // The log may have been replaced. A poll with an overlap will show what has happened.
-            self.require_overlap();
+        let first = run.as_ref().map(Run::first_offset).zip(first_appended_at);
+        let end = self.corrected_end_offset(end_of_log_read(&polled, self.cursor));
+        if self.tie_in_flight.is_missed(self.cursor, first, end) {
+            self.anchor.handle_miss();
             self.timer.make_due();
             return Outcome::Idle;
         }
@@ -634,26 +616,26 @@ impl Reader {
             Ok(run) => run,
             Err(outcome) => return outcome,
         };
-        self.has_read_overlap_alone = run.is_none() && self.reported_end_offset > self.cursor;
+        let is_repeated = run.is_none();
         let outcome = self.advance_cursor(now, ask, polled.count, run, size);
         if reply.next_offset == self.cursor {
-            self.proofs.handle_reply(reply);
+            self.anchor.handle_reply(reply, is_repeated);
         }
         self.handle_confirming_reply();
         outcome
     }
 
-    fn describe_reply(&self, run: &Run, bytes: u64) -> ProvenReply {
-        let (appended_at, last_message_len) = run.last_append_time_and_message_len();
-        ProvenReply {
-            asked_at: self.poll_sent_at,
-            arrived_at: self.replied_at,
+    fn describe_reply(&self, run: &Run, reply_bytes: u64) -> AnchorReply {
+        let (appended_at, message_len) = run.last_append_time_and_message_len();
+        let (previous_record_len, record_len) = run.last_two_message_counts();
+        AnchorReply {
             next_offset: run.next_offset(),
             log_end: self.reported_end_offset,
-            records: run.record_count(),
-            bytes,
-            last_appended_at: UnixMicros(appended_at),
-            last_message_len,
+            appended_at: UnixMicros(appended_at),
+            message_len,
+            record_len: record_len.into(),
+            previous_record_len: previous_record_len.map(u64::from),
+            reply_bytes,
         }
     }
 
@@ -662,12 +644,6 @@ impl Reader {
         self.record_size.handle_reply(run);
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         self.awaits_initial_offset = false;
-    }
-
-    /// Whether a reply begins at the cursor, or is empty because the log ends there.
-    fn continues_at_cursor(&self, polled: &Polled, run: Option<&Run>) -> bool {
-        let end = || self.corrected_end_offset(end_of_log_read(polled, self.cursor));
-        run.map_or_else(end, Run::first_offset) == self.cursor
     }
 
     /// The offset after those that the outstanding poll asks for, or the cursor.
@@ -709,7 +685,7 @@ impl Reader {
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
         // poll reads the last one again, to check that its own node has the same log.
-        self.require_overlap();
+        self.anchor.require_overlap();
         self.continuity = Continuity::Unknown;
         Some(run)
     }
@@ -719,24 +695,16 @@ impl Reader {
         if self.timer.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
     }
 
-    /// The proof that the next poll makes, if any is possible.
-    fn next_proof(&self, now: Millis) -> Option<Proof> {
-        self.last_read()?;
-        let is_stalled = now.since(self.replied_at) > STALL;
-        if self.has_read_overlap_alone && !is_stalled {
-            return None;
-        }
-        let prefers_time = self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
-        let start_time = self.proofs.start_time(prefers_time, self.record_size.messages() == 1);
-        let start_time = start_time.filter(|_| self.can_poll_by_time);
-        let unreplaced_at = self.proofs.unreplaced_at().filter(|_| !is_stalled);
-        let by_time = unreplaced_at.map(Proof::AppendedBefore).or(start_time.map(Proof::StartTime));
-        by_time.or(Some(Proof::Overlap))
-    }
-
-    /// Whether the reply to the next poll will show that it comes from the log that was read.
-    pub(crate) fn has_proof(&self, now: Millis) -> bool {
-        self.next_proof(now).is_some()
+    /// How the next poll is tied to the last message read.
+    pub(crate) fn next_tie(&self) -> Tie {
+        let is_short_and_distant =
+            self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
+        let time_polls = match (self.can_poll_by_time, is_short_and_distant) {
+            (false, _) => TimePolls::Never,
+            (true, false) => TimePolls::ForLargeAnchors,
+            (true, true) => TimePolls::Preferred,
+        };
+        self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, time_polls))
     }
 
     /// Whether a reply or a watcher has reported messages beyond the cursor.
@@ -744,23 +712,7 @@ impl Reader {
         self.reported_end_offset > self.cursor || self.pending_hints.is_some()
     }
 
-    /// Whether the latest reply has only repeated the last message, although later ones exist.
-    pub(crate) fn has_read_overlap_alone(&self) -> bool {
-        self.has_read_overlap_alone
-    }
-
-    fn require_overlap(&mut self) {
-        self.proofs.require_overlap();
-        self.has_read_overlap_alone = false;
-    }
-
-    /// Whether the next poll has an overlap, that is, reads the last message again.
-    pub(crate) fn rereads_last_message(&self, now: Millis) -> bool {
-        self.next_proof(now) == Some(Proof::Overlap)
-    }
-
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
-        self.proofs.doubt_backlog();
         self.timer.handle_empty_reply(now);
         // A poll that reads the last message again must return at least that message. Only a poll
         // that starts at the cursor may come back empty.
@@ -778,6 +730,7 @@ impl Reader {
             self.handle_confirming_reply();
             return Outcome::Idle;
         }
+        self.anchor.require_overlap();
         self.not_ready_since.get_or_insert(now);
         Outcome::NotReady(format!(
             "asked for offset {asked}, got no message; the log ends at {}, read so far {}",
@@ -1034,24 +987,13 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_needs_no_overlap_while_its_messages_are_older_than_the_previous_poll() {
-        for (appended_at, is_accepted) in [(149, true), (150, false), (400, false)] {
-            let mut reader = Reader::new(Verify::Full);
-            assert_eq!(poll(&mut reader, 1_000).0, PollFrom::Offset(0));
-            reader.replied(Millis(1_010), backlog_reply(0..1, 100, b"a"));
-            assert_eq!(poll(&mut reader, 1_110).0, PollFrom::Offset(0), "its age is unknown");
-            reader.replied(Millis(1_120), backlog_reply(0..9, 100, b"a"));
-
-            // Message 8 was known for 100 ms before the previous poll, half of which counts.
-            assert_eq!(poll(&mut reader, 1_300).0, PollFrom::Offset(9));
-            reader.replied(Millis(1_310), backlog_reply(9..20, appended_at, b"b"));
-            assert_eq!(reader.cursor(), if is_accepted { 20 } else { 9 });
-            if !is_accepted {
-                assert_eq!(poll(&mut reader, 1_310).0, PollFrom::Offset(8));
-                let outcome = reader.replied(Millis(1_320), backlog_reply(8..20, 400, b"b"));
-                assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
-            }
-        }
+    fn a_backlog_of_small_messages_always_overlaps_even_if_they_are_old() {
+        let mut reader = Reader::new(Verify::Full);
+        poll(&mut reader, 1_000);
+        reader.replied(Millis(1_010), backlog_reply(0..9, 100, b"a"));
+        assert_eq!(poll(&mut reader, 60_000).0, PollFrom::Offset(8));
+        let outcome = reader.replied(Millis(60_010), backlog_reply(8..20, 50, b"b"));
+        assert!(matches!(outcome, Outcome::OtherHistory(_)), "{outcome:?}");
     }
 
     #[test]

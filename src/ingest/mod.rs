@@ -3,6 +3,7 @@
 //! A routed source implements the contract in [`source`] and requests I/O through [`io`]. The
 //! mirror reads with [`iggy`] instead, and detects a replaced log with [`history`].
 
+pub(crate) mod anchor;
 pub(crate) mod cursor;
 pub(crate) mod file;
 pub mod history;

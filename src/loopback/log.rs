@@ -447,6 +447,12 @@ impl Log {
         }
     }
 
+    /// Lets a deleted partition answer the polls of this one, or ends that with `None`.
+    #[cfg(test)]
+    pub(crate) fn set_awaiting_removal(&mut self, deleted: Option<Log>) {
+        self.awaiting_removal = deleted.map(Box::new);
+    }
+
     /// Back to empty: offsets start at 0.
     pub fn clear(&mut self) {
         *self = Log { incarnation: self.incarnation, ..Log::default() };

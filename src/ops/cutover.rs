@@ -103,10 +103,19 @@ pub(crate) fn cut_over(
     };
     summary.warnings.extend(warning);
     summary.topics.clone_from(&args.topic);
-    let topics = BTreeSet::new();
+    let (topics, deleted) = Default::default();
     let connections = MirrorConnections::new(&config, source).map_err(peer)?;
-    let mut cutover =
-        Cutover { args, config: &config, source, names, mirror, connections, topics, summary };
+    let mut cutover = Cutover {
+        args,
+        config: &config,
+        source,
+        names,
+        mirror,
+        connections,
+        topics,
+        deleted,
+        summary,
+    };
     let mut failure = cutover.perform().err();
     // A dry run reports this last, because its findings are useful without the right to act.
     if args.dry_run && failure.is_none() {
@@ -128,6 +137,8 @@ struct Cutover<'a> {
     connections: MirrorConnections,
     /// Every topic that the state files or an inventory have shown.
     topics: BTreeSet<TopicPlan>,
+    /// Those of them that a pattern had matched, and that upstream has deleted.
+    deleted: BTreeSet<TopicPlan>,
     summary: CutoverSummary,
 }
 
@@ -246,9 +257,12 @@ impl Cutover<'_> {
         Ok(())
     }
 
-    /// The source with every topic listed.
+    /// The source with every topic listed that can be compared.
     fn plan(&self) -> MirrorPlan {
-        MirrorPlan { topics: self.topics.iter().cloned().collect(), ..self.source.clone() }
+        MirrorPlan {
+            topics: self.topics.difference(&self.deleted).cloned().collect(),
+            ..self.source.clone()
+        }
     }
 
     fn read_state(&mut self) -> Result<(StateFiles, SavedEntries), CommandFailure> {
@@ -260,13 +274,18 @@ impl Cutover<'_> {
 
     /// Records what is missing. `None` if upstream cannot be read.
     fn take_inventory(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
-        let ((_, saved), now) = (self.read_state()?, wall());
+        let ((files, saved), now) = (self.read_state()?, wall());
+        let control = files.control(&self.source.key);
+        self.deleted =
+            saved.keys().filter(|it| control.retired_at(&it.upstream).is_some()).cloned().collect();
         let (config, source) = (self.config, self.source);
         match self
             .connections
             .run(async |both| UpstreamInventory::read(config, source, both, &saved).await)
         {
             Ok(inventory) => {
+                self.deleted.extend(inventory.deleted.iter().cloned());
+                self.deleted.retain(|topic| !inventory.topics.contains(topic));
                 self.topics.extend(inventory.topics.iter().cloned());
                 self.summary.missing = Missing::of_inventory(&inventory);
                 let refused = inventory.refused.iter().map(|refusal| {

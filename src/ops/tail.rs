@@ -162,17 +162,19 @@ impl<'a> TopicReader<'a> {
             waiting.extend(cursor.next_time(share).await?.map(|time| (time, index)));
             cursor.shrink_to(share);
         }
-        // The polls may have reached a topic that has taken this one's name since its lookup.
-        if !waiting.is_empty() && self.look_up_same_topic().await?.is_none() {
-            return Ok(ControlFlow::Break(TailEnd::TopicDeleted));
-        }
         while let Some((_, index)) = waiting.pop_first() {
-            let cursor = &mut self.cursors[index];
-            while let Some(time) = cursor.next_time(share).await? {
+            while let Some(time) = self.cursors[index].next_time(share).await? {
                 if waiting.first().is_some_and(|other| *other < (time, index)) {
                     waiting.insert((time, index));
                     break;
                 }
+                if self.cursors[index].needs_lookup {
+                    if self.look_up_same_topic().await?.is_none() {
+                        return Ok(ControlFlow::Break(TailEnd::TopicDeleted));
+                    }
+                    self.cursors.iter_mut().for_each(|cursor| cursor.needs_lookup = false);
+                }
+                let cursor = &mut self.cursors[index];
                 let Some(record) = cursor.take_record() else { continue };
                 let (topic, partition) = (&self.topic, cursor.partition);
                 for message in record.messages() {
@@ -183,7 +185,7 @@ impl<'a> TopicReader<'a> {
                     }
                 }
             }
-            cursor.shrink_to(share);
+            self.cursors[index].shrink_to(share);
         }
         Ok(output.flush().map_break(|()| TailEnd::OutputClosed))
     }

@@ -32,6 +32,14 @@ pub(crate) struct DiscoveredTopics {
     pub copies: Vec<(TopicPlan, Origin)>,
 }
 
+impl DiscoveredTopics {
+    /// The deleted topics that need no comparison. If all topics have vanished, none counts,
+    /// because upstream may be starting.
+    pub fn routinely_deleted(&self) -> &[TopicPlan] {
+        if self.plan.topics.is_empty() { &[] } else { &self.deleted }
+    }
+}
+
 /// Lists upstream once, unless the source has no patterns. Fails if a list is missing.
 pub(crate) async fn discover(
     config: &Config,

@@ -134,6 +134,14 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
     match topics::discover(config, source, clusters).await {
         Ok(found) => {
+            let control = files.control(&source.key);
+            let retired =
+                found.deleted.iter().filter(|it| control.retired_at(&it.upstream).is_some());
+            let deleted = found.routinely_deleted().iter().chain(retired);
+            let deleted = deleted.filter(|it| wanted.is_none() && all.remove(it)).count();
+            let skipped =
+                format!("{deleted} topics are skipped, because upstream has deleted them");
+            problems.extend((deleted > 0).then_some((Exit::Ok, skipped)));
             all.extend(found.plan.topics);
             for (topic, _) in &found.copies {
                 all.remove(topic);

@@ -105,6 +105,8 @@ pub(crate) enum CopyVerdict {
     /// Nothing would be lost, because upstream had no such partition at this time. That time must
     /// not date any message, since a server may have hidden the partition only for a while.
     CompleteAt(UnixMicros),
+    /// The lag applies, but the feed has no position yet, and so cannot record a gap.
+    NotBegun,
 }
 
 /// What a report carries for and about the sync of consumer offsets.

@@ -1,11 +1,11 @@
 //! A mirror's control file. It holds the start offsets of partitions that have no position yet, and
 //! the stops that need an operator. The control thread writes it, and removes it when it is empty.
 //!
-//! Three other facts are stored as starts with special names. A source with patterns records when
+//! Four other facts are stored as starts with special names. A source with patterns records when
 //! it first listed upstream, because topics created later start at their first message. After a
 //! reset or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
 //! direction is recognized as a recovery. A reset also records the positions that it forgets, so
-//! that a later start beyond them becomes a gap.
+//! that a later start beyond them becomes a gap. A deleted topic is marked once it is retired.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
@@ -163,8 +163,18 @@ fn forgotten(upstream: &TopicName) -> TopicPair {
     (TopicName::new("", "forgotten"), upstream.clone())
 }
 
-/// Whether this entry holds positions that a reset has forgotten.
-pub(crate) fn is_forgotten((upstream, _): &TopicPair) -> bool {
+/// The key of the start that marks an upstream topic as retired, since its `seen_at`.
+fn retirement(upstream: &TopicName) -> TopicPair {
+    (TopicName::new("", "retired"), upstream.clone())
+}
+
+pub(crate) fn is_retirement(topic: &TopicPair) -> bool {
+    *topic == retirement(&topic.1)
+}
+
+/// Whether this entry of `starts` is not a start, but what remains of a topic: the positions that
+/// a reset has forgotten, or the mark of a retired topic.
+pub(crate) fn is_remnant((upstream, _): &TopicPair) -> bool {
     upstream.stream.is_empty() && !upstream.topic.is_empty()
 }
 
@@ -175,7 +185,7 @@ impl ControlState {
 
     /// Whether the file holds nothing but what a reset has left of the positions.
     pub fn has_only_forgotten_positions(&self) -> bool {
-        self.stops.is_empty() && self.starts.keys().all(is_forgotten)
+        self.stops.is_empty() && self.starts.keys().all(is_remnant)
     }
 
     /// Records the position of `entry`, which a reset forgets.
@@ -198,6 +208,22 @@ impl ControlState {
     ) -> Option<u64> {
         let start = self.starts.get(&forgotten(upstream))?;
         start.offsets.get(&partition).copied().filter(|_| start.seen_at == created_at)
+    }
+
+    /// When a deleted upstream topic was retired.
+    pub fn retired_at(&self, upstream: &TopicName) -> Option<u64> {
+        self.starts.get(&retirement(upstream)).map(|start| start.seen_at)
+    }
+
+    /// Marks a topic as retired, or removes the mark. Returns whether that has changed anything.
+    pub fn set_retired(&mut self, upstream: &TopicName, since: Option<u64>) -> bool {
+        let Some(seen_at) = since else {
+            return self.starts.remove(&retirement(upstream)).is_some();
+        };
+        let (found, initial_offset, offsets) = Default::default();
+        self.starts
+            .insert(retirement(upstream), TopicStart { seen_at, found, initial_offset, offsets });
+        true
     }
 
     /// When a source with patterns first listed upstream. `initial_offset` does not apply to the
@@ -261,7 +287,7 @@ impl ControlState {
 
     /// Removes what the newest entries of the state files have superseded: a start by any
     /// position, a stop by a later position or a new epoch. A stop with a [`StopCause`] is also
-    /// removed when its partition has no saved position.
+    /// removed when its partition has no saved position, and so is the mark of a retired topic.
     pub fn without_superseded(mut self, entries: &[FeedState]) -> ControlState {
         let mut reached = BTreeMap::new();
         for entry in entries {
@@ -269,6 +295,8 @@ impl ControlState {
             self.remove_start(&topic, entry.partition);
             reached.insert((topic, Some(entry.partition)), (entry.epoch, entry.position));
         }
+        let saved: BTreeSet<_> = entries.iter().map(|entry| &entry.upstream).collect();
+        self.starts.retain(|topic, _| !is_retirement(topic) || saved.contains(&topic.1));
         self.stops.retain(|key, stop| match reached.get(key) {
             Some(reached) => *reached <= (stop.epoch, stop.position),
             None => stop.cause.is_none(),
@@ -337,6 +365,18 @@ mod tests {
     fn version_1_files_stay_readable_and_writable() {
         assert!(sample().encode() == GOLDEN, "the bytes of version 1 changed: that needs a 2");
         assert_eq!(ControlState::decode(GOLDEN, "x").unwrap(), sample());
+    }
+
+    #[test]
+    fn the_mark_of_a_retired_topic_is_frozen_and_lasts_as_long_as_its_position() {
+        let golden = include_bytes!("../../tests/golden/state/v1.control_retired");
+        let mut state = ControlState::default();
+        state.set_retired(&topic().0, Some(77));
+        assert!(state.encode() == golden, "{:?}", state.encode());
+        let entry = FeedState::fresh(topic().0, topic().1, 0);
+        let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
+        assert_eq!((read.retired_at(&topic().0), read.topics().count()), (Some(77), 0));
+        assert!(read.without_superseded(&[]).is_empty());
     }
 
     fn diverged(detail: &str, divergence: Divergence) -> ControlState {

@@ -30,6 +30,10 @@ pub(crate) struct UnstartedLag {
     pub figures: Option<LagFigures>,
     /// Some partition counts neither here nor as a feed, so a zero lag is unknown.
     pub is_partial: bool,
+    /// The listed topics that upstream does not have yet. A failover would lose nothing of them.
+    pub awaited_topics: usize,
+    /// The partitions of deleted topics, whose feeds status leaves out.
+    pub retired_partitions: usize,
 }
 
 impl LagFigures {

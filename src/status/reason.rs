@@ -304,8 +304,8 @@ reasons! {
     /// `Degraded` until its uncopied messages are recorded as a gap.
     UPSTREAM_DELETED = Running "upstream_deleted",
         "<topic> was deleted on <from>, and <to> keeps what was copied" =>
-        "to forget the topic, <pause>run `tidegate state reset --config <config> --source \
-         <source> --topic <topic>`<resume>";
+        "no action is needed, unless status also lists a loss; the topic leaves the status after \
+         reset_grace";
     /// The destination refuses to create a topic or to add partitions.
     CREATE_REFUSED = Degraded "create_refused",
         "<to> refuses to create a topic or to add partitions" =>
@@ -519,9 +519,9 @@ reasons! {
         "create the topic with durability = \"persisted\"",
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
-    /// A destination does not return messages that it acked, or was recreated. They are not resent.
-    /// This reason lasts for the time `degraded_after`. The loss is reported until you
-    /// acknowledge it.
+    /// A destination does not return messages that it acked, or was recreated while Tidegate was
+    /// not connected. They are not resent. This reason lasts for the time `degraded_after`. The
+    /// loss is reported until you acknowledge it.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "<to> has lost acked messages, and the daemon does not send them again" =>
         "send the missing messages again from their origin, and give the topic durability = \

@@ -2,27 +2,29 @@
 //! grants the oversize permit. The decisions are the product's own code, and this file connects
 //! them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
-use crate::batch::{FeedId, SourceKey};
+use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::{ClusterPlan, Config, MirrorOptions, MirrorPlan, TopicPlan};
 use crate::control::discovery::{Destinations, ListingResult};
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::oversize_permit::OversizePermit;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
-use crate::control::saved::{SavedSource, mirror_start_with, routed_start};
+use crate::control::saved::{SavedSource, mirror_start_with, misplaced_topics, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
-use crate::shard::snapshot::{FeedSnapshot, StopCauses};
+use crate::shard::pipeline::Pipeline;
+use crate::shard::snapshot::FeedSnapshot;
 use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::{SourceState, StateFiles};
+use crate::status::losses::LedgerChange;
 use crate::time::{Millis, Now};
 
 use crate::sim::agenda::{Due, NewSource, Owner};
@@ -59,6 +61,7 @@ struct Source {
     moved: Vec<SourceState>,
     saved: SavedSource,
     saved_acks: Option<SavedAcks>,
+    misplaced: BTreeSet<TopicName>,
     machine: Option<Provisioner>,
     lines: [Line; 2],
     /// The last node refused to change anything: the next one is the leader.
@@ -73,6 +76,7 @@ struct Source {
     listing: Option<Pin<Box<dyn Future<Output = ListingResult>>>>,
     wake: u64,
     feeds: MirrorFeeds,
+    forgotten: BTreeSet<FeedId>,
 }
 
 impl Source {
@@ -172,6 +176,7 @@ impl Control {
                 moved: saved.moved.clone(),
                 saved,
                 saved_acks: SavedAcks::read(&found, &mirror.key),
+                misplaced: misplaced_topics(&found, &mirror.key, control.placement),
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
@@ -182,6 +187,7 @@ impl Control {
                 listing: None,
                 wake: u64::MAX,
                 feeds: MirrorFeeds::default(),
+                forgotten: BTreeSet::new(),
             });
             control.begin(world, control.sources.len() - 1);
         }
@@ -224,7 +230,7 @@ impl Control {
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
         let plan = (source.plan.clone(), &*source.options);
         let mut machine = Provisioner::with_checks(now, plan, &source.saved.feeds, &file, seed);
-        let known = (&source.saved.feeds[..], &file);
+        let known = (&source.saved.feeds[..], std::mem::take(&mut source.misplaced));
         machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
             machine.rest(now, true);
@@ -284,13 +290,33 @@ impl Control {
     }
 
     /// A snapshot of a shard.
-    pub fn handle_feeds(&mut self, world: &mut World, feeds: &[FeedSnapshot], causes: &StopCauses) {
+    pub fn handle_feeds(&mut self, world: &mut World, shard: &Pipeline) {
+        let now = world.agenda.clock();
+        let (feeds, causes, verdicts) =
+            (shard.snapshot(now), shard.feeds.stop_causes(), shard.feeds.copy_verdicts(now));
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
-            let own = feeds.iter().filter(|feed| feed.source == source.plan.key);
-            own.for_each(|feed| machine.records().handle_feed(feed, causes));
+            for feed in feeds.iter().filter(|feed| feed.source == source.plan.key) {
+                machine.records().handle_feed(feed, &causes);
+                if let Some(topic) = source.feeds.topic_of(feed.id) {
+                    machine.handle_feed(topic, feed, verdicts.get(&feed.id));
+                }
+            }
+            source.wake = if machine.has_events() { 0 } else { source.wake };
             source.save_records(world);
         }
+    }
+
+    /// Returns false unless the feed was dropped because its topic is forgotten.
+    pub fn handle_dropped(&mut self, now: Now, feed: FeedId) -> bool {
+        let Some(source) = self.sources.iter_mut().find(|it| it.forgotten.contains(&feed)) else {
+            return false;
+        };
+        let ((topic, partition), machine) =
+            source.feeds.remove(feed).zip(source.machine.as_mut()).expect("a feed");
+        machine.handle_dropped(now, topic, partition);
+        source.wake = 0;
+        true
     }
 
     /// Handles a message from a shard.
@@ -389,8 +415,10 @@ impl Control {
                 source.wake = u64::MAX;
                 continue;
             };
-            let deleted = listed
-                .and_then(|listed| machine.handle_listed(now, listed, &mut self.destinations));
+            let losses = listed.map(|it| machine.handle_listed(now, it, &mut self.destinations));
+            for loss in losses.into_iter().flatten() {
+                world.losses.apply(&LedgerChange::Record(loss));
+            }
             source.wake = loop {
                 match machine.next_call(now) {
                     NextCall::Ask { topic, side, call } => {
@@ -401,19 +429,14 @@ impl Control {
             };
             let outputs = machine.take_outputs();
             for (key, event) in machine.take_events() {
-                if let Some((shard, id)) = source.feeds.get(key) {
+                if let Some((shard, id)) = source.feeds.address(key, &event) {
+                    source.forgotten.extend((event == MirrorEvent::Forget).then_some(id));
                     world.agenda.later(0, Due::Mirror(shard, id, event));
                 }
             }
             source.save_records(world);
             for output in outputs {
                 self.carry_out(world, index, output);
-            }
-            for (topic, is_deleted) in deleted.into_iter().flatten() {
-                for (shard, id) in self.sources[index].feeds.of_topic(topic) {
-                    let event = MirrorEvent::UpstreamDeleted(is_deleted);
-                    world.agenda.later(0, Due::Mirror(shard, id, event));
-                }
             }
             self.send(world, wires, index);
         }
@@ -465,11 +488,11 @@ impl Control {
         let source = &mut self.sources[index];
         source.feeds.insert((feed.topic, feed.partition), shard, id);
         let machine = source.machine.as_mut().expect("it added the feed");
+        let lasting = machine.lasting_events(feed.topic);
         let spec = machine.spec(feed, id, source.saved.generation);
         let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
-        for event in
-            recalled.into_iter().chain(source.saved_acks.clone().map(MirrorEvent::SavedAcks))
-        {
+        let acks = source.saved_acks.clone().map(MirrorEvent::SavedAcks);
+        for event in recalled.into_iter().chain(acks).chain(lasting) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
         tell(world, shard, Input::AddFeed(Box::new(spec)));

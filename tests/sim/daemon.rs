@@ -175,8 +175,7 @@ impl Daemon {
             let wake = shard.pipeline.advance(clock, inputs.into_iter(), &mut out);
             if clock.mono.0 >= shard.report_at {
                 shard.report_at = clock.mono.0 + 250;
-                let causes = shard.pipeline.feeds.stop_causes();
-                self.control.handle_feeds(world, &shard.pipeline.snapshot(clock), &causes);
+                self.control.handle_feeds(world, &shard.pipeline);
             }
             shard.wake = wake.map_or(u64::MAX, |at| at.0.max(clock.mono.0 + 1));
             assert!(out.len() <= MOST_OUTPUTS, "I5: {} outputs in one turn", out.len());
@@ -216,6 +215,9 @@ impl Daemon {
                 again.filter(|_| !self.control.is_draining).for_each(|it| shard.push(world, it));
             }
             Output::ToControl(ShardMessage::Released(feed)) => {
+                if self.control.handle_dropped(world.agenda.clock(), feed) {
+                    return shard.remover.forget(feed);
+                }
                 let again = shard.remover.released(feed, &shard.pipeline, world.agenda.clock());
                 match again.filter(|_| !self.control.is_draining) {
                     Some(Again::Mirror(message)) => shard.push(world, message),

@@ -19,6 +19,7 @@ mod coverage;
 mod crash;
 mod daemon;
 mod disk;
+mod endings;
 mod exactly_once;
 mod faults;
 mod file;
@@ -73,10 +74,11 @@ const REGRESSIONS: [u64; 19] = [
 ];
 
 /// These seeds have found a send to a destination that was still starting, two feeds that kept an
-/// outdated status after refused sends, and a lag that was never renewed.
+/// outdated status after refused sends, a lag that was never renewed, and a lost copy that a
+/// restart took for intact.
 #[test]
 fn seeds_that_have_found_faults_pass() {
-    for seed in [2_302, 4_273, 18_361, 19_569] {
+    for seed in [2_302, 4_273, 18_361, 19_569, 25_866] {
         run::run(seed, false);
     }
 }

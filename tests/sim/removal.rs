@@ -71,6 +71,12 @@ impl Remover {
         self.routed.push((source.spec.id, source.plan.clone(), source.accept_gap));
     }
 
+    /// Never adds this feed again, because the control thread has dropped it.
+    pub fn forget(&mut self, id: FeedId) {
+        self.feeds.retain(|spec| spec.id != id);
+        self.leaving.take_if(|it| *it == id);
+    }
+
     /// May add a removal to the inputs of a step.
     pub fn before_step(&mut self, inputs: &mut Vec<Input>, rng: &mut fastrand::Rng) {
         if REMOVED.get().is_none() && RELOADED.get().is_none() {

@@ -448,7 +448,7 @@ impl Sim {
     }
 
     /// Follows the advice of a stopped feed: sets its policy to continue, and restarts.
-    fn obey(&mut self) {
+    pub fn obey(&mut self) {
         self.scenario.policy = Policy::GoOn;
         self.plan = self.scenario.plan(Policy::GoOn);
         self.kill();

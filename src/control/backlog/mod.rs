@@ -28,6 +28,8 @@ use crate::time::{Millis, Now, UnixMicros};
 
 /// The least time between two lookups of a topic.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+/// A topic's retention is forgotten if it has had no backlog for so long, since it may be deleted.
+const RETENTION_KNOWN_FOR: Duration = Duration::from_secs(3600);
 /// The least time between two reads for a feed, and before the first: most backlogs end sooner.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 /// The requests that one report of a shard may cause, the most overdue first.
@@ -82,6 +84,11 @@ impl Backlogs {
         self.unstarted.measure(now, topics, |at, probe| self.due.push((at, NO_SHARD, probe)))
     }
 
+    /// The topic index, partition and end offset of each partition in that lag.
+    pub fn unstarted_ends(&self) -> &[(usize, u32, u64)] {
+        &self.unstarted.ends
+    }
+
     /// Adds the figures of the source's feeds to a report. Returns whether requests are due.
     pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardStatus) -> bool {
         let (shard, report) = (status.shard.shard, self.reports + 1);
@@ -102,7 +109,7 @@ impl Backlogs {
             let loss = match status.copy_verdicts.get(&feed.id) {
                 Some(CopyVerdict::InDoubt) => None,
                 Some(CopyVerdict::CompleteAt(time)) => Some(FailoverLoss::since(*time)),
-                None => tracked.backlog.failover_loss(now),
+                Some(CopyVerdict::NotBegun) | None => tracked.backlog.failover_loss(now),
             };
             status.losses.push((feed.source.clone(), loss));
             let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));
@@ -129,6 +136,7 @@ impl Backlogs {
             }
         }
         self.feeds.retain(|_, it| it.shard != shard || it.report == report);
+        self.topics.retain(|_, (lookup_at, _)| now.mono < *lookup_at + RETENTION_KNOWN_FOR);
         self.due.sort_by_key(|(at, ..)| *at);
         self.due.dedup_by(|a, b| a.2 == b.2);
         self.due.truncate(MAX_PROBES);

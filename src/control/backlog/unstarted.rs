@@ -17,6 +17,8 @@ use crate::time::{Millis, Now};
 #[derive(Debug, Default)]
 pub(super) struct UnstartedBacklogs {
     topics: HashMap<TopicName, UnstartedTopic>,
+    /// The topic index, partition and end offset of each partition that was last measured.
+    pub ends: Vec<(usize, u32, u64)>,
 }
 
 #[derive(Debug)]
@@ -39,7 +41,8 @@ impl UnstartedBacklogs {
     ) -> UnstartedLag {
         let mut before = std::mem::take(&mut self.topics);
         let (mut lags, mut figures, mut is_partial) = (Vec::new(), Vec::new(), false);
-        for Unstarted { name, info, starts, is_current } in topics {
+        self.ends.clear();
+        for Unstarted { index, name, info, starts, is_current } in topics {
             let known = before.remove(name).filter(|it| it.created_at == info.created_at);
             let mut topic = known.unwrap_or_else(|| UnstartedTopic {
                 created_at: info.created_at,
@@ -65,6 +68,7 @@ impl UnstartedBacklogs {
                 let sample =
                     FeedSample { position, end, is_current, is_running: false, end_seen_at: None };
                 backlog.handle_sample(now.mono, sample);
+                self.ends.push((index, partition, end));
                 lags.push(end.saturating_sub(position));
                 figures.push(backlog.figures(now, retention));
                 if backlog.can_measure() && backlog.undated().is_some() && *read_at <= now.mono {
@@ -79,6 +83,7 @@ impl UnstartedBacklogs {
             largest: lags.iter().copied().max(),
             figures: (!figures.is_empty()).then(|| LagFigures::total(&figures, true)),
             is_partial,
+            ..UnstartedLag::default()
         }
     }
 

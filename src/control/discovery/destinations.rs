@@ -108,6 +108,11 @@ impl Destinations {
         }
     }
 
+    pub(super) fn release(&mut self, plan: &MirrorPlan, topic: &TopicPlan) {
+        let key = (self.number(&plan.to), topic.downstream.clone());
+        self.writers.remove(&key);
+    }
+
     /// Whether the source writes to this topic of its destination cluster.
     pub(super) fn is_written_by(&mut self, plan: &MirrorPlan, topic: &TopicName) -> bool {
         let key = (self.number(&plan.to), topic.clone());

@@ -6,8 +6,9 @@
 //!    ▲                    └─────────▶ known: absent for reset_grace is deleted
 //!    └── discovery_interval
 //! ```
-//! A topic that was added stays until the process ends, also if it is deleted upstream. A listing
-//! from which all topics have vanished is doubted until they count as deleted.
+//! A deleted topic stays known until the provisioner forgets it, but does not count toward
+//! `max_topics`. A listing from which all topics have vanished is doubted until they count as
+//! deleted.
 //!
 //! If two sources want the same destination topic, the one with saved positions keeps it. Copies
 //! that a pattern skips count toward `max_topics`, and topics with saved positions resume even
@@ -46,6 +47,8 @@ pub(crate) struct Discovery {
     /// The upstream names of the topics that the plan lists.
     listed: BTreeSet<TopicName>,
     topics: BTreeMap<TopicName, Discovered>,
+    /// How many of those the latest pass has shown.
+    present_count: usize,
     refused: Vec<Refusal>,
     due: Millis,
     backoff: Backoff,
@@ -116,6 +119,7 @@ impl Discovery {
             listing: TopicListing::new(selection.clone()),
             listed: plan.topics.iter().map(|topic| topic.upstream.clone()).collect(),
             topics: BTreeMap::new(),
+            present_count: 0,
             refused: Vec::new(),
             due: now.mono,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
@@ -140,8 +144,16 @@ impl Discovery {
         let saved = saved_topics(&self.plan, &self.listing.selection, entries, control);
         let is_free = |topic: &TopicPlan| destinations.claim(&self.plan, topic).is_ok();
         let saved: Vec<TopicPlan> = saved.into_iter().filter(is_free).collect();
-        saved.iter().for_each(|topic| self.insert(topic));
+        for topic in &saved {
+            self.insert(topic, control.retired_at(&topic.upstream).is_some());
+        }
         saved
+    }
+
+    /// Forgets a deleted topic, and frees its destination for any source.
+    pub fn forget(&mut self, topic: &TopicPlan, destinations: &mut Destinations) {
+        self.topics.remove(&topic.upstream);
+        destinations.release(&self.plan, topic);
     }
 
     /// When the next pass is due.
@@ -203,7 +215,8 @@ impl Discovery {
                 topic.absent_since = None;
                 false
             } else if is_complete {
-                now.mono.since(*topic.absent_since.get_or_insert(now.mono)) >= self.plan.reset_grace
+                let absent_for = now.mono.since(*topic.absent_since.get_or_insert(now.mono));
+                topic.is_deleted || absent_for >= self.plan.reset_grace
             } else {
                 continue;
             };
@@ -217,6 +230,7 @@ impl Discovery {
             self.listed_at = Some(began_at);
         }
         self.refused.clear();
+        self.present_count = self.topics().filter(|(_, is_shown)| *is_shown).count();
         changes.added = shown.iter().filter_map(|name| self.admit(name, destinations)).collect();
         self.update_findings(now, vanished);
         Some(changes)
@@ -279,20 +293,22 @@ impl Discovery {
         let (reason, why) = if longest > MAX_NAME {
             let seen = format!("with its prefix, a name of the copy has {longest} bytes");
             (reason::TOPIC_REFUSED, format!("{seen}, and Iggy allows {MAX_NAME}"))
-        } else if self.topics.len() >= limit as usize {
+        } else if self.present_count >= limit as usize {
             (reason::TOO_MANY_TOPICS, format!("the patterns have added max_topics = {limit}"))
         } else if let Err(why) = destinations.claim(&self.plan, &topic) {
             (reason::TOPIC_REFUSED, why)
         } else {
-            self.insert(&topic);
+            self.insert(&topic, false);
+            self.present_count += 1;
             return Some(topic);
         };
         self.refused.push(Refusal { upstream: topic.upstream, reason, why });
         None
     }
 
-    fn insert(&mut self, name: &TopicPlan) {
-        let topic = Discovered { name: name.clone(), absent_since: None, is_deleted: false };
+    fn insert(&mut self, name: &TopicPlan, is_deleted: bool) {
+        let absent_since = is_deleted.then_some(Millis(0));
+        let topic = Discovered { name: name.clone(), absent_since, is_deleted };
         self.topics.insert(name.upstream.clone(), topic);
     }
 
@@ -322,7 +338,7 @@ impl Discovery {
         found.extend(refused.map(|it| (Some(it.upstream.clone()), (it.reason, it.why.clone()))));
         let detail = "upstream lists no topic that the patterns select; it may be starting";
         found.extend(vanished.map(|name| (Some(name), (reason::TOPIC_GONE, detail.to_owned()))));
-        if found.is_empty() && self.topics.is_empty() {
+        if found.is_empty() && self.topics.values().all(|topic| topic.is_deleted) {
             let patterns = self.listing.selection.patterns.iter();
             let patterns: Vec<String> = patterns.map(|it| it.pattern.to_string()).collect();
             let detail = format!("no upstream topic is selected by {}", patterns.join(", "));

@@ -257,7 +257,7 @@ impl Daemon {
         let config = config("b", &format!("{ALL}initial_offset = \"latest\""));
         let mut machine = Provisioner::restore(now, config.mirrors[0].clone(), &[], file, 1);
         let (options, mut destinations) = (config.mirror_options("m"), Destinations::default());
-        machine.discover(now, &options.selection, (&[], file), &mut destinations, 1);
+        machine.discover(now, &options.selection, (&[], BTreeSet::new()), &mut destinations, 1);
         Daemon { machine, destinations }
     }
 

@@ -15,6 +15,7 @@
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
 mod checks;
+pub(crate) mod deleted;
 mod in_flight;
 mod link;
 mod loop_guard;
@@ -35,10 +36,11 @@ mod typos;
 mod watched;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use self::checks::Checks;
+use self::deleted::DeletedTopics;
 use self::in_flight::{TopicRequest, TopicRequests};
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
@@ -60,10 +62,11 @@ use crate::iggy_wire::{Reply, Request};
 use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
-use crate::shard::snapshot::SourceFinding;
+use crate::shard::snapshot::{CopyVerdict, FeedSnapshot, SourceFinding};
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::HeldTopics;
+use crate::status::losses::Loss;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -79,8 +82,9 @@ pub struct Provisioner {
     discovery: Option<Discovery>,
     /// The discovered topics whose first round has not ended.
     fresh: VecDeque<TopicPlan>,
-    /// The discovered topics that upstream has deleted, by index.
-    deleted: BTreeMap<usize, Condition>,
+    deleted: DeletedTopics,
+    /// The indexes of forgotten topics, which new ones take over.
+    free_indexes: Vec<usize>,
     rounds: ProvisionRounds,
     /// The due topics with their due times, the oldest last. One scan serves many requests.
     due: Vec<(Millis, TopicPlan)>,
@@ -128,7 +132,8 @@ impl Provisioner {
             topics: BTreeMap::new(),
             discovery: None,
             fresh: VecDeque::new(),
-            deleted: BTreeMap::new(),
+            deleted: DeletedTopics::default(),
+            free_indexes: Vec::new(),
             rounds: ProvisionRounds::new(plan.clone(), records, seed),
             due: Vec::new(),
             unseen: VecDeque::new(),
@@ -142,18 +147,26 @@ impl Provisioner {
     }
 
     /// Follows the patterns of `selection` from now on, and resumes the saved topics that they
-    /// match. `saved` and `control` are those of [`Provisioner::restore`].
+    /// match. `saved` is that of [`Provisioner::restore`], and `misplaced` is the result of
+    /// [`super::saved::misplaced_topics`].
     pub(crate) fn discover(
         &mut self,
         now: Now,
         selection: &Selection,
-        (saved, control): (&[FeedState], &ControlState),
+        (saved, misplaced): (&[FeedState], BTreeSet<TopicName>),
         destinations: &mut Destinations,
         seed: u64,
     ) {
         let plan = Arc::new(MirrorPlan { topics: self.names.clone(), ..self.plan.clone() });
         let Some(mut discovery) = Discovery::new(now, plan, selection, seed) else { return };
-        self.add_topics(now, &discovery.resume(saved, control, destinations), saved, true);
+        let control = self.rounds.records.state();
+        let resumed = discovery.resume(saved, control, destinations);
+        for name in &resumed {
+            let retired_at = control.retired_at(&name.upstream);
+            retired_at.into_iter().for_each(|at| self.deleted.resume(name, UnixMicros(at)));
+        }
+        self.add_topics(now, &resumed, saved, true);
+        self.deleted.misplaced = misplaced;
         self.discovery = Some(discovery);
     }
 
@@ -180,20 +193,21 @@ impl Provisioner {
         self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start)
     }
 
-    /// Adds the topics of a listing. If it is complete, returns the indexes of the topics that
-    /// count as deleted from now on, or with `false` no longer.
+    /// Adds the topics of a listing, and follows those that are deleted. Returns the losses of
+    /// deleted topics that had no feeds.
     pub(crate) fn handle_listed(
         &mut self,
         now: Now,
         listed: ListingResult,
         destinations: &mut Destinations,
-    ) -> Option<Vec<(usize, bool)>> {
-        let discovery = self.discovery.as_mut()?;
+    ) -> Vec<Loss> {
+        self.drop_forgotten_topics(destinations);
+        let Some(discovery) = self.discovery.as_mut() else { return Vec::new() };
         discovery.handle_listed(now, listed);
         let Some(changes) = discovery.poll_changes(now, destinations) else {
             // After a failure, the next connection may lead to another server.
             self.rounds.links[Side::Upstream as usize].several = None;
-            return None;
+            return Vec::new();
         };
         let DiscoveryChanges { added, deleted: changed, seen } = changes;
         self.add_topics(now, &added, &[], true);
@@ -202,22 +216,77 @@ impl Provisioner {
             let at = began_at.min(UnixMicros(newest.saturating_add(CLOCK_SLACK)));
             self.rounds.records.handle_first_listing(at);
         }
-        let mut indexes = Vec::new();
+        let mut losses = Vec::new();
         for (name, is_deleted) in changed {
-            let Some(index) = self.topics.get(&name).map(|topic| topic.index) else { continue };
-            indexes.push((index, is_deleted));
+            let Some(topic) = self.topics.get_mut(&name) else { continue };
             if is_deleted {
-                let detail = describe_deleted(&name.upstream);
-                let text = format!("{detail}; the destination keeps {}", name.downstream);
-                self.rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
-                self.deleted.insert(index, condition(reason::UPSTREAM_DELETED, detail, now));
-            } else if let (Some(_), Some((topic, false))) =
-                (self.deleted.remove(&index), self.topic(index))
-            {
+                self.watched.forget_topic(&name.upstream);
+                losses.extend(self.deleted.handle_deleted(now, topic, &mut self.rounds));
+                continue;
+            }
+            self.deleted.handle_returned(topic, &mut self.rounds);
+            if !self.in_flight.has(topic) && !topic.step.changes_something() {
                 topic.due = now.mono;
             }
         }
-        Some(indexes)
+        self.deleted.retire(now, &self.topics, &mut self.rounds);
+        self.drop_forgotten_topics(destinations);
+        self.watched.set_topic_count(self.topics.len() - self.deleted.len());
+        losses
+    }
+
+    /// Drops the forgotten topics that have no feed and no request left.
+    fn drop_forgotten_topics(&mut self, destinations: &mut Destinations) {
+        let is_unused = |name: &TopicPlan| {
+            let topic = &self.topics[name];
+            topic.remote == topic.added && !self.in_flight.has(topic)
+        };
+        for name in self.deleted.take_forgotten(is_unused) {
+            self.free_indexes.extend(self.topics.remove(&name).map(|topic| topic.index));
+            [&mut self.unseen, &mut self.fresh]
+                .into_iter()
+                .for_each(|it| it.retain(|it| *it != name));
+            self.due.retain(|(_, it)| *it != name);
+            self.rounds.records.forget_topic(&name);
+            self.rounds.checks.iter_mut().for_each(|checks| checks.handle_missing(&name));
+            self.discovery.iter_mut().for_each(|it| it.forget(&name, destinations));
+        }
+    }
+
+    /// Takes the report of a feed, whose topic has this index. The feed is retired if its topic is
+    /// deleted and its copy has all that it will ever get.
+    pub(crate) fn handle_feed(
+        &mut self,
+        topic: usize,
+        feed: &FeedSnapshot,
+        verdict: Option<&CopyVerdict>,
+    ) {
+        let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
+        match verdict {
+            Some(CopyVerdict::CompleteAt(_)) => {
+                if feed.condition.reason == reason::UPSTREAM_DELETED.code {
+                    self.deleted.handle_closed(topic, feed.partition, &mut self.rounds);
+                }
+            }
+            Some(CopyVerdict::NotBegun) => {
+                topic.record_shown_end(feed.partition, feed.upstream_end)
+            }
+            Some(CopyVerdict::InDoubt) | None => _ = topic.shown_ends.remove(&feed.partition),
+        }
+    }
+
+    /// Takes the end offset that status shows for a partition that has no feed yet.
+    pub(crate) fn handle_shown_end(&mut self, topic: usize, partition: u32, end: u64) {
+        self.topic(topic).into_iter().for_each(|(topic, _)| topic.record_shown_end(partition, end));
+    }
+
+    /// Records that a shard has dropped a feed.
+    pub(crate) fn handle_dropped(&mut self, now: Now, topic: usize, partition: u32) {
+        self.set_local(topic, partition, false);
+        // The next listing ends a forgotten topic, and finds its successor.
+        if self.deleted.may_hide_messages() {
+            self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
+        }
     }
 
     /// Adds topics, and the feeds of their entries in `saved`.
@@ -225,9 +294,15 @@ impl Provisioner {
         let backoff = Backoff::new(self.plan.retry_interval, self.plan.max_retry_interval);
         let mut new = BTreeMap::new();
         for name in names {
-            let topic = ProvisionedTopic::new(name.clone(), self.names.len(), backoff.clone(), now);
-            new.insert(name.clone(), topic);
-            self.names.push(name.clone());
+            let index = self.free_indexes.pop().unwrap_or(self.names.len());
+            new.insert(
+                name.clone(),
+                ProvisionedTopic::new(name.clone(), index, backoff.clone(), now),
+            );
+            match self.names.get_mut(index) {
+                Some(free) => *free = name.clone(),
+                None => self.names.push(name.clone()),
+            }
         }
         let name = |entry: &FeedState| TopicPlan {
             upstream: entry.upstream.clone(),
@@ -253,15 +328,14 @@ impl Provisioner {
             Some(new.get(&name(entry))?.add(entry.partition, Some(entry.clone()), up, down))
         }));
         self.topics.extend(new);
-        self.watched.set_topic_count(self.topics.len());
+        self.watched.set_topic_count(self.topics.len() - self.deleted.len());
     }
 
     /// The listed and discovered topics, without skipped copies and those that upstream has
     /// deleted.
     #[cfg(test)]
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicPlan> {
-        let names = self.names.iter().enumerate().filter(|(_, it)| !self.rounds.is_skipped(it));
-        names.filter(|(index, _)| !self.deleted.contains_key(index)).map(|(_, name)| name)
+        self.topics.keys().filter(|it| !self.rounds.is_skipped(it) && !self.deleted.contains(it))
     }
 
     /// The topics to be copied in which upstream has shown partitions that have no feeds.
@@ -272,14 +346,14 @@ impl Provisioner {
                 topic.added.len() < info.partitions.len()
                     && !topic.is_held
                     && !self.rounds.is_skipped(&topic.name)
-                    && !self.deleted.contains_key(&topic.index)
+                    && !self.deleted.contains(&topic.name)
             })?;
             let fixed = self.rounds.records.start_of(&topic.name);
             let ids = info.partitions.iter().map(|row| row.id);
             let ids = ids.filter(|id| !topic.added.contains(id));
             let starts = ids.map(|id| (id, fixed.and_then(|it| it.offsets.get(&id).copied())));
             let (name, starts) = (&topic.name.upstream, starts.collect());
-            Some(Unstarted { name, info, starts, is_current })
+            Some(Unstarted { index: topic.index, name, info, starts, is_current })
         })
     }
 
@@ -308,17 +382,22 @@ impl Provisioner {
         NewFeed { topic: 0, ..feed }.spec(id, Arc::new(plan), generation)
     }
 
-    /// The time up to which every partition of the running topics has a feed.
+    /// The time up to which every partition of the running and the awaited topics has a feed. If
+    /// all topics are deleted, only a listing can find a partition.
     pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
-        if !self.deleted.is_empty() && self.deleted.len() == self.topics.len() {
+        if self.deleted.len() == self.topics.len() {
             return self.listed_at();
         }
-        let is_running = |topic: &&ProvisionedTopic| {
-            topic.condition.status == Status::Running
-                && !topic.is_held
-                && !self.deleted.contains_key(&topic.index)
+        let is_current = |topic: &&ProvisionedTopic| {
+            let is_running = topic.condition.status == Status::Running && !topic.is_held;
+            (is_running && !self.deleted.contains(&topic.name)) || topic.is_awaited()
         };
-        self.topics.values().filter(is_running).filter_map(|topic| topic.found_at).min()
+        self.topics.values().filter(is_current).filter_map(|topic| topic.found_at).min()
+    }
+
+    /// The number of listed topics that upstream does not have yet.
+    pub(crate) fn awaited_topic_count(&self) -> usize {
+        self.topics.values().filter(|topic| topic.is_awaited()).count()
     }
 
     /// Whether a topic that is copied from `upstream` has feeds for fewer than `count` partitions.
@@ -329,7 +408,10 @@ impl Provisioner {
 
     /// When the latest listing began, once each of its topics has feeds or a finding.
     pub(crate) fn listed_at(&self) -> Option<UnixMicros> {
-        let listed_at = self.discovery.as_ref()?.listed_at().filter(|_| self.fresh.is_empty())?;
+        let listed_at = self.discovery.as_ref()?.listed_at()?;
+        if !self.fresh.is_empty() || self.deleted.may_hide_messages() {
+            return None;
+        }
         let held = self.rounds.checks.as_ref().and_then(Checks::held_as_of);
         Some(held.map_or(listed_at, |held| held.min(listed_at)))
     }
@@ -369,8 +451,10 @@ impl Provisioner {
             &self.topics[&self.names[topic]];
         let other_mirror = checks.other_mirror.clone().map(Some).map(MirrorEvent::OtherMirror);
         let loop_detail = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
-        let deleted =
-            self.deleted.contains_key(&topic).then_some(MirrorEvent::UpstreamDeleted(true));
+        let deleted = self
+            .deleted
+            .has_dormant_feeds(&self.names[topic])
+            .then_some(MirrorEvent::UpstreamDeleted(true));
         let discovered = is_discovered.then_some(MirrorEvent::Discovered);
         let events =
             [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
@@ -403,6 +487,10 @@ impl Provisioner {
         &mut self.rounds.typos
     }
 
+    pub(crate) fn has_events(&self) -> bool {
+        !self.rounds.events.is_empty()
+    }
+
     /// What the latest replies mean for feeds, by topic index and partition.
     pub(crate) fn take_events(&mut self) -> Vec<((usize, u32), MirrorEvent)> {
         std::mem::take(&mut self.rounds.events)
@@ -426,13 +514,13 @@ impl Provisioner {
             // A paused topic that has feeds is reported by them.
             Some(_) => topic.added.is_empty(),
             // So is a deleted one.
-            None if self.deleted.contains_key(&topic.index) => topic.added.is_empty(),
+            None if self.deleted.contains(&topic.name) => topic.added.is_empty(),
             None => topic.condition.status != Status::Running,
         };
         let mut topics: Vec<_> = self.topics.values().filter(is_reported).collect();
         topics.sort_unstable_by_key(|topic| topic.index);
         let topics = topics.into_iter().map(|topic| {
-            let condition = self.paused.as_ref().or(self.deleted.get(&topic.index));
+            let condition = self.paused.as_ref();
             let name = &topic.name.upstream;
             let mut found = finding(Some(name.clone()), condition.unwrap_or(&topic.condition));
             if condition.is_none() {
@@ -450,10 +538,28 @@ impl Provisioner {
                 findings.extend(discovery.failure().filter(is_new).map(|it| finding(None, it)));
                 findings.extend_from_slice(discovery.findings());
             }
-            (_, Some(paused)) if self.topics.is_empty() => findings.push(finding(None, paused)),
+            (_, Some(paused)) if self.topics.len() == self.deleted.len() => {
+                findings.push(finding(None, paused))
+            }
             _ => {}
         }
+        if let Some((name, since)) = self.only_retired_units().filter(|_| findings.is_empty()) {
+            let now = Now { mono: Millis(0), wall: since };
+            let deleted = condition(reason::UPSTREAM_DELETED, describe_deleted(name), now);
+            findings.push(finding(Some(name.clone()), self.paused.as_ref().unwrap_or(&deleted)));
+        }
         findings
+    }
+
+    /// A retired topic with a feed on this daemon, if all its feeds are retired. A member of a
+    /// group would then have nothing to show, and would appear to be starting.
+    fn only_retired_units(&self) -> Option<(&TopicName, UnixMicros)> {
+        let mut local = self.topics.values().filter(|it| it.remote.len() < it.added.len());
+        let first = local.next()?;
+        let since = self.deleted.retired_at(&first.name)?;
+        local
+            .all(|it| self.deleted.has_no_rounds(&it.name))
+            .then_some((&first.name.upstream, since))
     }
 
     /// Pauses or resumes the source. While it is paused, the only request is the lookup that fixes
@@ -623,7 +729,8 @@ impl Provisioner {
 
     /// When the topic's next request may be made.
     fn ready_at(&self, topic: &ProvisionedTopic) -> Millis {
-        if topic.step == ProvisionStep::Ended || topic.is_held || self.in_flight.has(topic) {
+        let has_no_rounds = topic.is_held || self.deleted.has_no_rounds(&topic.name);
+        if topic.step == ProvisionStep::Ended || has_no_rounds || self.in_flight.has(topic) {
             return NEVER;
         }
         topic.due.max(topic.quiet_until).max(self.rounds.link(topic.step.side()).retry_at)
@@ -713,10 +820,16 @@ impl Provisioner {
         // A topic whose lookup fails waits behind the others.
         let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
         self.unseen.extend(unseen.filter(|_| !is_answered));
+        if let (ProvisionStep::FindDownstream, Ok(Answer::Plain(Reply::Topic(copy)))) =
+            (topic.step, &answer)
+            && !self.deleted.handle_destination(now, topic, copy.as_ref(), &mut self.rounds)
+        {
+            return;
+        }
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
         self.rounds.records.handle_topic(topic);
-        if topic.is_discovered && topic.is_missing && !self.deleted.contains_key(&topic.index) {
-            // The loss in a failover counts from this lookup, until the topic counts as deleted.
+        if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
+            // The loss in a failover counts from this lookup.
             topic.due = topic.due.min(now.mono + self.plan.discovery_interval);
         }
         // The topic keeps its turn, unless the answer has made it due later.

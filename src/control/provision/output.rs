@@ -48,6 +48,8 @@ pub(crate) enum NextCall {
 
 /// An upstream topic with partitions that have no feeds yet.
 pub(crate) struct Unstarted<'a> {
+    /// The topic's index in the provisioner.
+    pub index: usize,
     pub name: &'a TopicName,
     pub info: &'a TopicInfo,
     /// Those partitions, each with its first offset to copy once that is fixed.

@@ -15,7 +15,9 @@ use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
-use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
+use crate::statefile::control::{
+    ControlState, Stop, StopCause, TopicPair, TopicStart, is_retirement,
+};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
@@ -26,7 +28,7 @@ pub(crate) struct ControlRecords {
     start_time: Option<Timestamp>,
     /// The file lacks a change of `state` that must precede the next request to the destination.
     is_unsaved: bool,
-    /// The file still holds the start of a topic that is not copied, which does no harm.
+    /// The file is outdated about a topic that is not copied, which does no harm.
     has_leftovers: bool,
     /// The topics that the source has copied to, by name and creation time.
     destinations: BTreeSet<(TopicName, u64)>,
@@ -46,8 +48,12 @@ impl ControlRecords {
     ) -> ControlRecords {
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial, start_time);
-        for start in
-            state.starts.values_mut().filter(|it| it.initial_offset != setting && !it.is_imported())
+        for start in state
+            .starts
+            .iter_mut()
+            .filter(|(topic, _)| !is_retirement(topic))
+            .map(|(_, it)| it)
+            .filter(|it| it.initial_offset != setting && !it.is_imported())
         {
             let first_count = start.found.map_or(0, |(_, count)| count);
             start.offsets.retain(|partition, _| *partition >= first_count);
@@ -253,6 +259,29 @@ impl ControlRecords {
     /// The topic is not copied.
     pub(super) fn forget_start(&mut self, name: &TopicPlan) {
         self.has_leftovers |= self.state.starts.remove(&pair(name)).is_some();
+    }
+
+    /// Drops all that is saved about a topic.
+    pub(super) fn forget_topic(&mut self, name: &TopicPlan) {
+        self.forget_start(name);
+        self.set_retired(&name.upstream, None);
+        let key = pair(name);
+        self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
+    }
+
+    /// Records since when a topic is retired, or with `None` that it is not.
+    pub(super) fn set_retired(&mut self, upstream: &TopicName, since: Option<UnixMicros>) {
+        self.has_leftovers |= self.state.set_retired(upstream, since.map(|time| time.0));
+    }
+
+    /// The number of known messages in those partitions of this daemon that have no position yet.
+    pub(super) fn unstarted_backlog(&self, topic: &ProvisionedTopic) -> u64 {
+        let starts = self.start_of(&topic.name).into_iter().flat_map(|start| &start.offsets);
+        let starts = starts.filter(|(id, _)| !topic.remote.contains(id));
+        let looked_up = |id: &u32| topic.upstream.as_ref()?.partition(*id).map(PartitionInfo::end);
+        let looked_up = |id| looked_up(id).filter(|_| !topic.added.contains(id));
+        let end = |id| looked_up(id).max(topic.shown_ends.get(id).copied());
+        starts.filter_map(|(id, start)| end(id)?.checked_sub(*start)).sum()
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {

@@ -67,6 +67,11 @@ impl ProvisionRounds {
         &self.links[side as usize]
     }
 
+    /// Sends an event to each feed of the topic.
+    pub fn tell_feeds(&mut self, topic: &ProvisionedTopic, event: &MirrorEvent) {
+        self.events.extend(topic.added.iter().map(|id| ((topic.index, *id), event.clone())));
+    }
+
     /// See [`Checks::is_skipped`].
     pub fn is_skipped(&self, name: &TopicPlan) -> bool {
         self.checks.as_ref().is_some_and(|checks| checks.is_skipped(name))
@@ -206,9 +211,7 @@ impl ProvisionRounds {
             }
             CheckOutcome::Retry(reason, detail) => self.retry(now, topic, reason, detail),
             CheckOutcome::Echo(detail) => {
-                let stop =
-                    |id: &u32| ((topic.index, *id), MirrorEvent::LoopDetected(detail.clone()));
-                self.events.extend(topic.added.iter().map(stop));
+                self.tell_feeds(topic, &MirrorEvent::LoopDetected(detail.clone()));
                 self.answer_feeds(topic, Err(&detail));
                 topic.end(reason::ECHO, detail, now);
             }
@@ -222,7 +225,7 @@ impl ProvisionRounds {
     fn upstream_missing(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
-        topic.is_missing = true;
+        (topic.is_missing, topic.found_at) = (true, Some(now.wall));
         self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is
@@ -234,10 +237,7 @@ impl ProvisionRounds {
         }
         match self.plan.on_missing_upstream {
             // A discovered topic is missing only because somebody has deleted it.
-            _ if topic.is_discovered => {
-                topic.found_at = Some(now.wall);
-                self.retry(now, topic, reason::UPSTREAM_DELETED, detail);
-            }
+            _ if topic.is_discovered => self.retry(now, topic, reason::UPSTREAM_DELETED, detail),
             OnMissingUpstream::Create if is_new && !created => {
                 topic.go(ProvisionStep::CreateUpstreamStream, now.mono);
             }
@@ -346,15 +346,15 @@ impl ProvisionRounds {
             let event =
                 |id| ((topic.index, id), MirrorEvent::DestinationEmpty(info.partitions_count));
             self.events.extend(empty.into_iter().map(event));
-            let count = MirrorEvent::DestinationPartitions(info.partitions_count);
-            let feeds = topic.added.iter().filter(|_| is_balanced);
-            self.events.extend(feeds.map(|id| ((topic.index, *id), count.clone())));
             let ends = info.partitions.iter().fold(0, |sum, row| row.end().saturating_add(sum));
             let has_shrunk =
                 (1..std::mem::replace(&mut topic.destination_ends, ends)).contains(&ends);
-            let feeds = topic.added.iter().filter(|_| is_balanced && has_shrunk);
-            self.events
-                .extend(feeds.map(|id| ((topic.index, *id), MirrorEvent::DestinationShrunk)));
+            if is_balanced {
+                self.tell_feeds(topic, &MirrorEvent::DestinationPartitions(info.partitions_count));
+            }
+            if is_balanced && has_shrunk {
+                self.tell_feeds(topic, &MirrorEvent::DestinationShrunk);
+            }
             // An idle feed would not notice either what a former owner has appended late.
             let rows = info.partitions.iter().filter(|_| self.sharing.is_some() && !is_balanced);
             let rows = rows.filter(|row| !topic.remote.contains(&row.id));
@@ -398,9 +398,7 @@ impl ProvisionRounds {
         let upstream_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
         let other_mirror = topic.checks.loop_guard.other_mirror(&topic.name.upstream);
         if topic.checks.other_mirror != other_mirror {
-            let event =
-                |id: &u32| ((topic.index, *id), MirrorEvent::OtherMirror(other_mirror.clone()));
-            self.events.extend(topic.added.iter().map(event));
+            self.tell_feeds(topic, &MirrorEvent::OtherMirror(other_mirror.clone()));
             topic.checks.other_mirror = other_mirror;
         }
         for partition in 0..partitions {

@@ -46,6 +46,8 @@ use crate::statefile::balanced_acks::SavedAcks;
 use crate::statefile::control::{ControlState, whole_source};
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::status::failover::FailoverLoss;
+use crate::status::losses::LedgerChange;
+use crate::status::reason;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The most requests in flight that measure the lag. Each may fetch a message.
@@ -64,6 +66,8 @@ pub(crate) struct MirrorTask {
     pub(crate) first_topic: usize,
     /// The acks and the ends of backlogs that the mirror's state files held at its start.
     pub(in crate::control) saved_acks: RefCell<Option<SavedAcks>>,
+    /// See [`crate::control::saved::misplaced_topics`].
+    pub(in crate::control) misplaced_topics: RefCell<BTreeSet<TopicName>>,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.
     findings: RefCell<Vec<SourceFinding>>,
@@ -110,6 +114,7 @@ impl MirrorTask {
             placement,
             first_topic,
             saved_acks: RefCell::default(),
+            misplaced_topics: RefCell::default(),
             machine: RefCell::default(),
             findings: RefCell::default(),
             save_problem: RefCell::default(),
@@ -183,16 +188,20 @@ impl MirrorTask {
     }
 
     /// Takes the feeds of the topics that were cut over out of a report, where a finding stands for
-    /// them. Returns the partitions of all held topics.
+    /// them. Returns the partitions whose offsets are not to be synced, because their topics are
+    /// held or deleted.
     fn hide_cut_over(&self, status: &mut ShardStatus) -> Vec<(TopicPlan, u32)> {
         let (held, mut partitions) = (self.held.borrow(), Vec::new());
         status.shard.feeds.retain(|feed| {
-            let hold = held.0.of(&feed.upstream).filter(|_| feed.source == self.plan.key);
-            let Some(hold) = hold else { return true };
+            let hold = held.0.of(&feed.upstream);
+            let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
+            if feed.source != self.plan.key || (hold.is_none() && !is_deleted) {
+                return true;
+            }
             let (upstream, downstream) = (feed.upstream.clone(), feed.downstream.clone());
             partitions.push((TopicPlan { upstream, downstream }, feed.partition));
             self.feeds.borrow_mut().handle_report(feed.id);
-            hold != TopicHold::CutOver
+            hold != Some(TopicHold::CutOver)
         });
         partitions
     }
@@ -231,7 +240,7 @@ impl MirrorTask {
     pub(in crate::control) fn upstream_topics(&self) -> BTreeSet<TopicName> {
         let (machine, feeds) = (self.machine.borrow(), self.feeds.borrow());
         let name = |(topic, _)| Some(machine.as_ref()?.name(topic).upstream.clone());
-        feeds.all().filter_map(name).collect()
+        feeds.all().filter(|(_, (_, id))| !feeds.is_retired(*id)).filter_map(name).collect()
     }
 
     /// Looks for new topics and partitions now, unless this call has done so within `max_age`.
@@ -345,12 +354,13 @@ impl MirrorTask {
         feed.inspect(|(shard, id)| control.shards.send(*shard, Input::Release(*id))).is_some()
     }
 
-    /// The shard has dropped the feed of [`MirrorTask::release`]. Returns its unit.
-    pub(in crate::control) fn handle_released(&self, feed: FeedId) -> Option<Unit> {
+    /// The shard has dropped a feed that was released or forgotten. Returns its unit.
+    pub(in crate::control) fn handle_released(&self, now: Now, feed: FeedId) -> Option<Unit> {
         let (topic, partition) = self.feeds.borrow_mut().remove(feed)?;
         let mut machine = self.machine.borrow_mut();
         let machine = machine.as_mut()?;
-        machine.set_local(topic, partition, false);
+        machine.handle_dropped(now, topic, partition);
+        self.poke();
         let name = machine.name(topic).clone();
         self.offsets.iter().for_each(|offsets| offsets.handle_released(&name, partition));
         Some(Unit::of_topic(&self.plan.key, (name.upstream, name.downstream), Some(partition)))
@@ -406,6 +416,9 @@ impl MirrorTask {
         let held = self.hide_cut_over(status);
         let (now, mut backlogs) = (control.clock.now(), self.backlogs.borrow_mut());
         let mut unstarted = backlogs.handle_unstarted(now, machine.unstarted());
+        for &(topic, partition, end) in backlogs.unstarted_ends() {
+            machine.handle_shown_end(topic, partition, end);
+        }
         if backlogs.handle_status(now, &self.plan.key, status) {
             self.poke();
         }
@@ -413,6 +426,9 @@ impl MirrorTask {
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed, &status.stop_causes);
             feeds.handle_report(feed.id);
+            if let Some(topic) = feeds.topic_of(feed.id) {
+                machine.handle_feed(topic, feed, status.copy_verdicts.get(&feed.id));
+            }
             if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
                 let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));
                 let stop = machine.records().state().stops.get(&key);
@@ -420,6 +436,8 @@ impl MirrorTask {
             }
         }
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
+        (unstarted.awaited_topics, unstarted.retired_partitions) =
+            (machine.awaited_topic_count(), feeds.retired_count());
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
         self.save_records(control, machine);
         if let Some(offsets) = &self.offsets {
@@ -433,6 +451,9 @@ impl MirrorTask {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
             topic_watch::divide_long_poll_places(control, self);
         }
+        if machine.has_events() {
+            self.poke();
+        }
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
         if self.options.idle_pace.delays_discovery() {
@@ -440,7 +461,10 @@ impl MirrorTask {
             status.lag_times.add(self.plan.key.clone(), search.found_at().map(|at| at.0));
         }
         if feeds.count() > 0 {
-            let loss = search.complete_at().map(FailoverLoss::since);
+            // The watcher does not cover a topic that does not exist yet.
+            let is_watched = machine.awaited_topic_count() == 0;
+            let complete_at = if is_watched { search.complete_at() } else { search.found_at() };
+            let loss = complete_at.map(FailoverLoss::since);
             status.losses.push((self.plan.key.clone(), loss));
         }
         if !self.options.selection.patterns.is_empty() {
@@ -500,7 +524,8 @@ pub(crate) async fn run(
     let (plan, seed) = (source.plan.clone(), fastrand::u64(..));
     let mut machine =
         Provisioner::with_checks(now, (plan, &source.options), &saved.feeds, &file, seed);
-    let (selection, known) = (&source.options.selection, (&saved.feeds[..], &file));
+    let (selection, known) =
+        (&source.options.selection, (&saved.feeds[..], source.misplaced_topics.take()));
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     machine.hold(now, &source.held.borrow().0);
@@ -645,16 +670,12 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
         }
         Completion::Similar(found) => machine.typos().handle_similar(found),
         Completion::Listed(listed) => {
-            let deleted =
-                machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());
+            let losses = machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());
+            for loss in losses {
+                control.handle_loss(&source.plan.key, LedgerChange::Record(loss));
+            }
             // The listing may have added a held topic.
             machine.hold(now, &source.held.borrow().0);
-            for (topic, is_deleted) in deleted.into_iter().flatten() {
-                for (shard, id) in source.feeds.borrow().of_topic(topic) {
-                    let event = MirrorEvent::UpstreamDeleted(is_deleted);
-                    control.shards.send(shard, Input::Mirror(id, event));
-                }
-            }
         }
     }
 }
@@ -671,7 +692,7 @@ pub(crate) async fn await_logouts(control: &Control) {
 /// Performs the provisioner's outputs.
 fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, generation: u64) {
     for (key, event) in machine.take_events() {
-        if let Some((shard, id)) = source.feeds.borrow().get(key) {
+        if let Some((shard, id)) = source.feeds.borrow_mut().address(key, &event) {
             control.shards.send(shard, Input::Mirror(id, event));
         }
     }

@@ -392,10 +392,10 @@ fn without_auto_create_one_topic_waits_by_name_and_the_others_flow() {
 }
 
 #[test]
-fn looking_again_backs_off_and_a_success_resets_it() {
+fn an_awaited_topic_is_looked_up_every_discovery_interval() {
     let mut world = World::new(plan(&["a"]), &[]);
     world.run(Duration::from_secs(600));
-    assert!((10..=25).contains(&world.look_ups), "{} look-ups in ten minutes", world.look_ups);
+    assert!((120..=125).contains(&world.look_ups), "{} look-ups in ten minutes", world.look_ups);
     let waiting = world.finding("a").expect("a finding");
     assert_eq!((waiting.reason, waiting.since), ("waiting_upstream", 0));
     assert!(waiting.detail.contains("s/a"), "{}", waiting.detail);

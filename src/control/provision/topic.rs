@@ -1,6 +1,6 @@
 //! The provisioner's state for one topic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use super::checks::TopicChecks;
@@ -48,6 +48,9 @@ pub(super) struct ProvisionedTopic {
     /// before the last addition.
     pub grow_at: Millis,
     pub upstream: Option<TopicInfo>,
+    /// The end offsets that status has shown for partitions whose copy had not begun. They can be
+    /// newer than `upstream`, because no round is made while the destination is down.
+    pub shown_ends: BTreeMap<u32, u64>,
     /// This round's lookup of the destination while its checks run, and whether it may be stale.
     pub destination: Option<(TopicInfo, bool)>,
     /// The sum of the destination's end offsets at the latest lookup.
@@ -173,6 +176,7 @@ impl ProvisionedTopic {
             quiet_until: Millis(0),
             grow_at: Millis(0),
             upstream: None,
+            shown_ends: BTreeMap::new(),
             destination: None,
             destination_ends: 0,
             checks: TopicChecks::default(),
@@ -333,8 +337,14 @@ impl ProvisionedTopic {
         if self.saved_count.is_none() {
             self.known_count.get_or_insert(count);
         }
+        self.shown_ends.clear();
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
         (self.destination, self.watched_at, self.is_missing) = (None, None, false);
+    }
+
+    pub fn record_shown_end(&mut self, partition: u32, end: u64) {
+        let shown = self.shown_ends.entry(partition).or_default();
+        *shown = end.max(*shown);
     }
 
     /// Whether the next step is the first of a round that nothing but the time has made due.
@@ -343,6 +353,15 @@ impl ProvisionedTopic {
             && self.condition.status == Status::Running
             && !self.is_missing
             && self.ensuring.is_empty()
+    }
+
+    /// Whether the topic is listed by name, and is being waited for because it has never existed.
+    pub fn is_awaited(&self) -> bool {
+        self.is_missing
+            && !self.is_discovered
+            && !self.is_held
+            && self.added.is_empty()
+            && self.step != ProvisionStep::Ended
     }
 
     pub fn go(&mut self, step: ProvisionStep, due: Millis) {

@@ -60,6 +60,10 @@ impl WatchedReplies {
         self.has_many_topics = count > FEW_TOPICS;
     }
 
+    pub(super) fn forget_topic(&mut self, name: &TopicName) {
+        self.lookups.remove(name);
+    }
+
     /// For how long the rounds of a silent topic may be left out. It is zero for a few topics, and
     /// if the operator has asked for a shorter `discovery_interval` than the default.
     pub(super) fn silent_pause(&self) -> Duration {

@@ -139,7 +139,6 @@ impl RoutedMirror {
     }
 
     fn send(&mut self, cx: &mut SourceCtx<'_>, step: UpstreamRequest) {
-        self.upstream.handle_sending(step, cx.now.mono);
         let request = self.upstream.request(step, &self.position);
         cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
         (self.stage, self.has_session) = (RequestStage::Requested(step, cx.now.mono), true);

@@ -1,20 +1,17 @@
 //! The reader of one partition of a routed mirror: it sizes the next poll and interprets the reply.
 //!
-//! Each poll makes a [`Proof`] that the log has not been replaced. A message that is too large to
-//! share a reply is compared in a poll of its own, and the next poll relies on that unless a proof
-//! by time is possible. If the cursor was placed without reading a message, the one before it is
-//! read first, for later comparisons.
+//! Each poll has a [`Tie`] to the last message read. If the cursor was placed without reading a
+//! message, the one before it is read first. The first message that a reader sees has nothing to be
+//! tied to, so it is accepted only when it is returned again after a lookup of the topic.
 //!
 //! A reply that begins above the cursor is not used. A poll of the earliest message then tells
 //! retention from a hole, and both from the loss of messages that were read.
 
-use std::ops::Range;
-
 use super::position::{Basis, PartitionCursor};
 use crate::iggy_wire::{PollFrom, Polled, Record};
+use crate::ingest::anchor::{Anchor, AnchorReply, Tie, TimePolls};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
-use crate::ingest::iggy::proof::{Proof, ProofChoice, ProvenReply};
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
 
@@ -41,33 +38,24 @@ pub(super) struct PollReply<'a> {
     pub polled: &'a Polled,
     pub records: Vec<Record>,
     pub connection: u64,
-    /// From the sending of the poll to the arrival of the reply.
-    pub period: Range<Millis>,
+    pub asked_at: Millis,
 }
 
 impl PollReply<'_> {
-    /// What the next proof needs to know of this reply, unless it has no message.
-    fn describe(&self) -> Option<ProvenReply> {
-        let record = self.records.last()?;
+    /// What the next tie needs to know of this reply, unless it has no message.
+    fn describe(&self) -> Option<AnchorReply> {
+        let (record, earlier) = self.records.split_last()?;
         let last = record.messages().last()?;
-        Some(ProvenReply {
-            asked_at: self.period.start,
-            arrived_at: self.period.end,
+        let len = |record: &Record| record.next_offset() - record.base_offset();
+        Some(AnchorReply {
             next_offset: record.next_offset(),
             log_end: end_of_reply(self.polled, record),
-            records: self.records.len(),
-            bytes: self.polled.body_len(),
-            last_appended_at: record.appended_at(),
-            last_message_len: last.payload.len() + last.user_headers.len(),
+            appended_at: record.appended_at(),
+            message_len: last.payload.len() + last.user_headers.len(),
+            record_len: len(record),
+            previous_record_len: earlier.last().map(len),
+            reply_bytes: self.polled.body_len(),
         })
-    }
-
-    /// Whether the reply begins at offset `next`, or is empty and shows the log's `known_end`.
-    fn continues_at(&self, next: u64, known_end: u64) -> bool {
-        match self.records.first() {
-            Some(first) => first.first_offset() == next,
-            None => end_of_log_read(self.polled, next) == known_end,
-        }
     }
 }
 
@@ -79,6 +67,10 @@ pub(super) enum PollOutcome {
     CaughtUp,
     /// The next poll follows at once.
     Again,
+    /// The reply has only repeated the last message, although later ones exist.
+    OverlapAlone,
+    /// The reply has no tie. The poll is repeated after a lookup of the topic.
+    NeedsLookup,
     /// The same cursor, with the message before it.
     Anchored(PartitionCursor),
     /// The log ends before the cursor, which a starting or lagging server may show too.
@@ -107,13 +99,11 @@ pub(super) struct PartitionReader {
     pub short_since: Option<Millis>,
     /// Since when the replies seem to come from a deleted topic.
     pub deleted_topic_seen_since: Option<Millis>,
-    proofs: ProofChoice,
+    anchor: Anchor,
+    /// The first message of a reply without a tie, and whether a lookup has followed that reply.
+    untied_message: Option<(PartitionCursor, bool)>,
     /// The number of the connection that the latest reply came over.
     connection: u64,
-    /// The latest reply has only repeated the last message, although later ones exist.
-    has_read_overlap_alone: bool,
-    /// A poll by time has failed within a backlog, probably because the cursor was inside a record.
-    has_missed_record: bool,
     /// The message before a cursor that has none was polled.
     has_tried_anchor: bool,
     jump: Option<OffsetJump>,
@@ -148,8 +138,8 @@ impl PartitionReader {
 
     /// The time at which the next poll must start instead of its offset, if any.
     pub fn poll_start_time(&self, cursor: PartitionCursor) -> Option<UnixMicros> {
-        match self.proof(cursor) {
-            Some(Proof::StartTime(time)) => Some(time),
+        match self.tie(cursor) {
+            Tie::Time(time) => Some(time),
             _ => None,
         }
     }
@@ -159,9 +149,9 @@ impl PartitionReader {
         usual.max(self.large).min(MAX_INPUT)
     }
 
-    /// Makes the next poll in a backlog compare the last message.
-    pub fn doubt(&mut self) {
-        self.proofs.doubt_backlog();
+    /// Records that a lookup has shown the topic that is being read.
+    pub fn handle_lookup(&mut self) {
+        self.untied_message.iter_mut().for_each(|(_, is_looked_up)| *is_looked_up = true);
     }
 
     /// The next poll asks for one new message. Returns false if the last one did.
@@ -180,8 +170,7 @@ impl PartitionReader {
             return self.narrow(cursor);
         }
         // A poll by time may have skipped the intact rest of a record.
-        self.has_missed_record = true;
-        self.require_overlap();
+        self.handle_miss();
         true
     }
 
@@ -190,7 +179,7 @@ impl PartitionReader {
         let is_narrowed = self.narrow(cursor);
         let had_large_overlap = cursor.has_large_message() && self.poll(cursor).1 > 1;
         // The connection has ended with that reply.
-        self.proofs.require_overlap();
+        self.anchor.require_overlap();
         if is_narrowed {
             return true;
         }
@@ -198,7 +187,7 @@ impl PartitionReader {
         size <= MAX_INPUT || had_large_overlap
     }
 
-    /// Checks the poll's proof, and interprets its reply.
+    /// Checks the poll's tie, and interprets its reply.
     pub fn handle_reply(
         &mut self,
         cursor: PartitionCursor,
@@ -207,52 +196,52 @@ impl PartitionReader {
     ) -> PollOutcome {
         let is_new_connection =
             std::mem::replace(&mut self.connection, reply.connection) != reply.connection;
-        let known_end = self.vanished_end.unwrap_or(cursor.next);
-        let continues = !is_new_connection && reply.continues_at(cursor.next, known_end);
-        let has_failed_proof = match self.proof(cursor) {
-            Some(Proof::StartTime(_)) => {
-                let has_backlog = self.end.is_some_and(|(end, _)| end > cursor.next);
-                self.has_missed_record |= has_backlog && !continues && !is_new_connection;
-                !continues
-            }
-            Some(Proof::AppendedBefore(time)) => {
-                !continues || reply.records.first().is_none_or(|it| it.appended_at() >= time)
-            }
-            Some(Proof::Overlap) | None => false,
-        };
-        if has_failed_proof {
-            // The log may have been replaced. A poll with an overlap will show what has happened.
+        let (tie, end) = (self.tie(cursor), end_of_log_read(reply.polled, cursor.next));
+        let end = if self.vanished_end == Some(end) { cursor.next } else { end };
+        let first = reply.records.first().map(|it| (it.first_offset(), it.appended_at()));
+        if is_new_connection && matches!(tie, Tie::Time(_) | Tie::Record(_)) {
             self.require_overlap();
             return PollOutcome::Again;
+        } else if tie.is_missed(cursor.next, first, end) {
+            self.handle_miss();
+            return PollOutcome::Again;
+        } else if tie == Tie::Later && self.needs_lookup(cursor, &reply.records) {
+            return PollOutcome::NeedsLookup;
         }
-        let (shown, was_overlap) = (reply.describe(), self.overlaps(cursor));
+        let shown = reply.describe();
         let outcome = self.interpret(cursor, reply, has_retention);
-        let is_proven = match outcome {
-            PollOutcome::Records(_) => true,
-            PollOutcome::CaughtUp => shown.is_some() || !was_overlap,
-            _ => self.has_read_overlap_alone,
-        };
-        if is_new_connection || !is_proven {
-            self.proofs.require_overlap();
-        }
-        if let Some(shown) = shown.filter(|_| is_proven) {
-            let log_end = if self.vanished_end.is_some() { cursor.next } else { shown.log_end };
-            self.proofs.handle_reply(ProvenReply { log_end, ..shown });
+        match (&outcome, shown) {
+            (PollOutcome::Records(_), Some(shown)) => self.anchor.handle_reply(shown, false),
+            (PollOutcome::CaughtUp | PollOutcome::OverlapAlone, Some(shown)) => {
+                let log_end = if self.vanished_end.is_some() { cursor.next } else { shown.log_end };
+                self.anchor.handle_reply(AnchorReply { log_end, ..shown }, true);
+            }
+            (PollOutcome::CaughtUp, None) if tie != Tie::Overlap => {}
+            _ => self.anchor.require_overlap(),
         }
         outcome
+    }
+
+    /// Whether a reply without a tie has a message to accept that was not seen before a lookup.
+    fn needs_lookup(&mut self, cursor: PartitionCursor, records: &[Record]) -> bool {
+        let first = records.iter().flat_map(Record::messages).next();
+        let first = first.filter(|it| it.offset <= cursor.next && self.jump.is_none());
+        first
+            .as_ref()
+            .map(PartitionCursor::after)
+            .is_some_and(|first| self.untied_message.replace((first, false)) != Some((first, true)))
     }
 
     fn interpret(
         &mut self,
         cursor: PartitionCursor,
-        PollReply { polled, records, period, .. }: PollReply<'_>,
+        PollReply { polled, records, asked_at, .. }: PollReply<'_>,
         has_retention: bool,
     ) -> PollOutcome {
         let first = records.first().map(Record::first_offset);
         let end = records.last().map(|last| end_of_reply(polled, last));
         let end = end.unwrap_or_else(|| end_of_log_read(polled, cursor.next));
         let overlaps = self.overlaps(cursor);
-        self.has_read_overlap_alone = false;
         if let Some(jump) = self.jump.take() {
             return self.explain(cursor, jump, (first, end), has_retention);
         }
@@ -265,7 +254,7 @@ impl PartitionReader {
         }
         self.vanished_end.take_if(|vanished| *vanished != end || first >= Some(cursor.next));
         let end = if self.vanished_end.is_some() { cursor.next } else { end };
-        self.end = Some((end, period.start));
+        self.end = Some((end, asked_at));
         let asked = cursor.next - u64::from(overlaps);
         match first {
             Some(first) if first < asked => {
@@ -304,30 +293,27 @@ impl PartitionReader {
         is_unproven && !self.has_tried_anchor && self.jump.is_none()
     }
 
-    /// The proof that the next poll makes, if it needs one and one is possible.
-    fn proof(&self, cursor: PartitionCursor) -> Option<Proof> {
-        if !cursor.has_message() || cursor.next == 0 {
-            return None;
+    /// How the next poll is tied to the last message read.
+    fn tie(&self, cursor: PartitionCursor) -> Tie {
+        match cursor.has_message() && cursor.next > 0 {
+            true => self.anchor.choose_tie(cursor.next, TimePolls::ForLargeAnchors),
+            false => Tie::Later,
         }
-        let start_time = self.proofs.start_time(false, !self.has_missed_record);
-        let by_time = self
-            .proofs
-            .unreplaced_at()
-            .map(Proof::AppendedBefore)
-            .or(start_time.map(Proof::StartTime));
-        let overlap = (!self.has_read_overlap_alone).then_some(Proof::Overlap);
-        by_time.filter(|_| self.proofs.next_offset() == Some(cursor.next)).or(overlap)
+    }
+
+    fn handle_miss(&mut self) {
+        self.anchor.handle_miss();
+        self.require_overlap();
     }
 
     /// Makes the next poll read the last message again, and gives it room for that message.
     fn require_overlap(&mut self) {
-        self.proofs.require_overlap();
-        self.has_read_overlap_alone = false;
+        self.anchor.require_overlap();
         self.large = self.large.max(self.latest_large);
     }
 
     fn overlaps(&self, cursor: PartitionCursor) -> bool {
-        self.proof(cursor) == Some(Proof::Overlap)
+        self.tie(cursor) == Tie::Overlap
     }
 
     /// Whether earlier replies have shown that the usual limit holds two messages.
@@ -336,7 +322,7 @@ impl PartitionReader {
     }
 
     /// Takes records that begin at the cursor, or with the message before it.
-    fn accept(&mut self, cursor: PartitionCursor, records: Vec<Record>, end: u64) -> PollOutcome {
+    fn accept(&self, cursor: PartitionCursor, records: Vec<Record>, end: u64) -> PollOutcome {
         let first = records.iter().flat_map(Record::messages).next();
         if let Some(seen) = first.filter(|it| it.offset < cursor.next)
             && PartitionCursor::after(&seen) != cursor
@@ -354,11 +340,7 @@ impl PartitionReader {
         if !new.is_empty() {
             return PollOutcome::Records(new);
         }
-        if end <= cursor.next {
-            return PollOutcome::CaughtUp;
-        }
-        self.has_read_overlap_alone = true;
-        PollOutcome::Again
+        if end <= cursor.next { PollOutcome::CaughtUp } else { PollOutcome::OverlapAlone }
     }
 
     /// Explains a jump by the `earliest` offset of the log.

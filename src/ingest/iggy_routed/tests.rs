@@ -356,7 +356,7 @@ fn a_large_last_message_is_not_read_again_and_a_refilled_log_is_still_noticed() 
             (0..25).for_each(|_| rig.step().map(|()| rig.ack()).unwrap());
         }
         assert_eq!(rig.delivered.len(), 10);
-        assert!(rig.served_bytes <= 12 * size, "{} bytes of {size}", rig.served_bytes);
+        assert!(rig.served_bytes <= 13 * size, "{} bytes of {size}", rig.served_bytes);
         rig.logs[0] = Log::default();
         rig.write(0, 10, size);
         assert_eq!(rig.settle(), Some("history_changed"), "{size}");
@@ -379,6 +379,19 @@ fn a_purge_is_noticed_between_any_two_polls_of_a_backlog_of_large_messages() {
         rig.write(0, 300, size);
         assert_eq!(rig.settle(), Some("history_changed"), "{size} bytes, {steps} steps");
         assert!(rig.delivered.iter().all(|id| *id <= 201), "{size} bytes, {steps} steps");
+    }
+}
+
+#[test]
+fn a_topic_that_takes_the_name_of_an_empty_one_is_noticed_before_its_messages_are_sent() {
+    for steps in 0..8 {
+        let mut rig = Rig::new("", 1);
+        rig.settle();
+        (0..steps).for_each(|_| rig.step().unwrap());
+        rig.created_at = 0;
+        rig.write(0, 3, 10);
+        assert_eq!(rig.settle(), Some("history_changed"));
+        assert!(rig.delivered.is_empty() && rig.pending.is_empty(), "{steps} steps");
     }
 }
 

@@ -16,7 +16,6 @@ use crate::config::{
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PartitionInfo, Polled, Record, Reply, Request, TopicInfo, Verify};
 use crate::ingest::history::is_from_deleted_topic;
-use crate::ingest::iggy::STALL;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::status::reason::{self, Reason};
@@ -150,16 +149,6 @@ impl UpstreamSession {
                 self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, |it| it.limit(USUAL_REPLY))
             }
             _ => USUAL_REPLY,
-        }
-    }
-
-    /// The request is about to be sent. Anything can have happened upstream during a stall.
-    pub fn handle_sending(&mut self, step: UpstreamRequest, now: Millis) {
-        let UpstreamRequest::Poll(topic, id) = step else { return };
-        let longest = self.plan.poll_interval + STALL;
-        let partition = self.partition(topic, id);
-        if partition.end.is_some_and(|(_, asked_at)| now.since(asked_at) > longest) {
-            partition.doubt();
         }
     }
 
@@ -457,6 +446,7 @@ impl UpstreamSession {
         }
         let due = (cx.now.mono, 0);
         topic.partitions.resize_with(count, || PartitionReader::due_at(due));
+        topic.partitions.iter_mut().for_each(PartitionReader::handle_lookup);
         topic.has_retention = info.may_have_removed_any(cx.now.wall);
         if self.topics.iter().map(|it| it.partitions.len()).sum::<usize>() > MAX_PARTITIONS {
             let detail = format!("more than {MAX_PARTITIONS} partitions; split the source");
@@ -493,12 +483,12 @@ impl UpstreamSession {
         self.polls += 1;
         let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
         let partition = self.partition(topic, id);
-        let reply = PollReply { polled, records, connection, period: asked_at..now };
+        let reply = PollReply { polled, records, connection, asked_at };
         let outcome = partition.handle_reply(cursor, reply, has_retention);
         if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
             partition.measure(polled, USUAL_REPLY);
         }
-        if !matches!(outcome, PollOutcome::Short | PollOutcome::Again) {
+        if !matches!(outcome, PollOutcome::Short | PollOutcome::Again | PollOutcome::OverlapAlone) {
             partition.short_since = None;
         }
         let is_idle = matches!(outcome, PollOutcome::CaughtUp | PollOutcome::Vanished(_));
@@ -528,7 +518,14 @@ impl UpstreamSession {
     ) -> Result<Option<PartitionCursor>, SourceError> {
         let next = cursor.next;
         let lost = match outcome {
-            PollOutcome::Records(_) | PollOutcome::CaughtUp | PollOutcome::Again => {
+            PollOutcome::Records(_)
+            | PollOutcome::CaughtUp
+            | PollOutcome::Again
+            | PollOutcome::OverlapAlone => {
+                return Ok(None);
+            }
+            PollOutcome::NeedsLookup => {
+                self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(cx.now.mono);
                 return Ok(None);
             }
             PollOutcome::Anchored(cursor) => return Ok(Some(cursor)),

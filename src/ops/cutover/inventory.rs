@@ -33,6 +33,8 @@ pub(super) struct UpstreamInventory {
     pub refused: Vec<Refusal>,
     /// Describes the entries of `include` that match no topic, and of which nothing was copied.
     pub unmatched: Vec<String>,
+    /// The topics of a pattern that have saved positions, and that upstream has deleted.
+    pub deleted: Vec<TopicPlan>,
     pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
 }
 
@@ -47,6 +49,7 @@ impl UpstreamInventory {
         let found = topics::discover(config, source, clusters).await?;
         let (up, options) = (&clusters.up, config.mirror_options(&source.key));
         let patterns = mistyped::patterns(up, &options.selection, &found).await;
+        let deleted = found.routinely_deleted().to_vec();
         let topics = found.plan.topics;
         let infos =
             try_side_by_side(&topics, async |topic| up.topic(&topic.upstream).await).await?;
@@ -67,7 +70,7 @@ impl UpstreamInventory {
             Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
         });
         let partitions = partitions.await?.into_iter().collect();
-        Ok(UpstreamInventory { topics, refused: found.refused, unmatched, partitions })
+        Ok(UpstreamInventory { topics, refused: found.refused, unmatched, deleted, partitions })
     }
 
     /// One line for each partition that is new or longer.

@@ -16,7 +16,7 @@ use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::reset::ResetRecord;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{ControlState, is_forgotten};
+use crate::statefile::control::{ControlState, is_remnant};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::RESET_SHARD;
 use crate::statefile::{SourceState, StateFile, StateFiles};
@@ -61,7 +61,7 @@ pub(super) fn with_positions(
 ) -> ControlState {
     if config.mirrors.iter().any(|mirror| *mirror.key == *source) {
         let earlier = files.control(source).starts.into_iter();
-        state.starts.extend(earlier.filter(|(topic, _)| is_forgotten(topic)));
+        state.starts.extend(earlier.filter(|(topic, _)| is_remnant(topic)));
         let mut entries = newest_feeds(files.usable());
         entries.retain(|entry| selection.is_none_or(|selection| selection.covers(entry)));
         entries.iter().for_each(|entry| state.add_forgotten_position(entry));

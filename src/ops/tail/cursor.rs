@@ -4,13 +4,18 @@
 //! between two looks. A cursor that follows a log therefore asks for the first message that is
 //! newer than all that it has seen. That is normally the next message, or none, so the question
 //! transfers nothing twice. After a purge, the answer has an offset that the cursor has passed.
+//!
+//! Each further poll overlaps the last message taken. The records of any other poll may belong to a
+//! topic that has taken the name, so the caller looks the topic up before it prints them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient};
-use crate::batch::TopicName;
+use crate::batch::{Fingerprint, TopicName};
 use crate::iggy_wire::{PollFrom, Record, TopicInfo};
+use crate::ingest::anchor::begins_with;
+use crate::ingest::history::fingerprint;
 use crate::ops::text::complain;
 use crate::time::UnixMicros;
 
@@ -29,7 +34,11 @@ pub(super) struct PartitionCursor<'a> {
     pub end: u64,
     /// Whether some offsets of the range could not be read, for example because of retention.
     pub has_missed_messages: bool,
+    /// Whether the buffered records have no tie to an earlier message. The caller clears this.
+    pub needs_lookup: bool,
     topic: TopicName,
+    /// The last message that was taken.
+    anchor: Option<(u64, Fingerprint)>,
     /// The offsets that have not been taken yet.
     unread: Range<u64>,
     /// The first records of `unread`. They share the buffer of one reply, of `reply_bytes`.
@@ -63,7 +72,9 @@ impl<'a> PartitionCursor<'a> {
             partition,
             end,
             has_missed_messages: false,
+            needs_lookup: false,
             topic: topic.clone(),
+            anchor: None,
             unread: 0..end,
             polled: VecDeque::new(),
             reply_bytes: 0,
@@ -121,7 +132,7 @@ impl<'a> PartitionCursor<'a> {
         let (has_restarted, mut start) = (is_refilled || end < self.end, self.unread.start);
         if has_restarted {
             start = start.min(first.unwrap_or(end));
-            self.seen_end = self.seen_end.min(start);
+            (self.seen_end, self.anchor) = (self.seen_end.min(start), None);
             let cause = "it was purged or has lost messages";
             self.warn(&format!("{cause}; following from offset {start}"));
         }
@@ -131,6 +142,7 @@ impl<'a> PartitionCursor<'a> {
             Some(record) if first == Some(start) => {
                 self.reply_bytes = record.len() as u64;
                 self.polled.push_back(record);
+                self.needs_lookup = true;
             }
             // The range begins at a future offset, and this message must not be received again.
             Some(_) => self.date_skipped_messages().await?,
@@ -157,6 +169,7 @@ impl<'a> PartitionCursor<'a> {
     pub fn take_record(&mut self) -> Option<Record> {
         let record = self.polled.pop_front()?;
         self.unread.start = record.next_offset();
+        self.anchor = record.messages().last().map(|last| (last.offset, fingerprint(&last)));
         self.mark_seen(&record);
         Some(record)
     }
@@ -176,7 +189,11 @@ impl<'a> PartitionCursor<'a> {
     async fn poll(&mut self, bytes: u64) -> Result<(), AdminError> {
         let Range { start, end } = self.unread;
         let count = self.poll_count.min(u32::try_from(end - start).unwrap_or(u32::MAX));
-        let records = self.log.read_from(start, count).await?;
+        let Some(records) = self.read_tied(start, count).await? else {
+            self.warn(&format!("it was purged or replaced before offset {start} was read"));
+            (self.unread.start, self.has_missed_messages) = (end, true);
+            return Ok(());
+        };
         let first = records.first().map(Record::first_offset);
         if first != Some(start) {
             self.check_skipped(first).await?;
@@ -194,6 +211,26 @@ impl<'a> PartitionCursor<'a> {
         let left = |record: &Record| u32::try_from(end - record.first_offset()).unwrap_or(u32::MAX);
         self.polled = wanted.map(|record| record.truncated(left(record))).collect();
         Ok(())
+    }
+
+    /// Reads up to `count` messages. Returns `None` if the anchor shows that the log has changed.
+    async fn read_tied(
+        &mut self,
+        start: u64,
+        count: u32,
+    ) -> Result<Option<Vec<Record>>, AdminError> {
+        // A message that needs a poll of its own would be read twice.
+        let anchor = self.anchor.filter(|(offset, _)| offset + 1 == start && self.poll_count > 1);
+        if let Some((offset, expected)) = anchor {
+            let records = self.log.read_from(offset, count + 1).await?;
+            let is_same = begins_with(&records, offset, expected);
+            let new: Vec<_> = records.into_iter().filter_map(|it| it.from_offset(start)).collect();
+            if is_same == Some(false) || (is_same.is_some() && !new.is_empty()) {
+                return Ok(is_same.filter(|is_same| *is_same).map(|_| new));
+            }
+        }
+        self.needs_lookup = true;
+        self.log.read_from(start, count).await.map(Some)
     }
 
     /// Warns if messages are missing before the offset `found`, which a poll has returned instead

@@ -1,4 +1,4 @@
-//! Tracks an upstream partition that lookups no longer show, and counts its uncopied messages once.
+//! Tracks an upstream partition that lookups no longer show.
 //!
 //! Topics that a pattern matches come and go, so a missing one is no fault if all its known
 //! messages were copied. Discovery reports the case in which a server shows no topics at all. Any
@@ -6,11 +6,7 @@
 
 use std::time::Duration;
 
-use super::checkpoint::MirrorCheckpoint;
-use super::parts::MirrorFeedComponents;
-use super::upstream::Upstream;
 use crate::iggy_wire::TopicInfo;
-use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
 /// What a lookup lacks.
@@ -54,6 +50,8 @@ pub(crate) struct UpstreamAbsence {
     /// Whether upstream's listings have lacked the topic for `reset_grace`. Discovery clears this
     /// if the topic returns.
     pub is_topic_deleted: bool,
+    /// Whether the deleted topic is also retired, so that status no longer shows the feed.
+    pub is_retired: bool,
     /// When the feed has last requested a lookup of the upstream topic.
     pub looked_up_at: Millis,
     missing: Option<MissingPeriod>,
@@ -103,42 +101,6 @@ impl UpstreamAbsence {
         };
         is_confirmed.then_some(until)
     }
-}
-
-/// Records the uncopied messages of a deleted partition as a gap. The feed must have no more of
-/// them to send. While it `is_resuming`, a lookup in flight may yet show the partition.
-pub(crate) fn record_deleted_backlog(
-    upstream: &mut Upstream,
-    checkpoint: &mut MirrorCheckpoint,
-    ctx: &mut Ctx<'_>,
-    is_resuming: bool,
-) {
-    let (history, now) = (upstream.history(), ctx.now.wall.0);
-    let (created_at, known_end) = (history.topic_created_at(), history.known_end.highest());
-    let entry = checkpoint.state_entry();
-    if created_at > entry.upstream_created_at {
-        // After `from` and `to` were swapped, the newer topic is the copy, and none is deleted.
-        if !entry.is_reversed(created_at) {
-            // The gap is dated before the new topic, so that it never counts as one of its own.
-            checkpoint.record_deleted_backlog(ctx, known_end, now.min(created_at - 1));
-        }
-    } else if history.absence.has_lasted(ctx.now.mono) && !is_resuming {
-        if known_end > upstream.reader().reported_end().max(entry.position) {
-            upstream.reader_mut().saw_end(known_end);
-        }
-        checkpoint.record_deleted_backlog(ctx, upstream.reader().reported_end(), now);
-    }
-}
-
-/// The end offset that status shows for a partition that upstream no longer has. Its backlog is lag
-/// only until it is recorded as a gap.
-pub(crate) fn end_of_absent_log(parts: &MirrorFeedComponents) -> Option<u64> {
-    let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
-    let known_end = upstream.reader().reported_end().max(upstream.history().known_end.highest());
-    if checkpoint.deleted_backlog().is_some_and(|gap| known_end <= gap.last + 1) {
-        return Some(checkpoint.position());
-    }
-    upstream.history().absence.confirmed_at().map(|_| known_end.max(checkpoint.position()))
 }
 
 #[cfg(test)]

@@ -48,6 +48,8 @@ pub(crate) struct FeedBuffers {
     is_checking_destination: bool,
     /// Whether all memory is to be released as soon as no request is in flight.
     pub is_release_pending: bool,
+    /// Whether the feed has given up its guaranteed share of the shard's buffers.
+    has_given_up_share: bool,
 }
 
 impl FeedBuffers {
@@ -59,6 +61,16 @@ impl FeedBuffers {
             query_bytes: MAX_QUERY_REPLY_BYTES,
             is_checking_destination: false,
             is_release_pending: false,
+            has_given_up_share: false,
+        }
+    }
+
+    /// Gives up the feed's guaranteed share, which a retired feed does not need, or takes it back.
+    pub fn set_share_given_up(&mut self, ctx: &mut Ctx<'_>, is_given_up: bool) {
+        match (std::mem::replace(&mut self.has_given_up_share, is_given_up), is_given_up) {
+            (true, false) => ctx.budget.add_feed(),
+            (false, true) => ctx.budget.remove_feed(),
+            _ => {}
         }
     }
 

@@ -16,7 +16,6 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::known_end::KnownEnd;
 use crate::batch::{Fingerprint, Gap, OffsetMap, Repeat, target};
 use crate::config::{InitialOffset, Partitions, TopicPlan};
 use crate::iggy_wire::{Batch, PartitionInfo};
@@ -113,6 +112,11 @@ impl MirrorCheckpoint {
     /// The entry, or `None` until it has a position.
     pub fn entry_with_position(&self) -> Option<&FeedState> {
         self.has_position.then_some(&self.state_entry)
+    }
+
+    /// Drops the position, so that the next save leaves the entry out.
+    pub fn forget(&mut self) {
+        self.has_position = false;
     }
 
     pub fn map(&self) -> &OffsetMap {
@@ -286,7 +290,7 @@ impl MirrorCheckpoint {
     pub fn record_gap_of_reset(&mut self, ctx: &Ctx<'_>, forgotten_position: Option<u64>) {
         let start = self.state_entry.position;
         if let Some(first) = forgotten_position.filter(|first| *first < start) {
-            let gap = Gap { first, last: start - 1, found_at: ctx.now.wall.0 };
+            let gap = self.new_gap(ctx, first..start);
             self.state_entry.record_gap(gap, start - first);
         }
     }
@@ -319,7 +323,7 @@ impl MirrorCheckpoint {
         let sole = self.map.upstream(0).filter(|_| lacks_sole);
         let next = position.saturating_add(if is_same_topic { stray_messages } else { 0 });
         if start > next {
-            self.record_gap(Gap { first: next, last: start - 1, found_at }, start - next);
+            self.record_gap(self.new_gap(ctx, next..start), start - next);
         } else if position.max(start) < next {
             self.state_entry.record_repeat(Repeat {
                 first: position.max(start),
@@ -419,7 +423,7 @@ impl MirrorCheckpoint {
             gap.first = first;
             counters.gap_messages += count;
         } else {
-            let gap = Gap { first, last: position - 1, found_at: ctx.now.wall.0 };
+            let gap = self.new_gap(ctx, first..position);
             self.state_entry.record_gap(gap, count);
         }
         self.count_copied(count.min(self.messages_lost_after_ack));
@@ -451,45 +455,28 @@ impl MirrorCheckpoint {
         self.needs_urgent_save = true;
     }
 
-    /// Records the offsets from the position up to `end` as a gap, because upstream no longer has
-    /// the partition. The position stays, in case the partition was only hidden for a while.
-    pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64, found_at: u64) {
+    /// Records the offsets from the position up to `end` as a gap, because their log has ended. The
+    /// position stays, in case the log was only hidden for a while. If a newer topic has taken its
+    /// place, the gap is dated before `next_created_at`, so that it never counts as one of those.
+    pub fn record_deleted_backlog(&mut self, ctx: &mut Ctx<'_>, end: u64, next_created_at: u64) {
         let first = self.position();
         if !self.has_position || end <= first || self.has_current_gap_at(first) {
             return;
         }
         self.record_error(format!("offsets {first} to {} were deleted upstream uncopied", end - 1));
-        let gap = Gap { first, last: end - 1, found_at };
+        let mut gap = self.new_gap(ctx, first..end);
+        if next_created_at > self.state_entry.upstream_created_at {
+            gap.found_at = gap.found_at.min(next_created_at - 1);
+        }
         self.state_entry.record_gap(gap, gap.len());
         self.save_before_send(ctx);
     }
 
-    /// Counts the uncopied messages of a history that has ended as a gap, and suspects the loss of
-    /// those that may belong to the next one. They get no gap record, which would cover the
-    /// messages that reuse their offsets.
-    pub fn count_purged_backlog(&mut self, ctx: &Ctx<'_>, known: &KnownEnd, destination_end: u64) {
-        let first = self.position();
-        if !self.has_position || self.has_current_gap_at(first) {
-            return;
-        }
-        // If the destination ends later than expected, a send was stored but its ack never arrived.
-        // Those messages are not lost.
-        let expected_end = self.expected_destination_end().unwrap_or(destination_end);
-        let copied_end = first.saturating_add(destination_end.saturating_sub(expected_end));
-        let count = known.before_purge().saturating_sub(copied_end);
-        if count > 0 {
-            self.record_error(format!("upstream lost {count} messages before they were copied"));
-            self.state_entry.counters.gaps += 1;
-            self.state_entry.counters.gap_messages += count;
-        }
-        let doubtful = known.suspected_before_purge().saturating_sub(copied_end + count);
-        if doubtful > 0 {
-            let cause = format!(
-                "the upstream partition was purged or lost its tail after it had shown a backlog \
-                 of {doubtful} messages"
-            );
-            self.suspect_loss(ctx, "possible_gap", doubtful, &cause);
-        }
+    /// A gap record that is found now. Its date also tags it with the history that is being copied,
+    /// so it is never before the topic's creation, even if the daemon's clock is behind upstream's.
+    fn new_gap(&self, ctx: &Ctx<'_>, offsets: Range<u64>) -> Gap {
+        let found_at = ctx.now.wall.0.max(self.state_entry.upstream_created_at);
+        Gap { first: offsets.start, last: offsets.end - 1, found_at }
     }
 
     /// Keeps a loss of `count` messages that is not certain, until the shard reports it.
@@ -510,15 +497,16 @@ impl MirrorCheckpoint {
         })
     }
 
-    /// Withdraws that gap if `row`, which belongs to the same topic, has its messages. A partition
-    /// that was deleted and added again does not have them.
-    pub fn withdraw_deleted_backlog(&mut self, row: &PartitionInfo) {
+    /// Withdraws that gap if `row`, which belongs to the same topic, has its messages, and returns
+    /// its end. A partition that was deleted and added again does not have them.
+    pub fn withdraw_deleted_backlog(&mut self, row: &PartitionInfo) -> Option<u64> {
         let is_back = |gap: &Gap| row.end() > gap.last && row.created_at <= gap.found_at;
-        let Some(gap) = self.deleted_backlog().filter(is_back) else { return };
+        let gap = self.deleted_backlog().filter(is_back)?;
         let FeedState { gaps, counters, .. } = &mut self.state_entry;
         gaps.pop();
         counters.gaps = counters.gaps.saturating_sub(1);
         counters.gap_messages = counters.gap_messages.saturating_sub(gap.len());
+        Some(gap.last + 1)
     }
 
     /// Takes over the result of a comparison: the destination ends at `end`, which corresponds to
@@ -578,7 +566,7 @@ impl MirrorCheckpoint {
         let is_sole =
             self.missing_only_message() == Some(from) && self.map.downstream(to) == Some(1);
         if to > from && !is_sole {
-            let gap = Gap { first: from, last: to - 1, found_at: ctx.now.wall.0 };
+            let gap = self.new_gap(ctx, from..to);
             // Count only the offsets that no earlier gap has counted. The offset map and the saved
             // gap records each omit some earlier gaps, so both overestimate: take the lower count.
             self.record_gap(
@@ -624,7 +612,7 @@ impl MirrorCheckpoint {
                 self.state_entry.counters.gap_messages += 1;
             }
             None => {
-                let gap = Gap { first: offset, last: offset, found_at: ctx.now.wall.0 };
+                let gap = self.new_gap(ctx, offset..offset + 1);
                 self.state_entry.record_gap(gap, 1);
             }
         }
@@ -697,7 +685,7 @@ impl MirrorCheckpoint {
         let Some(offset) = self.missing_only_message() else { return };
         drop_single_message_repeats(&mut self.state_entry, 0);
         if self.is_skipped_without_gap(offset) {
-            self.record_gap(Gap { first: offset, last: offset, found_at: ctx.now.wall.0 }, 1);
+            self.record_gap(self.new_gap(ctx, offset..offset + 1), 1);
         }
     }
 

@@ -8,7 +8,7 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
-use super::history::{NewCopyCause, UpstreamHistory};
+use super::history::{LogEnding, NewCopyCause, UpstreamHistory};
 use super::parts::{FeedConfig, FeedTransition, Flow, fail_with_cause};
 use super::stop::destination_lost_reason;
 use crate::config::OnDestinationLost;
@@ -30,13 +30,11 @@ impl CopyState<'_> {
         self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause.is_some()
     }
 
-    /// Checks the upstream topic before a resume.
-    pub fn check_upstream(&mut self, ctx: &Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
-        let row = info.and_then(|info| info.partition(self.config.partition));
+    /// Checks that a lookup shows the upstream partition that the position belongs to.
+    pub fn check_upstream(&mut self, ctx: &mut Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
         let other = self.history.check_topic_creation_time(ctx, self.checkpoint, info)?;
-        if let Some(row) = row.filter(|_| other.is_none()) {
-            self.history.known_end.check_for_shrinking(row.end());
-            self.checkpoint.withdraw_deleted_backlog(row);
+        if other.is_some() {
+            self.history.close_account(self.checkpoint, ctx, LogEnding::Replaced);
         }
         if let Some(seen) = other.filter(|_| !self.is_new_copy()) {
             let detail = format!(
@@ -50,7 +48,14 @@ impl CopyState<'_> {
             // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
             return Break(FeedTransition::ResumeAgain);
         }
-        self.history.check_partition(info, self.config.partition)
+        let row = self.history.check_partition(info, self.config.partition)?;
+        if other.is_none() && !self.history.known_end.has_log_ended() {
+            if !ctx.conns.may_topic_counts_lag(self.history.conn()) {
+                self.history.known_end.check_for_shrinking(row.end());
+            }
+            self.history.reopen_account(self.checkpoint);
+        }
+        Continue(())
     }
 
     /// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again

@@ -36,6 +36,10 @@ pub(crate) enum MirrorEvent {
     Discovered,
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
+    /// The deleted topic has nothing left to report. Status leaves the feed out until it returns.
+    Retire,
+    /// The feed of a retired topic is to be dropped, together with its saved position.
+    Forget,
     /// Pauses the feed because its topic is being cut over, or ends that pause with `None`.
     Hold(Option<TopicHold>),
     /// The source's settings that the released `MirrorPlan` has no field for. The event is sent

@@ -11,12 +11,13 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::absence;
+use super::copy_state::CopyState;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::copying::read_back::ReadBack;
 use super::copying::{bad_record, send};
 use super::event::MirrorEvent;
+use super::history::describe_deleted;
 use super::idling::watch::IdleFeedView;
 use super::known_end::KnownEnd;
 use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DELAY, retry_later};
@@ -55,6 +56,8 @@ enum FeedStage {
     Copying,
     /// Waits after a failure, and resumes at this time.
     BackingOff(Millis),
+    /// Makes no request, because discovery no longer finds the topic and will tell if it returns.
+    Dormant,
     /// Paused by the operator, with no send in flight.
     Paused,
     /// Is shutting down, and waits until the state file of this generation is on disk.
@@ -121,6 +124,10 @@ impl Feed {
         self.parts.checkpoint.suspected_loss.take()
     }
 
+    pub fn is_retired(&self) -> bool {
+        self.parts.upstream.history().absence.is_retired
+    }
+
     pub fn is_ended(&self) -> bool {
         self.stage == FeedStage::Ended
     }
@@ -167,17 +174,15 @@ impl Feed {
         if let Some(rate) = self.parts.upstream.throttle_mut().new_rate.take() {
             ctx.rate_limit_bucket.set_rate(ctx.now.mono, rate);
         }
-        // What a cutover leaves behind is reported by that command.
-        if !self.has_resumed() && !ctx.draining && self.cutover_pause.is_none() {
-            let is_resuming = self.stage == FeedStage::Resuming;
-            let MirrorFeedComponents { upstream, checkpoint, .. } = &mut self.parts;
-            absence::record_deleted_backlog(upstream, checkpoint, ctx, is_resuming);
-        }
+        // A feed that drains takes its share back, because the shard removes one for each feed.
+        let gives_up_share = self.is_retired() && !ctx.draining;
+        self.parts.buffers.set_share_given_up(ctx, gives_up_share);
+        self.report_unseen_ending(ctx);
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
-        if !self.poller.lookup_tie.holds_records() {
+        if !self.poller.later_tie.holds_records() {
             self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
         }
         self.save_backlog_end(ctx);
@@ -187,10 +192,30 @@ impl Feed {
             && !self.parts.destination.is_refusing()
             && !self.parts.bad_records.has_pending_skip();
         if is_settled
-            || matches!(self.stage, FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended)
+            || matches!(
+                self.stage,
+                FeedStage::Dormant | FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended
+            )
         {
             self.parts.destination.leader_mut().release_other_node_conns(ctx);
         }
+    }
+
+    /// Reports the backlog of a log that was deleted, or purged before anything was copied. No
+    /// poll shows these endings.
+    fn report_unseen_ending(&mut self, ctx: &mut Ctx<'_>) {
+        // What a cutover leaves behind is reported by that command.
+        if ctx.draining || self.cutover_pause.is_some() {
+            return;
+        }
+        // A lookup that is in flight may yet show the partition.
+        let is_settled = !self.has_resumed() && self.stage != FeedStage::Resuming;
+        let end = self.parts.upstream.highest_known_end();
+        let CopyState { history, checkpoint, .. } = self.parts.copy();
+        if is_settled && history.absence.has_lasted(ctx.now.mono) {
+            history.close_account_of_absent_log(checkpoint, ctx, end);
+        }
+        history.report_purge_without_anchor(checkpoint, ctx);
     }
 
     /// Requests a regular save for a new end of the backlog. A feed that drains has a last save.
@@ -211,16 +236,17 @@ impl Feed {
             FeedStage::BackingOff(until) if ctx.now.mono < until => {
                 ctx.request_turn_at(Some(until))
             }
-            FeedStage::Waiting | FeedStage::BackingOff(_) | FeedStage::Paused => {
-                self.begin_resume(ctx)
-            }
+            FeedStage::Waiting
+            | FeedStage::BackingOff(_)
+            | FeedStage::Dormant
+            | FeedStage::Paused => self.begin_resume(ctx),
             FeedStage::Resuming => self.resume.turn(&mut self.parts, ctx)?,
             FeedStage::Saving(generation) if ctx.commit_lane.reached(generation) => {
                 self.stage = FeedStage::Copying;
                 self.parts.set_status(ctx, reason::RUNNING, "");
                 self.advance(ctx)?;
             }
-            FeedStage::Copying if self.poller.lookup_tie.holds_records() => {
+            FeedStage::Copying if self.poller.later_tie.holds_records() => {
                 self.poller.turn(&mut self.parts, ctx)?
             }
             FeedStage::Copying if self.parts.bad_records.has_pending_skip() => {
@@ -263,6 +289,18 @@ impl Feed {
         if parts.buffers.is_release_pending {
             return;
         }
+        let checks_copy =
+            !self.resume.has_reported_copy() && self.kept_copy.is_due(&parts.copy(), ctx.now.mono);
+        if parts.upstream.history().absence.is_topic_deleted && !checks_copy {
+            parts.set_status(
+                ctx,
+                reason::TOPIC_GONE,
+                describe_deleted(&parts.config.topic.upstream),
+            );
+            parts.buffers.release(ctx);
+            self.stage = FeedStage::Dormant;
+            return;
+        }
         parts.destination.leader_mut().begin_resume(ctx);
         if !ctx.conns.is_up(parts.upstream.conn()) || !ctx.conns.is_up(parts.destination.conn()) {
             return;
@@ -281,19 +319,15 @@ impl Feed {
         } else if !parts.buffers.borrow_for_query(ctx, self.resume.query_bytes(parts)) {
             let detail = "waiting while other partitions of this shard are being compared";
             parts.set_status(ctx, reason::RESUMING, detail);
+        } else if checks_copy {
+            self.stage = FeedStage::CheckingKeptCopy;
+            self.kept_copy.begin(ctx.now.mono + parts.config.plan.discovery_interval);
+            parts.request_roster(ctx, RequestPurpose::Roster);
+            parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
         } else {
-            // A stop has already told the operator that the copy is not intact.
-            let has_stopped = self.resume.unresolved_stop.is_some();
-            if !has_stopped && self.kept_copy.is_due(&parts.copy(), ctx.now.mono) {
-                self.stage = FeedStage::CheckingKeptCopy;
-                self.kept_copy.begin(ctx.now.mono + parts.config.plan.discovery_interval);
-                parts.request_roster(ctx, RequestPurpose::Roster);
-                parts.look_up_topic(ctx, RequestPurpose::DownstreamTopic);
-            } else {
-                parts.set_status(ctx, reason::RESUMING, "");
-                self.stage = FeedStage::Resuming;
-                self.resume.begin(parts, ctx);
-            }
+            parts.set_status(ctx, reason::RESUMING, "");
+            self.stage = FeedStage::Resuming;
+            self.resume.begin(parts, ctx);
         }
     }
 
@@ -345,84 +379,75 @@ impl Feed {
     fn apply_transition(&mut self, ctx: &mut Ctx<'_>, flow: Flow) {
         let Break(transition) = flow else { return };
         let (parts, now) = (&mut self.parts, ctx.now.mono);
+        let mut next = FeedStage::Waiting;
         match transition {
-            FeedTransition::Resumed(end) => self.start_copying(ctx, end),
+            FeedTransition::Resumed(end) => return self.start_copying(ctx, end),
             FeedTransition::CopyStarted(end) => {
                 parts.upstream.reader_mut().set_known_since(None);
-                self.start_copying(ctx, end);
+                return self.start_copying(ctx, end);
             }
+            FeedTransition::ResumeAgain => {}
             FeedTransition::ResumeOnNewConns => {
                 parts.upstream.close(ctx);
                 parts.destination.close(ctx);
-                self.leave_stage_for(ctx, FeedStage::Waiting);
             }
             FeedTransition::SendUnanswered(why) => {
                 parts.checkpoint.record_error(format!("outcome of a send is unknown: {why}"));
                 parts.rtt.send_size.restart();
                 parts.abandon_send(ctx, true);
-                self.leave_stage_for(ctx, FeedStage::Waiting);
             }
             FeedTransition::SaveBeforeSend => {
-                self.stage = FeedStage::Saving(parts.checkpoint.save_before_send(ctx))
+                self.stage = FeedStage::Saving(parts.checkpoint.save_before_send(ctx));
+                return;
             }
-            FeedTransition::ResumeAgain => self.leave_stage_for(ctx, FeedStage::Waiting),
-            FeedTransition::ReadBackOversize(sample) => {
-                self.resume.oversize_sample = Some(sample);
-                self.leave_stage_for(ctx, FeedStage::Waiting);
-            }
+            FeedTransition::ReadBackOversize(sample) => self.resume.oversize_sample = Some(sample),
             FeedTransition::MoveToNode(node) => {
-                self.leave_stage_for(ctx, FeedStage::Waiting);
-                self.parts.destination.leader_mut().use_node(ctx, Some(&node));
+                self.leave_stage_for(ctx, next);
+                return self.parts.destination.leader_mut().use_node(ctx, Some(&node));
             }
-            FeedTransition::DestinationBehind(detail) => {
-                self.resume.set_behind_detail(detail);
-                self.leave_stage_for(ctx, FeedStage::Waiting);
-            }
+            FeedTransition::DestinationBehind(detail) => self.resume.set_behind_detail(detail),
             FeedTransition::DestinationAhead(detail) => {
-                self.resume.destination_ahead_detail = Some(detail);
-                self.leave_stage_for(ctx, FeedStage::Waiting);
+                self.resume.destination_ahead_detail = Some(detail)
             }
             FeedTransition::DestinationEmptied(detail) => {
-                self.resume.unresolved_stop =
-                    Some(UnresolvedStop::new(StopCause::DestinationLost, detail));
-                self.leave_stage_for(ctx, FeedStage::Waiting);
+                let stop = UnresolvedStop::new(StopCause::DestinationLost, detail);
+                self.resume.unresolved_stop = Some(stop);
             }
-            FeedTransition::Recheck => {
-                self.leave_stage_for(ctx, FeedStage::BackingOff(now + RESUME_RECHECK_DELAY))
-            }
+            FeedTransition::Recheck => next = FeedStage::BackingOff(now + RESUME_RECHECK_DELAY),
             FeedTransition::ReportAndRecheck(reason, detail) => {
                 parts.set_status(ctx, reason, detail);
-                self.leave_stage_for(ctx, FeedStage::BackingOff(now + RESUME_RECHECK_DELAY));
+                next = FeedStage::BackingOff(now + RESUME_RECHECK_DELAY);
             }
             FeedTransition::RetryLater(reason, detail) => {
                 let until = now + parts.backoff.failed(ctx.rng);
-                self.leave_with_error(ctx, FeedStage::BackingOff(until), reason, detail);
+                return self.leave_with_error(ctx, FeedStage::BackingOff(until), reason, detail);
             }
             FeedTransition::AwaitTopic(detail) => {
                 parts.set_status(ctx, reason::TOPIC_GONE, detail);
-                let mut delay = parts.backoff.failed(ctx.rng);
-                if !parts.upstream.history().absence.is_topic_deleted {
-                    delay = delay.min(parts.config.plan.discovery_interval);
-                }
-                self.leave_stage_for(ctx, FeedStage::BackingOff(now + delay));
+                let delay = parts.backoff.failed(ctx.rng).min(parts.config.plan.discovery_interval);
+                next = FeedStage::BackingOff(now + delay);
             }
             FeedTransition::Relogin(purpose, reason, detail) => {
                 let conn = parts.conn_for(purpose);
                 self.apply_transition(ctx, retry_later(reason, detail));
-                ctx.conns.close_slot(conn, ctx.outputs);
+                return ctx.conns.close_slot(conn, ctx.outputs);
             }
             FeedTransition::BackOffForOutage => {
-                let until = parts.destination.back_off(ctx);
-                self.leave_stage_for(ctx, FeedStage::BackingOff(until));
+                next = FeedStage::BackingOff(parts.destination.back_off(ctx))
             }
-            FeedTransition::RecreateDestination => {
-                parts.destination.leader_mut().restart_at_configured();
-                self.leave_stage_for(ctx, FeedStage::Recreating);
-                let feed = self.parts.config.id;
-                ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
+            FeedTransition::RecreateDestination => return self.request_new_destination(ctx),
+            FeedTransition::Fail { reason, detail, cause } => {
+                return self.stop(ctx, reason, detail, cause);
             }
-            FeedTransition::Fail { reason, detail, cause } => self.stop(ctx, reason, detail, cause),
         }
+        self.leave_stage_for(ctx, next);
+    }
+
+    fn request_new_destination(&mut self, ctx: &mut Ctx<'_>) {
+        self.parts.destination.leader_mut().restart_at_configured();
+        self.leave_stage_for(ctx, FeedStage::Recreating);
+        let feed = self.parts.config.id;
+        ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
     }
 
     /// Stops the feed with an error.
@@ -448,6 +473,7 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
+        parts.upstream.history_mut().known_end.handle_resumed();
         parts.destination.leader_mut().end_resume();
         parts.destination.writer_mut().restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
@@ -637,6 +663,9 @@ impl Feed {
             (RequestPurpose::Poll, Ok(Reply::Polled(polled))) => {
                 poller.handle_poll(parts, ctx, polled)
             }
+            (Earliest, Ok(Reply::Polled(polled))) if poller.later_tie.is_anchor_poll_in_flight => {
+                poller.handle_anchor_reply(&mut parts.copy(), ctx, &polled)
+            }
             (Earliest, Ok(Reply::Polled(polled))) => {
                 poller.handle_jump_query_reply(parts, ctx, &polled)
             }
@@ -686,7 +715,7 @@ impl Feed {
             && self.parts.upstream.reader().last_read().is_none();
         // Records that wait for a lookup must not keep the oversize permit during an outage.
         let blocks_permit = is_fault
-            && self.poller.lookup_tie.holds_records()
+            && self.poller.later_tie.holds_records()
             && self.parts.buffers.has_oversize_permit();
         if is_up && self.has_resumed() && !needs_comparison && !blocks_permit {
             // Only upstream is affected, so the queued records are still sent. The poll in flight
@@ -726,6 +755,9 @@ impl Feed {
             MirrorEvent::Recalled { start, stop } => {
                 let start = start.filter(|_| self.entry().is_none());
                 self.parts.upstream.history_mut().fixed_start = start;
+                if matches!(stop, Some((StopCause::HistoryLost, _))) {
+                    self.parts.upstream.history_mut().known_end = KnownEnd::closed();
+                }
                 self.resume.unresolved_stop =
                     stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
             }
@@ -752,8 +784,13 @@ impl Feed {
                 self.parts.upstream.history_mut().absence.is_discovered = true
             }
             MirrorEvent::UpstreamDeleted(is_deleted) => {
-                self.parts.upstream.history_mut().absence.is_topic_deleted = is_deleted
+                let absence = &mut self.parts.upstream.history_mut().absence;
+                absence.is_topic_deleted = is_deleted;
+                absence.is_retired &= is_deleted;
+                absence.restart();
             }
+            MirrorEvent::Retire => self.parts.upstream.history_mut().absence.is_retired = true,
+            MirrorEvent::Forget => self.parts.checkpoint.forget(),
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
                 self.poller.read_ahead.max_connections = connections;
@@ -826,8 +863,9 @@ impl Feed {
 
     /// Returns the view from which the shard makes its status report.
     pub fn report(&self) -> FeedReport<'_> {
+        let history = self.parts.upstream.history();
         let is_copy_in_doubt = match self.stage {
-            FeedStage::Saving(_) | FeedStage::Copying => false,
+            FeedStage::Saving(_) | FeedStage::Copying | FeedStage::Dormant => false,
             FeedStage::Recreating => true,
             FeedStage::Waiting
             | FeedStage::WaitingForPermit
@@ -838,7 +876,8 @@ impl Feed {
             | FeedStage::Closing(_)
             | FeedStage::Ended => {
                 self.resume.doubts_copy()
-                    || self.parts.upstream.history().is_position_void(&self.parts.checkpoint)
+                    || history.new_copy_cause.is_some()
+                    || history.has_other_log(&self.parts.checkpoint)
             }
         };
         FeedReport {

@@ -5,6 +5,9 @@
 //! committed messages, so a different message always means another history. A short log or an older
 //! topic may only mean that the follower lags. In a cluster the feed therefore waits and reports
 //! what it sees. After `reset_grace` it also tells the operator what else that may mean.
+//!
+//! However a log ends, [`UpstreamHistory::close_account`] records its uncopied messages before the
+//! policy applies. The policy decides only what happens next.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use super::known_end::KnownEnd;
 use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
-use crate::iggy_wire::{PartitionInfo, Polled, TopicInfo};
+use crate::iggy_wire::{MessageView, PartitionInfo, Polled, TopicInfo};
 use crate::ingest::history::is_from_deleted_topic;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
@@ -33,6 +36,17 @@ pub(crate) enum NewCopyCause {
     HistoryChanged,
     /// The destination topic was lost.
     Refill,
+}
+
+/// How the log that a feed copies has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LogEnding {
+    /// Upstream no longer has the partition, which was known to end at this offset.
+    Deleted(u64),
+    /// Another topic has taken the name.
+    Replaced,
+    /// The topic is the same, but was purged or has lost copied messages in a crash.
+    Purged,
 }
 
 pub(crate) struct UpstreamHistory {
@@ -79,6 +93,10 @@ impl UpstreamHistory {
         }
     }
 
+    pub fn conn(&self) -> ConnId {
+        self.conn
+    }
+
     pub fn set_conn(&mut self, conn: ConnId) {
         self.conn = conn;
     }
@@ -96,13 +114,90 @@ impl UpstreamHistory {
         self.partition.is_some_and(|row| row.messages_count == 0 && row.end() == end)
     }
 
-    /// Whether upstream has shown another log than the one that `checkpoint` has a position in, or
-    /// a new copy has to start for another reason.
-    pub fn is_position_void(&self, checkpoint: &MirrorCheckpoint) -> bool {
+    /// Whether upstream has shown another log than the one that `checkpoint` has a position in.
+    pub fn has_other_log(&self, checkpoint: &MirrorCheckpoint) -> bool {
         let saved = checkpoint.entry_with_position().map(|entry| entry.upstream_created_at);
-        self.new_copy_cause.is_some()
-            || self.known_end.has_log_ended()
+        self.known_end.has_log_ended()
             || saved.is_some_and(|created_at| created_at != self.topic_created_at)
+    }
+
+    /// Records the known messages that were not copied as a gap, so that they are no longer lag.
+    /// Those that may belong to the next log are only suspected. Another call changes nothing.
+    pub fn close_account(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        ending: LogEnding,
+    ) {
+        let end = match ending {
+            LogEnding::Deleted(end) => end,
+            LogEnding::Replaced => self.known_end.highest(),
+            LogEnding::Purged => {
+                let known = std::mem::replace(&mut self.known_end, KnownEnd::closed());
+                let certain = known.before_purge().max(checkpoint.position());
+                let certain =
+                    checkpoint.deleted_backlog().map_or(certain, |gap| certain.max(gap.last + 1));
+                suspect_purge(
+                    checkpoint,
+                    ctx,
+                    known.suspected_before_purge().saturating_sub(certain),
+                );
+                certain
+            }
+        };
+        checkpoint.record_deleted_backlog(ctx, end, self.topic_created_at);
+    }
+
+    /// Closes the account of a partition that upstream no longer has, and that was known to end at
+    /// `end`. If the log had been purged before, `end` is that of its successor and does not count.
+    pub fn close_account_of_absent_log(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        end: u64,
+    ) {
+        if self.known_end.has_log_ended() {
+            self.close_account(checkpoint, ctx, LogEnding::Purged);
+        } else if !self.has_other_log(checkpoint) {
+            self.close_account(checkpoint, ctx, LogEnding::Deleted(end));
+        }
+    }
+
+    /// Checks the `first` message that a feed without an anchor has read. After a purge at offset
+    /// 0 no policy applies, because the copy of the next log begins at the same position.
+    pub fn check_backlog_head(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        first: &MessageView<'_>,
+    ) -> Flow {
+        self.known_end.check_backlog_head(first);
+        if !std::mem::take(&mut self.known_end.is_position_in_other_log) {
+            return Continue(());
+        }
+        let (name, offset) = (&self.topic, first.offset);
+        let detail = format!("upstream {name} was purged: it has another message at {offset} now");
+        self.apply_loss_policy(checkpoint, detail)?;
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    /// Reports a backlog that was purged before the feed had copied anything.
+    pub fn report_purge_without_anchor(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+    ) {
+        let is_at_start = checkpoint.entry_with_position().is_some_and(|it| it.position == 0);
+        let is_conclusive = is_at_start && !self.may_be_lagging_follower(ctx);
+        suspect_purge(checkpoint, ctx, self.known_end.take_purged_without_anchor(is_conclusive));
+    }
+
+    /// Withdraws the gap of [`UpstreamHistory::close_account`] if the copied log was only hidden,
+    /// and is back with those messages.
+    pub fn reopen_account(&mut self, checkpoint: &mut MirrorCheckpoint) {
+        if let Some(end) = self.partition.and_then(|row| checkpoint.withdraw_deleted_backlog(&row))
+        {
+            self.known_end.confirm_by_read(end);
+        }
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
@@ -181,19 +276,22 @@ impl UpstreamHistory {
     }
 
     /// Records what a lookup shows of the partition. The feed waits if it does not exist.
-    pub fn check_partition(&mut self, info: Option<&TopicInfo>, partition: u32) -> Flow {
-        let Some(missing) = MissingPart::of(info, partition) else {
-            self.partition = info.and_then(|info| info.partition(partition)).copied();
-            return Continue(());
-        };
+    pub fn check_partition(
+        &mut self,
+        info: Option<&TopicInfo>,
+        partition: u32,
+    ) -> Flow<PartitionInfo> {
+        if let Some(row) = info.and_then(|info| info.partition(partition)) {
+            return Continue(*self.partition.insert(*row));
+        }
         let detail = format!("upstream {} has no partition {partition}", self.topic);
-        match missing {
-            MissingPart::Topic if self.absence.is_discovered => {
+        match MissingPart::of(info, partition) {
+            Some(MissingPart::Topic) if self.absence.is_discovered => {
                 Break(FeedTransition::AwaitTopic(detail))
             }
-            MissingPart::Topic => retry_later(reason::TOPIC_GONE, detail),
-            MissingPart::Partition => retry_later(reason::PARTITION_REMOVED, detail),
-            MissingPart::Description => retry_later(reason::WAITING_UPSTREAM, detail),
+            Some(MissingPart::Topic) => retry_later(reason::TOPIC_GONE, detail),
+            Some(MissingPart::Partition) => retry_later(reason::PARTITION_REMOVED, detail),
+            _ => retry_later(reason::WAITING_UPSTREAM, detail),
         }
     }
 
@@ -241,6 +339,7 @@ impl UpstreamHistory {
     pub fn handle_lost_messages(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
         detail: String,
     ) -> Flow {
         let (name, known) = (&self.topic, checkpoint.state_entry().upstream_created_at);
@@ -249,6 +348,7 @@ impl UpstreamHistory {
              messages that were copied, in a crash or a purge",
             UnixMicros(known)
         );
+        self.close_account(checkpoint, ctx, LogEnding::Purged);
         self.apply_loss_policy(checkpoint, detail)
     }
 
@@ -275,6 +375,18 @@ impl UpstreamHistory {
         }
         checkpoint.record_epoch_cause(detail);
         Continue(())
+    }
+}
+
+/// Reports that a purge has probably taken `count` uncopied messages, unless that is 0.
+fn suspect_purge(checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>, count: u64) {
+    if count > 0 {
+        let cause = format!(
+            "the upstream partition was purged or lost its tail after it had shown a backlog of \
+             {count} messages"
+        );
+        checkpoint.suspect_loss(ctx, "possible_gap", count, &cause);
+        checkpoint.mark_changed(ctx);
     }
 }
 

@@ -10,6 +10,9 @@
 
 use std::time::Duration;
 
+use crate::iggy_wire::MessageView;
+use crate::ingest::history::fingerprint;
+use crate::statefile::LastMessage;
 use crate::time::Millis;
 
 /// A feed keeps up if its position reaches each confirmed end within this time.
@@ -28,6 +31,12 @@ pub(crate) struct KnownEnd {
     earlier: u64,
     /// Whether a poll has shown that lookups describe another log by now.
     has_log_ended: bool,
+    /// For a feed that has no anchor: the first message of its backlog, and the end at that time.
+    backlog_head: Option<(LastMessage, u64)>,
+    /// The number of such messages that a purge has taken, until the feed reports them.
+    purged_without_anchor: u64,
+    /// Whether that purge has left the position in the middle of the next log.
+    pub is_position_in_other_log: bool,
     /// An end that the position has not reached yet, and since when it is known.
     awaited: Option<(u64, Millis)>,
     /// Whether a lookup has confirmed the end since the last [`KnownEnd::update_saved`].
@@ -42,8 +51,52 @@ impl KnownEnd {
         KnownEnd { confirmed: end, earlier: end, saved: end, ..KnownEnd::default() }
     }
 
+    /// Stands for a log whose account is closed. Lookups describe another log.
+    pub fn closed() -> KnownEnd {
+        KnownEnd { has_log_ended: true, ..KnownEnd::default() }
+    }
+
+    /// Records that a resume has found the copied log, or has begun to copy another.
+    pub fn handle_resumed(&mut self) {
+        self.has_log_ended = false;
+    }
+
+    /// Remembers the first message of the backlog, because the feed has copied no earlier one that
+    /// could show a purge.
+    pub fn set_backlog_head(&mut self, head: &MessageView<'_>) {
+        self.check_backlog_head(head);
+        let message = LastMessage { offset: head.offset, fingerprint: fingerprint(head) };
+        self.backlog_head = Some((message, self.confirmed));
+    }
+
+    /// Compares that message with the one that upstream has returned now, and forgets it.
+    pub fn check_backlog_head(&mut self, seen: &MessageView<'_>) {
+        if let Some((head, end)) = self.backlog_head.take()
+            && head.offset == seen.offset
+            && head.fingerprint != fingerprint(seen)
+        {
+            self.purged_without_anchor += end.saturating_sub(head.offset);
+            self.before_shrinking = 0;
+            self.is_position_in_other_log = head.offset > 0;
+        }
+    }
+
+    /// Returns once how many messages of a backlog without an anchor were purged. A log that has
+    /// shrunk counts too if `is_shrinking_a_purge`.
+    pub fn take_purged_without_anchor(&mut self, is_shrinking_a_purge: bool) -> u64 {
+        if is_shrinking_a_purge && self.before_shrinking > 0 {
+            return std::mem::take(self).before_shrinking;
+        }
+        std::mem::take(&mut self.purged_without_anchor)
+    }
+
     pub fn has_log_ended(&self) -> bool {
         self.has_log_ended
+    }
+
+    /// Whether the log has ended, and its uncopied messages have been counted.
+    pub fn is_closed(&self) -> bool {
+        self.has_log_ended && self.highest() == 0
     }
 
     pub fn highest(&self) -> u64 {

@@ -1,6 +1,5 @@
 //! What a mirror feed contributes to the status report of its shard.
 
-use super::absence::end_of_absent_log;
 use super::copying::bottleneck::FeedWaitCause;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
@@ -33,9 +32,35 @@ impl<'a> FeedReport<'a> {
         if self.is_copy_in_doubt {
             return Some((config.id, CopyVerdict::InDoubt));
         }
-        let absent_at = upstream.history().absence.confirmed_at()?;
-        let is_complete = end_of_absent_log(self.parts) == Some(checkpoint.position());
-        is_complete.then(|| (config.id, CopyVerdict::CompleteAt(now.wall_time_of(absent_at))))
+        let absent_at = upstream.history().absence.confirmed_at();
+        match absent_at.filter(|_| self.known_end() == Some(checkpoint.position())) {
+            Some(at) => Some((config.id, CopyVerdict::CompleteAt(now.wall_time_of(at)))),
+            None if checkpoint.entry_with_position().is_some() => None,
+            None => Some((config.id, CopyVerdict::NotBegun)),
+        }
+    }
+
+    /// The end offset that status shows. The backlog of a log that has ended is lag only until it
+    /// is recorded as a gap. The lag of another log is unknown, because it has no position yet.
+    fn known_end(self) -> Option<u64> {
+        let MirrorFeedComponents { upstream, checkpoint, .. } = self.parts;
+        let (reader, history, end) =
+            (upstream.reader(), upstream.history(), upstream.highest_known_end());
+        let is_absent = history.absence.confirmed_at().is_some();
+        let has_other_log = !self.is_copying && history.has_other_log(checkpoint);
+        let gap = checkpoint.deleted_backlog().filter(|_| !self.is_copying);
+        if history.absence.is_topic_deleted && checkpoint.entry_with_position().is_none() {
+            // The provisioner reports the backlog of a copy that has not begun.
+            Some(checkpoint.position())
+        } else if has_other_log {
+            is_absent.then(|| checkpoint.position())
+        } else if gap.is_some_and(|gap| end <= gap.last + 1) {
+            Some(checkpoint.position())
+        } else if is_absent {
+            Some(end.max(checkpoint.position()))
+        } else {
+            reader.knows_end().then(|| reader.reported_end())
+        }
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
@@ -84,12 +109,10 @@ impl<'a> FeedReport<'a> {
     pub fn snapshot(self, now: Now, conns: &Conns) -> FeedSnapshot {
         let MirrorFeedComponents { checkpoint, health, rtt, .. } = &self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
-        let reader = self.parts.upstream.reader();
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let (entry, position) = (checkpoint.state_entry(), checkpoint.position());
-        let polled_end = reader.knows_end().then(|| reader.reported_end());
-        let known_end = end_of_absent_log(self.parts).or(polled_end);
-        let end = known_end.unwrap_or(reader.reported_end());
+        let known_end = self.known_end();
+        let end = known_end.unwrap_or(0);
         let own = health.current_condition(
             now,
             plan,

@@ -120,7 +120,8 @@ impl UnresolvedStop {
             StopCause::Diverged(_) => {
                 has_match || (is_at_end && (is_proven || self.was_restarted_by_operator))
             }
-            StopCause::DestinationLost => has_match || is_at_end,
+            // A send that follows a purge may happen to end where the lost copy ended.
+            StopCause::DestinationLost => has_match || (is_at_end && is_proven),
         }
     }
 }

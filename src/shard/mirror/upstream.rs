@@ -143,6 +143,11 @@ impl Upstream {
         }
     }
 
+    /// The highest end offset that the copied log is known to have had.
+    pub fn highest_known_end(&self) -> u64 {
+        self.reader.reported_end().max(self.history.known_end.highest())
+    }
+
     pub fn reader(&self) -> &Reader {
         &self.reader
     }

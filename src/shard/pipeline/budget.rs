@@ -101,7 +101,7 @@ impl Budget {
     }
 
     /// Returns the share of a removed feed to the common pool. The feed must hold no memory.
-    pub(super) fn remove_feed(&mut self) {
+    pub(crate) fn remove_feed(&mut self) {
         self.feed_count -= 1;
         self.pool_bytes = budget::common_pool(self.limit, self.feed_count);
         self.has_freed_memory = true;

@@ -231,8 +231,9 @@ impl Feeds {
         self.reports().filter_map(|feed| feed.copy_verdict(now)).collect()
     }
 
+    /// The reports of the mirror feeds that status shows.
     pub fn reports(&self) -> impl Iterator<Item = FeedReport<'_>> {
-        self.mirrors().map(Feed::report)
+        self.mirrors().filter(|feed| !feed.is_retired()).map(Feed::report)
     }
 
     pub fn offset_maps(&self) -> FeedMaps {

@@ -34,8 +34,8 @@ impl GapReporter {
     }
 }
 
-/// The loss of `count` messages in the latest gap of `entry`. A purged backlog has no gap record,
-/// and those of an earlier topic do not describe it.
+/// The loss of `count` messages in the latest gap of `entry`. The gap records of an earlier topic
+/// do not describe it.
 pub(crate) fn loss_of_last_gap(entry: &FeedState, count: u64, now: UnixMicros) -> Loss {
     let subject = partition_subject(&entry.upstream, entry.partition);
     let gap = entry.gaps.last().filter(|gap| gap.found_at >= entry.upstream_created_at);

@@ -55,6 +55,7 @@ use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
+use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::idling::watch::{IdleMonitorCtx, IdleTopicMonitors, reserve_use_for};
 use crate::shard::pipeline::context::Ctx;
@@ -182,7 +183,7 @@ impl Pipeline {
             }
             Some(status)
         };
-        self.feeds.mirrors().filter_map(status).collect()
+        self.feeds.mirrors().filter(|feed| !feed.is_retired()).filter_map(status).collect()
     }
 
     /// Returns when upstream was last seen to end at the end offset of each mirror feed.
@@ -286,10 +287,7 @@ impl Pipeline {
                 });
             }
             Input::OversizePermitGranted { feed } => self.handle_oversize_permit(now, feed, out),
-            Input::Mirror(id, event) => {
-                self.feeds.handle_mirror_event(id, event);
-                self.ready_feeds.push_back(id);
-            }
+            Input::Mirror(id, event) => self.handle_mirror_event(id, event),
             Input::Idle(key, event) => self.with_idle_topic_watches(now, out, |watches, cx| {
                 watches.handle_event(cx, key, event)
             }),
@@ -307,6 +305,14 @@ impl Pipeline {
                 self.ready_feeds.extend(self.feeds.ids());
             }
         }
+    }
+
+    fn handle_mirror_event(&mut self, id: FeedId, event: MirrorEvent) {
+        if event == MirrorEvent::Forget {
+            self.pending_removals.add_feed(id);
+        }
+        self.feeds.handle_mirror_event(id, event);
+        self.ready_feeds.push_back(id);
     }
 
     fn handle_worker_event(

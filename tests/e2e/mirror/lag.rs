@@ -182,5 +182,9 @@ fn a_topic_that_is_born_while_the_destination_is_down_counts() {
     assert!(metrics.contains("tidegate_mirror_lag_messages_max{source=\"mirror\"} 200"));
     write(&*both.pair.up, &born, &rig.workload, 1, 30..40);
     totals(&daemon, "its growth", |it| it["lag_messages"] == 240);
+    both.pair.up.delete_topic(&born);
+    let losses = || source(&daemon, "mirror")?["losses"].get(0).cloned();
+    let loss = eventually(limit(), "the loss of the deleted topic's backlog", losses);
+    assert_eq!((&loss["reason"], &loss["count"]), (&"gap".into(), &240.into()), "{loss}");
     daemon.kill();
 }

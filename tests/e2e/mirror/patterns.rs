@@ -4,7 +4,7 @@ use serde_json::Value;
 use tidegate::batch::TopicName;
 
 use super::{Rig, limit, ready, source, text, write};
-use crate::support::{Advice, Config, Daemon, Pair, compare, eventually, when};
+use crate::support::{Config, Daemon, Pair, compare, eventually, when};
 
 /// A mirror of every stream whose name begins with that of the rig's own.
 struct Patterns {
@@ -140,24 +140,23 @@ fn exclude_prefixes_and_the_limit_decide_what_is_copied() {
     assert!([&excluded, &extra].iter().all(|name| it.rig.pair.down.topic(&copy(name)).is_none()));
 }
 
-/// Carries out the first remedy of UPSTREAM_DELETED.
 #[test]
-fn a_deletion_is_reported_and_neither_propagated_nor_undone() {
+fn a_deleted_topic_is_retired_and_its_deletion_is_neither_propagated_nor_undone() {
     let mut it = Patterns::new(&["a"]);
     it.rig.set(|config| config.source("on_missing_upstream", "create"));
     let [kept, gone] = ["kept", "gone"].map(|topic| it.create("a", topic));
-    let mut daemon = it.rig.start();
+    let daemon = it.rig.start();
     it.wait_caught_up();
     it.rig.pair.up.delete_topic(&gone);
-    it.rig.source_reason(&mut daemon, "upstream_deleted");
+    eventually(limit(), "the topic's retirement", || when(daemon.feed(&gone, 0).is_none()));
     daemon.kill();
 
     let mut daemon = it.rig.start();
-    let feed = daemon.wait_for_reason(limit(), &gone, 0, "upstream_deleted");
+    ready(&mut daemon);
     it.wait_caught_up();
     let has_no_lag = || when(source(&daemon, "mirror")?["totals"]["lag_seconds"] == 0.0);
     eventually(limit(), "a lag of zero beside the deleted topic", has_no_lag);
-    let daemon = Advice::of(&feed).follow(&it.rig.home, Some(daemon), None).expect("a daemon");
+    eventually(limit(), "the topic stays retired", || when(daemon.feed(&gone, 0).is_none()));
     it.write(&kept, 10..20);
     it.assert_copied(&kept, &kept);
     it.wait_caught_up();

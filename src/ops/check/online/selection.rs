@@ -17,6 +17,9 @@ use crate::ops::topics::{self, DiscoveredTopics, Refusal};
 use crate::status::advice::AdviceNames;
 use crate::status::reason;
 
+/// How many deleted topics get a note of their own.
+const MAX_DELETED_NOTES: usize = 3;
+
 /// A mirror whose patterns are expanded.
 #[derive(Debug)]
 pub(crate) struct Selected {
@@ -150,7 +153,12 @@ impl Selected {
         findings
             .extend(skipped.map(|(name, why)| about(name, &format!("is not copied: it {why}"))));
         let gone = "was deleted upstream; its copy and its position are kept";
-        findings.extend(self.deleted.iter().map(|it| about(&it.upstream, gone)));
+        findings.extend(
+            self.deleted.iter().take(MAX_DELETED_NOTES).map(|it| about(&it.upstream, gone)),
+        );
+        let more = self.deleted.len().saturating_sub(MAX_DELETED_NOTES);
+        let seen = format!("{more} more topics were deleted upstream; `tidegate plan` lists them");
+        findings.extend((more > 0).then(|| Finding::note(&source, seen)));
         findings
     }
 }

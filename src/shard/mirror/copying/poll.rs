@@ -7,22 +7,27 @@ use std::time::Duration;
 use super::bad_record::BadRecordCause;
 use super::bottleneck::FeedWaitCause;
 use super::gap::{GapDetector, JumpFinding};
-use super::lookup_tie::LookupTie;
+use super::later_tie::{AwaitedProof, LaterTie};
 use super::read_ahead::{ReadAhead, parallel_polls};
 use super::send::is_making_progress;
 use super::throttle::PollByteDemand;
+use super::unreadable::UnreadableRecordCheck;
 use crate::config::budget::{FEED_SHARE, USUAL_BATCH};
+use crate::fanout::dispatch::Writer;
 use crate::fanout::send_size;
 use crate::iggy_wire::run::PARTS_MOST;
-use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo};
+use crate::iggy_wire::{PollFrom, Polled, Run, ServerError, TopicInfo, Verify};
+use crate::ingest::anchor::{Tie, begins_with};
 use crate::ingest::iggy::{Outcome, PollRequest, Reader};
 use crate::sabotage::{self, Sabotage};
 use crate::shard::event::Failure;
-use crate::shard::mirror::buffers::FeedBuffers;
+use crate::shard::mirror::buffers::{FeedBuffers, MAX_QUERY_REPLY_BYTES};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
+use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, describe_failure, fail, retry_later,
 };
+use crate::shard::mirror::resuming::compare::{MAX_COMPARED_BYTES, last_message_len};
 use crate::shard::mirror::rtt::RttEstimator;
 use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
@@ -30,9 +35,9 @@ use crate::shard::pipeline::buffer_wait::{BufferWait, WantedPoll};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::paths::PathId;
 use crate::shard::pipeline::waiter::RequestPurpose;
+use crate::statefile::LastMessage;
 use crate::status::bottleneck::LONG_PATH;
 use crate::status::reason;
-use crate::time::UnixMicros;
 
 /// The pause between polls while upstream's log is shorter than it was, as when the server is
 /// starting.
@@ -48,20 +53,6 @@ const MIN_NEW_MESSAGES_WITH_REREAD: u64 = 8;
 /// From a distant upstream, the second poll of a backlog may already ask for this many bytes.
 /// Growing in small steps would cost a round trip for each step.
 const DISTANT_POLL_START_BYTES: u64 = 256 << 10;
-
-/// An upstream record that has failed its checks.
-#[derive(Debug)]
-struct UnreadableRecord {
-    offset: u64,
-    error_detail: String,
-    /// How many times the record has failed when it was the next one to read. After two, it counts
-    /// as corrupt.
-    failed_reads: u32,
-    /// The reader's cursor when it was found.
-    cursor_when_found: u64,
-    /// Whether the latest poll asked for this message alone, without the one before it.
-    was_polled_alone: bool,
-}
 
 /// The limits that pacing sets for one poll.
 #[derive(Clone, Copy, Debug)]
@@ -81,8 +72,10 @@ pub(crate) struct FeedPoller {
     gap_detector: GapDetector,
     /// Whether a lookup of the upstream topic or of the cluster's nodes is in flight.
     pub is_lookup_in_flight: bool,
-    pub lookup_tie: LookupTie,
-    unreadable_record: Option<UnreadableRecord>,
+    pub later_tie: LaterTie,
+    /// Whether the feed asks upstream nothing until its queue has been acked.
+    awaits_acks: bool,
+    unreadable_record: UnreadableRecordCheck,
     /// Whether the next message is too large for the shard's buffers, so that the feed needs the
     /// oversize permit.
     needs_oversize_permit: bool,
@@ -97,6 +90,7 @@ impl FeedPoller {
     /// Forgets the lookup and the queries in flight, whose replies will not be used.
     pub fn forget_queries(&mut self) {
         self.is_lookup_in_flight = false;
+        self.later_tie.is_anchor_poll_in_flight = false;
         self.gap_detector.set_unexplained_jump(None);
     }
 
@@ -105,15 +99,13 @@ impl FeedPoller {
         self.forget_queries();
         self.gap_detector.forget_gap();
         self.read_ahead.stop();
-        self.lookup_tie = LookupTie::default();
+        self.later_tie = LaterTie::default();
     }
 
     /// Prepares the poller when the feed enters the copy phase at `position`.
     pub fn start(&mut self, position: u64) {
         self.needs_oversize_permit = false;
-        // Forget an unreadable record that was found at another position: the messages before it
-        // must be read and copied first.
-        self.unreadable_record.take_if(|record| record.cursor_when_found != position);
+        self.unreadable_record.start(position);
     }
 
     /// Names the memory that the feed is waiting for, if any, for the status detail.
@@ -142,7 +134,7 @@ impl FeedPoller {
     }
 
     pub fn forget_bad_record(&mut self) {
-        self.unreadable_record = None;
+        self.unreadable_record = UnreadableRecordCheck::default();
     }
 
     /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
@@ -158,10 +150,17 @@ impl FeedPoller {
             self.read_ahead.clear(&mut parts.buffers, ctx);
         }
         let is_up = ctx.conns.is_up(parts.upstream.conn());
-        if is_up && self.lookup_tie.holds_records() {
-            self.look_up_topic(parts, ctx);
+        match self.later_tie.awaited().filter(|_| is_up) {
+            Some(AwaitedProof::Lookup) => self.look_up_topic(parts, ctx),
+            Some(AwaitedProof::Anchor) => {
+                let query = self.next_anchor_query(&parts.checkpoint, &mut parts.buffers, ctx);
+                query.into_iter().for_each(|query| parts.send_query(ctx, query));
+                return Continue(());
+            }
+            None => {}
         }
-        if !is_up || self.gap_detector.has_offsets_to_skip() {
+        self.awaits_acks &= !parts.destination.writer().is_empty();
+        if !is_up || self.awaits_acks || self.gap_detector.has_offsets_to_skip() {
             return Continue(());
         }
         if self.gap_detector.has_unexplained_jump() {
@@ -174,13 +173,10 @@ impl FeedPoller {
             }
         } else if !parts.upstream.is_topic_verified() {
             self.look_up_topic(parts, ctx);
-        } else if let Some(record) =
-            self.unreadable_record.as_ref().filter(|record| record.failed_reads > 1)
-        {
+        } else if let Some((offset, detail)) = self.unreadable_record.corrupt_record() {
             if parts.destination.writer().is_empty() {
-                let detail = format!("upstream offset {}: {}", record.offset, record.error_detail);
                 ctx.request_turn_at(Some(ctx.now.mono));
-                let (offset, cause) = (record.offset, BadRecordCause::Corrupt);
+                let cause = BadRecordCause::Corrupt;
                 return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
             }
         } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
@@ -190,31 +186,84 @@ impl FeedPoller {
                 ctx.request_turn_at(Some(ctx.now.mono));
             }
         } else {
-            while !has_read_enough(parts)
-                && let Some(run) = self.read_ahead.take_next_run(
-                    parts.upstream.reader_mut(),
-                    &mut parts.buffers,
-                    ctx,
-                )
-            {
-                parts.queue_for_sending(ctx.now.mono, run);
-                if parts.handle_primary_reply(parts.upstream.conn()) {
-                    parts.set_status(ctx, reason::RUNNING, "");
-                }
-                ctx.request_turn_at(Some(ctx.now.mono));
-            }
-            let reads_ahead = may_read_ahead
-                && is_making_progress(parts, ctx.now.mono)
-                && self.read_ahead.request_ranges(parts, ctx);
-            let is_covered = self
-                .read_ahead
-                .first_range_offset()
-                .is_some_and(|at| at <= parts.upstream.reader().cursor());
-            if !has_read_enough(parts) && !is_covered {
-                self.poll(parts, ctx, reads_ahead);
-            }
+            self.read(parts, ctx, may_read_ahead);
         }
         Continue(())
+    }
+
+    /// Queues what has been read ahead, and requests more messages.
+    fn read(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, may_read_ahead: bool) {
+        while !has_read_enough(parts)
+            && let Some(run) =
+                self.read_ahead.take_next_run(parts.upstream.reader_mut(), &mut parts.buffers, ctx)
+        {
+            parts.queue_for_sending(ctx.now.mono, run);
+            if parts.handle_primary_reply(parts.upstream.conn()) {
+                parts.set_status(ctx, reason::RUNNING, "");
+            }
+            ctx.request_turn_at(Some(ctx.now.mono));
+        }
+        let reads_ahead = may_read_ahead
+            && is_making_progress(parts, ctx.now.mono)
+            && self.read_ahead.request_ranges(parts, ctx);
+        let is_covered = self
+            .read_ahead
+            .first_range_offset()
+            .is_some_and(|at| at <= parts.upstream.reader().cursor());
+        if !has_read_enough(parts) && !is_covered {
+            self.poll(parts, ctx, reads_ahead);
+        }
+    }
+
+    /// The poll of the last copied message, unless it is in flight or has to wait for memory.
+    fn next_anchor_query(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        buffers: &mut FeedBuffers,
+        ctx: &mut Ctx<'_>,
+    ) -> Option<PartitionQuery> {
+        let from = PollFrom::Offset(checkpoint.state_entry().last?.offset);
+        let is_due = !self.later_tie.is_anchor_poll_in_flight
+            && buffers.borrow_for_query(ctx, MAX_QUERY_REPLY_BYTES);
+        self.later_tie.is_anchor_poll_in_flight |= is_due;
+        is_due.then(|| PartitionQuery::single_message(RequestPurpose::Earliest, from))
+    }
+
+    /// Handles the reply to that poll.
+    pub fn handle_anchor_reply(
+        &mut self,
+        copy: &mut CopyState<'_>,
+        ctx: &mut Ctx<'_>,
+        polled: &Polled,
+    ) -> Flow {
+        let records = polled.scan(Verify::Full).unwrap_or_default();
+        if let Some(LastMessage { offset, fingerprint }) = copy.checkpoint.state_entry().last
+            && begins_with(&records, offset, fingerprint) == Some(false)
+        {
+            let detail =
+                format!("offset {offset} holds another message than the one copied from there");
+            copy.history.handle_lost_messages(copy.checkpoint, ctx, detail)?;
+            return Break(FeedTransition::ResumeAgain);
+        }
+        self.later_tie.handle_anchor();
+        Continue(())
+    }
+
+    fn handle_anchor_failure(&mut self, failure: &Failure) -> Flow {
+        if !matches!(failure, Failure::TooLarge { .. }) {
+            let detail = describe_failure(RequestPurpose::Earliest, failure);
+            return retry_later(reason::WAITING_UPSTREAM, detail);
+        }
+        // A message that is too large is a later one, because retention has removed the anchor.
+        self.later_tie.handle_anchor();
+        Continue(())
+    }
+
+    /// Puts off the verdict on a log that seems to have ended, if messages that were read from it
+    /// can still be sent. They would otherwise be dropped and counted as lost.
+    fn sends_queue_first(&mut self, writer: &Writer) -> bool {
+        self.awaits_acks = !writer.is_empty() && !self.later_tie.holds_records();
+        self.awaits_acks
     }
 
     /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
@@ -226,7 +275,7 @@ impl FeedPoller {
     /// Whether no gap, bad record, oversize message, rate limit or outage needs attention.
     fn is_undisturbed(&self, parts: &MirrorFeedComponents) -> bool {
         let MirrorFeedComponents { upstream, destination, bad_records, buffers, .. } = parts;
-        let is_plain = self.unreadable_record.is_none()
+        let is_plain = !self.unreadable_record.is_active()
             && !bad_records.has_pending_skip()
             && upstream.next_recorded_gap().is_none();
         let is_large = self.needs_oversize_permit || buffers.holds_or_awaits_permit();
@@ -270,7 +319,7 @@ impl FeedPoller {
         let held = (bytes + run.index_memory_bytes())
             .min(parts.buffers.poll_reservation.pending_poll_bytes().max(bytes));
         ctx.budget.arrived(&mut parts.buffers.poll_reservation, held, run.next_offset());
-        self.unreadable_record.take_if(|record| record.offset < run.next_offset());
+        self.unreadable_record.handle_read(run.next_offset());
         parts.queue_for_sending(ctx.now.mono, run);
         self.report_running(parts, ctx);
     }
@@ -281,7 +330,7 @@ impl FeedPoller {
             && !parts.request_roster(ctx, RequestPurpose::UpstreamRoster)
         {
             parts.look_up_topic(ctx, RequestPurpose::Identity);
-            self.lookup_tie.handle_lookup_sent();
+            self.later_tie.handle_lookup_sent();
         }
     }
 
@@ -401,7 +450,7 @@ impl FeedPoller {
             return None;
         }
         let allowance = paths.max_request_bytes(path, side_by_side);
-        let least = match reader.rereads_last_message(ctx.now.mono) {
+        let least = match reader.next_tie() == Tie::Overlap {
             true => {
                 (MIN_NEW_MESSAGES_WITH_REREAD * reader.likely_message_size()).min(send_size::LEAST)
             }
@@ -434,13 +483,12 @@ impl FeedPoller {
         let is_probe = parts.rtt.poll_size.wants_probe()
             && !ctx.conns.paced_paths.is_path_saturated(paced.path);
         parts.rtt.poll_measures_delay = is_probe;
-        let poll = parts.upstream.reader().limit_poll_count(
-            now,
-            poll,
-            if is_probe { 1 } else { paced.max_new_messages },
-        );
-        let has_proof = parts.upstream.reader().has_proof(now);
-        self.lookup_tie.handle_poll_sent(has_proof);
+        let poll = parts
+            .upstream
+            .reader()
+            .limit_poll_count(poll, if is_probe { 1 } else { paced.max_new_messages });
+        let is_tied = parts.upstream.reader().next_tie() != Tie::Later;
+        self.later_tie.handle_poll_sent(is_tied);
         let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
         if parts.upstream.is_throttled() {
             parts.upstream.throttle_mut().handle_poll();
@@ -455,7 +503,7 @@ impl FeedPoller {
             }
         }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
-        if !has_proof && parts.upstream.reader().has_known_backlog() {
+        if !is_tied && parts.upstream.reader().has_known_backlog() {
             // The lookup that the reply will need travels behind the poll, to save a round trip.
             self.look_up_topic(parts, ctx);
         }
@@ -469,10 +517,7 @@ impl FeedPoller {
             let most = offset.saturating_sub(from).max(1);
             poll.count = poll.count.min(u32::try_from(most).unwrap_or(u32::MAX));
         };
-        if let Some(record) = &mut self.unreadable_record {
-            record.was_polled_alone = from == record.offset;
-            end_before(record.offset);
-        }
+        self.unreadable_record.limit_poll(from).into_iter().for_each(&mut end_before);
         if let Some(gap) = upstream.next_recorded_gap() {
             end_before(gap.start);
         }
@@ -483,25 +528,33 @@ impl FeedPoller {
     pub fn handle_topic_lookup(
         &mut self,
         parts: &mut MirrorFeedComponents,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         info: Option<&TopicInfo>,
     ) -> Flow {
         self.is_lookup_in_flight = false;
-        if let Some(created_at) =
-            parts.upstream.history_mut().check_topic_creation_time(ctx, &parts.checkpoint, info)?
-        {
-            let detail = format!(
-                "upstream topic {} was created at {}, expected the topic created at {}",
-                parts.config.topic.upstream,
-                UnixMicros(created_at),
-                UnixMicros(parts.checkpoint.state_entry().upstream_created_at)
-            );
-            parts.upstream.history_mut().handle_topic_replaced(&mut parts.checkpoint, detail)?;
-            return Break(FeedTransition::ResumeAgain);
+        parts.upstream.require_topic_lookup();
+        let (created_at, partition) =
+            (parts.checkpoint.state_entry().upstream_created_at, parts.config.partition);
+        let is_same =
+            info.is_some_and(|it| it.created_at == created_at && it.partition(partition).is_some());
+        if !is_same && self.sends_queue_first(parts.destination.writer()) {
+            return Continue(());
         }
-        parts.upstream.history_mut().check_partition(info, parts.config.partition)?;
+        parts.copy().check_upstream(ctx, info)?;
         parts.upstream.mark_topic_verified();
-        self.lookup_tie.handle_same_topic();
+        if let Some(first) = parts
+            .destination
+            .writer()
+            .first_queued_message()
+            .filter(|_| !self.later_tie.is_lookup_too_early())
+        {
+            parts.upstream.history_mut().check_backlog_head(&mut parts.checkpoint, &first)?;
+        }
+        // The oversize permit has room for one message only.
+        let can_poll_anchor = parts.checkpoint.state_entry().last.is_some()
+            && last_message_len(&parts.checkpoint) <= MAX_COMPARED_BYTES
+            && !parts.buffers.has_oversize_permit();
+        self.later_tie.handle_same_topic(can_poll_anchor);
         if parts.upstream.reader().not_ready_since().is_none() {
             parts.set_status(ctx, reason::RUNNING, "");
         }
@@ -561,10 +614,8 @@ impl FeedPoller {
         let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
         if parts.upstream.is_throttled() {
             // A poll that only confirms the end of the log is not counted, or an idle source could
-            // use up its rate limit. Nor is an overlap alone, because a poll that has to wait long
-            // would repeat that overlap, and the feed would never advance.
-            let is_overlap = parts.upstream.reader().has_read_overlap_alone();
-            let counted = if has_records || (has_more && !is_overlap) { bytes } else { 0 };
+            // use up its rate limit.
+            let counted = if has_records || has_more { bytes } else { 0 };
             parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, now, counted);
         }
         let keeps_permit =
@@ -577,7 +628,7 @@ impl FeedPoller {
         }
         match outcome {
             Outcome::Records(run) => {
-                self.lookup_tie.handle_records();
+                self.later_tie.handle_records();
                 self.queue_run(parts, ctx, *run, bytes);
             }
             // Only the message that was read before has arrived, although upstream reports later
@@ -594,13 +645,21 @@ impl FeedPoller {
             Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
             Outcome::Jump { found } => self.gap_detector.set_unexplained_jump(Some(found)),
             Outcome::Wrong(detail) => parts.reject_reply(ctx, detail),
-            Outcome::OtherHistory(why) => self.handle_last_message_mismatch(
-                &mut parts.upstream,
-                &mut parts.checkpoint,
-                ctx,
-                why,
-            )?,
-            Outcome::Bad(error) => self.handle_bad_record(parts, ctx, error.offset, error.why),
+            Outcome::OtherHistory(_) if self.sends_queue_first(parts.destination.writer()) => {}
+            Outcome::OtherHistory(why) => {
+                let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
+                self.handle_last_message_mismatch(upstream, checkpoint, ctx, why)?
+            }
+            Outcome::Bad(error) => {
+                let (feed, may_skip) =
+                    ((&mut parts.upstream, &mut parts.checkpoint), parts.bad_records.may_skip);
+                self.unreadable_record.handle_bad_record(
+                    feed,
+                    ctx,
+                    (error.offset, error.why),
+                    may_skip,
+                )
+            }
         }
         Continue(())
     }
@@ -626,7 +685,7 @@ impl FeedPoller {
             upstream.close(ctx);
             return Continue(());
         }
-        upstream.history_mut().handle_lost_messages(checkpoint, detail)?;
+        upstream.history_mut().handle_lost_messages(checkpoint, ctx, detail)?;
         self.unconfirmed_mismatch_cursor = None;
         Break(FeedTransition::ResumeAgain)
     }
@@ -652,7 +711,11 @@ impl FeedPoller {
             return Continue(());
         }
         if is_lasting && !parts.upstream.history().may_be_lagging_follower(ctx) {
-            parts.upstream.history_mut().handle_lost_messages(&mut parts.checkpoint, detail)?;
+            parts.upstream.history_mut().handle_lost_messages(
+                &mut parts.checkpoint,
+                ctx,
+                detail,
+            )?;
             return Break(FeedTransition::ResumeAgain);
         }
         if !parts.health.has_reason(reason) {
@@ -662,51 +725,6 @@ impl FeedPoller {
         parts.upstream.reader_mut().sleep_until(now + SHORT_LOG_POLL_PAUSE);
         parts.upstream.require_topic_lookup();
         Continue(())
-    }
-
-    fn handle_bad_record(
-        &mut self,
-        parts: &mut MirrorFeedComponents,
-        ctx: &mut Ctx<'_>,
-        offset: u64,
-        why: String,
-    ) {
-        let cursor = parts.upstream.reader().cursor();
-        parts.checkpoint.record_error(format!("upstream offset {offset}: {why}"));
-        let earlier =
-            self.unreadable_record.take().filter(|record| record.cursor_when_found == cursor);
-        if offset > cursor && earlier.is_none() {
-            // The messages before the unreadable record are copied first.
-            self.unreadable_record = Some(UnreadableRecord {
-                offset,
-                error_detail: why,
-                failed_reads: 0,
-                cursor_when_found: cursor,
-                was_polled_alone: false,
-            });
-            return;
-        }
-        // The offset in a damaged header cannot be trusted, so the record at the cursor is taken to
-        // be the damaged one.
-        let earlier = earlier.filter(|record| record.offset == cursor);
-        let mut failed_reads = 1 + earlier.as_ref().map_or(0, |record| record.failed_reads);
-        if parts.bad_records.may_skip && earlier.is_some_and(|record| !record.was_polled_alone) {
-            // The damage may be in the repeated previous message, which is already copied. Poll
-            // again without it.
-            parts.upstream.reader_mut().seek(cursor, None);
-            failed_reads = 1;
-        }
-        self.unreadable_record = Some(UnreadableRecord {
-            offset: cursor,
-            error_detail: why,
-            failed_reads,
-            cursor_when_found: cursor,
-            was_polled_alone: false,
-        });
-        if failed_reads == 1 {
-            // Reconnect and read again, to tell damage in transit from damage on disk.
-            parts.upstream.close(ctx);
-        }
     }
 
     /// Handles a failed poll, lookup or query. A later turn repeats it, on a new connection if the
@@ -719,6 +737,9 @@ impl FeedPoller {
         failure: &Failure,
     ) -> Flow {
         parts.checkpoint.record_error(describe_failure(purpose, failure));
+        if purpose == RequestPurpose::Earliest && self.later_tie.is_anchor_poll_in_flight {
+            return self.handle_anchor_failure(failure);
+        }
         let is_poll = purpose == RequestPurpose::Poll;
         if is_poll {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
@@ -739,13 +760,8 @@ impl FeedPoller {
                 if !is_poll {
                     return fail(reason::BAD_RECORD, detail);
                 }
-                let offset = parts.upstream.reader().cursor();
-                parts.bad_records.reject_message(
-                    &parts.checkpoint,
-                    offset,
-                    BadRecordCause::TooLarge,
-                    detail,
-                )?;
+                let (offset, cause) = (parts.upstream.reader().cursor(), BadRecordCause::TooLarge);
+                parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail)?;
                 return Break(FeedTransition::ResumeAgain);
             }
             Failure::TooLarge { size } if is_poll => {

@@ -103,12 +103,8 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
             let detail =
                 format!("the message at upstream offset {offset} exceeds the maximum frame size");
             ctx.request_turn_at(Some(now));
-            return parts.bad_records.reject_message(
-                &parts.checkpoint,
-                offset,
-                BadRecordCause::TooLarge,
-                detail,
-            );
+            let cause = BadRecordCause::TooLarge;
+            return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
         }
     }
     Continue(())

@@ -13,7 +13,7 @@ use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
-use crate::ingest::history::fingerprint;
+use crate::ingest::anchor::begins_with;
 use crate::shard::event::Wake;
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::mirror::resuming::compare::last_message_len;
@@ -147,25 +147,28 @@ impl StaleLagLookups {
     /// because retention may have removed the message.
     pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
         let Some(IdleFeedView { parts, is_copying: false, .. }) = cx.feed(id) else { return };
-        let Some(anchor) = parts.checkpoint.state_entry().last else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
-        let first = records.iter().flat_map(Record::messages).next();
         let known_end = &mut parts.upstream.history_mut().known_end;
         let end = polled.current_offset.saturating_add(1);
-        match first.filter(|message| message.offset == anchor.offset) {
-            Some(message) if fingerprint(&message) == anchor.fingerprint => {
-                known_end.confirm_by_read(end);
-            }
-            Some(_) => known_end.handle_other_log(end),
+        let Some(anchor) = parts.checkpoint.state_entry().last else {
+            let head = records.iter().flat_map(Record::messages).next();
+            head.iter().for_each(|head| known_end.set_backlog_head(head));
+            return cx.ready_feeds.push_back(id);
+        };
+        match begins_with(&records, anchor.offset, anchor.fingerprint) {
+            Some(true) => known_end.confirm_by_read(end),
+            Some(false) => known_end.handle_other_log(end),
             None => {}
         }
     }
 }
 
-/// The poll for the last copied message, unless there is none or its reply might not fit.
+/// The poll for the last copied message, unless its reply might not fit. A feed that has none polls
+/// the first message of its backlog.
 fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
     let fits = last_message_len(&parts.checkpoint) <= MAX_TOPIC_REPLY_BYTES / 2;
-    let from = PollFrom::Offset(parts.checkpoint.state_entry().last.filter(|_| fits)?.offset);
+    let entry = parts.checkpoint.entry_with_position().filter(|_| fits)?;
+    let from = PollFrom::Offset(entry.last.map_or(entry.position, |last| last.offset));
     let TopicName { stream, topic } = parts.config.topic.upstream.clone();
     Some(Request::Poll { stream, topic, partition: parts.config.partition, from, count: 1 })
 }

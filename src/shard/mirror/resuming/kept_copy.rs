@@ -1,13 +1,13 @@
-//! Checks the copy of a partition that upstream has deleted, and may have created again.
+//! Checks the copy of a log that has ended, because upstream has deleted, replaced or purged it.
 //!
-//! No resume gets past the missing upstream partition, so none would notice that the destination
-//! has lost acked messages. This check therefore takes turns with the resumes. It looks up the copy
-//! and runs an [`AckCheck`]. After a loss the position moves back, as it would before the messages
-//! are sent again, and they become part of the deleted backlog's gap.
+//! The copy then holds the only instance of its messages, and no resume would notice that the
+//! destination has lost some. This check looks up the copy and runs an [`AckCheck`]. After a loss
+//! the position moves back, as it would before the messages are sent again, and they become part of
+//! the deleted backlog's gap. A copy that was deleted is no loss.
 //!
-//! The check is repeated every `discovery_interval`, because a purge can be told from a crash only
-//! until the next lost connection. A copy that was deleted is no loss. If the topic is recreated,
-//! the check runs once more before the copy of the new history begins.
+//! The check precedes the copy of a new history. For a deleted topic of a pattern, it runs once on
+//! each connection to the destination. Otherwise it is repeated every `discovery_interval`, because
+//! a purge of the copy can be told from a crash only until the next lost connection.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -41,6 +41,8 @@ enum KeptCopyStep {
 pub(crate) struct KeptCopyCheck {
     step: KeptCopyStep,
     due: Millis,
+    /// Whether a check has come to its end on the current connection.
+    is_done: bool,
     ack_check: AckCheck,
     /// The cause of the loss that the check has just recorded as a gap. It is kept here until the
     /// shard reports that loss.
@@ -49,13 +51,14 @@ pub(crate) struct KeptCopyCheck {
 
 impl KeptCopyCheck {
     pub fn is_due(&self, copy: &CopyState<'_>, now: Millis) -> bool {
-        let (history, entry) = (&copy.history, copy.checkpoint.state_entry());
+        let history = &copy.history;
         let is_deleted = history.absence.has_lasted(now) && !copy.is_new_copy();
-        let is_recreated = history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
-            && history.topic_created_at() != entry.upstream_created_at;
-        now >= self.due
-            && (is_deleted || is_recreated)
-            && copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
+        let has_ended = is_deleted
+            || history.known_end.is_closed() && !copy.is_new_copy()
+            || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
+        let is_time =
+            if history.absence.is_topic_deleted { !self.is_done } else { now >= self.due };
+        has_ended && is_time && copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
     }
 
     /// Begins a check. The feed looks up the copy, and has borrowed memory as for a resume.
@@ -77,9 +80,11 @@ impl KeptCopyCheck {
     ) -> Flow<PartitionQuery> {
         let info = lookup.info.as_ref();
         let created_at = copy.checkpoint.state_entry().downstream_created_at;
-        let knows_nodes = ctx.conns.nodes(copy.destination.conn()).is_some();
-        let Some(info) = info.filter(|info| info.created_at == created_at && knows_nodes) else {
-            return Break(FeedTransition::ResumeAgain);
+        if ctx.conns.nodes(copy.destination.conn()).is_none() {
+            return Break(FeedTransition::Recheck);
+        }
+        let Some(info) = info.filter(|info| info.created_at == created_at) else {
+            return self.finish();
         };
         let checkpoint = &mut *copy.checkpoint;
         checkpoint.retain_acks(|partition, _| partition < info.partitions_count);
@@ -91,7 +96,7 @@ impl KeptCopyCheck {
         });
         // Only a server that has crashed counts messages that it does not return.
         if is_all_counted && purge_detector.rules_out_server_crash(true) {
-            return Break(FeedTransition::ResumeAgain);
+            return self.finish();
         }
         self.step = KeptCopyStep::CheckingAcks(info.clone());
         self.advance(copy, ctx, purge_detector)
@@ -161,6 +166,11 @@ impl KeptCopyCheck {
         if copy.history.new_copy_cause.is_none() {
             purge_detector.handle_resumed();
         }
+        self.finish()
+    }
+
+    fn finish(&mut self) -> Flow<PartitionQuery> {
+        self.is_done = true;
         Break(FeedTransition::ResumeAgain)
     }
 

@@ -33,6 +33,7 @@ use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::copying::read_back::AckedSample;
 use crate::shard::mirror::destination::Destination;
 use crate::shard::mirror::history::{NewCopyCause, describe_older_topic};
+use crate::shard::mirror::known_end::KnownEnd;
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, report_and_recheck, retry_later,
 };
@@ -135,6 +136,11 @@ impl Resume {
             || self.topic_missing_since.is_some()
             || self.destination_behind_detail.is_some()
             || self.last_attempt_saw_difference
+    }
+
+    /// Whether a stop has already told the operator that the destination's copy is not intact.
+    pub fn has_reported_copy(&self) -> bool {
+        self.unresolved_stop.as_ref().is_some_and(|stop| stop.cause != StopCause::HistoryLost)
     }
 
     pub fn awaits_roster(&self) -> bool {
@@ -354,7 +360,7 @@ impl Resume {
             ResumeStep::Comparing(mut comparison) => {
                 let outcome =
                     comparison.handle_reply(copy.checkpoint, copy.history, ctx, purpose, polled)?;
-                self.handle_comparison(copy, comparison, outcome)
+                self.handle_comparison(copy, ctx, comparison, outcome)
             }
             ResumeStep::ReadingBack(info) => {
                 let missed = self.oversize_sample.take().filter(|it| it.is_missing_from(polled));
@@ -569,7 +575,7 @@ impl Resume {
     fn continue_tail_search(
         &mut self,
         copy: &mut CopyState<'_>,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         mut search: TailSearch,
     ) -> Flow<ResumeAction> {
         match search.advance(copy.checkpoint) {
@@ -585,7 +591,7 @@ impl Resume {
     fn handle_tail(
         &mut self,
         copy: &mut CopyState<'_>,
-        ctx: &Ctx<'_>,
+        ctx: &mut Ctx<'_>,
         tail: DestinationLogTail,
     ) -> Flow<ResumeAction> {
         let end = tail.end;
@@ -647,7 +653,7 @@ impl Resume {
             self.confirm_difference(copy.checkpoint, &detail)?;
             return fail_different_logs(copy, detail, end);
         }
-        self.begin_comparison(copy, tail)
+        self.begin_comparison(copy, ctx, tail)
     }
 
     fn unresolved_stop_with_cause(&self, cause: StopCause) -> Option<UnresolvedStop> {
@@ -673,6 +679,8 @@ impl Resume {
             StopCause::DestinationLost => copy.apply_on_destination_lost(detail)?,
             StopCause::HistoryLost => {
                 copy.history.apply_loss_policy(copy.checkpoint, detail)?;
+                // The check of the kept copy precedes the new one.
+                return Break(FeedTransition::ResumeAgain);
             }
         }
         self.begin_start_offset_search(copy, end)
@@ -742,8 +750,7 @@ impl Resume {
                 self.destination_created_at,
             );
         } else {
-            let known_end = std::mem::take(&mut copy.history.known_end);
-            copy.checkpoint.count_purged_backlog(ctx, &known_end, end);
+            copy.history.known_end = KnownEnd::default();
             copy.checkpoint.mark_outdated_gaps(upstream);
             copy.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
             copy.checkpoint.set_message_before_start(anchor);
@@ -755,6 +762,7 @@ impl Resume {
     fn begin_comparison(
         &mut self,
         copy: &mut CopyState<'_>,
+        ctx: &mut Ctx<'_>,
         tail: DestinationLogTail,
     ) -> Flow<ResumeAction> {
         // Forget that the destination was ahead. The comparison may lead to a new copy, which reads
@@ -762,17 +770,23 @@ impl Resume {
         self.destination_ahead_detail = None;
         let is_last_only = self.query_size.exceeds_reserve();
         let (comparison, outcome) = LogTailComparison::begin(copy.checkpoint, tail, is_last_only);
-        self.handle_comparison(copy, comparison, outcome)
+        self.handle_comparison(copy, ctx, comparison, outcome)
     }
 
     /// Acts on the outcome of one step of the comparison.
     fn handle_comparison(
         &mut self,
         copy: &mut CopyState<'_>,
+        ctx: &mut Ctx<'_>,
         comparison: LogTailComparison,
         outcome: ComparisonOutcome,
     ) -> Flow<ResumeAction> {
-        let LogTailComparison { tail, found_equal_messages: has_match, .. } = comparison;
+        let LogTailComparison {
+            tail,
+            found_equal_messages: has_match,
+            upstream_end_offset: position,
+            ..
+        } = comparison;
         self.step = ResumeStep::Comparing(comparison);
         let (end, expected_end) =
             (tail.end, copy.checkpoint.expected_destination_end().unwrap_or(0));
@@ -790,24 +804,30 @@ impl Resume {
         }
         match outcome {
             ComparisonOutcome::Poll(query) => Continue(ResumeAction::Query(query)),
-            ComparisonOutcome::Repeat => self.begin_comparison(copy, tail),
+            ComparisonOutcome::Repeat => self.begin_comparison(copy, ctx, tail),
             ComparisonOutcome::Diverged(detail) => {
                 // The copies end where a hole begins.
                 let end = if let Some(Hole::Between { from, .. }) = tail.hole { from } else { end };
                 self.confirm_difference(copy.checkpoint, &detail)?;
                 fail_different_logs(copy, detail, end)
             }
-            ComparisonOutcome::OtherHistory(detail) => {
-                self.confirm_difference(copy.checkpoint, &detail)?;
-                copy.history.handle_lost_messages(copy.checkpoint, detail)?;
+            ComparisonOutcome::OtherHistory(ref detail)
+            | ComparisonOutcome::HistoryLost(ref detail) => {
+                if matches!(outcome, ComparisonOutcome::OtherHistory(_)) {
+                    self.confirm_difference(copy.checkpoint, detail)?;
+                }
+                // Messages beyond the expected end were copied without an ack, and are not lost.
+                if position > copy.checkpoint.position() && tail.hole.is_none() {
+                    copy.checkpoint.adopt_compared_position(ctx, position, end, None);
+                }
+                copy.history.handle_lost_messages(copy.checkpoint, ctx, detail.clone())?;
                 self.last_attempt_saw_difference = false;
-                Continue(ResumeAction::Search(LeaderSearch::Here(None)))
-            }
-            ComparisonOutcome::HistoryLost(detail) => {
-                copy.history.handle_lost_messages(copy.checkpoint, detail)?;
-                Continue(ResumeAction::Search(LeaderSearch::Here(None)))
+                Break(FeedTransition::ResumeAgain)
             }
             ComparisonOutcome::Equal(last) => {
+                if has_match {
+                    copy.history.reopen_account(copy.checkpoint);
+                }
                 copy.history.forget_short_log();
                 self.last_attempt_saw_difference = false;
                 Continue(ResumeAction::AcceptComparison(last))

@@ -1,0 +1,468 @@
+//! Ends the upstream logs of a mirror in every known way, between any two of its requests.
+//!
+//! Each log has a number, and its messages carry that number and their offset. The checks are:
+//!
+//! * The destination holds only beginnings of mirrored logs, one after another.
+//! * A message that status has shown as lag is copied or counted as lost, and only once.
+//! * A feed never dates an end offset that leaves out an older message. The loss in a failover is
+//!   computed from that date.
+
+use crate::iggy_wire::Request;
+use crate::iggy_wire::build::{Message, build_record};
+use crate::loopback::ServerVersion;
+use crate::sabotage::{self, IN_UNIT_TEST, Sabotage, UnitSabotage};
+use crate::shard::snapshot::{CopyVerdict, FeedSnapshot};
+use crate::status::losses::LossKind;
+use crate::status::{Status, reason};
+
+use crate::sim::faults::GRACE;
+use crate::sim::run::Sim;
+use crate::sim::scenario::{EAST, Policy, STREAM, Scenario, Topic, WEST};
+use crate::sim::seeds;
+
+/// The topic whose logs end. The mirror has a second one that stays.
+const NAME: &str = "t0";
+/// A topic that the mirror does not include.
+const OTHER: &str = "private";
+/// The log number in the messages of that topic, unless it is renamed into place.
+const PRIVATE: usize = 999;
+const PARTITIONS: u32 = 2;
+/// A paused feed has seen its backlog and polled its anchor after this many milliseconds.
+const LAG_SHOWN: u64 = 12_000;
+
+/// One life of the topic. Only its first partition has messages.
+#[derive(Default)]
+struct Life {
+    /// When each message became visible under [`NAME`], by the daemon's clock.
+    written_at: Vec<u64>,
+    /// The highest end that status has shown for it.
+    shown_end: u64,
+    /// Whether it has had exactly the size of an earlier log, which only a poll can reveal.
+    has_had_equal_size: bool,
+}
+
+struct Trial {
+    sim: Sim,
+    lives: Vec<Life>,
+    exists: bool,
+    /// The latest append time, and how far upstream's clock has been set back.
+    appended_at: u64,
+    clock_lag: u64,
+    message_size: usize,
+    has_killed: bool,
+}
+
+impl Trial {
+    fn new(seed: u64, policy: Policy) -> Trial {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut scenario = Scenario::plain(policy, false, String::new());
+        let name = crate::batch::TopicName::new(STREAM, "t1");
+        scenario.topics.push(Topic { name, partitions: 1 });
+        (scenario.has_patterns, scenario.is_far) = (seed % 3 > 0, rng.bool());
+        let mut sim = Sim::with_scenario(seed, scenario);
+        sim.lines.iter_mut().for_each(|line| line.upstream_changed());
+        sim.write(2, 1);
+        sim.start();
+        sim.run_for(3 * GRACE);
+        let (lives, message_size) = (vec![Life::default()], [10, 1500][rng.usize(0..2)]);
+        Trial {
+            sim,
+            lives,
+            exists: true,
+            appended_at: 0,
+            clock_lag: 0,
+            message_size,
+            has_killed: false,
+        }
+    }
+
+    fn life(&mut self) -> &mut Life {
+        self.lives.last_mut().expect("a life")
+    }
+
+    fn is_version_0_9(&self) -> bool {
+        self.sim.world.clusters[EAST].core.server_version() == ServerVersion::V0_9
+    }
+
+    /// Appends messages of log `number` in records of up to six, now or at the `time` given.
+    fn append(&mut self, topic: &str, number: usize, count: u64, time: Option<u64>) {
+        let east = &mut self.sim.world.clusters[EAST];
+        let mut next = east.log((STREAM, topic), 0).expect("a log").next();
+        let end = next + count;
+        while next < end {
+            let offsets = next..end.min(next + self.sim.rng.u64(1..7));
+            next = offsets.end;
+            let filler = ".".repeat(self.message_size);
+            let payloads = Vec::from_iter(offsets.map(|at| format!("{number} {at} {filler}")));
+            let messages =
+                payloads.iter().map(|it| Message { payload: it.as_bytes(), ..Message::default() });
+            let batch = build_record(&messages.collect::<Vec<_>>()).expect("a batch");
+            let now = self.sim.world.agenda.wall() - self.clock_lag;
+            self.appended_at = now.max(self.appended_at + 1);
+            east.append((STREAM, topic), 0, &batch, time.unwrap_or(self.appended_at));
+        }
+    }
+
+    fn write(&mut self, count: u64) {
+        if self.exists {
+            self.sim
+                .world
+                .story
+                .tell(|| format!("{count} messages of log {}", self.lives.len() - 1));
+            self.append(NAME, self.lives.len() - 1, count, None);
+            let now = self.sim.world.agenda.wall();
+            self.life().written_at.extend((0..count).map(|_| now));
+        }
+    }
+
+    fn create(&mut self, topic: &str, created_at: u64) {
+        let (stream, topic, options) = (STREAM.into(), topic.into(), Vec::new());
+        let create = Request::CreateTopic { stream, topic, partitions: PARTITIONS, options };
+        self.sim.world.clusters[EAST].administer(created_at, &[create]);
+    }
+
+    fn delete(&mut self) {
+        if std::mem::take(&mut self.exists) {
+            self.sim.world.story.tell(|| "the topic is deleted".into());
+            self.sim.world.clusters[EAST].core.forget_topic(STREAM, NAME);
+            self.lives.push(Life::default());
+        }
+    }
+
+    fn recreate(&mut self) {
+        self.delete();
+        self.sim.world.story.tell(|| "the topic is created".into());
+        // Two topics of one millisecond differ in their microseconds.
+        self.create(NAME, self.sim.world.agenda.wall() + self.lives.len() as u64);
+        self.exists = true;
+    }
+
+    /// More messages than the current log has, so that they reach beyond any cursor.
+    fn overshoot(&mut self) -> u64 {
+        self.lives.iter().map(|life| life.written_at.len() as u64).max().unwrap_or(0) + 2
+    }
+
+    fn purge(&mut self) {
+        let count = [0, 3, self.overshoot(), self.overshoot()][self.sim.rng.usize(0..4)];
+        self.sim.world.story.tell(|| "the topic is purged".into());
+        self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
+        self.lives.push(Life::default());
+        self.write(count);
+    }
+
+    /// An older topic with older messages takes the name.
+    fn rename_into_place(&mut self) {
+        let (count, now) = (self.overshoot(), self.sim.world.agenda.wall());
+        self.delete();
+        self.sim.world.story.tell(|| format!("an old topic of {count} messages takes the name"));
+        let long_ago = crate::sim::agenda::EPOCH - 1_000_000 * self.lives.len() as u64;
+        self.create(OTHER, long_ago);
+        self.append(OTHER, self.lives.len() - 1, count, Some(long_ago));
+        let core = &mut self.sim.world.clusters[EAST].core;
+        let topic = core.take_topic(STREAM, OTHER).expect("a topic");
+        self.exists = core.put_topic(STREAM, NAME, topic);
+        self.life().written_at = vec![now; count as usize];
+    }
+
+    /// Both topics are recreated and swap their ids, so the other one answers polls for a moment.
+    fn swap_ids(&mut self) {
+        let count = self.overshoot();
+        self.create(OTHER, self.sim.world.agenda.wall());
+        self.append(OTHER, PRIVATE, count, None);
+        let east = &mut self.sim.world.clusters[EAST];
+        let private = east.log((STREAM, OTHER), 0).cloned();
+        east.core.forget_topic(STREAM, OTHER);
+        self.recreate();
+        for (deleted, pause) in [(private, self.sim.rng.u64(1..300)), (None, 0)] {
+            let log = self.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log");
+            log.set_awaiting_removal(deleted);
+            self.sim.run_for(pause);
+        }
+    }
+
+    fn feed(&self) -> Option<FeedSnapshot> {
+        self.sim.feeds().into_iter().find(|it| *it.upstream.topic == *NAME && it.partition == 0)
+    }
+
+    /// Pauses the mirror until status shows a backlog. The caller resumes it.
+    fn show_backlog(&mut self) {
+        self.sim.run_for(3 * GRACE);
+        let (copied, written) = (self.copied()[self.lives.len() - 1], self.life().written_at.len());
+        let is_caught_up =
+            self.feed().is_some_and(|it| it.condition.reason.is_empty() && it.position == copied);
+        self.sim.pause(&"mirror".into(), true);
+        self.sim.run_for(1000);
+        self.write(20);
+        self.sim.run_for(LAG_SHOWN);
+        if is_caught_up && copied == written as u64 && self.exists {
+            self.life().shown_end = self.feed().expect("a feed").upstream_end;
+            assert_eq!(self.life().shown_end, copied + 20);
+        }
+    }
+
+    fn act(&mut self, may_kill: bool) {
+        let is_paused = self.sim.rng.u8(0..6) == 0;
+        if is_paused {
+            self.show_backlog();
+        }
+        // Iggy 0.10 has no purge, and never answers from a deleted topic.
+        match self.sim.rng.u8(0..16) {
+            0..=2 if self.exists && self.is_version_0_9() => self.purge(),
+            3 => self.delete(),
+            4 => self.recreate(),
+            5 => self.rename_into_place(),
+            6 if self.is_version_0_9() => self.swap_ids(),
+            7 => {
+                self.sim.world.story.tell(|| "upstream restarts with its clock set back".into());
+                (self.clock_lag, self.appended_at) = (self.clock_lag + 60_000_000, 0);
+                self.sim.cut(EAST);
+            }
+            8 if may_kill => {
+                self.has_killed = true;
+                self.sim.kill();
+                self.sim.start();
+            }
+            _ => {
+                let count = self.sim.rng.u64(1..30);
+                self.write(count);
+            }
+        }
+        if is_paused {
+            self.sim.pause(&"mirror".into(), false);
+        }
+    }
+
+    /// How many messages of each log the destination has. They must be the first ones, in order.
+    fn copied(&mut self) -> Vec<u64> {
+        let (mut counts, mut newest) = (vec![0; self.lives.len()], 0);
+        self.sim.world.clusters[WEST].read_from((STREAM, NAME), 0, 0, |_, payload| {
+            let text = String::from_utf8_lossy(&payload[..payload.len().min(12)]);
+            let mut numbers = text.split(' ').map(|word| word.parse::<u64>().expect("a number"));
+            let (log, offset) = (numbers.next().expect("a log") as usize, numbers.next());
+            assert!(log != PRIVATE, "a message of a topic that is not mirrored was sent");
+            assert!(log >= newest && offset == Some(counts[log]), "{text} follows {counts:?}");
+            (newest, counts[log]) = (log, counts[log] + 1);
+        });
+        counts
+    }
+
+    fn check_date_of_end(&mut self) {
+        let (copied, Some(feed)) = (self.copied()[self.lives.len() - 1], self.feed()) else {
+            return;
+        };
+        let now = self.sim.world.agenda.clock();
+        let shards = &self.sim.daemon.as_ref().expect("it runs").shards;
+        let verdict =
+            shards.iter().find_map(|it| it.pipeline.feeds.copy_verdicts(now).remove(&feed.id));
+        let seen_at = shards.iter().find_map(|it| it.pipeline.ends_seen_at(now).remove(&feed.id));
+        let life = self.life();
+        let is_other_log = copied < feed.position;
+        life.has_had_equal_size |=
+            is_other_log && life.written_at.len() as u64 == feed.upstream_end;
+        let (date, end) = match verdict {
+            // Discovery dates a topic that it has found deleted.
+            Some(CopyVerdict::CompleteAt(date)) if date < now.wall => (date, copied),
+            None if !life.has_had_equal_size
+                && let Some(date) = seen_at =>
+            {
+                (date, if is_other_log { copied } else { feed.upstream_end })
+            }
+            _ => return,
+        };
+        let left_out = life.written_at.get(end as usize);
+        assert!(left_out.is_none_or(|at| *at >= date.0), "{date} hides {left_out:?}: {feed:?}");
+    }
+
+    /// The number of messages that were reported as lost, and of those only suspected.
+    fn reported(&self) -> (u64, u64) {
+        let sum = |is_suspected| {
+            let losses = self.sim.world.losses.losses.iter();
+            losses
+                .filter(|it| (it.kind == LossKind::Suspected) == is_suspected)
+                .map(|it| it.count)
+                .sum()
+        };
+        (sum(false), sum(true))
+    }
+
+    fn judge(&mut self) {
+        if !self.exists {
+            self.recreate();
+        }
+        self.write(3);
+        self.sim.run_for(4 * GRACE);
+        if self.sim.feeds().iter().any(|it| it.condition.status == Status::Error) {
+            self.has_killed = true;
+            self.sim.obey();
+            self.sim.run_for(4 * GRACE);
+        }
+        let (copied, feed) = (self.copied(), self.feed().expect("a feed"));
+        // After a kill, copies that were not saved yet cannot be told from foreign messages.
+        if feed.condition.reason == reason::DIVERGED.code && self.has_killed {
+            return;
+        }
+        assert_eq!(copied.last(), Some(&(self.life().written_at.len() as u64)), "{feed:#?}");
+        let (mut lost, mut shown) = (0, 0);
+        for (life, copied) in self.lives.iter().zip(&copied) {
+            lost += life.written_at.len() as u64 - copied;
+            shown += life.shown_end.saturating_sub(*copied);
+        }
+        let (certain, suspected) = self.reported();
+        assert!(certain + suspected >= shown, "{certain} and {suspected} of {shown} are reported");
+        assert!(certain <= lost || self.has_killed, "{certain} are reported, {lost} are lost");
+    }
+}
+
+fn run(seed: u64) {
+    let mut trial = Trial::new(seed, if seed % 5 == 4 { Policy::Stop } else { Policy::GoOn });
+    for _ in 0..14 {
+        trial.act(seed % 7 < 2);
+        trial.check_date_of_end();
+        let longest = [3, 3, 40, 200, 200, 2000, 3 * GRACE][trial.sim.rng.usize(0..7)];
+        for _ in 0..2 {
+            let pause = trial.sim.rng.u64(0..longest);
+            trial.sim.run_for(pause);
+            trial.check_date_of_end();
+        }
+    }
+    trial.judge();
+}
+
+#[test]
+fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
+    if let Some(seed) = seeds::variable("SEED") {
+        return run(seed);
+    }
+    let count = seeds::variable("SEEDS").unwrap_or(300) as usize;
+    let outcomes = seeds::on_all_cores(count, |seed| {
+        let why = seeds::quietly(|| run(seed as u64)).err()?;
+        Some(format!("SEED={seed}: {}", seeds::first_words(&why, 300)))
+    });
+    let failed: Vec<_> = outcomes.into_iter().flatten().collect();
+    assert!(
+        failed.is_empty(),
+        "{} seeds failed:\n{}",
+        failed.len(),
+        failed[..failed.len().min(20)].join("\n")
+    );
+}
+
+#[test]
+fn a_planted_bug_in_each_tie_is_caught() {
+    let is_caught = || (0..3000).any(|seed| seeds::quietly(|| run(2 * seed)).is_err());
+    sabotage::choose(Some(Sabotage::ForkNotNoticed));
+    assert!(is_caught(), "the overlap");
+    sabotage::choose(None);
+    use UnitSabotage::{LaterTieSkipped, RecordTieUnchecked, TimeTieByOffset};
+    for bug in [TimeTieByOffset, RecordTieUnchecked, LaterTieSkipped] {
+        IN_UNIT_TEST.set(Some(bug));
+        assert!(is_caught(), "{bug:?}");
+    }
+}
+
+#[test]
+fn a_purged_backlog_is_reported_once_before_the_policy_stops_the_feed() {
+    for (copied, expected) in [(5, (20, 0)), (0, (0, 20))] {
+        let mut trial = Trial::new(0, Policy::Stop);
+        trial.write(copied);
+        trial.show_backlog();
+        trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
+        trial.lives.push(Life::default());
+        trial.write(40);
+        trial.sim.pause(&"mirror".into(), false);
+        for _ in 0..3 {
+            trial.sim.run_for(4 * GRACE);
+            let feed = trial.feed().expect("a feed");
+            assert_eq!((trial.reported(), feed.knows_end), (expected, copied == 0), "{feed:#?}");
+            trial.write(5);
+            trial.sim.kill();
+            trial.sim.start();
+        }
+    }
+}
+
+#[test]
+fn a_tail_that_the_destination_loses_after_a_purge_of_upstream_is_a_gap() {
+    let mut trial = Trial::new(0, Policy::Stop);
+    trial.write(30);
+    trial.sim.run_for(GRACE);
+    trial.purge();
+    trial.sim.run_for(4 * GRACE);
+    trial.sim.world.clusters[WEST].log((STREAM, NAME), 0).expect("a log").lose_tail(7);
+    trial.sim.obey();
+    trial.sim.run_for(8 * GRACE);
+    assert_eq!((trial.reported(), trial.copied()[0]), ((7, 0), 23), "{:#?}", trial.feed());
+    trial.judge();
+}
+
+#[test]
+fn a_retired_topic_is_silent_until_its_copy_loses_messages_or_its_name_returns() {
+    let mut trial = Trial::new(4, Policy::Stop);
+    trial.write(30);
+    trial.sim.run_for(GRACE);
+    trial.delete();
+    trial.sim.run_for(4 * GRACE);
+    let name = trial.sim.topics[0].name.clone();
+    assert!(
+        trial.feed().is_none() && trial.sim.world.controls["mirror"].retired_at(&name).is_some()
+    );
+
+    trial.sim.world.clusters[WEST].log((STREAM, NAME), 0).expect("a log").lose_tail(7);
+    trial.sim.cut(WEST);
+    trial.sim.run_for(4 * GRACE);
+    assert_eq!((trial.reported(), trial.feed().is_none()), ((7, 0), true));
+
+    trial.sim.kill();
+    trial.sim.start();
+    trial.sim.run_for(GRACE / 2);
+    assert_eq!((trial.reported(), trial.feed().is_none()), ((7, 0), true));
+    trial.recreate();
+    trial.sim.run_for(2 * GRACE);
+    assert_eq!(trial.feed().expect("a feed").condition.reason, reason::HISTORY_CHANGED.code);
+}
+
+#[test]
+fn a_retired_topic_that_returns_without_its_copy_is_a_new_one() {
+    let mut trial = Trial::new(4, Policy::Stop);
+    trial.write(30);
+    trial.sim.run_for(GRACE);
+    trial.delete();
+    trial.sim.run_for(4 * GRACE);
+    trial.sim.world.clusters[WEST].core.forget_topic(STREAM, NAME);
+    trial.recreate();
+    trial.write(5);
+    trial.sim.run_for(4 * GRACE);
+    assert_eq!((trial.copied(), trial.reported()), (vec![0, 5], (0, 0)), "{:#?}", trial.feed());
+}
+
+#[test]
+fn a_backlog_that_is_purged_and_then_deleted_during_a_pause_is_reported_once() {
+    let mut trial = Trial::new(4, Policy::Stop);
+    trial.write(5);
+    trial.show_backlog();
+    trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
+    trial.lives.push(Life::default());
+    trial.write(40);
+    trial.sim.run_for(LAG_SHOWN);
+    trial.delete();
+    trial.sim.pause(&"mirror".into(), false);
+    trial.sim.run_for(6 * GRACE);
+    assert_eq!((trial.reported(), trial.feed().is_none()), ((20, 0), true));
+}
+
+#[test]
+fn a_restart_after_a_purge_reports_the_tail_that_the_stopped_copy_has_lost() {
+    let mut trial = Trial::new(0, Policy::Stop);
+    trial.write(30);
+    trial.sim.run_for(GRACE);
+    trial.purge();
+    trial.sim.run_for(4 * GRACE);
+    trial.sim.world.clusters[WEST].log((STREAM, NAME), 0).expect("a log").lose_tail(7);
+    for _ in 0..2 {
+        trial.sim.kill();
+        trial.sim.start();
+        trial.sim.run_for(8 * GRACE);
+        let feed = trial.feed().expect("a feed");
+        assert_eq!((trial.reported(), feed.condition.status), ((7, 0), Status::Error), "{feed:#?}");
+    }
+}
