@@ -296,13 +296,15 @@ impl Control {
             (shard.snapshot(now), shard.feeds.stop_causes(), shard.feeds.copy_verdicts(now));
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
+            let listing_due = machine.listing_due();
             for feed in feeds.iter().filter(|feed| feed.source == source.plan.key) {
                 machine.records().handle_feed(feed, &causes);
                 if let Some(topic) = source.feeds.topic_of(feed.id) {
-                    machine.handle_feed(topic, feed, verdicts.get(&feed.id));
+                    machine.handle_feed(now, topic, feed, verdicts.get(&feed.id));
                 }
             }
-            source.wake = if machine.has_events() { 0 } else { source.wake };
+            let has_news = machine.has_events() || machine.listing_due() < listing_due;
+            source.wake = if has_news { 0 } else { source.wake };
             source.save_records(world);
         }
     }

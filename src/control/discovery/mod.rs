@@ -166,6 +166,15 @@ impl Discovery {
         self.due = now.mono;
     }
 
+    /// Starts the `reset_grace` of a topic that a feed has found missing, unless it has begun. A
+    /// pass is due at its end, so that the feeds do not search for a deleted topic any longer.
+    pub fn handle_missing(&mut self, now: Now, upstream: &TopicName) {
+        if let Some(topic) = self.topics.get_mut(upstream).filter(|it| it.absent_since.is_none()) {
+            topic.absent_since = Some(now.mono);
+            self.due = self.due.min(now.mono + self.plan.reset_grace);
+        }
+    }
+
     /// The listing to refresh, if a pass is due. [`Discovery::handle_listed`] must follow.
     pub fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
         if now.mono < self.due() {
@@ -215,8 +224,10 @@ impl Discovery {
                 topic.absent_since = None;
                 false
             } else if is_complete {
-                let absent_for = now.mono.since(*topic.absent_since.get_or_insert(now.mono));
-                topic.is_deleted || absent_for >= self.plan.reset_grace
+                let grace_end = *topic.absent_since.get_or_insert(now.mono) + self.plan.reset_grace;
+                let is_deleted = topic.is_deleted || now.mono >= grace_end;
+                self.due = if is_deleted { self.due } else { self.due.min(grace_end) };
+                is_deleted
             } else {
                 continue;
             };

@@ -181,6 +181,10 @@ impl Provisioner {
         Some(listing)
     }
 
+    pub(crate) fn listing_due(&mut self) -> Millis {
+        self.active_discovery().map_or(NEVER, |discovery| discovery.due())
+    }
+
     /// Takes the replies of the mirror's watcher, which replace requests of periodic rounds.
     pub(crate) fn watched_replies(&mut self) -> &mut WatchedReplies {
         &mut self.watched
@@ -257,17 +261,21 @@ impl Provisioner {
     /// deleted and its copy has all that it will ever get.
     pub(crate) fn handle_feed(
         &mut self,
+        now: Now,
         topic: usize,
         feed: &FeedSnapshot,
         verdict: Option<&CopyVerdict>,
     ) {
         let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
+        let is_missing = feed.condition.reason == reason::UPSTREAM_DELETED.code;
+        if is_missing && !self.deleted.has_dormant_feeds(&topic.name) {
+            self.discovery.iter_mut().for_each(|it| it.handle_missing(now, &feed.upstream));
+        }
         match verdict {
-            Some(CopyVerdict::CompleteAt(_)) => {
-                if feed.condition.reason == reason::UPSTREAM_DELETED.code {
-                    self.deleted.handle_closed(topic, feed.partition, &mut self.rounds);
-                }
+            Some(CopyVerdict::CompleteAt(_)) if is_missing => {
+                self.deleted.handle_closed(topic, feed.partition, &mut self.rounds)
             }
+            Some(CopyVerdict::CompleteAt(_)) => {}
             Some(CopyVerdict::NotBegun) => {
                 topic.record_shown_end(feed.partition, feed.upstream_end)
             }
@@ -696,7 +704,7 @@ impl Provisioner {
     /// [`Provisioner::next`] with the calls of the checks. It may be called while requests are in
     /// flight, and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
-        let listing_due = self.active_discovery().map_or(NEVER, |discovery| discovery.due());
+        let listing_due = self.listing_due();
         loop {
             match self.next_topic(now.mono) {
                 Ok((key, _)) if self.use_watched_lookup(now, &key) => {}

@@ -422,12 +422,12 @@ impl MirrorTask {
         if backlogs.handle_status(now, &self.plan.key, status) {
             self.poke();
         }
-        let mut feeds = self.feeds.borrow_mut();
+        let (mut feeds, listing_due) = (self.feeds.borrow_mut(), machine.listing_due());
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed, &status.stop_causes);
             feeds.handle_report(feed.id);
             if let Some(topic) = feeds.topic_of(feed.id) {
-                machine.handle_feed(topic, feed, status.copy_verdicts.get(&feed.id));
+                machine.handle_feed(now, topic, feed, status.copy_verdicts.get(&feed.id));
             }
             if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
                 let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));
@@ -451,7 +451,7 @@ impl MirrorTask {
             self.policies.handle_status(control, &self.plan.key, &status.shard);
             topic_watch::divide_long_poll_places(control, self);
         }
-        if machine.has_events() {
+        if machine.has_events() || machine.listing_due() < listing_due {
             self.poke();
         }
         let mut search = self.partition_search.borrow_mut();
