@@ -295,15 +295,21 @@ impl UpstreamHistory {
         }
     }
 
-    /// Makes the feed wait if its poll was answered from a deleted topic. The check is skipped in a
-    /// 0.10 cluster, where a lookup can show a partition as empty although it has messages.
-    pub fn reject_reply_of_deleted_topic(&self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
+    /// Makes the feed wait if its poll may have been answered from a deleted topic. That is ruled
+    /// out once a lookup counts a message, because the server refuses sends until it has removed
+    /// the old partition. The check is skipped in a 0.10 cluster, whose counts can lag.
+    pub fn reject_reply_of_deleted_topic(&mut self, ctx: &Ctx<'_>, polled: &Polled) -> Flow {
         let row = self.partition.filter(|_| !ctx.conns.may_topic_counts_lag(self.conn));
-        if !row.is_some_and(|row| is_from_deleted_topic(polled, &row)) {
-            return Continue(());
+        let Some(row) = row else { return Continue(()) };
+        if is_from_deleted_topic(polled, &row) {
+            let detail = format!("upstream {} answers with a log that is not its own", self.topic);
+            return report_and_recheck(reason::UPSTREAM_REMOVING, detail);
         }
-        let detail = format!("upstream {} answers with a log that is not its own", self.topic);
-        report_and_recheck(reason::UPSTREAM_REMOVING, detail)
+        // The first message has probably arrived just now, and the next lookup will count it.
+        if row.end() == 0 && polled.count > 0 && self.is_short_within_grace(ctx.now.mono) {
+            return Break(FeedTransition::Recheck);
+        }
+        Continue(())
     }
 
     /// The reason and detail to show for an upstream that has shown a short log or an older topic

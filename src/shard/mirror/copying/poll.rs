@@ -612,12 +612,7 @@ impl FeedPoller {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
         }
         let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
-        if parts.upstream.is_throttled() {
-            // A poll that only confirms the end of the log is not counted, or an idle source could
-            // use up its rate limit.
-            let counted = if has_records || has_more { bytes } else { 0 };
-            parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, now, counted);
-        }
+        count_toward_rate_limit(&mut parts.upstream, ctx, bytes, has_records || has_more);
         let keeps_permit =
             matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
         if parts.buffers.has_oversize_permit() && !keeps_permit {
@@ -856,6 +851,15 @@ fn rate_limited_message_count(
     };
     let admitted = upstream.throttle_mut().admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
     admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.request_turn_at(Some(at))).ok()
+}
+
+/// Charges a reply of `bytes` to `max_bytes_per_second`. One that only confirms the end of the log
+/// is not counted, or an idle source could use up its rate limit.
+fn count_toward_rate_limit(upstream: &mut Upstream, ctx: &mut Ctx<'_>, bytes: u64, has_news: bool) {
+    if upstream.is_throttled() {
+        let counted = if has_news { bytes } else { 0 };
+        upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, ctx.now.mono, counted);
+    }
 }
 
 /// Whether the feed has read enough for its next send, or has a poll in flight.
