@@ -345,7 +345,8 @@ fn a_row_without_a_payload_sends_nothing_and_blocks_nobody() {
     assert_eq!(bodies, [b"one".as_slice(), b"four", b"\x00\xff"]);
     stage.pg.sql("delete from outbox where id = 1");
     for words in ["is NULL", "is empty", "(DELETE in public.outbox)"] {
-        let is_it = |line: &&String| line.contains("without_payload") && line.contains(words);
+        // The periodic summary quotes the latest cause too, but without these words.
+        let is_it = |line: &&String| line.contains("are only counted") && line.contains(words);
         eventually(limit(), words, || when(daemon.lines().iter().filter(is_it).count() == 1));
     }
     stage.wait_confirmed_of(&mut daemon, "shop");
