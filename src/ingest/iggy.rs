@@ -368,6 +368,13 @@ impl Reader {
         self.reported_end_offset = self.corrected_end_offset(end);
     }
 
+    /// Forgets the reported end if it exceeds `limit`, because it is then that of an earlier log.
+    pub(crate) fn forget_end_above(&mut self, limit: u64) {
+        if self.reported_end_offset > limit {
+            (self.has_reported_end, self.reported_end_offset) = (false, 0);
+        }
+    }
+
     /// When the next poll may go out.
     pub fn next_at(&self) -> Millis {
         self.timer.next_poll_at

@@ -194,7 +194,9 @@ impl Trial {
         self.sim.run_for(1000);
         self.write(20);
         self.sim.run_for(LAG_SHOWN);
-        if is_caught_up && copied == written as u64 && self.exists {
+        // An idle feed does not notice that one empty topic has replaced another.
+        let knows_end = self.feed().is_some_and(|it| it.knows_end);
+        if is_caught_up && copied == written as u64 && self.exists && (knows_end || copied > 0) {
             self.life().shown_end = self.feed().expect("a feed").upstream_end;
             assert_eq!(self.life().shown_end, copied + 20);
         }
@@ -219,6 +221,10 @@ impl Trial {
             }
             8 if may_kill => {
                 self.has_killed = true;
+                // Only a copied message is saved by which a purge can be recognized later.
+                let copied = self.copied();
+                let lives = self.lives.iter_mut().zip(copied).rev().take(2);
+                lives.filter(|(_, copied)| *copied == 0).for_each(|(life, _)| life.shown_end = 0);
                 self.sim.kill();
                 self.sim.start();
             }
@@ -345,6 +351,13 @@ fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
         failed.len(),
         failed[..failed.len().min(20)].join("\n")
     );
+}
+
+/// These seeds have found a leak while append times stood still, a lag of 0 in a paused feed whose
+/// topic was replaced, and a backlog that was counted again for the next topic.
+#[test]
+fn seeds_that_have_found_faults_in_endings_pass() {
+    [216, 1593, 2513].into_iter().for_each(run);
 }
 
 #[test]

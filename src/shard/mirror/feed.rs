@@ -383,7 +383,7 @@ impl Feed {
         match transition {
             FeedTransition::Resumed(end) => return self.start_copying(ctx, end),
             FeedTransition::CopyStarted(end) => {
-                parts.upstream.reader_mut().set_known_since(None);
+                parts.upstream.handle_new_copy();
                 return self.start_copying(ctx, end);
             }
             FeedTransition::ResumeAgain => {}

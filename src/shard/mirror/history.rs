@@ -109,6 +109,16 @@ impl UpstreamHistory {
         self.partition.map_or(0, |row| row.messages_count)
     }
 
+    /// The partition's end offset according to the latest lookup.
+    pub fn looked_up_end(&self) -> u64 {
+        self.partition.map_or(0, |row| row.end())
+    }
+
+    /// Records that another topic has taken the name, as seen while the feed does not poll.
+    pub fn handle_other_topic(&mut self, created_at: u64) {
+        self.topic_created_at = created_at;
+    }
+
     /// Whether the latest lookup has shown a partition that ends at `end` and has no message left.
     pub fn is_emptied_up_to(&self, end: u64) -> bool {
         self.partition.is_some_and(|row| row.messages_count == 0 && row.end() == end)
@@ -131,7 +141,7 @@ impl UpstreamHistory {
     ) {
         let end = match ending {
             LogEnding::Deleted(end) => end,
-            LogEnding::Replaced => self.known_end.highest(),
+            LogEnding::Replaced => std::mem::take(&mut self.known_end).highest(),
             LogEnding::Purged => {
                 let known = std::mem::replace(&mut self.known_end, KnownEnd::closed());
                 let certain = known.before_purge().max(checkpoint.position());
@@ -149,18 +159,19 @@ impl UpstreamHistory {
     }
 
     /// Closes the account of a partition that upstream no longer has, and that was known to end at
-    /// `end`. If the log had been purged before, `end` is that of its successor and does not count.
+    /// `end`. If the log had ended before, `end` may be that of its successor and does not count.
     pub fn close_account_of_absent_log(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
         end: u64,
     ) {
-        if self.known_end.has_log_ended() {
-            self.close_account(checkpoint, ctx, LogEnding::Purged);
-        } else if !self.has_other_log(checkpoint) {
-            self.close_account(checkpoint, ctx, LogEnding::Deleted(end));
-        }
+        let ending = match self.has_other_log(checkpoint) {
+            true if self.known_end.has_log_ended() => LogEnding::Purged,
+            true => LogEnding::Replaced,
+            false => LogEnding::Deleted(end),
+        };
+        self.close_account(checkpoint, ctx, ending);
     }
 
     /// Checks the `first` message that a feed without an anchor has read. After a purge at offset

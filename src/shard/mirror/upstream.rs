@@ -143,6 +143,12 @@ impl Upstream {
         }
     }
 
+    /// Forgets what the reader knows of the log that was copied before.
+    pub fn handle_new_copy(&mut self) {
+        self.reader.set_known_since(None);
+        self.reader.forget_end_above(self.history.looked_up_end());
+    }
+
     /// The highest end offset that the copied log is known to have had.
     pub fn highest_known_end(&self) -> u64 {
         self.reader.reported_end().max(self.history.known_end.highest())

@@ -14,6 +14,7 @@ use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Record, Request, TopicInfo, Verify};
 use crate::ingest::anchor::begins_with;
+use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::Wake;
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::mirror::resuming::compare::last_message_len;
@@ -119,7 +120,11 @@ impl StaleLagLookups {
             let known = checkpoint
                 .entry_with_position()
                 .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
-            if known == info.created_at
+            let nodes = cx.conns.nodes(upstream.conn());
+            let may_lag = info.created_at < known && nodes.is_none_or(Nodes::are_several);
+            if known != info.created_at && !may_lag && !feed.is_copying {
+                feed.parts.upstream.history_mut().handle_other_topic(info.created_at);
+            } else if known == info.created_at
                 && has_stale_lag(&feed, cx.now)
                 && let Some(row) = info.partition(config.partition)
             {
