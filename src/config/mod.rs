@@ -29,6 +29,7 @@ pub(crate) mod describe;
 mod difference;
 pub(crate) mod direction;
 mod error;
+pub(crate) mod exclusions;
 mod idle_pace;
 mod iggy_api;
 pub(crate) mod iggy_connectors;

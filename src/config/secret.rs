@@ -96,6 +96,14 @@ fn resolve(reference: &str, secrets: &dyn Secrets) -> Result<Secret, FindingText
         })?;
         return Ok(without_final_newline(content.expose()).into());
     }
+    if ["table", "schema"].contains(&reference) {
+        let advice =
+            format!("in stream_template and topic_template, write {{{reference}}} without a $");
+        return Err(FindingText {
+            advice,
+            ..malformed(&format!("the reference ${{{reference}}}"))
+        });
+    }
     Err(malformed("a reference that is neither ${env:NAME} nor ${file:/path}"))
 }
 

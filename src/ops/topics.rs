@@ -30,6 +30,8 @@ pub(crate) struct DiscoveredTopics {
     /// The matching topics that are skipped, because their messages came from the destination
     /// cluster. A topic with a saved position is never skipped.
     pub copies: Vec<(TopicPlan, Origin)>,
+    /// The entries of `exclude` that match no topic, each as a description and as advice.
+    pub unmatched_exclusions: Vec<(String, String)>,
 }
 
 impl DiscoveredTopics {
@@ -46,8 +48,9 @@ pub(crate) async fn discover(
     plan: &MirrorPlan,
     clusters: &MirrorClusters,
 ) -> Result<DiscoveredTopics, AdminError> {
-    let (refused, deleted, copies) = Default::default();
-    let mut topics = DiscoveredTopics { plan: plan.clone(), refused, deleted, copies };
+    let (refused, deleted, copies, unmatched_exclusions) = Default::default();
+    let mut topics =
+        DiscoveredTopics { plan: plan.clone(), refused, deleted, copies, unmatched_exclusions };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
     let files = SavedState::read(config).unwrap_or_default().files;
     let Some((mut discovery, mut destinations)) = resume(config, plan, &files) else {
@@ -84,6 +87,7 @@ pub(crate) async fn discover(
         }
     }
     topics.refused = discovery.refused().to_vec();
+    topics.unmatched_exclusions = discovery.take_unmatched_exclusions();
     Ok(topics)
 }
 

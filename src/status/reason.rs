@@ -648,6 +648,12 @@ reasons! {
     TABLE_UNPUBLISHED = Degraded "table_unpublished",
         "a table has left the publication, so its changes are not captured" =>
         "add the table to the publication again; the capture then continues";
+    /// Postgres refuses the application's UPDATE and DELETE of a published table, for lack of a
+    /// [replica identity](postgres-setup.md#replica-identity). The source stays `Running` unless it
+    /// has `snapshot = "initial"` and `row_headers`.
+    TABLE_UNWRITABLE = Degraded "table_unwritable",
+        "the application cannot update or delete the rows of a published table" =>
+        "give the table a primary key or another replica identity";
     /// The TLS handshake failed.
     TLS_FAILED = Degraded "tls_failed",
         "the TLS handshake with the database fails" =>

@@ -140,14 +140,17 @@ impl Stage {
     }
 
     /// Waits until the source has this reason, `""` for running. A running source may mention a
-    /// migration, depending on whether it has queried the catalog since.
+    /// migration, depending on whether it has queried the catalog since, or a table without a key.
     #[track_caller]
     pub fn reason(&self, daemon: &mut Daemon, reason: &str) -> Value {
         eventually(limit(), &format!("reason {reason:?}"), || {
             daemon.assert_running();
             let source = self.source(daemon)?;
             let has_it = source["reason"] == reason
-                || reason.is_empty() && source["reason"] == "rows_migrated";
+                || reason.is_empty()
+                    && ["rows_migrated", "table_unwritable"]
+                        .iter()
+                        .any(|it| source["reason"] == *it);
             (has_it && (source["status"] == "Running" || !reason.is_empty())).then_some(source)
         })
     }

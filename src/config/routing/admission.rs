@@ -18,6 +18,9 @@ use crate::config::value;
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
 const MAX_DESTINATIONS: u32 = 1 << 20;
+const DEFAULT_MAX_DESTINATIONS: u32 = 256;
+/// The default with one topic for each table, where no value in a row can add a topic.
+const DEFAULT_MAX_TABLE_TOPICS: u32 = 4096;
 const MAX_CONCURRENT: u32 = 1024;
 /// Iggy's limit.
 const MAX_PARTITIONS: u32 = 1000;
@@ -60,10 +63,15 @@ pub(super) fn read_admission(routing: &Section<'_>) -> Option<AdmissionPlan> {
     if mode_is_bad {
         return None;
     }
+    // With any other policy, the limit decides which rows are sent instead of holding them.
+    let has_table_topics =
+        super::template::is_set(routing) && on_failure == OnAdmissionFailure::Error;
+    let usual_limit =
+        if has_table_topics { DEFAULT_MAX_TABLE_TOPICS } else { DEFAULT_MAX_DESTINATIONS };
     Some(AdmissionPlan {
         mode,
         entries: entries?,
-        max_destinations: number("max_destinations", MAX_DESTINATIONS, 256),
+        max_destinations: number("max_destinations", MAX_DESTINATIONS, usual_limit),
         max_concurrent_destinations: number("max_concurrent_destinations", MAX_CONCURRENT, 16),
         on_failure,
         written_by_operator: section.has("on_admission_failure"),

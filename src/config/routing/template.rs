@@ -60,6 +60,10 @@ fn read_one(routing: &Section<'_>, key: &str) -> Option<String> {
     let advice = format!("add {key}, which may be a plain name");
     routing.require(key, "both stream_template and topic_template", &advice)?;
     let template = checked_name(routing, key)?;
+    if let Some(word) = ["table", "schema"].iter().find(|it| template.contains(&format!("${it}"))) {
+        let seen = format!("${word} is literal text, the same for every table");
+        routing.warn(key, words(seen, "a placeholder in braces", format!("write {{{word}}}")));
+    }
     let longest = "x".repeat(LONGEST_IDENTIFIER);
     let filled = fill(&template, &longest, &longest);
     let problem = match name_problem(&filled) {

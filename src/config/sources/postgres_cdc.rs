@@ -7,6 +7,7 @@ use super::{SourcePlan, SourceTable, delivery, policy};
 use crate::config::capture_options;
 use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
+use crate::config::exclusions::{PATTERN_RULES, as_pattern, looks_like_regex};
 use crate::config::postgres::{ConnInfoError, PostgresPlan};
 use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
@@ -345,7 +346,22 @@ fn parse_entry(text: &ExpandedText) -> Result<TableName, FindingText> {
             Err(words(seen, "a schema whose changes Postgres decodes", "remove it"))
         }
         Ok(entry) => Ok(entry),
-        Err(_) => parse_table(text),
+        Err(_) if looks_like_regex(&text.value) => {
+            let seen = format!("{shown:?} looks like a regular expression");
+            let pattern = short(&as_pattern(&text.shown));
+            let advice = match TableName::parse(&pattern) {
+                Ok(_) if !pattern.contains([',', '|', '[']) => format!("write {pattern:?}"),
+                _ => "list each table or pattern as an entry of its own".to_owned(),
+            };
+            Err(words(seen, "a name in which * stands for any text", advice))
+        }
+        Err(problem) => {
+            let advice = format!(
+                "write schema.table, with double quotes around a part that has a dot in it; \
+                 {PATTERN_RULES}"
+            );
+            Err(words(format!("{shown:?} has {problem}"), "a table as \"schema.table\"", advice))
+        }
     }
 }
 

@@ -33,6 +33,8 @@ pub(crate) struct TopicListing {
     pub(super) problems: Vec<ListingProblem>,
     /// The grant whose lack is the first of `problems`.
     pub(super) missing_grant: Option<String>,
+    /// The entries of `exclude` that have not matched anything yet.
+    pub(super) unmatched_exclusions: Vec<TopicPattern>,
 }
 
 /// A listing after a pass.
@@ -56,6 +58,7 @@ struct ListedStream {
 impl TopicListing {
     pub fn new(selection: Selection) -> TopicListing {
         TopicListing {
+            unmatched_exclusions: selection.exclude.clone(),
             selection,
             streams: BTreeMap::new(),
             pass: 0,
@@ -133,6 +136,7 @@ impl TopicListing {
         let mut due = Vec::new();
         let mut unchanged = Vec::new();
         for info in shown {
+            self.unmatched_exclusions.retain(|it| !excludes_stream(it, &info.name));
             if named.contains(&*info.name) || !may_match(&self.selection, &info.name) {
                 continue;
             }
@@ -158,6 +162,7 @@ impl TopicListing {
             |it: &TopicInfo| TopicName { stream: name.clone(), topic: it.name.as_str().into() };
         let matches = |topic: &TopicName| self.selection.matching(topic).is_some();
         stream.matching = topics.iter().map(full).filter(matches).collect();
+        self.unmatched_exclusions.retain(|it| !topics.iter().any(|topic| it.matches(&full(topic))));
         stream.matching.sort_unstable();
         stream.newest = topics.iter().map(|it| it.created_at).max().unwrap_or(0);
         (stream.count, stream.listed_in) = (Some(topics.len()), self.pass);
@@ -206,8 +211,11 @@ fn named_streams(selection: &Selection) -> BTreeSet<&str> {
 
 /// Whether the selection can match a topic of this stream.
 fn may_match(selection: &Selection, stream: &str) -> bool {
-    // Only `*` matches the empty name.
-    let excludes_all = |it: &TopicPattern| it.stream.matches(stream) && it.topic.matches("");
     selection.patterns.iter().any(|it| it.pattern.stream.matches(stream))
-        && !selection.exclude.iter().any(excludes_all)
+        && !selection.exclude.iter().any(|it| excludes_stream(it, stream))
+}
+
+fn excludes_stream(exclusion: &TopicPattern, stream: &str) -> bool {
+    // Only `*` matches the empty name.
+    exclusion.stream.matches(stream) && exclusion.topic.matches("")
 }

@@ -27,7 +27,8 @@ use self::listing::ListingProblem;
 pub(crate) use self::listing::{ListingResult, TopicListing};
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
-use crate::config::selection::Selection;
+use crate::config::exclusions::advice_for_unmatched;
+use crate::config::selection::{Selection, TopicPattern};
 use crate::config::{MirrorPlan, TopicPlan};
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
@@ -245,6 +246,22 @@ impl Discovery {
         changes.added = shown.iter().filter_map(|name| self.admit(name, destinations)).collect();
         self.update_findings(now, vanished);
         Some(changes)
+    }
+
+    /// Returns once, after a complete pass, the entries of `exclude` that have matched no topic.
+    /// Each comes as a description and as advice.
+    pub fn take_unmatched_exclusions(&mut self) -> Vec<(String, String)> {
+        let listing = &mut self.listing;
+        if self.listed_at.is_none() || listing.unmatched_exclusions.is_empty() {
+            return Vec::new();
+        }
+        let names: Vec<String> = listing.topics().map(TopicName::to_string).collect();
+        let describe = |entry: TopicPattern| {
+            let seen =
+                format!("the entry {entry} of exclude matches no topic, so it keeps nothing out");
+            (seen, advice_for_unmatched(&entry.to_string(), &names))
+        };
+        listing.unmatched_exclusions.drain(..).map(describe).collect()
     }
 
     /// When the latest complete pass began.

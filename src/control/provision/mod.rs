@@ -67,6 +67,7 @@ use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::HeldTopics;
 use crate::status::losses::Loss;
+use crate::status::problem::TO_DO;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -213,6 +214,10 @@ impl Provisioner {
             self.rounds.links[Side::Upstream as usize].several = None;
             return Vec::new();
         };
+        for (seen, advice) in discovery.take_unmatched_exclusions() {
+            let text = format!("{seen}{TO_DO}{advice}");
+            self.rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
+        }
         let DiscoveryChanges { added, deleted: changed, seen } = changes;
         self.add_topics(now, &added, &[], true);
         if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {

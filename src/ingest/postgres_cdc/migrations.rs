@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::fingerprint::{CatalogTable, Fingerprint};
 use super::setup::{few, read_all};
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{ColumnFilter, TableName};
+use crate::config::{ColumnFilter, TableName, Tables};
 use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::query::Rows;
 use crate::status::Status;
@@ -64,6 +64,8 @@ pub(crate) struct MigrationOutcome {
     /// The OIDs of the tables whose rows have changed since the previous query.
     pub migrated: Vec<u32>,
     pub must_save: bool,
+    /// Whether the query has left changed tables to the next one, which should follow at once.
+    pub is_partial: bool,
 }
 
 impl Migrations {
@@ -94,10 +96,10 @@ impl Migrations {
         })
     }
 
-    /// The query that reads the definitions of the tables in `publication`. Without a publication,
-    /// as with `test_decoding`, it reads those of all tables.
-    pub fn sql(&self, publication: Option<&str>) -> String {
-        fingerprint::sql(publication, &self.digests)
+    /// The query that reads the definitions of the `captured` tables, as far as `publication` has
+    /// them. With `test_decoding` there is no publication.
+    pub fn sql(&self, publication: Option<&str>, captured: &Tables) -> String {
+        fingerprint::sql(publication, captured, &self.digests)
     }
 
     /// Compares the tables with an answer that includes the one to [`Migrations::sql`]. `watch`
@@ -111,9 +113,11 @@ impl Migrations {
         let mut outcome = MigrationOutcome::default();
         let Some(at) = answer.iter().position(is_ours) else { return Ok(outcome) };
         let found = read_all("the definitions of the tables", &answer[at..=at], |row| {
-            Ok((row.parsed::<i64>("digest")?, CatalogTable::read(row)?))
+            let is_deferred = row.value("is_deferred") == Some("t");
+            Ok(((!is_deferred).then_some(row.parsed::<i64>("digest")?), CatalogTable::read(row)?))
         })?;
-        self.digests = found.iter().map(|(digest, _)| *digest).collect();
+        self.digests = found.iter().filter_map(|(digest, _)| *digest).collect();
+        outcome.is_partial = self.digests.len() < found.len();
         let watched = found.into_iter().filter_map(|(_, table)| Some((watch(&table.name)?, table)));
         let (mut tables, former_names) = (BTreeMap::new(), name_hashes(&self.tables));
         for (filter, mut table) in watched.take(MAX_WATCHED) {
@@ -164,11 +168,8 @@ impl Migrations {
     pub fn problem(&self) -> Option<Problem> {
         let names = self.tables.values().filter_map(|table| table.stale_name.clone());
         let names: Vec<String> = names.collect();
-        let command = |name: &String| {
-            let table = shell_word(name);
-            format!("`tidegate snapshot --config <config> --source <source> --table {table}`")
-        };
-        let commands: Vec<String> = names.iter().take(MAX_COMMANDS).map(command).collect();
+        let commands = names.iter().take(MAX_COMMANDS).map(|name| snapshot_command(name));
+        let commands: Vec<String> = commands.collect();
         let remedies = [
             format!(
                 "empty the copies of a table that was replaced or whose key was converted, and in \
@@ -185,6 +186,12 @@ impl Migrations {
             advice: Some(AdviceTemplate::from_iter(remedies)),
         })
     }
+}
+
+/// The command that sends the rows of a table again, as advice.
+pub(crate) fn snapshot_command(table: &str) -> String {
+    let table = shell_word(table);
+    format!("`tidegate snapshot --config <config> --source <source> --table {table}`")
 }
 
 fn name_hashes(tables: &BTreeMap<u32, WatchedTable>) -> BTreeSet<u32> {

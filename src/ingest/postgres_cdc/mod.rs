@@ -34,6 +34,7 @@ pub mod spill;
 pub mod stream;
 mod subtransactions;
 pub(crate) mod test_decoding;
+mod unwritable;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod wire;
 

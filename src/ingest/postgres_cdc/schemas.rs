@@ -128,6 +128,33 @@ fn any_of(conditions: impl Iterator<Item = String>) -> String {
     format!("(false{})", conditions.flat_map(|it| [" OR ".to_owned(), it]).collect::<String>())
 }
 
+/// The condition that `namespace` matches one of these patterns.
+pub(super) fn matches_schemas<'a>(
+    namespace: &str,
+    patterns: impl Iterator<Item = &'a str>,
+) -> String {
+    any_of(patterns.map(|pattern| schema_like(namespace, pattern)))
+}
+
+/// A condition on the columns `schemaname` and `tablename` that every table of `tables` meets, and
+/// hardly any other. Names without a `*` form one array, which the server can search quickly.
+pub(super) fn may_select(tables: &Tables) -> String {
+    let covers = |it: &TableName| {
+        format!("{} AND {}", like("schemaname", &it.schema), like("tablename", &it.name))
+    };
+    let is_excluded = any_of(tables.exclusions().map(|entry| covers(&entry)));
+    let Some(entries) = tables.entries() else { return format!("NOT {is_excluded}") };
+    let (patterns, named): (Vec<&TableName>, Vec<&TableName>) =
+        entries.iter().partition(|it| it.is_pattern() || it.is_in_any_schema());
+    let named = named.iter().map(|it| quote_literal(&format!("{}.{}", it.schema, it.name)));
+    format!(
+        "(pg_catalog.concat(schemaname, '.', tablename) = ANY (ARRAY[{}]::pg_catalog.text[]) \
+         OR {}) AND NOT {is_excluded}",
+        named.collect::<Vec<_>>().join(", "),
+        any_of(patterns.into_iter().map(covers))
+    )
+}
+
 /// The condition that `tables` selects table `class` in `namespace`. The partitions of an excluded
 /// table are excluded with it.
 pub(crate) fn selects(tables: &Tables, namespace: &str, class: &str) -> String {
@@ -158,7 +185,7 @@ impl SchemaSelection<'_> {
         self.tables.schemas().next()?;
         let named = self.tables.schemas().filter(|schema| !schema.contains('*'));
         let schemas = named.map(quote_literal).collect::<Vec<_>>().join(", ");
-        let is_matched = any_of(self.tables.schemas().map(|schema| schema_like("m", schema)));
+        let is_matched = matches_schemas("m", self.tables.schemas());
         let (is_filtered, is_own) = (self.tables.is_filtered(), is_own_sql("p", self.slot));
         let oids = oids.map(|oid| oid.to_string()).collect::<Vec<_>>().join(", ");
         let publication = match self.decoder {

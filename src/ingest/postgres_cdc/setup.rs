@@ -12,6 +12,7 @@
 mod blockers;
 mod column_rules;
 mod detached;
+mod exclusions;
 pub(super) mod facts;
 pub(crate) mod failover;
 pub(crate) mod fixes;
@@ -38,6 +39,7 @@ use super::columns::history::ColumnHistory;
 use super::lineage;
 use super::position::{Timelines, config_hash};
 use super::schemas::{SchemaInventory, SchemaSelection};
+use super::unwritable::{self, UnwritableTable};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::ingest_postgres_cdc_setup::*;
@@ -94,6 +96,8 @@ pub struct Setup {
     inventory: SchemaInventory,
     change: PublicationChange,
     tables: Vec<Table>,
+    unwritable: Vec<UnwritableTable>,
+    snapshot_exclude: Vec<TableName>,
     columns: Vec<ColumnFact>,
     column_check: ColumnCheck,
     /// The cluster that the column history belongs to, if a reset has forgotten the position.
@@ -126,6 +130,8 @@ impl Setup {
             inventory: SchemaInventory::default(),
             change: PublicationChange::default(),
             tables: Vec::new(),
+            unwritable: Vec::new(),
+            snapshot_exclude: Vec::new(),
             columns: Vec::new(),
             column_check: ColumnCheck::default(),
             forgotten_system_id: None,
@@ -139,6 +145,11 @@ impl Setup {
     /// Also checks whether rows can move, and whether their old values are known.
     pub(crate) fn with_moves(self, moves: Option<RowMoves>) -> Setup {
         Setup { moves, ..self }
+    }
+
+    /// Also checks that these entries of `snapshot_exclude` match tables.
+    pub(crate) fn with_snapshot_exclude(self, snapshot_exclude: Vec<TableName>) -> Setup {
+        Setup { snapshot_exclude, ..self }
     }
 
     /// Refuses to create a slot that Iggy's connector has read.
@@ -393,9 +404,28 @@ impl Setup {
     }
 
     fn on_tables(&mut self, rows: &[Rows]) -> StepResult {
-        self.tables = Table::read(rows)?;
+        self.tables = Table::read(&rows[..rows.len().min(1)])?;
+        self.unwritable = unwritable::read(rows)?;
+        self.note(exclusions::unmatched(rows, &self.exclusions())?)?;
         self.tables.retain(|it| !self.options.tables.excludes(&it.root.schema, &it.root.name));
         if self.has_schemas() { Ok(self.ask(SetupState::Schemas)) } else { self.validate_tables() }
+    }
+
+    /// The entries that keep tables out, each with the key of its list.
+    fn exclusions(&self) -> Vec<(&'static str, TableName)> {
+        let snapshots = self.snapshot_exclude.iter().map(|it| ("snapshot_exclude", it.clone()));
+        self.options.tables.exclusions().map(|it| ("exclude_tables", it)).chain(snapshots).collect()
+    }
+
+    /// The query about the tables, followed by those about the tables that are not captured.
+    fn tables_sql(&self, which: QueriedTables<'_>) -> String {
+        let SetupOptions { tables, decoder, publication, .. } = &self.options;
+        let schemas = tables.schemas().filter(|_| self.selection().needs_identity);
+        let unwritable =
+            (*decoder == Decoder::PgOutput).then(|| unwritable::sql(publication, schemas));
+        let names = (!self.exclusions().is_empty()).then(exclusions::sql);
+        let statements = [Some(sql::tables(which)), unwritable, names];
+        statements.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
     fn has_schemas(&self) -> bool {
@@ -419,7 +449,8 @@ impl Setup {
             return Ok(step);
         }
         let Some(server) = &self.server else { return Ok(self.ask(SetupState::Server)) };
-        let found = validate::catalog(self.identities(), server, self.slot.as_ref());
+        let mut found = validate::catalog(self.identities(), server, self.slot.as_ref());
+        validate::add_unwritable(&mut found, self.identities(), &self.unwritable);
         self.note(found)?;
         if self.needs_columns() { Ok(self.ask(SetupState::Columns)) } else { self.make() }
     }
@@ -596,7 +627,7 @@ impl Setup {
                 let known = lineage::by_schema(&options.known, &options.tables);
                 self.selection().sql(known).unwrap_or_default()
             }
-            SetupState::Tables => sql::tables(which),
+            SetupState::Tables => self.tables_sql(which),
             SetupState::Columns => self.column_check.sql(which),
             SetupState::CreatePublication => self.create_publication_sql(),
             SetupState::AlterPublication => self.alter_publication_sql(),

@@ -109,6 +109,24 @@ fn later_topics_are_copied_from_their_first_message_across_kills() {
 }
 
 #[test]
+fn an_exclusion_that_matches_no_topic_is_named_by_check_and_in_the_log() {
+    let mut it = Patterns::new(&["a"]);
+    let exclude: toml::Table =
+        "it = [{ stream = '*', topic = 'Secret%' }, { stream = '*', topic = 'tmp' }]"
+            .parse()
+            .expect("TOML");
+    it.rig.set(|config| config.source("exclude", exclude["it"].clone()));
+    let [secrets, _] = ["secrets", "tmp"].map(|topic| it.create("a", topic));
+    let daemon = it.rig.start();
+    let advice = format!("if you mean {secrets}");
+    eventually(limit(), "a warning", || when(daemon.lines().iter().any(|it| it.contains(&advice))));
+    let config = it.rig.home.config_file().display().to_string();
+    let (_, out, err) = it.rig.home.run(&["check", "--config", &config]);
+    let said = format!("{out}{err}").split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(said.contains(&advice) && said.matches("matches no topic").count() == 1, "{said}");
+}
+
+#[test]
 fn exclude_prefixes_and_the_limit_decide_what_is_copied() {
     let mut it = Patterns::new(&["a"]);
     let exclude: toml::Table =

@@ -77,6 +77,19 @@ fn for_copies() -> String {
 }
 
 #[test]
+fn tables_with_more_columns_than_one_query_describes_are_all_watched() {
+    let columns: String = (0..1500).map(|n| format!(", c{n} bool")).collect();
+    let table = |n| format!("create table t{n:02} (id int primary key{columns}); ");
+    let sql = (0..25).map(table).collect::<String>() + "insert into t24 values (1)";
+    let stage = Stage::new(&sql, &for_copies());
+    started(&stage, 25).stop();
+    stage.pg.sql("alter table t24 rename c7 to d7");
+    let mut daemon = stage.streaming();
+    let source = stage.reason(&mut daemon, "rows_migrated");
+    assert_eq!(advised_tables(&source), BTreeSet::from(["t24".to_owned()]));
+}
+
+#[test]
 fn a_replaced_table_is_reported_beyond_its_initial_snapshot_and_a_new_partition_is_not() {
     let table = "create table t (id int primary key); insert into t values (1)";
     let partition = |n: u32| format!("create table p{n} partition of p for values in ({n})");

@@ -5,7 +5,7 @@ use super::schemas::{await_survey, logs};
 use super::servers::SLOT;
 use super::switches::{once, row_ids};
 use crate::support::stage::{Stage, limit};
-use crate::support::{Daemon, eventually, when};
+use crate::support::{Advice, Daemon, Postgres, eventually, when};
 
 const TEMPLATES: &str = "[sources.shop.routing]\nstream_template = \"$stream\"\n\
                          topic_template = \"{schema}.{table}\"\n";
@@ -234,6 +234,9 @@ fn check_explains_mistakes_in_templates_and_exclusions() {
     for (tables, keys, words) in [
         ("'a'", "stream = 's'\ntopic = '{table}'".to_owned(), "is a literal name"),
         ("'a'", by("{tabel}"), "unknown placeholder"),
+        ("'a'", by("${table}"), "write {table} without a $"),
+        ("'a'", by("$table"), "write {table}"),
+        (r"'public\..*'", by("{table}"), "write \"public.*\""),
         ("'a'", by(&"{table}".repeat(5)), "more than 255 bytes"),
         ("'\" \"'", by("{table}"), "blanks only"),
         ("'x.a', 'y.a'", by("{table}"), "x.a and y.a can share a topic"),
@@ -246,4 +249,85 @@ fn check_explains_mistakes_in_templates_and_exclusions() {
         let (_, out, err) = stage.home.run(&["check", "--config", &file]);
         assert!(format!("{out}{err}").contains(words), "{keys}: {out}{err}");
     }
+}
+
+/// The output of `check` for the stage's configuration.
+fn checked(stage: &Stage) -> String {
+    let file = stage.home.config_file().display().to_string();
+    std::fs::write(&file, stage.config()).expect("a configuration file");
+    let (_, out, err) = stage.home.run(&["check", "--config", &file]);
+    format!("{out}{err}").split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn an_exclusion_that_matches_no_table_is_named_by_check_and_in_the_log() {
+    let keys = "tables = ['public.*']\nexclude_tables = ['public\\.secrets', 'log']\n\
+                snapshot = 'initial'\nsnapshot_exclude = ['Big']";
+    let stage =
+        stage("create table secrets $key; create table log $key; create table big $key", keys);
+    let said = checked(&stage);
+    assert_eq!(said.matches("matches no table").count(), 2, "{said}");
+    let daemon = stage.streaming();
+    for meant in ["if you mean public.secrets", "if you mean public.big"] {
+        assert!(said.contains(meant), "{said}");
+        logs(&daemon, "exclusion_unmatched", meant);
+    }
+}
+
+#[test]
+fn a_table_that_a_publication_would_make_unwritable_is_named_even_if_it_is_not_captured() {
+    let mut stage = stage(
+        "create table a $key; create table versions (n int); create schema attic; \
+         create table old (n int) partition by list (n); \
+         create table attic.old1 partition of old default; \
+         create role plain login replication",
+        "tables = ['public.*']\nexclude_tables = ['versions', 'old']",
+    );
+    stage.connection = stage.pg.url_of("plain", None, "postgres");
+    let said = checked(&stage);
+    assert!(said.contains("of attic.old1, public.versions fail in the application"), "{said}");
+    assert!(!said.contains("CREATE PUBLICATION"), "{said}");
+    stage.pg.sql(
+        "alter table attic.old1 replica identity full; alter table versions add primary key (n)",
+    );
+    assert!(checked(&stage).contains("CREATE PUBLICATION"));
+
+    stage.pg.sql(&format!(
+        "create publication {SLOT} for tables in schema public with (publish_via_partition_root)"
+    ));
+    stage.connection = stage.pg.url();
+    let mut daemon = stage.streaming();
+    stage.pg.sql("create table links (a int, b int)");
+    await_survey(&stage);
+    let source = stage.reason(&mut daemon, "table_unwritable");
+    assert!(source["status"] == "Running" && source["detail"].to_string().contains("public.links"));
+    stage.pg.sql("alter table links add primary key (a, b); delete from links");
+    await_survey(&stage);
+    stage.shows(&mut daemon, "shop", "no remark", |source| source["reason"] == "");
+}
+
+#[test]
+fn on_version_18_a_generated_column_in_the_identity_is_reported_with_advice_that_works() {
+    let Some(pg) = Postgres::start_second(&[]) else { return };
+    let sql = format!(
+        "create table a (id int primary key, n int generated always as (id) stored); \
+         alter table a replica identity full; insert into a values (1); create publication \
+         {SLOT} for tables in schema public with (publish_via_partition_root)"
+    );
+    let stage = Stage::on(pg, &sql, &format!("tables = ['public.*']\n{TEMPLATES}"));
+    assert!(checked(&stage).contains("UPDATE and DELETE of public.a fail in the application"));
+    let mut daemon = stage.streaming();
+    let advice = Advice::of(&stage.reason(&mut daemon, "table_unwritable"));
+    advice.follow(&stage.home, None, Some(&stage.pg));
+    stage.pg.sql("update a set id = 2");
+    has(&stage, &mut daemon, "public.a", &[2]);
+}
+
+#[test]
+fn more_than_256_tables_get_their_topics() {
+    let tables = (0..300).map(|n| format!("create table t{n} $key; "));
+    let stage = stage(&tables.collect::<String>(), "tables = ['public.*']");
+    let mut daemon = stage.streaming();
+    stage.pg.sql(&(0..300).map(|n| format!("insert into t{n} values (1); ")).collect::<String>());
+    has(&stage, &mut daemon, "public.t299", &[1]);
 }

@@ -7,10 +7,16 @@
 use serde::Deserialize;
 use twox_hash::XxHash3_64;
 
-use crate::config::TableName;
+use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::Finding;
+use crate::ingest::postgres_cdc::schemas::may_select;
 use crate::ingest::postgres_cdc::setup::facts::Record;
 use crate::pg_wire::query::quote_literal;
+
+/// The most tables that a query returns. It leaves room for those in `snapshot_exclude`.
+const MAX_TABLES: usize = 2 * super::MAX_WATCHED;
+/// A query describes further tables only until they have this many columns, which take about 4 MB.
+const COLUMNS_PER_QUERY: usize = 16_384;
 
 /// The OIDs of table `c` and of its partitions. `pg_partition_tree` would lock them.
 const TREE: &str = "WITH RECURSIVE below (id) AS (SELECT c.oid UNION SELECT h.inhrelid FROM below \
@@ -31,9 +37,10 @@ const COLUMNS: &str = "pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.
 const LABELS: &str =
     "pg_catalog.pg_enum e WHERE e.enumtypid IN (t.oid, t.typelem, t.typbasetype) ORDER BY e.oid";
 
-/// The query for [`CatalogTable`]s. It omits the columns of the tables that have these `digests`.
-/// It measures a table only if nobody has locked it, so that it never waits for a migration.
-pub(super) fn sql(publication: Option<&str>, digests: &[i64]) -> String {
+/// The query for the [`CatalogTable`]s of `captured`. It omits the columns of the tables that have
+/// these `digests`, and of those that it defers to the next query. It measures a table only if
+/// nobody has locked it, so that it never waits for a migration.
+pub(super) fn sql(publication: Option<&str>, captured: &Tables, digests: &[i64]) -> String {
     let (tables, sends_generated) = match publication.map(quote_literal) {
         Some(name) => (
             format!("pg_catalog.pg_publication_tables t WHERE pubname = {name}"),
@@ -45,14 +52,23 @@ pub(super) fn sql(publication: Option<&str>, digests: &[i64]) -> String {
         ),
     };
     let digests: Vec<String> = digests.iter().map(i64::to_string).collect();
+    let is_captured = may_select(captured);
+    let has_room = format!(
+        "pg_catalog.sum(c.relnatts) FILTER (WHERE NOT k.is_known) OVER (ORDER BY c.oid) \
+         - c.relnatts < {COLUMNS_PER_QUERY}"
+    );
     format!(
-        "WITH p AS (SELECT schemaname, tablename, pg_catalog.to_jsonb(t) -> 'attnames' AS sent \
-         FROM {tables}) SELECT d.digest, c.oid, n.nspname AS schema, c.relname AS name, f.files, \
-         c.relnatts AS last_column, \
+        "WITH p AS (SELECT c.oid AS id, t.sent FROM (SELECT schemaname, tablename, \
+         pg_catalog.to_jsonb(t) -> 'attnames' AS sent FROM {tables} AND {is_captured}) t \
+         JOIN pg_catalog.pg_namespace n ON n.nspname = t.schemaname \
+         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename \
+         ORDER BY c.oid LIMIT {MAX_TABLES}) \
+         SELECT d.digest, c.oid, n.nspname AS schema, c.relname AS name, f.files, \
+         c.relnatts AS last_column, NOT k.is_known AND NOT {has_room} AS is_deferred, \
          CASE WHEN NOT k.is_known AND c.relkind = 'r' AND c.relpages = 0 AND c.oid NOT IN \
          (SELECT relation FROM pg_catalog.pg_locks WHERE mode = 'AccessExclusiveLock' \
          AND relation IS NOT NULL) THEN pg_catalog.pg_relation_size(c.oid) = 0 END AS is_empty, \
-         CASE WHEN NOT k.is_known THEN (SELECT COALESCE(pg_catalog.json_agg(x \
+         CASE WHEN NOT k.is_known AND {has_room} THEN (SELECT COALESCE(pg_catalog.json_agg(x \
          ORDER BY x.number), '[]') FROM (SELECT a.attnum AS number, a.attname AS name, \
          NOT a.attisdropped AND (p.sent ? a.attname::pg_catalog.text) IS NOT FALSE \
          AND (a.attgenerated = '' OR {sends_generated}) AS is_sent, \
@@ -68,8 +84,8 @@ pub(super) fn sql(publication: Option<&str>, digests: &[i64]) -> String {
          (a.xmin = r.writer) IS TRUE AS is_of_rewrite, (a.cmin::pg_catalog.text::pg_catalog.int8 \
          < r.command::pg_catalog.text::pg_catalog.int8) IS TRUE AS precedes_rewrite \
          FROM {COLUMNS} LEFT JOIN ({REWRITE}) r ON true) x) END AS columns \
-         FROM p JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname \
-         JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename \
+         FROM p JOIN pg_catalog.pg_class c ON c.oid = p.id \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          CROSS JOIN LATERAL ({TREE}) tree CROSS JOIN LATERAL (SELECT pg_catalog.hashtext(\
          pg_catalog.concat(pg_catalog.array_agg(relfilenode ORDER BY oid))) AS files \
          FROM pg_catalog.pg_class WHERE oid = ANY (tree.ids)) f \
@@ -124,7 +140,7 @@ pub(super) struct CatalogTable {
     pub is_empty: bool,
     /// The number of its newest column, even if that was dropped.
     pub last_column: u32,
-    /// `None` if nothing has changed since the previous query.
+    /// `None` if nothing has changed since the previous query, or if the next one will have them.
     pub columns: Option<Vec<CatalogColumn>>,
 }
 

@@ -250,6 +250,7 @@ impl Fake {
                 let values = if slot.is_empty() { Vec::new() } else { vec![values] };
                 Ok(rows(&columns, values))
             }
+            (Session::Query, sql) if sql.starts_with("WITH asked") => Ok(records(&self.tables)),
             (Session::Query, sql) if sql.contains("WITH known") => Ok(self.names()),
             (Session::Query, sql) if sql.contains("WITH p AS") => Ok(Vec::new()),
             (Session::Query, sql) if sql.contains("FROM pg_catalog.pg_publication WHERE") => {
@@ -259,7 +260,6 @@ impl Fake {
                 let columns = ["schema", "name"];
                 Ok(rows(&columns, self.published.iter().map(|row| row.to_vec()).collect()))
             }
-            (Session::Query, sql) if sql.starts_with("WITH asked") => Ok(records(&self.tables)),
             (Session::Query, sql) if sql.contains("a.attname AS column") => {
                 Ok(records(&self.columns))
             }

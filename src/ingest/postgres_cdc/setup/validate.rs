@@ -16,6 +16,7 @@ use super::{SetupOptions, sql};
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
+use crate::ingest::postgres_cdc::unwritable::{self, UnwritableTable};
 use crate::status::advice::{is_inert, sql_name};
 
 const LEAVE_OUT: &str = "leave it out of `tables`, which skips its rows";
@@ -247,6 +248,33 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
     found.extend(children(catalog.tables));
     found.extend(unlogged(catalog.tables));
     found
+}
+
+/// Adds the `unwritable` tables that the `findings` about the captured ones do not cover. Advice to
+/// publish a whole schema is withheld until all of its tables can be published safely.
+pub fn add_unwritable(
+    findings: &mut Vec<Finding>,
+    catalog: Identities<'_>,
+    unwritable: &[UnwritableTable],
+) {
+    let is_published = !catalog.lacks_publication();
+    let is_uncovered = |it: &&UnwritableTable| {
+        (is_published && it.has_identity) || catalog.tables.iter().all(|own| own.table != it.name)
+    };
+    let tables: Vec<UnwritableTable> = unwritable.iter().filter(is_uncovered).cloned().collect();
+    let Some(finding) = unwritable::finding(&tables, is_published, "") else { return };
+    let proposes_schema =
+        |it: &&mut Finding| matches!(it.code, "publication_missing" | "publication_privileges");
+    match findings.iter_mut().find(proposes_schema) {
+        Some(proposal) => {
+            let fix = finding.fix.or(
+                "make the capture's role a member of the role that owns the tables, and grant it \
+                 CREATE on the database, so that it can publish only the captured ones",
+            );
+            *proposal = Finding { fix, ..finding };
+        }
+        None => findings.extend(is_published.then_some(finding)),
+    }
 }
 
 /// Checks the configured tables. `is_published` is true if their publication exists.

@@ -219,6 +219,7 @@ impl PostgresCdc {
         options.binary = self.plan.binary && !needs_text;
         let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
         let setup = setup.with_awaited(self.awaited_tables.clone());
+        let setup = setup.with_snapshot_exclude(self.capture_stream.snapshots.excluded.clone());
         let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
         let encoder = &self.capture_stream.encoder;
         let setup =

@@ -19,7 +19,8 @@ pub(super) struct TableNameCheck {
     pub last_verified_lsn: Option<Lsn>,
     /// The snapshot queue's last id when the catalog was last queried for it.
     checked_snapshot_id: u64,
-    /// Whether a snapshot has repaired a table that status still names.
+    /// Whether a snapshot has repaired a table that status still names, or the latest query has
+    /// described only some of the tables.
     pub is_report_outdated: bool,
 }
 
@@ -59,7 +60,7 @@ impl TableNameCheck {
             ..
         } = capture;
         let mut read = |rows: Vec<Rows>| {
-            slot.check_migrations(cx, &rows, snapshots)?;
+            self.is_report_outdated |= slot.check_migrations(cx, &rows, snapshots)?;
             slot.check_publication_members(cx, &rows)?;
             if slot.table_name_query().sql(&slot.capture_state.tables).is_none() {
                 return Ok(None);

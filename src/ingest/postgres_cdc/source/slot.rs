@@ -18,19 +18,21 @@ use crate::ingest::postgres::errors::{disconnected, refused};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
-use crate::ingest::postgres_cdc::migrations::Migrations;
+use crate::ingest::postgres_cdc::migrations::{Migrations, snapshot_command};
 use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::postgres_cdc::schemas::{NewTables, SchemaRoster, SchemaSelection};
 use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
+use crate::ingest::postgres_cdc::unwritable::{self, UnwritableTable};
 use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
 use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::statefile::{CaptureState, LsnGap, MAX_ROUTED, RoutedTable, UnfinishedState};
+use crate::status::Status;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;
-use crate::status::reason;
+use crate::status::reason::{self, Reason};
 
 /// The capture's saved state for its replication slot. It is updated as batches are acked, and
 /// copied into each checkpoint.
@@ -41,6 +43,7 @@ pub(super) struct SavedReplicationSlot {
     tables_by_schema: SchemaRoster,
     table_partitions: TablePartitions,
     pub migrations: Migrations,
+    unwritable: Vec<UnwritableTable>,
     /// The end of the server's WAL when set-up last ran.
     setup_wal_end: Lsn,
     /// Whether the latest catalog query found that a schema in `tables` was renamed.
@@ -98,6 +101,7 @@ impl SavedReplicationSlot {
             tables_by_schema: roster,
             table_partitions: partitions,
             migrations,
+            unwritable: Vec::new(),
             setup_wal_end: Lsn::INVALID,
             has_renamed_schema: false,
             new_tables: NewTables::default(),
@@ -344,7 +348,9 @@ impl SavedReplicationSlot {
         let by_schema = lineage::by_schema(&self.capture_state.tables, &self.plan.tables);
         let inventory = self.schema_selection().sql(self.tables_by_schema.oids().chain(by_schema));
         let publication = (!self.uses_test_decoding()).then_some(self.plan.publication.as_str());
-        let definitions = self.can_feed_copies().then(|| self.migrations.sql(publication));
+        let definitions =
+            self.can_feed_copies().then(|| self.migrations.sql(publication, &self.plan.tables));
+        let unwritable = publication.map(|name| unwritable::sql(name, std::iter::empty()));
         if self.uses_test_decoding() && inventory.is_none() && definitions.is_none() {
             return names;
         }
@@ -353,7 +359,10 @@ impl SavedReplicationSlot {
         let partitions =
             (!self.uses_test_decoding()).then(|| TablePartitions::sql(&self.plan.publication));
         let statements: Vec<String> =
-            [members, partitions, definitions, inventory, names].into_iter().flatten().collect();
+            [members, partitions, unwritable, definitions, inventory, names]
+                .into_iter()
+                .flatten()
+                .collect();
         Some(format!("{LOCK_TIMEOUT}; {}", statements.join("; ")))
     }
 
@@ -363,12 +372,13 @@ impl SavedReplicationSlot {
     }
 
     /// Finds the tables whose rows a migration has changed since the previous catalog query.
+    /// Returns whether another query is needed for the rest of the tables.
     pub fn check_migrations(
         &mut self,
         cx: &mut SourceCtx<'_>,
         rows: &[Rows],
         snapshots: &mut TableSnapshots,
-    ) -> Result<(), Finding> {
+    ) -> Result<bool, Finding> {
         let outcome = self.migrations.compare(rows, |table| {
             let is_captured = self.plan.tables.includes(&table.schema, &table.name);
             (is_captured && !snapshots.is_excluded(table)).then(|| snapshots.column_filter(table))
@@ -380,7 +390,25 @@ impl SavedReplicationSlot {
         if outcome.must_save {
             cx.request(Action::Save);
         }
-        Ok(())
+        Ok(outcome.is_partial)
+    }
+
+    /// The report about published tables that the application cannot change. It degrades only a
+    /// source that is meant for copies, because such tables are often written by INSERT alone.
+    fn unwritable_tables(&self) -> Option<Problem> {
+        let UnwritableTable { root, .. } = self.unwritable.first()?;
+        let promises_copies = self.migrations.promises_copies;
+        let after_new_key =
+            match promises_copies && self.plan.tables.includes(&root.schema, &root.name) {
+                true => format!(
+                    ", and send its rows with that key: {}<needs-admin>",
+                    snapshot_command(&root.to_string())
+                ),
+                false => String::new(),
+            };
+        let status = if promises_copies { Status::Degraded } else { Status::Running };
+        let finding = unwritable::finding(&self.unwritable, true, &after_new_key)?;
+        Some(finding.problem(Reason { status, ..reason::TABLE_UNWRITABLE }))
     }
 
     fn stale_copies(&self) -> Option<Problem> {
@@ -453,6 +481,7 @@ impl SavedReplicationSlot {
         cx: &mut SourceCtx<'_>,
         rows: &[Rows],
     ) -> Result<(), Finding> {
+        self.unwritable = unwritable::read(rows)?;
         let of_schemas = self.check_configured_schemas(cx, rows)?;
         if let Some(warnings) = self.table_partitions.review(rows, &self.plan.tables)? {
             warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
@@ -498,7 +527,10 @@ impl SavedReplicationSlot {
     pub fn streaming_condition(&self) -> Problem {
         match &self.awaited_standby {
             Some(finding) => finding.problem(reason::STANDBY_AWAITED),
-            None => self.stale_copies().unwrap_or_else(|| (reason::RUNNING, String::new()).into()),
+            None => self
+                .stale_copies()
+                .or_else(|| self.unwritable_tables())
+                .unwrap_or_else(|| (reason::RUNNING, String::new()).into()),
         }
     }
 

@@ -46,7 +46,8 @@ pub(super) struct TableSnapshots {
     plan: Arc<CapturePlan>,
     pub queue: Queue,
     /// The tables that get no initial snapshot.
-    excluded: Vec<TableName>,
+    /// The entries of `snapshot_exclude`.
+    pub excluded: Vec<TableName>,
     rules: Arc<ColumnRules>,
     /// The lists of the tables that set-up has found, including those of their ancestors.
     filters: HashMap<TableName, ColumnFilter>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::postgres::TargetSession;
-use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, PostgresPlan, Tables};
+use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, PostgresPlan, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
@@ -52,7 +52,7 @@ pub(super) async fn ask(
     (moves, columns, guarded): (Option<RowMoves>, Arc<ColumnRules>, Vec<GuardedTable>),
     (saved, members): (Option<CaptureState>, PublicationMembers),
     (is_imported, is_iggy): (bool, bool),
-    failover: bool,
+    (failover, snapshot_exclude): (bool, Vec<TableName>),
     resolver: Rc<Resolver>,
 ) -> Database {
     let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
@@ -64,6 +64,7 @@ pub(super) async fn ask(
     };
     let options = SetupOptions { failover, ..options(&plan, saved) };
     let setup = Setup::new(options).with_moves(moves).with_columns(columns, guarded);
+    let setup = setup.with_snapshot_exclude(snapshot_exclude);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
         && plan.decoder == Decoder::PgOutput

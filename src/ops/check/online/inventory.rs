@@ -146,9 +146,11 @@ impl Inventory {
             let is_imported = imported_slots.contains(&capture.key);
             let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
             let of_iggy = (is_imported, is_iggy);
-            let failover = source.and_then(|it| it.capture_options()).is_some_and(|it| it.failover);
+            let options = source.and_then(|it| it.capture_options());
+            let options =
+                options.map(|it| (it.failover, it.snapshot_exclude.clone())).unwrap_or_default();
             let asking =
-                database::ask(capture.clone(), rules, saved, of_iggy, failover, resolver.clone());
+                database::ask(capture.clone(), rules, saved, of_iggy, options, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

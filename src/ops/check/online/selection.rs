@@ -33,6 +33,8 @@ pub(crate) struct Selected {
     pub deleted: Vec<TopicPlan>,
     /// Set if the patterns select topics whose messages also arrive by a shorter way.
     pub second_copies: Option<Finding>,
+    /// The entries of `exclude` that match no topic, each as a description and as advice.
+    unmatched_exclusions: Vec<(String, String)>,
     /// Why the lists are incomplete.
     pub failure: Option<AdminError>,
 }
@@ -41,7 +43,17 @@ impl Selected {
     /// The listed topics alone.
     pub(super) fn listed(plan: &MirrorPlan) -> Selected {
         let (excluded, refused, skipped, deleted, second_copies, failure) = Default::default();
-        Selected { plan: plan.clone(), excluded, refused, skipped, deleted, second_copies, failure }
+        let (plan, unmatched_exclusions) = (plan.clone(), Vec::new());
+        Selected {
+            plan,
+            excluded,
+            refused,
+            skipped,
+            deleted,
+            second_copies,
+            unmatched_exclusions,
+            failure,
+        }
     }
 
     pub(super) async fn ask(
@@ -60,7 +72,7 @@ impl Selected {
         // This comes first, so that a topic that is created meanwhile does not seem left out.
         let patterns = options.selection.patterns.iter().map(|include| include.pattern.clone());
         let mut left_out = matching(&Vec::from_iter(patterns), &clusters.up).await?;
-        let DiscoveredTopics { plan, refused, deleted, copies } =
+        let DiscoveredTopics { plan, refused, deleted, copies, unmatched_exclusions } =
             topics::discover(config, &self.plan, clusters).await?;
         let skipped =
             copies.iter().map(|(topic, origin)| (topic.upstream.clone(), self.why(origin)));
@@ -80,6 +92,7 @@ impl Selected {
             }
         }
         (self.refused, self.deleted) = (refused, deleted);
+        self.unmatched_exclusions = unmatched_exclusions;
         let mut copied = Vec::new();
         let origins = try_side_by_side(plan.topics.iter().enumerate(), async |(index, topic)| {
             topics::returning(topic, index >= listed, clusters).await
@@ -147,6 +160,11 @@ impl Selected {
             expected: expected(it).to_owned(),
             advice: AdviceNames::default().with("topic", &it.upstream).fill_all(it.reason.advice),
             ..about(&it.upstream, &format!("is not copied: {}", it.why))
+        }));
+        findings.extend(self.unmatched_exclusions.iter().map(|(seen, advice)| Finding {
+            class: Class::Warning,
+            advice: advice.clone().into(),
+            ..Finding::note(&source, seen.as_str())
         }));
         findings.extend(self.second_copies.clone());
         let skipped = self.skipped.iter();

@@ -1,0 +1,40 @@
+//! Warns of the entries of `exclude_tables` and `snapshot_exclude` that match no table.
+
+use super::facts::read_all;
+use crate::config::TableName;
+use crate::config::exclusions::advice_for_unmatched;
+use crate::ingest::postgres::finding::{Finding, Level};
+use crate::pg_wire::query::Rows;
+
+/// The query returns no more names, and no entry is judged in a database that has as many.
+const MAX_NAMES: usize = 65_536;
+
+/// The query for the names of all tables.
+pub(super) fn sql() -> String {
+    format!(
+        "SELECT n.nspname AS any_schema, c.relname AS name FROM pg_catalog.pg_class c \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') \
+         AND n.nspname !~ '^(pg_|information_schema$)' ORDER BY 1, 2 LIMIT {MAX_NAMES}"
+    )
+}
+
+/// Judges `entries`, each with the key of its list, by an answer that may include the one to
+/// [`sql`].
+pub(super) fn unmatched(
+    answer: &[Rows],
+    entries: &[(&str, TableName)],
+) -> Result<Vec<Finding>, Finding> {
+    let is_ours = |rows: &Rows| rows.columns.first().is_some_and(|it| it == "any_schema");
+    let Some(at) = answer.iter().position(is_ours) else { return Ok(Vec::new()) };
+    let tables = read_all("the tables", &answer[at..=at], |row| row.table("any_schema", "name"))?;
+    let names: Vec<String> = tables.iter().map(TableName::to_string).collect();
+    let is_unmatched = |(_, entry): &&(&str, TableName)| {
+        tables.len() < MAX_NAMES && !tables.iter().any(|it| entry.covers(&it.schema, &it.name))
+    };
+    let finding = |(key, entry): &(&str, TableName)| {
+        let found = format!("the entry {entry} of {key} matches no table, so it keeps nothing out");
+        let advice = advice_for_unmatched(&entry.to_string(), &names);
+        Finding::new(Level::Warning, "exclusion_unmatched", found, "", advice)
+    };
+    Ok(entries.iter().filter(is_unmatched).map(finding).collect())
+}
