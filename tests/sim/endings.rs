@@ -479,3 +479,22 @@ fn a_restart_after_a_purge_reports_the_tail_that_the_stopped_copy_has_lost() {
         assert_eq!((trial.reported(), feed.condition.status), ((7, 0), Status::Error), "{feed:#?}");
     }
 }
+
+#[test]
+fn a_successor_of_a_retired_topic_that_is_deleted_uncopied_is_reported_once() {
+    let mut trial = Trial::new(4, Policy::Stop);
+    trial.write(30);
+    trial.sim.run_for(GRACE);
+    trial.delete();
+    trial.sim.run_for(4 * GRACE);
+    trial.recreate();
+    trial.write(7);
+    trial.sim.run_for(2 * GRACE);
+    trial.delete();
+    for _ in 0..2 {
+        trial.sim.run_for(4 * GRACE);
+        assert_eq!(trial.reported(), (7, 0), "{:#?}", trial.feed());
+        trial.sim.kill();
+        trial.sim.start();
+    }
+}

@@ -37,7 +37,12 @@ enum DeletionStage {
     /// The topic has been retired since this time.
     Retired(UnixMicros),
     /// Upstream has a topic of this name again, and rounds look for the old copy.
-    Returned { retired_at: UnixMicros, copy_missing_since: Option<Millis> },
+    Returned {
+        retired_at: UnixMicros,
+        /// The creation time of the upstream topic that was deleted.
+        deleted_created_at: u64,
+        copy_missing_since: Option<Millis>,
+    },
     /// The shards are dropping the topic's feeds.
     Forgotten,
 }
@@ -87,6 +92,16 @@ impl DeletedTopics {
         }
     }
 
+    /// The latest lookup of the new topic that has taken the name of a retired one, as long as no
+    /// feed reports its messages.
+    pub fn successor<'a>(&self, topic: &'a ProvisionedTopic) -> Option<&'a TopicInfo> {
+        let DeletionStage::Returned { deleted_created_at, .. } = self.stages.get(&topic.name)?
+        else {
+            return None;
+        };
+        topic.upstream.as_ref().filter(|info| info.created_at != *deleted_created_at)
+    }
+
     /// Continues with a topic that an earlier run has retired.
     pub fn resume(&mut self, name: &TopicPlan, retired_at: UnixMicros) {
         self.stages.insert(name.clone(), DeletionStage::Retired(retired_at));
@@ -100,22 +115,22 @@ impl DeletedTopics {
         topic: &mut ProvisionedTopic,
         rounds: &mut ProvisionRounds,
     ) -> Option<Loss> {
-        if let Some(stage) = self.stages.get_mut(&topic.name) {
-            if let DeletionStage::Returned { retired_at, .. } = *stage {
-                *stage = DeletionStage::Retired(retired_at);
-            }
-            return None;
-        }
         let TopicPlan { upstream, downstream } = &topic.name;
         let detail = describe_deleted(upstream);
+        let count = rounds.records.unstarted_backlog(topic, self.successor(topic).is_some());
+        let cause = format!("{detail} before its copy to {downstream} had begun");
+        let loss = Loss::new("gap", &upstream.to_string(), count, &cause, now.wall);
+        topic.shown_ends.clear();
+        topic.counted_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
+        if let Some(stage) = self.stages.get_mut(&topic.name) {
+            let DeletionStage::Returned { retired_at, .. } = *stage else { return None };
+            *stage = DeletionStage::Retired(retired_at);
+            return (count > 0).then_some(loss);
+        }
         let text = format!("{detail}; the destination keeps {downstream}");
         rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(true));
         self.stages.insert(topic.name.clone(), DeletionStage::Closing(BTreeSet::new()));
-        let cause = format!("{detail} before its copy to {downstream} had begun");
-        let count = rounds.records.unstarted_backlog(topic);
-        let loss = Loss::new("gap", &upstream.to_string(), count, &cause, now.wall);
-        topic.shown_ends.clear();
         // Every member of a group would report the same loss, so its finding stays instead.
         let stays_finding = count > 0 && topic.added.is_empty() && rounds.sharing.is_some();
         let reason =
@@ -130,7 +145,13 @@ impl DeletedTopics {
     /// Handles a deleted topic that upstream lists again.
     pub fn handle_returned(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {
         if let Some(retired_at) = self.retired_at(&topic.name) {
-            let stage = DeletionStage::Returned { retired_at, copy_missing_since: None };
+            let deleted_created_at =
+                topic.upstream.as_ref().map_or(topic.saved_upstream, |it| it.created_at);
+            let stage = DeletionStage::Returned {
+                retired_at,
+                deleted_created_at,
+                copy_missing_since: None,
+            };
             self.stages.insert(topic.name.clone(), stage);
         } else if matches!(self.stages.get(&topic.name), Some(DeletionStage::Closing(_))) {
             self.revive(topic, rounds);

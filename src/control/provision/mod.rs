@@ -355,6 +355,13 @@ impl Provisioner {
     pub(crate) fn unstarted(&self) -> impl Iterator<Item = Unstarted<'_>> {
         let is_current = self.rounds.link(Side::Upstream).condition.is_none();
         self.topics.values().filter_map(move |topic| {
+            let (index, name) = (topic.index, &topic.name.upstream);
+            if let Some(info) = self.deleted.successor(topic) {
+                let rows = info.partitions.iter().filter(|row| !topic.remote.contains(&row.id));
+                let starts =
+                    rows.map(|row| (row.id, Some(row.end().saturating_sub(row.messages_count))));
+                return Some(Unstarted { index, name, info, starts: starts.collect(), is_current });
+            }
             let info = topic.upstream.as_ref().filter(|info| {
                 topic.added.len() < info.partitions.len()
                     && !topic.is_held
@@ -365,8 +372,7 @@ impl Provisioner {
             let ids = info.partitions.iter().map(|row| row.id);
             let ids = ids.filter(|id| !topic.added.contains(id));
             let starts = ids.map(|id| (id, fixed.and_then(|it| it.offsets.get(&id).copied())));
-            let (name, starts) = (&topic.name.upstream, starts.collect());
-            Some(Unstarted { index: topic.index, name, info, starts, is_current })
+            Some(Unstarted { index, name, info, starts: starts.collect(), is_current })
         })
     }
 

@@ -51,6 +51,10 @@ pub(super) struct ProvisionedTopic {
     /// The end offsets that status has shown for partitions whose copy had not begun. They can be
     /// newer than `upstream`, because no round is made while the destination is down.
     pub shown_ends: BTreeMap<u32, u64>,
+    /// The creation time of the latest deleted upstream topic whose backlog has been reported.
+    pub counted_created_at: u64,
+    /// The creation time of the upstream topic that the feeds were started for.
+    pub first_created_at: u64,
     /// This round's lookup of the destination while its checks run, and whether it may be stale.
     pub destination: Option<(TopicInfo, bool)>,
     /// The sum of the destination's end offsets at the latest lookup.
@@ -177,6 +181,8 @@ impl ProvisionedTopic {
             grow_at: Millis(0),
             upstream: None,
             shown_ends: BTreeMap::new(),
+            counted_created_at: 0,
+            first_created_at: 0,
             destination: None,
             destination_ends: 0,
             checks: TopicChecks::default(),
@@ -281,6 +287,7 @@ impl ProvisionedTopic {
         self.seen_created_at = self.downstream_created_at;
         self.has_begun = true;
         self.saved_upstream = self.saved_upstream.max(entry.upstream_created_at);
+        self.first_created_at = self.saved_upstream;
         self.added.insert(entry.partition);
         if entry.last.is_some() || entry.counters.messages > 0 {
             self.copied.insert(entry.partition);
@@ -338,6 +345,9 @@ impl ProvisionedTopic {
             self.known_count.get_or_insert(count);
         }
         self.shown_ends.clear();
+        if self.added.is_empty() {
+            self.first_created_at = info.created_at;
+        }
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
         (self.destination, self.watched_at, self.is_missing) = (None, None, false);
     }
