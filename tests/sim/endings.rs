@@ -58,7 +58,7 @@ impl Trial {
         let mut scenario = Scenario::plain(policy, false, String::new());
         let name = crate::batch::TopicName::new(STREAM, "t1");
         scenario.topics.push(Topic { name, partitions: 1 });
-        (scenario.has_patterns, scenario.is_far) = (seed % 3 > 0, rng.bool());
+        (scenario.has_patterns, scenario.is_far) = (!seed.is_multiple_of(3), rng.bool());
         let mut sim = Sim::with_scenario(seed, scenario);
         sim.lines.iter_mut().for_each(|line| line.upstream_changed());
         sim.write(2, 1);
