@@ -110,6 +110,8 @@ fn seeds_that_found_faults_around_ended_logs() {
     // A stop was forgotten after its feed had moved back to a lost tail.
     seeds::run_one(13_316);
     seeds::run_one(15_922);
+    // A feed that was forgotten right after a start still showed its position as durable.
+    seeds::run_one(26_355);
 }
 
 #[test]

@@ -792,7 +792,11 @@ impl Feed {
                 }
             }
             MirrorEvent::Retire => self.parts.upstream.history_mut().absence.is_retired = true,
-            MirrorEvent::Forget => self.parts.checkpoint.forget(),
+            MirrorEvent::Forget => {
+                // Status must not show a position that the next save leaves out.
+                self.parts.upstream.history_mut().absence.is_retired = true;
+                self.parts.checkpoint.forget();
+            }
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
             MirrorEvent::Policies { on_bad_record, is_throttled, connections } => {
                 self.poller.read_ahead.max_connections = connections;
