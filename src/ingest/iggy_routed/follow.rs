@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::position::{Basis, PartitionCursor, TopicPosition};
+use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PartitionInfo, PollFrom, Polled, Record, Verify};
 use crate::ingest::source::MAX_INPUT;
 
@@ -55,9 +56,9 @@ impl Follow {
         })
     }
 
-    /// The limit on the next reply, given the `usual` one.
-    pub fn limit(&self, usual: u64) -> u64 {
-        usual.max(self.large).min(MAX_INPUT)
+    /// The limit on the next reply.
+    pub fn limit(&self) -> u64 {
+        USUAL_REPLY.max(self.large).min(MAX_INPUT)
     }
 
     pub fn handle_too_large(&mut self, size: u64) -> FollowProgress {
@@ -70,14 +71,9 @@ impl Follow {
     }
 
     /// Searches a reply for the last message that was read, and sizes the next poll for half of the
-    /// `usual` limit. `rows` are the partitions at the latest lookup. They identify messages that
+    /// usual limit. `rows` are the partitions at the latest lookup. They identify messages that
     /// the server still returns from a deleted topic, which do not count as a match.
-    pub fn handle_reply(
-        &mut self,
-        polled: &Polled,
-        rows: &[PartitionInfo],
-        usual: u64,
-    ) -> FollowProgress {
+    pub fn handle_reply(&mut self, polled: &Polled, rows: &[PartitionInfo]) -> FollowProgress {
         let Some(&(partition, wanted)) = self.wanted.last() else { return FollowProgress::Found };
         let records = polled.scan(Verify::FramingOnly).unwrap_or_default();
         let row = rows.get(partition as usize);
@@ -104,9 +100,9 @@ impl Follow {
             Some(_) => return FollowProgress::Missing(partition),
         };
         let each = polled.body_len().div_ceil(polled.count.max(1).into()).max(1);
-        let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
+        let fits = u32::try_from(USUAL_REPLY / 2 / each).unwrap_or(MAX_COUNT);
         self.count = fits.clamp(1, MAX_COUNT.min(self.count * 8));
-        self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+        self.large = if each > USUAL_REPLY / 2 { each + each / 4 } else { 0 };
         FollowProgress::Searching
     }
 }

@@ -9,6 +9,7 @@
 //! retention from a hole, and both from the loss of messages that were read.
 
 use super::position::{Basis, PartitionCursor};
+use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::anchor::{Anchor, AnchorReply, Tie, TimePolls};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
@@ -145,9 +146,9 @@ impl PartitionReader {
         }
     }
 
-    /// The limit on the next reply, given the `usual` one.
-    pub fn limit(&self, usual: u64) -> u64 {
-        usual.max(self.large).min(MAX_INPUT)
+    /// The limit on the next reply.
+    pub fn limit(&self) -> u64 {
+        USUAL_REPLY.max(self.large).min(MAX_INPUT)
     }
 
     /// Records that a lookup has shown the topic that is being read.
@@ -297,16 +298,16 @@ impl PartitionReader {
         }
     }
 
-    /// Sizes the next poll by a reply, for half of the `usual` limit.
-    pub fn measure(&mut self, polled: &Polled, usual: u64) {
+    /// Sizes the next poll by a reply, for half of the usual limit.
+    pub fn measure(&mut self, polled: &Polled) {
         let bytes = polled.body_len();
         let each = bytes.div_ceil(u64::from(polled.count.max(1)));
         if polled.count > 0 || self.large > MAX_IDLE_LIMIT {
-            self.large = if each > usual / 2 { each + each / 4 } else { 0 };
+            self.large = if each > USUAL_REPLY / 2 { each + each / 4 } else { 0 };
         }
         if polled.count > 0 {
             self.latest_large = self.large;
-            let fits = u32::try_from(usual / 2 / each).unwrap_or(MAX_COUNT);
+            let fits = u32::try_from(USUAL_REPLY / 2 / each).unwrap_or(MAX_COUNT);
             let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
             self.count = Some(grown.min(fits).clamp(1, MAX_COUNT));
         }

@@ -22,7 +22,7 @@ use crate::status::reason::{self, Reason};
 use crate::time::{Millis, UnixMicros};
 
 /// The limit on an ordinary reply. A topic with a thousand partitions takes a tenth of it.
-const USUAL_REPLY: u64 = 1 << 20;
+pub(super) const USUAL_REPLY: u64 = 1 << 20;
 /// The partitions of one source, whose checkpoint must fit a state file.
 const MAX_PARTITIONS: usize = 16_384;
 
@@ -142,11 +142,9 @@ impl UpstreamSession {
     /// The limit on the reply, in bytes.
     pub fn limit(&self, step: UpstreamRequest) -> u64 {
         match step {
-            UpstreamRequest::Poll(topic, id) => {
-                self.topics[topic].partitions[id as usize].limit(USUAL_REPLY)
-            }
+            UpstreamRequest::Poll(topic, id) => self.topics[topic].partitions[id as usize].limit(),
             UpstreamRequest::Follow(topic) => {
-                self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, |it| it.limit(USUAL_REPLY))
+                self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, Follow::limit)
             }
             _ => USUAL_REPLY,
         }
@@ -342,9 +340,7 @@ impl UpstreamSession {
         topic.lookup_at = cx.now.mono;
         let Some(mut follow) = topic.follow.take() else { return Ok(AnswerEffect::None) };
         let progress = match answer {
-            LinkAnswer::Reply(Reply::Polled(polled)) => {
-                follow.handle_reply(&polled, &topic.rows, USUAL_REPLY)
-            }
+            LinkAnswer::Reply(Reply::Polled(polled)) => follow.handle_reply(&polled, &topic.rows),
             LinkAnswer::TooLarge(size) => follow.handle_too_large(size.into()),
             LinkAnswer::Refused(error) if !error.is_not_found() => {
                 return Err(refusal(self.name(index), error));
@@ -438,11 +434,8 @@ impl UpstreamSession {
         }
         let (topic, count) = (&mut self.topics[index], info.partitions.len());
         if count < topic.partitions.len() {
-            report(
-                cx,
-                ("partition_removed", 1),
-                format!("{name} has {count} partitions left; unread messages are lost"),
-            );
+            let text = format!("{name} has {count} partitions left; unread messages are lost");
+            report(cx, ("partition_removed", 1), text);
         }
         let due = (cx.now.mono, 0);
         topic.partitions.resize_with(count, || PartitionReader::due_at(due));
@@ -486,7 +479,7 @@ impl UpstreamSession {
         let reply = PollReply { polled, records, connection, asked_at };
         let outcome = partition.handle_reply(cursor, reply, has_retention);
         if matches!(outcome, PollOutcome::Records(_) | PollOutcome::CaughtUp) {
-            partition.measure(polled, USUAL_REPLY);
+            partition.measure(polled);
         }
         if !matches!(outcome, PollOutcome::Short | PollOutcome::Again | PollOutcome::OverlapAlone) {
             partition.short_since = None;
@@ -588,11 +581,8 @@ impl UpstreamSession {
             }
         };
         let lost = (reason::OFFSET_EXPIRED.code, cursor.next.saturating_sub(next).max(1));
-        report(
-            cx,
-            lost,
-            format!("offset_expired: {detail}; the copy continues at {}", cursor.next),
-        );
+        let text = format!("offset_expired: {detail}; the copy continues at {}", cursor.next);
+        report(cx, lost, text);
         Ok(cursor)
     }
 
@@ -606,11 +596,8 @@ impl UpstreamSession {
         if self.plan.on_history_changed == OnHistoryChanged::Fail {
             return Err(SourceError::BadMessage(reason, detail));
         }
-        report(
-            cx,
-            (reason.code, 1),
-            format!("{}: {detail}; the copy restarts at the first message", reason.code),
-        );
+        let text = format!("{}: {detail}; the copy restarts at the first message", reason.code);
+        report(cx, (reason.code, 1), text);
         cx.request(Action::NewEpoch);
         Ok(())
     }
