@@ -72,17 +72,19 @@ pub struct Reader {
     /// Whether the cursor is a numeric `initial_offset` that the log may not have reached yet.
     awaits_initial_offset: bool,
     anchor: Anchor,
-    can_poll_by_time: bool,
+    /// Whether the caller can send a poll that starts at a time instead of an offset.
+    pub(crate) can_poll_by_time: bool,
     continuity: Continuity,
     /// The poll in flight.
     poll_in_flight: Option<PollRequest>,
     tie_in_flight: Tie,
     pending_hints: Option<PendingHints>,
     /// Whether the server truncates a reply to the reserved bytes.
-    server_caps_reply_bytes: bool,
-    /// Whether a poll of an idle partition accepts the first part of a record, instead of reading
-    /// the record again as a whole.
-    keeps_partial_records: bool,
+    pub(crate) server_caps_reply_bytes: bool,
+    /// An idle reader polls for one message, and normally reads a record again if that message is
+    /// only its beginning. If this is set, it accepts the partial record, so that no message is
+    /// read twice.
+    pub(crate) keeps_partial_records: bool,
     /// A cautiously high estimate of the bytes of one message.
     message_size_estimate: u64,
     /// The mean bytes of a message in the latest reply that had any.
@@ -175,26 +177,9 @@ impl Reader {
         self.timer.wake_after_back_off();
     }
 
-    /// Sets whether the server that gets the next poll can limit its reply by bytes.
-    pub(crate) fn set_server_caps_reply_bytes(&mut self, limits_bytes: bool) {
-        self.server_caps_reply_bytes = limits_bytes;
-    }
-
-    /// Sets whether the caller can send a poll that starts at a time instead of an offset.
-    pub(crate) fn set_can_poll_by_time(&mut self, can_poll: bool) {
-        self.can_poll_by_time = can_poll;
-    }
-
     /// Sets the round-trip time to upstream, or `None` if it is short.
     pub(crate) fn set_long_round_trip(&mut self, round_trip: Option<Duration>) {
         self.timer.long_round_trip = round_trip;
-    }
-
-    /// An idle reader polls for one message, and normally reads a record again if that message is
-    /// only its beginning. With `keeps`, it accepts the partial record, so that no message is read
-    /// twice.
-    pub(crate) fn keep_partial_records(&mut self, keeps: bool) {
-        self.keeps_partial_records = keeps;
     }
 
     /// The next offset to read.
@@ -276,7 +261,7 @@ impl Reader {
     /// The time up to which the reported end includes every message that upstream had. `watched_at`
     /// is the time up to which a watcher has passed on every change as a hint.
     pub(crate) fn end_seen_at(&self, watched_at: Option<Millis>) -> Option<Millis> {
-        let watched_at = self.pending_hints.map_or(watched_at, |hints| hints.unseen_since());
+        let watched_at = self.pending_hints.map_or(watched_at, |hints| hints.unseen_since);
         let watched_at = watched_at.unwrap_or_default().max(self.silent_until);
         self.end_confirmed_at.map(|confirmed_at| confirmed_at.max(watched_at))
     }
@@ -462,12 +447,7 @@ impl Reader {
     /// record, and the expected bytes of the reply.
     pub(crate) fn size_poll_to_whole_records(&self, size: u64) -> (u64, u64) {
         let count = self.record_size.round(size / self.message_size_estimate.max(1));
-        (
-            count,
-            count
-                .saturating_mul(self.message_size_estimate)
-                .saturating_add(REPLY_HEADER_MARGIN_BYTES),
-        )
+        (count, self.expected_reply_bytes(count))
     }
 
     /// Limits `poll` to `count` new messages, without changing the memory that it reserves.
@@ -477,10 +457,12 @@ impl Reader {
         PollRequest { count: poll.count.min(count), ..poll }
     }
 
+    fn expected_reply_bytes(&self, count: u64) -> u64 {
+        count.saturating_mul(self.message_size_estimate).saturating_add(REPLY_HEADER_MARGIN_BYTES)
+    }
+
     fn reply_bytes_to_reserve(&self, count: u64) -> u64 {
-        let expected = count
-            .saturating_mul(self.message_size_estimate)
-            .saturating_add(REPLY_HEADER_MARGIN_BYTES);
+        let expected = self.expected_reply_bytes(count);
         expected.saturating_add(expected / 2).max(RESERVE_LEAST)
     }
 
@@ -675,11 +657,8 @@ impl Reader {
     /// Moves the cursor past a reply that was read ahead, and returns its new messages. The reply
     /// must repeat the last message read and add one; otherwise returns `None` and changes nothing.
     pub(crate) fn accept_read_ahead_reply(&mut self, fetched: ReadAheadReply) -> Option<Run> {
-        let (end, time, size) = (
-            fetched.log_end_offset,
-            fetched.request_period.clone(),
-            fetched.message_count_and_bytes,
-        );
+        let (end, time) = (fetched.log_end_offset, fetched.request_period.clone());
+        let (count, bytes) = fetched.message_count_and_bytes;
         let (last_offset, last_message) = self.last_read()?;
         let run = fetched.messages_after(last_offset, last_message)?;
         // The reply may be older than others, so it must not lower the end or the time of its
@@ -687,7 +666,7 @@ impl Reader {
         self.reported_end_offset = self.reported_end_offset.max(end);
         self.replied_at = self.replied_at.max(time.end);
         self.confirm_end(time.start);
-        self.update_size_estimate(size.0, size.1);
+        self.update_size_estimate(count, bytes);
         self.cursor = run.next_offset();
         self.last_read_fingerprint = run.last().map(|last| fingerprint(&last));
         // These messages came over another connection, possibly from another node. The next regular
@@ -885,7 +864,7 @@ mod tests {
     /// A reader that has read the last two of a log's ten large messages.
     fn caught_up_reader() -> Reader {
         let mut reader = Reader::new(Verify::Full);
-        reader.set_can_poll_by_time(true);
+        reader.can_poll_by_time = true;
         reader.seek(8, None);
         let poll = PollRequest { from: PollFrom::Offset(8), count: 16, reserve: RESERVE_LEAST };
         reader.poll_sent_at(Millis(0), poll);
@@ -961,7 +940,7 @@ mod tests {
     fn busy_reader(end: u64, round_trip: Option<Duration>) -> Reader {
         let mut reader = Reader::new(Verify::FramingOnly);
         reader.seek(end - 3, None);
-        reader.set_can_poll_by_time(true);
+        reader.can_poll_by_time = true;
         reader.set_long_round_trip(round_trip);
         let from = PollFrom::Offset(end - 3);
         reader.poll_sent_at(Millis(0), PollRequest { from, count: 8, reserve: RESERVE_LEAST });
@@ -1006,7 +985,7 @@ mod tests {
     #[test]
     fn a_young_backlog_of_large_single_messages_is_proven_by_time() {
         let mut reader = Reader::new(Verify::Full);
-        reader.set_can_poll_by_time(true);
+        reader.can_poll_by_time = true;
         for offset in 0..4 {
             assert_eq!(poll(&mut reader, offset * 2_000), (PollFrom::Offset(offset), offset > 0));
             let single = backlog_reply(offset..offset + 1, offset * 60_000, &[b'a'; 1000]);

@@ -28,7 +28,7 @@ pub(super) struct PendingHints {
     end: u64,
     messages: u64,
     bytes: u64,
-    unseen_since: Option<Millis>,
+    pub unseen_since: Option<Millis>,
     /// Whether a poll has been sent since the latest hint, so that its reply answers them all.
     is_polled: bool,
     /// How many polls have not found the messages up to `end`.
@@ -47,10 +47,6 @@ impl PendingHints {
             is_polled: false,
             ..earlier
         }
-    }
-
-    pub fn unseen_since(&self) -> Option<Millis> {
-        self.unseen_since
     }
 
     /// The messages and bytes that a poll should expect, unless they exceed `target` bytes. Both

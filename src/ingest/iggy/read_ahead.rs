@@ -28,19 +28,14 @@ impl ReadAheadReply {
     /// no messages or a damaged record.
     pub fn new(
         reader: &Reader,
-        time: Range<Millis>,
+        request_period: Range<Millis>,
         mut polled: Polled,
         scanned: Option<Box<Scanned>>,
     ) -> Option<ReadAheadReply> {
-        let size = (polled.count, polled.records.len() as u64);
+        let message_count_and_bytes = (polled.count, polled.records.len() as u64);
         let run = polled.take_scanned(reader.record_verification, scanned).ok()??;
-        let end = polled.current_offset.saturating_add(1).max(run.next_offset());
-        Some(ReadAheadReply {
-            run,
-            log_end_offset: end,
-            request_period: time,
-            message_count_and_bytes: size,
-        })
+        let log_end_offset = polled.current_offset.saturating_add(1).max(run.next_offset());
+        Some(ReadAheadReply { run, log_end_offset, request_period, message_count_and_bytes })
     }
 
     /// The memory that the reply needs in addition to its bytes on the wire; see

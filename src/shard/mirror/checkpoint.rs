@@ -325,11 +325,8 @@ impl MirrorCheckpoint {
         if start > next {
             self.record_gap(self.new_gap(ctx, next..start), start - next);
         } else if position.max(start) < next {
-            self.state_entry.record_repeat(Repeat {
-                first: position.max(start),
-                last: next - 1,
-                found_at,
-            });
+            let (first, last) = (position.max(start), next - 1);
+            self.state_entry.record_repeat(Repeat { first, last, found_at });
         }
         self.start_copy(start, end, self.state_entry.upstream_created_at, created_at);
         if let Some(offset) = sole {
@@ -452,7 +449,6 @@ impl MirrorCheckpoint {
         self.state_entry.position = first;
         self.state_entry.last = None;
         self.new_epoch();
-        self.needs_urgent_save = true;
     }
 
     /// Records the offsets from the position up to `end` as a gap, because their log has ended. The
@@ -534,14 +530,12 @@ impl MirrorCheckpoint {
             self.count_lost(self.map.count(end, expected_end));
             self.map.forget_holes(end);
             self.new_epoch();
-            self.needs_urgent_save = true;
         } else if position > self.state_entry.position {
             self.count_copied(self.map.count(expected_end, end));
         } else if end < expected_end {
             self.record_epoch_cause("the destination lost messages that upstream never had".into());
             self.map.forget_holes(end);
             self.new_epoch();
-            self.needs_urgent_save = true;
         }
         let end = self.map.shared_end(end);
         let newest = last.zip(self.map.piece_of(end.saturating_sub(1)));
@@ -569,10 +563,8 @@ impl MirrorCheckpoint {
             let gap = self.new_gap(ctx, from..to);
             // Count only the offsets that no earlier gap has counted. The offset map and the saved
             // gap records each omit some earlier gaps, so both overestimate: take the lower count.
-            self.record_gap(
-                gap,
-                self.map.newly_missing(&gap).min(self.count_offsets_outside_gaps(from..to)),
-            );
+            let outside_gaps = self.count_offsets_outside_gaps(from..to);
+            self.record_gap(gap, self.map.newly_missing(&gap).min(outside_gaps));
         }
         self.continue_at(to, end);
     }
@@ -733,5 +725,6 @@ impl MirrorCheckpoint {
     fn new_epoch(&mut self) {
         self.state_entry.epoch += 1;
         self.state_entry.counters.resets += 1;
+        self.needs_urgent_save = true;
     }
 }

@@ -15,6 +15,7 @@ use crate::config::OnDestinationLost;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
+use crate::status::reason;
 use crate::time::UnixMicros;
 
 pub(crate) struct CopyState<'a> {
@@ -44,13 +45,14 @@ impl CopyState<'_> {
                 UnixMicros(seen),
                 UnixMicros(self.checkpoint.state_entry().upstream_created_at)
             );
-            self.history.handle_topic_replaced(self.checkpoint, detail)?;
+            let reason = reason::HISTORY_CHANGED;
+            self.history.apply_on_history_changed(self.checkpoint, reason, detail, None)?;
             // The new copy would hide a lost tail of the old one, so `kept_copy` gets a turn first.
             return Break(FeedTransition::ResumeAgain);
         }
         let row = self.history.check_partition(info, self.config.partition)?;
         if other.is_none() && !self.history.known_end.has_log_ended() {
-            if !ctx.conns.may_topic_counts_lag(self.history.conn()) {
+            if !ctx.conns.may_topic_counts_lag(self.history.conn) {
                 self.history.known_end.check_for_shrinking(row.end());
             }
             self.history.reopen_account(self.checkpoint);

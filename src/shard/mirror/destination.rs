@@ -47,8 +47,8 @@ struct LatestSend {
 
 pub(crate) struct Destination {
     cluster: Arc<ClusterPlan>,
-    leader: DestinationLeader,
-    writer: Writer,
+    pub leader: DestinationLeader,
+    pub writer: Writer,
     latest_send: LatestSend,
     /// The topic's number of partitions at the latest lookup.
     pub partition_count: u32,
@@ -105,22 +105,6 @@ impl Destination {
     /// How long the destination may still append a send whose connection was lost.
     pub fn settle_time(&self, ctx: &Ctx<'_>) -> Duration {
         self.cluster.settle.among(ctx.conns.nodes(self.conn()).is_some_and(Nodes::are_several))
-    }
-
-    pub fn leader(&self) -> &DestinationLeader {
-        &self.leader
-    }
-
-    pub fn leader_mut(&mut self) -> &mut DestinationLeader {
-        &mut self.leader
-    }
-
-    pub fn writer(&self) -> &Writer {
-        &self.writer
-    }
-
-    pub fn writer_mut(&mut self) -> &mut Writer {
-        &mut self.writer
     }
 
     /// Closes the connection. The shard opens a new one.

@@ -85,7 +85,7 @@ impl Feed {
         let resume = Resume::new(spec.downstream_created_at);
         let mut parts = MirrorFeedComponents::new(spec, ctx);
         if let Some(gap) = parts.checkpoint.deleted_backlog() {
-            parts.upstream.reader_mut().saw_end(gap.last + 1);
+            parts.upstream.reader.saw_end(gap.last + 1);
         }
         let durable_position = parts.checkpoint.position();
         Feed {
@@ -112,7 +112,7 @@ impl Feed {
 
     /// The backlog to save with the entry, unless the feed keeps up.
     pub fn backlog(&self) -> Option<Backlog> {
-        self.parts.upstream.history().known_end.saved_beyond(self.parts.checkpoint.position())
+        self.parts.upstream.history.known_end.saved_beyond(self.parts.checkpoint.position())
     }
 
     /// Returns the cause of the newest gap once, if the destination has lost those messages.
@@ -125,7 +125,7 @@ impl Feed {
     }
 
     pub fn is_retired(&self) -> bool {
-        self.parts.upstream.history().absence.is_retired
+        self.parts.upstream.history.absence.is_retired
     }
 
     pub fn is_ended(&self) -> bool {
@@ -145,7 +145,7 @@ impl Feed {
     pub fn restore(&mut self, acks: BalancedAcks, backlog: Option<Backlog>) {
         self.parts.checkpoint.balanced_acks = acks;
         if let Some(backlog) = backlog {
-            self.parts.upstream.history_mut().known_end = KnownEnd::restored(backlog);
+            self.parts.upstream.history.known_end = KnownEnd::restored(backlog);
         }
     }
 
@@ -171,7 +171,7 @@ impl Feed {
         let flow =
             self.control_findings.apply(&mut self.parts, ctx, self.stage == FeedStage::Copying);
         self.apply_transition(ctx, flow);
-        if let Some(rate) = self.parts.upstream.throttle_mut().new_rate.take() {
+        if let Some(rate) = self.parts.upstream.throttle.new_rate.take() {
             ctx.rate_limit_bucket.set_rate(ctx.now.mono, rate);
         }
         // A feed that drains takes its share back, because the shard removes one for each feed.
@@ -183,7 +183,7 @@ impl Feed {
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
         self.parts.upstream.long_poll_messages = None;
         if !self.poller.later_tie.holds_records() {
-            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer().is_empty());
+            self.parts.upstream.confirm_end_if_read(!self.parts.destination.writer.is_empty());
         }
         self.save_backlog_end(ctx);
         self.parts.record_pacing_wait(ctx);
@@ -197,7 +197,7 @@ impl Feed {
                 FeedStage::Dormant | FeedStage::Paused | FeedStage::Closing(_) | FeedStage::Ended
             )
         {
-            self.parts.destination.leader_mut().release_other_node_conns(ctx);
+            self.parts.destination.leader.release_other_node_conns(ctx);
         }
     }
 
@@ -221,7 +221,7 @@ impl Feed {
     /// Requests a regular save for a new end of the backlog. A feed that drains has a last save.
     fn save_backlog_end(&mut self, ctx: &mut Ctx<'_>) {
         let Some(position) = self.entry().map(|entry| entry.position) else { return };
-        let known_end = &mut self.parts.upstream.history_mut().known_end;
+        let known_end = &mut self.parts.upstream.history.known_end;
         if known_end.update_saved(ctx.now.mono, position, ctx.draining) && !ctx.draining {
             self.parts.checkpoint.mark_changed(ctx);
         }
@@ -256,7 +256,7 @@ impl Feed {
             }
             FeedStage::Copying
                 if self.control_findings.has_destination_shrunk
-                    && self.parts.destination.writer().is_empty() =>
+                    && self.parts.destination.writer.is_empty() =>
             {
                 self.control_findings.has_destination_shrunk = false;
                 ctx.request_turn_at(Some(ctx.now.mono));
@@ -291,26 +291,20 @@ impl Feed {
         }
         let checks_copy =
             !self.resume.has_reported_copy() && self.kept_copy.is_due(&parts.copy(), ctx.now.mono);
-        if parts.upstream.history().absence.is_topic_deleted && !checks_copy {
-            parts.set_status(
-                ctx,
-                reason::TOPIC_GONE,
-                describe_deleted(&parts.config.topic.upstream),
-            );
+        if parts.upstream.history.absence.is_topic_deleted && !checks_copy {
+            let detail = describe_deleted(&parts.config.topic.upstream);
+            parts.set_status(ctx, reason::TOPIC_GONE, detail);
             parts.buffers.release(ctx);
             self.stage = FeedStage::Dormant;
             return;
         }
-        parts.destination.leader_mut().begin_resume(ctx);
+        parts.destination.leader.begin_resume(ctx);
         if !ctx.conns.is_up(parts.upstream.conn()) || !ctx.conns.is_up(parts.destination.conn()) {
             return;
         }
         if let Some(until) = parts.lost_send_settles_at(ctx) {
-            parts.set_status(
-                ctx,
-                reason::SETTLING,
-                "a send on a lost connection may still reach the destination",
-            );
+            let detail = "a send on a lost connection may still reach the destination";
+            parts.set_status(ctx, reason::SETTLING, detail);
             ctx.request_turn_at(Some(until));
         } else if self.resume.needs_permit(parts) && !parts.buffers.has_oversize_permit() {
             parts.set_status(ctx, reason::RESUMING, "waiting for the buffer for large messages");
@@ -334,12 +328,9 @@ impl Feed {
     /// Pauses the feed once its send in flight has been answered. Until then the queued records are
     /// kept, because the operator may end the pause first.
     fn pause(&mut self, ctx: &mut Ctx<'_>) {
-        self.parts.set_status(
-            ctx,
-            if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER },
-            "",
-        );
-        if self.stage != FeedStage::Paused && !self.parts.destination.writer().is_waiting() {
+        let reason = if ctx.paused { reason::PAUSED } else { reason::CUTTING_OVER };
+        self.parts.set_status(ctx, reason, "");
+        if self.stage != FeedStage::Paused && !self.parts.destination.writer.is_waiting() {
             self.parts.checkpoint.pause(self.has_resumed());
             self.leave_stage_for(ctx, FeedStage::Paused);
             self.restart_grace_periods(self.parts.upstream.conn());
@@ -351,19 +342,16 @@ impl Feed {
     /// requests a last save.
     fn drain(&mut self, ctx: &mut Ctx<'_>) {
         self.parts.set_status(ctx, reason::DRAINING, "");
-        self.parts.destination.writer_mut().clear_queue();
-        if self.parts.destination.writer().is_waiting() {
+        self.parts.destination.writer.clear_queue();
+        if self.parts.destination.writer.is_waiting() {
             return;
         }
         let was_copying = self.has_resumed();
         self.leave_stage_for(ctx, FeedStage::Ended);
-        match self.entry() {
-            Some(_) => {
-                self.stage =
-                    FeedStage::Closing(self.parts.checkpoint.request_final_save(ctx, was_copying))
-            }
-            None => self.end(ctx),
+        if self.entry().is_none() {
+            return self.end(ctx);
         }
+        self.stage = FeedStage::Closing(self.parts.checkpoint.request_final_save(ctx, was_copying));
     }
 
     fn end(&mut self, ctx: &Ctx<'_>) {
@@ -403,9 +391,11 @@ impl Feed {
             FeedTransition::ReadBackOversize(sample) => self.resume.oversize_sample = Some(sample),
             FeedTransition::MoveToNode(node) => {
                 self.leave_stage_for(ctx, next);
-                return self.parts.destination.leader_mut().use_node(ctx, Some(&node));
+                return self.parts.destination.leader.use_node(ctx, Some(&node));
             }
-            FeedTransition::DestinationBehind(detail) => self.resume.set_behind_detail(detail),
+            FeedTransition::DestinationBehind(detail) => {
+                self.resume.destination_behind_detail = Some(detail)
+            }
             FeedTransition::DestinationAhead(detail) => {
                 self.resume.destination_ahead_detail = Some(detail)
             }
@@ -419,8 +409,8 @@ impl Feed {
                 next = FeedStage::BackingOff(now + RESUME_RECHECK_DELAY);
             }
             FeedTransition::RetryLater(reason, detail) => {
-                let until = now + parts.backoff.failed(ctx.rng);
-                return self.leave_with_error(ctx, FeedStage::BackingOff(until), reason, detail);
+                next = FeedStage::BackingOff(now + parts.backoff.failed(ctx.rng));
+                parts.report_error(ctx, reason, detail);
             }
             FeedTransition::AwaitTopic(detail) => {
                 parts.set_status(ctx, reason::TOPIC_GONE, detail);
@@ -444,7 +434,7 @@ impl Feed {
     }
 
     fn request_new_destination(&mut self, ctx: &mut Ctx<'_>) {
-        self.parts.destination.leader_mut().restart_at_configured();
+        self.parts.destination.leader.restart_at_configured();
         self.leave_stage_for(ctx, FeedStage::Recreating);
         let feed = self.parts.config.id;
         ctx.outputs.push(Output::ToControl(ShardMessage::EnsureDestination { feed }));
@@ -461,8 +451,9 @@ impl Feed {
         if let Some(cause) = cause {
             self.resume.unresolved_stop = Some(UnresolvedStop::new(cause, detail.clone()));
         }
-        self.leave_with_error(ctx, FeedStage::Ended, reason, detail);
-        self.parts.health.set_stop_cause(cause);
+        self.parts.report_error(ctx, reason, detail);
+        self.leave_stage_for(ctx, FeedStage::Ended);
+        self.parts.health.stop_cause = cause;
         if self.entry().is_some() {
             // Save the checkpoint, so that the error count survives a restart of the
             // daemon.
@@ -473,9 +464,9 @@ impl Feed {
     /// Enters the copy phase after a resume has found that the destination ends at `end`.
     fn start_copying(&mut self, ctx: &mut Ctx<'_>, end: u64) {
         let parts = &mut self.parts;
-        parts.upstream.history_mut().known_end.handle_resumed();
-        parts.destination.leader_mut().end_resume();
-        parts.destination.writer_mut().restart(end);
+        parts.upstream.history.known_end.handle_resumed();
+        parts.destination.leader.end_resume();
+        parts.destination.writer.restart(end);
         parts.seek_reader_to_position(parts.checkpoint.previous_fingerprint());
         parts.health.record_progress(ctx.now.mono);
         parts.buffers.return_query_memory(ctx);
@@ -487,26 +478,14 @@ impl Feed {
             parts.checkpoint.handle_resumed(ctx).map_or(FeedStage::Copying, FeedStage::Saving);
     }
 
-    fn leave_with_error(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        next: FeedStage,
-        reason: Reason,
-        detail: String,
-    ) {
-        self.parts.checkpoint.record_error(detail.clone());
-        self.parts.set_status(ctx, reason, detail);
-        self.leave_stage_for(ctx, next);
-    }
-
     /// Leaves the current stage for `next`. Queued records are dropped and requests in flight are
     /// abandoned, so the outcome of a send in flight becomes unknown.
     fn leave_stage_for(&mut self, ctx: &mut Ctx<'_>, next: FeedStage) {
-        if self.parts.destination.writer().is_waiting() {
+        if self.parts.destination.writer.is_waiting() {
             self.parts.abandon_send(ctx, false);
         }
-        self.parts.destination.writer_mut().clear_queue();
-        self.parts.upstream.reader_mut().reconnected();
+        self.parts.destination.writer.clear_queue();
+        self.parts.upstream.reader.reconnected();
         self.poller.stop();
         self.parts.bad_records.abandon_dead_letter();
         self.parts.abandon_requests(ctx);
@@ -592,7 +571,7 @@ impl Feed {
         use RequestPurpose::Earliest;
         let Feed { parts, poller, .. } = self;
         if purpose == RequestPurpose::Poll && poller.read_ahead.is_reply_for_range(ctx) {
-            let partition = (parts.config.partition, parts.upstream.reader_mut());
+            let partition = (parts.config.partition, &mut parts.upstream.reader);
             poller.read_ahead.handle_reply(partition, &mut parts.buffers, ctx, conn, reply);
             return Continue(());
         }
@@ -610,7 +589,7 @@ impl Feed {
                     parts.set_status(ctx, reason, detail);
                     return Continue(());
                 }
-                RequestPurpose::Send => parts.destination.writer_mut().put_back(),
+                RequestPurpose::Send => parts.destination.writer.put_back(),
                 _ => {}
             }
             return retry_later(reason, detail);
@@ -712,7 +691,7 @@ impl Feed {
         // log is unchanged. The feed then resumes, which compares the last copied messages.
         let needs_comparison = is_fault
             && self.parts.checkpoint.state_entry().last.is_some()
-            && self.parts.upstream.reader().last_read().is_none();
+            && self.parts.upstream.reader.last_read().is_none();
         // Records that wait for a lookup must not keep the oversize permit during an outage.
         let blocks_permit = is_fault
             && self.poller.later_tie.holds_records()
@@ -751,12 +730,13 @@ impl Feed {
     }
 
     pub fn handle_event(&mut self, event: MirrorEvent) {
+        let (history, findings) = (&mut self.parts.upstream.history, &mut self.control_findings);
         match event {
             MirrorEvent::Recalled { start, stop } => {
-                let start = start.filter(|_| self.entry().is_none());
-                self.parts.upstream.history_mut().fixed_start = start;
+                let has_position = self.parts.checkpoint.entry_with_position().is_some();
+                history.fixed_start = start.filter(|_| !has_position);
                 if matches!(stop, Some((StopCause::HistoryLost, _))) {
-                    self.parts.upstream.history_mut().known_end = KnownEnd::closed();
+                    history.known_end = KnownEnd::closed();
                 }
                 self.resume.unresolved_stop =
                     stop.map(|(cause, detail)| UnresolvedStop::new(cause, detail));
@@ -768,33 +748,26 @@ impl Feed {
             MirrorEvent::DestinationPartitions(count) => {
                 self.parts.destination.partition_count = count
             }
-            MirrorEvent::DestinationShrunk => self.control_findings.has_destination_shrunk = true,
-            MirrorEvent::LoopDetected(detail) => {
-                self.control_findings.mirror_loop_detail = Some(detail)
-            }
-            MirrorEvent::OtherMirror(detail) => self.control_findings.other_mirror_detail = detail,
+            MirrorEvent::DestinationShrunk => findings.has_destination_shrunk = true,
+            MirrorEvent::LoopDetected(detail) => findings.mirror_loop_detail = Some(detail),
+            MirrorEvent::OtherMirror(detail) => findings.other_mirror_detail = detail,
             MirrorEvent::DestinationEmpty(partitions) => {
-                self.control_findings.empty_topic_partition_count = Some(partitions)
+                findings.empty_topic_partition_count = Some(partitions)
             }
-            MirrorEvent::DestinationEnd(end) => {
-                self.control_findings.destination_end_offset = Some(end)
-            }
-            MirrorEvent::Discovered => {
-                self.parts.upstream.history_mut().absence.is_discovered = true
-            }
+            MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
+            MirrorEvent::Discovered => history.absence.is_discovered = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => {
-                let absence = &mut self.parts.upstream.history_mut().absence;
-                absence.is_topic_deleted = is_deleted;
-                absence.is_retired &= is_deleted;
-                absence.restart();
+                history.absence.is_topic_deleted = is_deleted;
+                history.absence.is_retired &= is_deleted;
+                history.absence.restart();
                 if matches!(self.stage, FeedStage::BackingOff(_)) {
                     self.stage = FeedStage::Waiting;
                 }
             }
-            MirrorEvent::Retire => self.parts.upstream.history_mut().absence.is_retired = true,
+            MirrorEvent::Retire => history.absence.is_retired = true,
             MirrorEvent::Forget => {
                 // Status must not show a position that the next save leaves out.
-                self.parts.upstream.history_mut().absence.is_retired = true;
+                history.absence.is_retired = true;
                 self.parts.checkpoint.forget();
             }
             MirrorEvent::Hold(hold) => self.cutover_pause = hold,
@@ -803,7 +776,7 @@ impl Feed {
                 self.parts.bad_records.set_policy(on_bad_record);
                 self.parts.upstream.set_throttled(is_throttled);
             }
-            MirrorEvent::Rate(rate) => self.parts.upstream.throttle_mut().new_rate = Some(rate),
+            MirrorEvent::Rate(rate) => self.parts.upstream.throttle.new_rate = Some(rate),
         }
     }
 
@@ -862,14 +835,14 @@ impl Feed {
 
     fn recheck_destination_topic(&mut self, ctx: &mut Ctx<'_>) {
         if !matches!(self.stage, FeedStage::Recreating | FeedStage::Closing(_) | FeedStage::Ended) {
-            let restart = self.parts.destination.leader_mut().restart_at_configured();
+            let restart = self.parts.destination.leader.restart_at_configured();
             self.apply_transition(ctx, Break(restart));
         }
     }
 
     /// Returns the view from which the shard makes its status report.
     pub fn report(&self) -> FeedReport<'_> {
-        let history = self.parts.upstream.history();
+        let history = &self.parts.upstream.history;
         let is_copy_in_doubt = match self.stage {
             FeedStage::Saving(_) | FeedStage::Copying | FeedStage::Dormant => false,
             FeedStage::Recreating => true,

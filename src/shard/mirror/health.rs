@@ -13,7 +13,7 @@ pub(crate) struct FeedHealth {
     condition: Condition,
     /// The cause of the stop that `condition` reports, if any. It is cleared whenever the condition
     /// is replaced.
-    stop_cause: Option<StopCause>,
+    pub stop_cause: Option<StopCause>,
     /// Consecutive attempts that did not move the position.
     attempts_without_progress: u32,
     /// When the position last moved, or work began to wait.
@@ -43,14 +43,6 @@ impl FeedHealth {
     pub fn set_condition(&mut self, reason: Reason, detail: String, now: Now) {
         self.condition.update(reason, detail, now);
         self.stop_cause = None;
-    }
-
-    pub fn set_stop_cause(&mut self, cause: Option<StopCause>) {
-        self.stop_cause = cause;
-    }
-
-    pub fn stop_cause(&self) -> Option<StopCause> {
-        self.stop_cause
     }
 
     pub fn has_reason(&self, reason: Reason) -> bool {

@@ -51,8 +51,9 @@ pub(crate) enum LogEnding {
 
 pub(crate) struct UpstreamHistory {
     plan: Arc<MirrorPlan>,
-    topic: TopicName,
-    conn: ConnId,
+    pub topic: TopicName,
+    /// The connection over which the feed reads upstream.
+    pub conn: ConnId,
     /// Set if the next resume must start a new copy.
     pub new_copy_cause: Option<NewCopyCause>,
     /// The start offset that the control thread chose and saved when it first saw this partition.
@@ -91,14 +92,6 @@ impl UpstreamHistory {
             log_too_short_since: None,
             older_topic_seen_since: None,
         }
-    }
-
-    pub fn conn(&self) -> ConnId {
-        self.conn
-    }
-
-    pub fn set_conn(&mut self, conn: ConnId) {
-        self.conn = conn;
     }
 
     pub fn topic_created_at(&self) -> u64 {
@@ -147,11 +140,8 @@ impl UpstreamHistory {
                 let certain = known.before_purge().max(checkpoint.position());
                 let certain =
                     checkpoint.deleted_backlog().map_or(certain, |gap| certain.max(gap.last + 1));
-                suspect_purge(
-                    checkpoint,
-                    ctx,
-                    known.suspected_before_purge().saturating_sub(certain),
-                );
+                let suspected = known.suspected_before_purge().saturating_sub(certain);
+                suspect_purge(checkpoint, ctx, suspected);
                 certain
             }
         };
@@ -234,10 +224,6 @@ impl UpstreamHistory {
     /// passed yet.
     pub fn is_short_within_grace(&mut self, now: Millis) -> bool {
         now.since(self.log_too_short_since(now)) < self.plan.reset_grace
-    }
-
-    pub fn topic(&self) -> &TopicName {
-        &self.topic
     }
 
     pub fn forget_short_log(&mut self) {
@@ -341,16 +327,6 @@ impl UpstreamHistory {
         (reason, format!("{detail}; {node} {why}"))
     }
 
-    /// Applies `on_history_changed` to a topic that was replaced: stops the feed, or makes the next
-    /// resume start a new copy.
-    pub fn handle_topic_replaced(
-        &mut self,
-        checkpoint: &mut MirrorCheckpoint,
-        detail: String,
-    ) -> Flow {
-        self.apply_on_history_changed(checkpoint, reason::HISTORY_CHANGED, detail, None)
-    }
-
     /// Applies `on_history_changed` to a topic that is the same, but has lost messages that were
     /// copied.
     pub fn handle_lost_messages(
@@ -371,15 +347,12 @@ impl UpstreamHistory {
 
     /// Applies `on_history_changed` to a loss of copied messages that `detail` describes in full.
     pub fn apply_loss_policy(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) -> Flow {
-        self.apply_on_history_changed(
-            checkpoint,
-            reason::HISTORY_LOST,
-            detail,
-            Some(StopCause::HistoryLost),
-        )
+        let cause = Some(StopCause::HistoryLost);
+        self.apply_on_history_changed(checkpoint, reason::HISTORY_LOST, detail, cause)
     }
 
-    fn apply_on_history_changed(
+    /// Applies `on_history_changed`: stops the feed, or makes the next resume start a new copy.
+    pub fn apply_on_history_changed(
         &mut self,
         checkpoint: &mut MirrorCheckpoint,
         reason: Reason,

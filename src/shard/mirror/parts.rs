@@ -133,9 +133,14 @@ pub(crate) struct PartitionQuery {
 }
 
 impl PartitionQuery {
+    /// A query for up to `count` messages of the feed's own partition.
+    pub fn new(purpose: RequestPurpose, from: PollFrom, count: u32) -> PartitionQuery {
+        PartitionQuery { purpose, partition: None, from, count }
+    }
+
     /// A query for a single message.
     pub fn single_message(purpose: RequestPurpose, from: PollFrom) -> PartitionQuery {
-        PartitionQuery { purpose, partition: None, from, count: 1 }
+        PartitionQuery::new(purpose, from, 1)
     }
 
     pub fn in_partition(self, partition: u32) -> PartitionQuery {
@@ -165,6 +170,12 @@ impl FeedConfig {
         format!("reading {side}: {}", Right::ReadTopic.lacking(stream, topic))
     }
 
+    pub fn poll_request(&self, query: PartitionQuery) -> Request {
+        let PartitionQuery { purpose, partition, from, count } = query;
+        let TopicName { stream, topic } = self.topic_for(purpose).clone();
+        Request::Poll { stream, topic, partition: partition.unwrap_or(self.partition), from, count }
+    }
+
     fn topic_for(&self, purpose: RequestPurpose) -> &TopicName {
         if is_upstream(purpose) { &self.topic.upstream } else { &self.topic.downstream }
     }
@@ -188,7 +199,7 @@ pub(crate) struct MirrorFeedComponents {
     request_generation: u32,
     /// The number of requests that await a reply, including abandoned ones.
     requests_in_flight: u32,
-    latest_request_ticket: Ticket,
+    pub latest_request_ticket: Ticket,
     /// Whether a send awaits its reply. Unlike the writer, this flag still counts an abandoned
     /// send, because no second send may be in flight beside it either (I2).
     is_sending: bool,
@@ -231,7 +242,7 @@ impl MirrorFeedComponents {
     /// The part of the feed that most steps of a resume work on.
     pub fn copy(&mut self) -> CopyState<'_> {
         let MirrorFeedComponents { config, destination, checkpoint, upstream, .. } = self;
-        CopyState { config, destination, checkpoint, history: upstream.history_mut() }
+        CopyState { config, destination, checkpoint, history: &mut upstream.history }
     }
 
     /// Sends a request to the side that `purpose` belongs to. `limit` is the largest reply, in
@@ -264,10 +275,6 @@ impl MirrorFeedComponents {
         ctx.conns.paced_paths.begin_request(path, ctx.now, self.latest_request_ticket, transfer);
     }
 
-    pub fn latest_request_ticket(&self) -> Ticket {
-        self.latest_request_ticket
-    }
-
     /// Records whether the feed is waiting only because its path has too many bytes in flight. Such
     /// a wait does not count as a stall.
     pub fn record_pacing_wait(&mut self, ctx: &Ctx<'_>) {
@@ -292,19 +299,9 @@ impl MirrorFeedComponents {
         self.request_untimed(ctx, conn, request, purpose, limit);
     }
 
-    /// Sends a read-ahead poll. It is not timed, because its duration would be mistaken for that of
-    /// the feed's own poll.
-    pub fn send_read_ahead_poll(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        conn: ConnId,
-        poll: Request,
-        limit: u64,
-    ) {
-        self.request_untimed(ctx, conn, poll, RequestPurpose::Poll, limit);
-    }
-
-    fn request_untimed(
+    /// Sends a request without timing it. The duration of a read-ahead poll, for example, would be
+    /// mistaken for that of the feed's own poll.
+    pub fn request_untimed(
         &mut self,
         ctx: &mut Ctx<'_>,
         conn: ConnId,
@@ -341,7 +338,7 @@ impl MirrorFeedComponents {
     pub fn look_up_topic(&mut self, ctx: &mut Ctx<'_>, purpose: RequestPurpose) {
         self.rtt.handle_request(purpose, ctx.now);
         if is_upstream(purpose) {
-            self.upstream.history_mut().absence.looked_up_at = ctx.now.mono;
+            self.upstream.history.absence.looked_up_at = ctx.now.mono;
         }
         self.look_up_topic_on_conn(ctx, self.conn_for(purpose), purpose);
     }
@@ -377,18 +374,13 @@ impl MirrorFeedComponents {
     /// server exceeds the limit.
     pub fn is_truncated(&self, polled: &Polled) -> Flow<bool> {
         let has_more = |last: &Record| last.next_offset() <= polled.current_offset;
-        Continue(
-            polled.count < self.queried_message_count
-                && records_of(polled)?.last().is_some_and(has_more),
-        )
+        let is_short = polled.count < self.queried_message_count;
+        Continue(is_short && records_of(polled)?.last().is_some_and(has_more))
     }
 
     /// Sends a poll, for whose reply the caller has reserved `limit` bytes.
     pub fn poll_with_limit(&mut self, ctx: &mut Ctx<'_>, poll: PartitionQuery, limit: u64) {
-        let PartitionQuery { purpose, partition, from, count } = poll;
-        let TopicName { stream, topic } = self.config.topic_for(purpose).clone();
-        let partition = partition.unwrap_or(self.config.partition);
-        self.request(ctx, Request::Poll { stream, topic, partition, from, count }, purpose, limit);
+        self.request(ctx, self.config.poll_request(poll), poll.purpose, limit);
     }
 
     /// Polls upstream for the messages that were appended at or after `time`.
@@ -451,9 +443,9 @@ impl MirrorFeedComponents {
 
     /// Requests the oversize permit once a poll is due and the feed holds no other messages.
     pub fn request_permit_when_idle(&mut self, ctx: &mut Ctx<'_>) {
-        if ctx.now.mono < self.upstream.reader().next_at() {
-            ctx.request_turn_at(Some(self.upstream.reader().next_at()));
-        } else if self.destination.writer().is_empty()
+        if ctx.now.mono < self.upstream.reader.next_at() {
+            ctx.request_turn_at(Some(self.upstream.reader.next_at()));
+        } else if self.destination.writer.is_empty()
             && self.buffers.poll_reservation.total() == 0
             && !ctx.commit_lane.failing()
         {
@@ -464,8 +456,7 @@ impl MirrorFeedComponents {
     /// Rejects a reply of upstream that contradicts its request or an earlier reply. The poll is
     /// repeated on a new connection after a delay.
     pub fn reject_reply(&mut self, ctx: &mut Ctx<'_>, detail: String) {
-        self.checkpoint.record_error(detail.clone());
-        self.set_status(ctx, reason::WAITING_UPSTREAM, detail);
+        self.report_error(ctx, reason::WAITING_UPSTREAM, detail);
         let until = ctx.now.mono + self.backoff.failed(ctx.rng);
         self.upstream.reconnect_at(ctx, until);
     }
@@ -477,10 +468,10 @@ impl MirrorFeedComponents {
 
     /// Passes new records to the writer. The time for which they wait counts from now.
     pub fn queue_for_sending(&mut self, now: Millis, run: Run) {
-        if self.destination.writer().is_empty() {
+        if self.destination.writer.is_empty() {
             self.health.record_progress(now);
         }
-        self.destination.writer_mut().push(run);
+        self.destination.writer.push(run);
     }
 
     /// Tells `health` whether messages are waiting to be copied, because only then can the feed be
@@ -488,9 +479,9 @@ impl MirrorFeedComponents {
     pub fn track_progress(&mut self, now: Millis, is_starved: bool) {
         let position = self.checkpoint.position();
         let has_work = is_starved
-            || !self.destination.writer().is_empty()
-            || (self.upstream.reader().reported_end() > position
-                && !self.upstream.throttle().has_delayed_recently(now));
+            || !self.destination.writer.is_empty()
+            || (self.upstream.reader.reported_end() > position
+                && !self.upstream.throttle.has_delayed_recently(now));
         self.health.track_backlog(now, position, has_work);
     }
 
@@ -516,6 +507,12 @@ impl MirrorFeedComponents {
 
     fn side_of(&self, conn: ConnId) -> Side {
         if conn == self.upstream.conn() { Side::Upstream } else { Side::Downstream }
+    }
+
+    /// Counts an error, and shows it as the feed's status.
+    pub fn report_error(&mut self, ctx: &Ctx<'_>, reason: Reason, detail: String) {
+        self.checkpoint.record_error(detail.clone());
+        self.set_status(ctx, reason, detail);
     }
 
     /// Sets the feed's status. While the destination refuses sends or a primary cannot be reached,

@@ -32,7 +32,7 @@ impl<'a> FeedReport<'a> {
         if self.is_copy_in_doubt {
             return Some((config.id, CopyVerdict::InDoubt));
         }
-        let absent_at = upstream.history().absence.confirmed_at();
+        let absent_at = upstream.history.absence.confirmed_at();
         match absent_at.filter(|_| self.known_end() == Some(checkpoint.position())) {
             Some(at) => Some((config.id, CopyVerdict::CompleteAt(now.wall_time_of(at)))),
             None if checkpoint.entry_with_position().is_some() => None,
@@ -45,7 +45,7 @@ impl<'a> FeedReport<'a> {
     fn known_end(self) -> Option<u64> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = self.parts;
         let (reader, history, end) =
-            (upstream.reader(), upstream.history(), upstream.highest_known_end());
+            (&upstream.reader, &upstream.history, upstream.highest_known_end());
         let is_absent = history.absence.confirmed_at().is_some();
         let has_other_log = !self.is_copying && history.has_other_log(checkpoint);
         let gap = checkpoint.deleted_backlog().filter(|_| !self.is_copying);
@@ -67,8 +67,8 @@ impl<'a> FeedReport<'a> {
     /// includes every message that upstream had then.
     pub fn source_and_lag_confirmed_at(self) -> (&'a SourceKey, Option<Millis>) {
         let MirrorFeedComponents { config, upstream, .. } = self.parts;
-        let ended_at = self.cut_over_at().or(upstream.history().absence.confirmed_at());
-        (&config.plan.key, ended_at.or(upstream.reader().end_confirmed_at()))
+        let ended_at = self.cut_over_at().or(upstream.history.absence.confirmed_at());
+        (&config.plan.key, ended_at.or(upstream.reader.end_confirmed_at()))
     }
 
     /// Returns the last time at which upstream had no message beyond the feed's end offset. This
@@ -78,7 +78,7 @@ impl<'a> FeedReport<'a> {
         self,
         watched_at: impl Fn(&SourceKey) -> Option<Millis>,
     ) -> Option<(FeedId, Millis)> {
-        let (config, reader) = (&self.parts.config, self.parts.upstream.reader());
+        let (config, reader) = (&self.parts.config, &self.parts.upstream.reader);
         let is_following = self.is_copying
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
@@ -99,7 +99,7 @@ impl<'a> FeedReport<'a> {
     /// If the feed has stopped for a cause that a later resume must rule out, such as a divergence,
     /// returns that cause.
     pub fn stop_cause(self) -> Option<(FeedId, StopCause)> {
-        Some((self.parts.config.id, self.parts.health.stop_cause()?))
+        Some((self.parts.config.id, self.parts.health.stop_cause?))
     }
 
     pub fn offset_map(self) -> Option<(FeedId, FeedMap)> {
@@ -107,26 +107,18 @@ impl<'a> FeedReport<'a> {
     }
 
     pub fn snapshot(self, now: Now, conns: &Conns) -> FeedSnapshot {
-        let MirrorFeedComponents { checkpoint, health, rtt, .. } = &self.parts;
+        let MirrorFeedComponents { upstream, checkpoint, health, rtt, .. } = &self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let (entry, position) = (checkpoint.state_entry(), checkpoint.position());
         let known_end = self.known_end();
         let end = known_end.unwrap_or(0);
-        let own = health.current_condition(
-            now,
-            plan,
-            self.poller.awaited_memory_name(),
-            checkpoint.last_error(),
-        );
-        let own = self.parts.upstream.history().condition_if_topic_deleted(
-            own,
-            end.saturating_sub(position),
-            now,
-        );
+        let lag_messages = end.saturating_sub(position);
+        let awaited_memory = self.poller.awaited_memory_name();
+        let own = health.current_condition(now, plan, awaited_memory, checkpoint.last_error());
+        let own = upstream.history.condition_if_topic_deleted(own, lag_messages, now);
         let has_backlog = end > position || known_end.is_none();
-        let is_throttled =
-            has_backlog && self.parts.upstream.throttle().has_delayed_recently(now.mono);
+        let is_throttled = has_backlog && upstream.throttle.has_delayed_recently(now.mono);
         let own = own.or_note(reason::THROTTLED, || {
             is_throttled.then(|| "max_bytes_per_second holds the next poll back".into())
         });
@@ -147,7 +139,7 @@ impl<'a> FeedReport<'a> {
             // A new epoch may begin below the saved position of the old one.
             durable_position: self.durable_position.min(position),
             delta: checkpoint.map().delta(position),
-            lag_messages: end.saturating_sub(position),
+            lag_messages,
             counters: checkpoint.counters(),
             gaps: entry.gaps.clone(),
             repeats: entry.repeats.clone(),
@@ -155,7 +147,7 @@ impl<'a> FeedReport<'a> {
             epoch: entry.epoch,
             upstream_node: node(self.parts.upstream.conn()),
             downstream_node: node(self.parts.destination.conn()),
-            foreign_nodes: self.parts.destination.leader().quarantine.shown(),
+            foreign_nodes: self.parts.destination.leader.quarantine.shown(),
             sends: rtt.acked_send_count,
             sent_records: rtt.acked_record_count,
             round_trip: rtt.min_round_trip(),

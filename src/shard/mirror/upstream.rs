@@ -25,7 +25,6 @@ use crate::time::Millis;
 const BACKLOG_BYTES_TO_MOVE_BACK: u64 = 16 << 20;
 
 pub(crate) struct Upstream {
-    conn: ConnId,
     /// The connection that the feed was assigned at its start.
     first_conn: ConnId,
     /// The connection to which the feed is to move, because it has room for a long poll.
@@ -37,11 +36,11 @@ pub(crate) struct Upstream {
     pub long_poll_messages: Option<Polled>,
     /// The time of the poll whose proof was last sent to the other feeds of the topic.
     pub proof_shared_at: Option<Millis>,
-    reader: Reader,
+    pub reader: Reader,
     /// The reader's cursor at the latest [`Upstream::confirm_end_if_read`].
     previous_cursor: u64,
-    history: UpstreamHistory,
-    throttle: Throttle,
+    pub history: UpstreamHistory,
+    pub throttle: Throttle,
     /// Whether a lookup on the current connection has shown the expected topic.
     is_topic_verified: bool,
     /// The next recorded gap at or above the reader's cursor; see
@@ -58,7 +57,6 @@ impl Upstream {
         let mut reader = Reader::new(verify);
         reader.set_known_since(spec.saved.is_some().then_some(ctx.now.mono));
         Upstream {
-            conn,
             first_conn: conn,
             requested_conn: None,
             primary: None,
@@ -74,7 +72,7 @@ impl Upstream {
     }
 
     pub fn conn(&self) -> ConnId {
-        self.conn
+        self.history.conn
     }
 
     pub fn primary(&self) -> u8 {
@@ -98,7 +96,7 @@ impl Upstream {
             backlog.saturating_mul(self.reader.message_size()) >= BACKLOG_BYTES_TO_MOVE_BACK;
         let requested = self.requested_conn.take();
         let wanted = if has_backlog { Some(self.first_conn) } else { requested };
-        if let Some(conn) = wanted.filter(|conn| *conn != self.conn && ctx.conns.is_up(*conn)) {
+        if let Some(conn) = wanted.filter(|conn| *conn != self.conn() && ctx.conns.is_up(*conn)) {
             self.move_to(conn, feed, ctx.conns, ctx.outputs);
         }
     }
@@ -107,8 +105,7 @@ impl Upstream {
     /// checked again.
     pub fn move_to(&mut self, conn: ConnId, id: FeedId, conns: &mut Conns, out: &mut Vec<Output>) {
         conns.add_feed_to_slot(id, conn);
-        conns.release_slot(id, std::mem::replace(&mut self.conn, conn), out);
-        self.history.set_conn(conn);
+        conns.release_slot(id, std::mem::replace(&mut self.history.conn, conn), out);
         self.handle_conn_down();
     }
 
@@ -154,30 +151,6 @@ impl Upstream {
         self.reader.reported_end().max(self.history.known_end.highest())
     }
 
-    pub fn reader(&self) -> &Reader {
-        &self.reader
-    }
-
-    pub fn reader_mut(&mut self) -> &mut Reader {
-        &mut self.reader
-    }
-
-    pub fn history(&self) -> &UpstreamHistory {
-        &self.history
-    }
-
-    pub fn history_mut(&mut self) -> &mut UpstreamHistory {
-        &mut self.history
-    }
-
-    pub fn throttle(&self) -> &Throttle {
-        &self.throttle
-    }
-
-    pub fn throttle_mut(&mut self) -> &mut Throttle {
-        &mut self.throttle
-    }
-
     /// Whether the source has `max_bytes_per_second`.
     pub fn is_throttled(&self) -> bool {
         self.throttle.is_enabled
@@ -187,7 +160,7 @@ impl Upstream {
     /// instead of reading them again, so that no message counts twice towards the limit.
     pub fn set_throttled(&mut self, is_throttled: bool) {
         self.throttle.is_enabled = is_throttled;
-        self.reader.keep_partial_records(is_throttled);
+        self.reader.keeps_partial_records = is_throttled;
     }
 
     /// Whether the feed may poll for messages to copy without looking up the topic first.
@@ -231,7 +204,7 @@ impl Upstream {
 
     /// Closes the connection. The shard opens a new one.
     pub fn close(&self, ctx: &mut Ctx<'_>) {
-        ctx.conns.close_slot(self.conn, ctx.outputs);
+        ctx.conns.close_slot(self.conn(), ctx.outputs);
     }
 
     /// Gives up the current poll and the connection, and sends no poll before `until`.

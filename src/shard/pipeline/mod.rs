@@ -373,7 +373,7 @@ impl Pipeline {
             ConnEvent::RoundTrip(conn, time) => self.conns.set_round_trip(conn, time),
             ConnEvent::Waited(id, waited) => {
                 self.with_idle_topic_watches(now, out, |watches, cx| {
-                    watches.handle_long_poll_reply(cx, id, waited)
+                    watches.long_polls.handle_reply(cx, id, waited)
                 });
             }
         }

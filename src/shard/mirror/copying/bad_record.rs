@@ -230,7 +230,7 @@ impl BadRecords {
     ) {
         let Some(series) = self.consecutive_skips.take() else { return };
         checkpoint.undo_skips(ctx, series.offsets.start);
-        destination.writer_mut().limit_messages_per_send(series.offsets, 1);
+        destination.writer.limit_messages_per_send(series.offsets, 1);
     }
 }
 
@@ -241,11 +241,8 @@ pub(crate) fn undo_skips_if_unanswered(
     parts: &mut MirrorFeedComponents,
     ctx: &mut Ctx<'_>,
 ) -> Flow {
-    let Some(series) = parts
-        .bad_records
-        .skips_ending_at_position(&parts.checkpoint)
-        .filter(|series| series.has_skip_without_error_code)
-    else {
+    let series = parts.bad_records.skips_ending_at_position(&parts.checkpoint);
+    let Some(series) = series.filter(|series| series.has_skip_without_error_code) else {
         return Continue(());
     };
     let first = series.offsets.start;
@@ -316,8 +313,7 @@ pub(crate) fn apply_letter_progress(
             Break(FeedTransition::ResumeAgain)
         }
         DeadLetterProgress::Failed(detail) => {
-            checkpoint.record_error(detail.clone());
-            parts.set_status(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
+            parts.report_error(ctx, reason::DEAD_LETTER_UNAVAILABLE, detail);
             ctx.request_turn_at(Some(ctx.now.mono));
             // Back off, so that other feeds can use the buffers meanwhile.
             Break(FeedTransition::BackOffForOutage)

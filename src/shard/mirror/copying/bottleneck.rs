@@ -37,21 +37,14 @@ pub(crate) struct TcpCounters {
 
 impl TcpCounters {
     pub fn since(self, earlier: TcpCounters) -> TcpCounters {
+        let growth = |count: fn(TcpCounters) -> u64| count(self).saturating_sub(count(earlier));
         TcpCounters {
             round_trip: self.round_trip,
-            retransmitted_packets: self
-                .retransmitted_packets
-                .saturating_sub(earlier.retransmitted_packets),
-            out_of_order_packets: self
-                .out_of_order_packets
-                .saturating_sub(earlier.out_of_order_packets),
-            sending_micros: self.sending_micros.saturating_sub(earlier.sending_micros),
-            peer_window_full_micros: self
-                .peer_window_full_micros
-                .saturating_sub(earlier.peer_window_full_micros),
-            send_buffer_full_micros: self
-                .send_buffer_full_micros
-                .saturating_sub(earlier.send_buffer_full_micros),
+            retransmitted_packets: growth(|it| it.retransmitted_packets),
+            out_of_order_packets: growth(|it| it.out_of_order_packets),
+            sending_micros: growth(|it| it.sending_micros),
+            peer_window_full_micros: growth(|it| it.peer_window_full_micros),
+            send_buffer_full_micros: growth(|it| it.send_buffer_full_micros),
         }
     }
 }
@@ -118,11 +111,8 @@ impl BottleneckDiagnosis {
             *self = BottleneckDiagnosis::default();
             return None;
         }
-        self.summed_samples
-            .feed_counts_by_wait_cause
-            .iter_mut()
-            .zip(sample.feed_counts_by_wait_cause)
-            .for_each(|(sum, feeds)| *sum += feeds);
+        let sums = self.summed_samples.feed_counts_by_wait_cause.iter_mut();
+        sums.zip(sample.feed_counts_by_wait_cause).for_each(|(sum, feeds)| *sum += feeds);
         self.summed_samples.cpu_fraction += sample.cpu_fraction / f64::from(SAMPLES_PER_DIAGNOSIS);
         self.summed_samples.upstream += sample.upstream;
         self.summed_samples.downstream += sample.downstream;
@@ -141,10 +131,7 @@ impl BottleneckDiagnosis {
                 Bottleneck::Destination if is_recovering => self.reported_bottleneck,
                 verdict => Some(verdict).filter(|limit| !is_early(limit)),
             };
-            *self = BottleneckDiagnosis {
-                reported_bottleneck: shown,
-                ..BottleneckDiagnosis::default()
-            };
+            *self = BottleneckDiagnosis { reported_bottleneck: shown, ..Default::default() };
         }
         self.reported_bottleneck
     }

@@ -119,7 +119,7 @@ impl DeadLetterWriter {
                 LetterAttempts { offset: pending_skip.offset, ..LetterAttempts::default() };
         }
         let conn = match &self.alternative_node {
-            Some((_, node)) => parts.destination.leader_mut().connect_to_other_node(ctx, node),
+            Some((_, node)) => parts.destination.leader.connect_to_other_node(ctx, node),
             None => parts.destination.conn(),
         };
         match ctx.conns.reach(conn, ctx.now.mono) {
@@ -131,12 +131,10 @@ impl DeadLetterWriter {
         }
         let TopicName { stream, topic } = self.topic.clone();
         let (request, limit) = match self.step {
-            DeadLetterStep::IdentifyNode
-                if !parts.buffers.borrow_for_query(ctx, MAX_TOPIC_REPLY_BYTES) =>
-            {
-                return DeadLetterProgress::Pending;
-            }
             DeadLetterStep::IdentifyNode => {
+                if !parts.buffers.borrow_for_query(ctx, MAX_TOPIC_REPLY_BYTES) {
+                    return DeadLetterProgress::Pending;
+                }
                 (topic_lookup_request(&parts.config.topic.downstream), MAX_TOPIC_REPLY_BYTES)
             }
             DeadLetterStep::CreateStream => (Request::CreateStream { stream }, RESERVE_LEAST),
@@ -186,11 +184,8 @@ impl DeadLetterWriter {
                 DeadLetterStep::Send
             }
             (DeadLetterStep::IdentifyNode, ..) => {
-                return self.try_next_node(
-                    parts,
-                    ctx,
-                    "a node does not show the destination topic",
-                );
+                let why = "a node does not show the destination topic";
+                return self.try_next_node(parts, ctx, why);
             }
             // The user may be allowed to create topics, but no streams.
             (DeadLetterStep::CreateStream, Ok(_), _)
@@ -206,7 +201,9 @@ impl DeadLetterWriter {
                 self.current_attempts = LetterAttempts::default();
                 return DeadLetterProgress::Stored;
             }
-            (DeadLetterStep::Send, _, Some(error)) => return self.handle_refusal(parts, error),
+            (DeadLetterStep::Send, _, Some(error)) => {
+                return self.handle_refusal(error, parts.config.plan.auto_create);
+            }
             (step, ..) => {
                 self.current_attempts.unanswered_sends += u32::from(step == DeadLetterStep::Send);
                 ctx.conns.close_slot(conn, ctx.outputs);
@@ -217,11 +214,7 @@ impl DeadLetterWriter {
         DeadLetterProgress::Pending
     }
 
-    fn handle_refusal(
-        &mut self,
-        parts: &MirrorFeedComponents,
-        error: ServerError,
-    ) -> DeadLetterProgress {
+    fn handle_refusal(&mut self, error: ServerError, may_create: bool) -> DeadLetterProgress {
         let blames_letter = error.is_bad_record() || error.is_too_large();
         self.current_attempts.unanswered_sends = 0;
         match self.current_attempts.last_sent_content {
@@ -231,10 +224,7 @@ impl DeadLetterWriter {
             LetterContent::Payload if blames_letter => {
                 self.current_attempts.fullest_allowed_content = LetterContent::Description
             }
-            _ if error.is_not_found()
-                && parts.config.plan.auto_create
-                && !self.has_requested_topic_creation =>
-            {
+            _ if error.is_not_found() && may_create && !self.has_requested_topic_creation => {
                 self.step = DeadLetterStep::CreateStream;
                 self.has_requested_topic_creation = true;
             }
@@ -263,7 +253,7 @@ impl DeadLetterWriter {
     ) -> DeadLetterProgress {
         let all = ctx.conns.nodes(parts.destination.conn()).map(Nodes::to_try).unwrap_or_default();
         let last = self.alternative_node.take().map(|(index, _)| index);
-        let next = next_after(&all, last, |node| parts.destination.leader().can_reach(ctx, node));
+        let next = next_after(&all, last, |node| parts.destination.leader.can_reach(ctx, node));
         self.alternative_node =
             next.filter(|_| all.len() > 1).map(|index| (index, all[index].clone()));
         self.failure_with_detail(why)
@@ -291,22 +281,16 @@ impl LetterAttempts {
                 && self.unanswered_sends % MOST_UNANSWERED_SENDS != MOST_UNANSWERED_SENDS - 1;
         self.last_sent_content =
             if is_storable { self.fullest_allowed_content } else { LetterContent::Description };
-        let message = parts
-            .destination
-            .writer()
-            .first_queued_message()
-            .filter(|message| message.offset == pending_skip.offset);
+        let first = parts.destination.writer.first_queued_message();
+        let message = first.filter(|message| message.offset == pending_skip.offset);
         let (own_headers, payload) = match self.last_sent_content {
             LetterContent::Message => (message?.user_headers, message?.payload),
             LetterContent::Payload => (&[][..], message?.payload),
             LetterContent::Description => (&[][..], pending_skip.detail.as_bytes()),
         };
         let origin_timestamp = message.map_or(now, |message| message.origin_timestamp);
-        let user_headers = &[
-            own_headers,
-            &dead_letter_headers(parts, pending_skip, self.last_sent_content, message),
-        ]
-        .concat();
+        let added = dead_letter_headers(parts, pending_skip, self.last_sent_content, message);
+        let user_headers = &[own_headers, &added].concat();
         let id = dead_letter_id(parts, pending_skip.offset);
         let letter = Message { id, origin_timestamp, payload, user_headers };
         Some(build_record(&[letter]).expect("one message that was polled is far below 4 GiB"))

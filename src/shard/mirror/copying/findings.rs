@@ -67,23 +67,18 @@ impl TopicLookupFindings {
         ctx: &mut Ctx<'_>,
         is_copying: bool,
     ) -> Flow {
-        let (empty, end, loop_detail) = (
-            self.empty_topic_partition_count.take(),
-            self.destination_end_offset.take(),
-            self.mirror_loop_detail.take(),
-        );
-        if let Some(detail) = loop_detail.filter(|_| !ctx.draining) {
+        let empty = self.empty_topic_partition_count.take();
+        let end = self.destination_end_offset.take();
+        if let Some(detail) = self.mirror_loop_detail.take().filter(|_| !ctx.draining) {
             return fail(reason::ECHO, detail);
         }
         if !is_copying {
             return Continue(());
         }
-        let is_idle = parts.destination.writer().is_empty()
+        let is_idle = parts.destination.writer.is_empty()
             && parts.health.time_since_progress(ctx.now.mono) >= RESUME_RECHECK_DELAY;
-        let expected_end = parts
-            .checkpoint
-            .expected_destination_end()
-            .filter(|expected_end| is_idle && *expected_end > 0);
+        let expected_end =
+            parts.checkpoint.expected_destination_end().filter(|end| is_idle && *end > 0);
         if let Some((expected_end, partitions)) = expected_end.zip(empty) {
             self.verify_destination_empty(parts, ctx, expected_end, partitions)?;
         }
@@ -110,13 +105,11 @@ impl TopicLookupFindings {
         parts: &MirrorFeedComponents,
         now: Now,
     ) -> Option<String> {
-        let EmptyDestinationPeriod {
-            first_seen_empty_at: since, last_seen_empty_at: seen_at, ..
-        } = self.empty_destination_period(parts, now.mono)?;
+        let period = self.empty_destination_period(parts, now.mono)?;
         let (name, copied) =
             (&parts.config.topic.downstream, parts.checkpoint.expected_destination_end()?);
         // Require a second lookup, because a single one may not include a recent ack yet.
-        (seen_at > since).then(|| {
+        (period.last_seen_empty_at > period.first_seen_empty_at).then(|| {
             format!("destination {name} shows none of the {copied} messages that were copied")
         })
     }
@@ -138,9 +131,8 @@ impl TopicLookupFindings {
     /// Records that the destination of a balanced copy shows no message, and returns since when it
     /// has shown none.
     fn record_empty_destination(&mut self, parts: &MirrorFeedComponents, now: Millis) -> Millis {
-        let since = self
-            .empty_destination_period(parts, now)
-            .map_or(now, |period| period.first_seen_empty_at);
+        let earlier = self.empty_destination_period(parts, now);
+        let since = earlier.map_or(now, |period| period.first_seen_empty_at);
         self.empty_destination_period = Some(EmptyDestinationPeriod {
             first_seen_empty_at: since,
             last_seen_empty_at: now,
@@ -229,7 +221,7 @@ impl TopicLookupFindings {
             Ok(Reply::Polled(polled)) => polled.count > 0 || polled.current_offset > 0,
             _ => false,
         };
-        match has_end || !parts.destination.writer().is_empty() {
+        match has_end || !parts.destination.writer.is_empty() {
             true => self.empty_destination_period = None,
             false if !parts.config.is_balanced() => {
                 return Break(FeedTransition::ResumeAgain);
@@ -245,10 +237,8 @@ impl TopicLookupFindings {
     /// message each. A server that is starting reports the same, so the copies count as lost only
     /// after `reset_grace`.
     fn handle_all_partitions_empty(&mut self, parts: &MirrorFeedComponents, now: Millis) -> Flow {
-        let (since, copied) = (
-            self.record_empty_destination(parts, now),
-            parts.checkpoint.expected_destination_end(),
-        );
+        let since = self.record_empty_destination(parts, now);
+        let copied = parts.checkpoint.expected_destination_end();
         let lost = copied.filter(|copied| *copied > u64::from(self.unchecked_partitions.end));
         match lost.filter(|_| now.since(since) >= parts.config.plan.reset_grace) {
             Some(copied) => Break(FeedTransition::DestinationEmptied(

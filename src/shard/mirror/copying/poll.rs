@@ -120,12 +120,12 @@ impl FeedPoller {
     /// throttled, or has a fault.
     pub fn wait_cause(&self, parts: &MirrorFeedComponents) -> Option<FeedWaitCause> {
         let MirrorFeedComponents { upstream, destination, checkpoint, health, .. } = parts;
-        let reader = upstream.reader();
+        let reader = &upstream.reader;
         let backlog = reader.reported_end().saturating_sub(checkpoint.position());
         let has_backlog = backlog.saturating_mul(reader.message_size()) > send_size::LEAST;
         let is_free = health.has_reason(reason::RUNNING) && !upstream.is_throttled();
         let lacks_memory = self.awaited_memory_name().is_some() || self.read_ahead.lacks_memory;
-        (has_backlog && is_free).then(|| match destination.writer().waiting() {
+        (has_backlog && is_free).then(|| match destination.writer.waiting() {
             1.. => FeedWaitCause::Ack,
             0 if lacks_memory => FeedWaitCause::Memory,
             0 if self.read_ahead.is_disabled_by_conn_limit() => FeedWaitCause::SoleConnection,
@@ -140,7 +140,7 @@ impl FeedPoller {
     /// Sends the next upstream request, if one is due. Anything unexplained, such as a jump in the
     /// offsets, is investigated before more messages are read.
     pub fn turn(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
-        if self.gap_detector.skip_when_acked(&mut parts.checkpoint, parts.destination.writer(), ctx)
+        if self.gap_detector.skip_when_acked(&mut parts.checkpoint, &parts.destination.writer, ctx)
         {
             parts.seek_reader_to_position(None);
             return Break(FeedTransition::SaveBeforeSend);
@@ -159,13 +159,13 @@ impl FeedPoller {
             }
             None => {}
         }
-        self.awaits_acks &= !parts.destination.writer().is_empty();
+        self.awaits_acks &= !parts.destination.writer.is_empty();
         if !is_up || self.awaits_acks || self.gap_detector.has_offsets_to_skip() {
             return Continue(());
         }
         if self.gap_detector.has_unexplained_jump() {
             // The query waits for a lookup in flight, because the topic may have been replaced.
-            let cursor = parts.upstream.reader().cursor();
+            let cursor = parts.upstream.reader.cursor();
             if !self.is_lookup_in_flight
                 && let Some(query) = self.gap_detector.next_query(cursor, &mut parts.buffers, ctx)
             {
@@ -174,13 +174,13 @@ impl FeedPoller {
         } else if !parts.upstream.is_topic_verified() {
             self.look_up_topic(parts, ctx);
         } else if let Some((offset, detail)) = self.unreadable_record.corrupt_record() {
-            if parts.destination.writer().is_empty() {
+            if parts.destination.writer.is_empty() {
                 ctx.request_turn_at(Some(ctx.now.mono));
                 let cause = BadRecordCause::Corrupt;
                 return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
             }
         } else if let Some(to) = parts.upstream.end_of_gap_at_cursor() {
-            if parts.destination.writer().is_empty() {
+            if parts.destination.writer.is_empty() {
                 parts.checkpoint.move_past_recorded_gap(ctx, to);
                 parts.seek_reader_to_position(None);
                 ctx.request_turn_at(Some(ctx.now.mono));
@@ -195,7 +195,7 @@ impl FeedPoller {
     fn read(&mut self, parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, may_read_ahead: bool) {
         while !has_read_enough(parts)
             && let Some(run) =
-                self.read_ahead.take_next_run(parts.upstream.reader_mut(), &mut parts.buffers, ctx)
+                self.read_ahead.take_next_run(&mut parts.upstream.reader, &mut parts.buffers, ctx)
         {
             parts.queue_for_sending(ctx.now.mono, run);
             if parts.handle_primary_reply(parts.upstream.conn()) {
@@ -206,10 +206,8 @@ impl FeedPoller {
         let reads_ahead = may_read_ahead
             && is_making_progress(parts, ctx.now.mono)
             && self.read_ahead.request_ranges(parts, ctx);
-        let is_covered = self
-            .read_ahead
-            .first_range_offset()
-            .is_some_and(|at| at <= parts.upstream.reader().cursor());
+        let cursor = parts.upstream.reader.cursor();
+        let is_covered = self.read_ahead.first_range_offset().is_some_and(|at| at <= cursor);
         if !has_read_enough(parts) && !is_covered {
             self.poll(parts, ctx, reads_ahead);
         }
@@ -269,7 +267,7 @@ impl FeedPoller {
     /// Whether reading ahead is safe. The last message read must be known, so that a read-ahead
     /// reply can be checked against it.
     fn may_read_ahead(&self, parts: &MirrorFeedComponents) -> bool {
-        parts.upstream.reader().last_read().is_some() && self.is_undisturbed(parts)
+        parts.upstream.reader.last_read().is_some() && self.is_undisturbed(parts)
     }
 
     /// Whether no gap, bad record, oversize message, rate limit or outage needs attention.
@@ -279,8 +277,7 @@ impl FeedPoller {
             && !bad_records.has_pending_skip()
             && upstream.next_recorded_gap().is_none();
         let is_large = self.needs_oversize_permit || buffers.holds_or_awaits_permit();
-        let is_known =
-            upstream.is_topic_verified() && upstream.reader().not_ready_since().is_none();
+        let is_known = upstream.is_topic_verified() && upstream.reader.not_ready_since().is_none();
         is_plain && is_known && !is_large && !upstream.is_throttled() && !destination.is_in_outage()
     }
 
@@ -302,7 +299,7 @@ impl FeedPoller {
         if !ctx.budget.reserve(reservation, bytes + bytes / 12, is_progressing) {
             return;
         }
-        match parts.upstream.reader_mut().accept_long_poll_reply(polled) {
+        match parts.upstream.reader.accept_long_poll_reply(polled) {
             Some(run) => self.queue_run(parts, ctx, run, bytes),
             None => ctx.budget.arrived(reservation, 0, 0),
         }
@@ -352,13 +349,13 @@ impl FeedPoller {
         };
         let range_size = self.read_ahead.own_poll_bytes(parts, ctx);
         let size = range_size.unwrap_or_else(|| target_poll_bytes(parts));
-        let (count, bytes) = parts.upstream.reader().size_poll_to_whole_records(size);
+        let (count, bytes) = parts.upstream.reader.size_poll_to_whole_records(size);
         // Reserve more than a small poll expects, so that a rare large message fits the reply.
         let most = u64::from(parts.config.plan.max_batch_bytes).min(room / 2);
         let usual = bytes.max(range_size.unwrap_or(USUAL_BATCH.into()));
-        let target = usual.max(2 * parts.upstream.reader().dropped_reply().bytes).min(most);
+        let target = usual.max(2 * parts.upstream.reader.dropped_reply().bytes).min(most);
         let Some(mut poll) = plan_poll(&mut parts.upstream, &parts.rtt, ctx, target) else {
-            return ctx.request_turn_at(Some(parts.upstream.reader().next_at()));
+            return ctx.request_turn_at(Some(parts.upstream.reader.next_at()));
         };
         self.trim_poll_to_readable_range(&parts.upstream, &mut poll);
         let Some(paced) = self.pacing_limits_for_poll(parts, ctx, poll, reads_ahead) else {
@@ -374,7 +371,7 @@ impl FeedPoller {
             feed: parts.config.id,
             source: &parts.config.plan.key,
             conns: [parts.upstream.conn(), parts.destination.conn()],
-            backlog_bytes: parts.upstream.reader().appetite(),
+            backlog_bytes: parts.upstream.reader.appetite(),
             target_bytes: size,
             available_bytes: most,
         };
@@ -438,7 +435,7 @@ impl FeedPoller {
         poll: PollRequest,
         reads_ahead: bool,
     ) -> Option<PollPacingLimits> {
-        let (reader, path) = (parts.upstream.reader(), parts.path_for(ctx, RequestPurpose::Poll));
+        let (reader, path) = (&parts.upstream.reader, parts.path_for(ctx, RequestPurpose::Poll));
         let side_by_side = if reads_ahead { parallel_polls(parts, ctx) } else { 1 };
         let paths = &mut ctx.conns.paced_paths;
         // A feed that waits for memory has passed this check before. It would lose its place in the
@@ -483,27 +480,25 @@ impl FeedPoller {
         let is_probe = parts.rtt.poll_size.wants_probe()
             && !ctx.conns.paced_paths.is_path_saturated(paced.path);
         parts.rtt.poll_measures_delay = is_probe;
-        let poll = parts
-            .upstream
-            .reader()
-            .limit_poll_count(poll, if is_probe { 1 } else { paced.max_new_messages });
-        let is_tied = parts.upstream.reader().next_tie() != Tie::Later;
+        let most = if is_probe { 1 } else { paced.max_new_messages };
+        let poll = parts.upstream.reader.limit_poll_count(poll, most);
+        let is_tied = parts.upstream.reader.next_tie() != Tie::Later;
         self.later_tie.handle_poll_sent(is_tied);
-        let since = parts.upstream.reader_mut().poll_sent_at(now, poll);
+        let since = parts.upstream.reader.poll_sent_at(now, poll);
         if parts.upstream.is_throttled() {
-            parts.upstream.throttle_mut().handle_poll();
+            parts.upstream.throttle.handle_poll();
         }
-        let expected = self.expected_bytes(parts.upstream.reader(), poll);
+        let expected = self.expected_bytes(&parts.upstream.reader, poll);
         let PollRequest { from, count, reserve } = poll;
         match since {
             Some(time) => parts.poll_since(ctx, time, count, reserve),
             None => {
-                let query = PartitionQuery::single_message(RequestPurpose::Poll, from);
-                parts.poll_with_limit(ctx, PartitionQuery { count, ..query }, reserve);
+                let query = PartitionQuery::new(RequestPurpose::Poll, from, count);
+                parts.poll_with_limit(ctx, query, reserve);
             }
         }
         parts.begin_paced_transfer(ctx, paced.path, expected, paced.max_request_bytes);
-        if !is_tied && parts.upstream.reader().has_known_backlog() {
+        if !is_tied && parts.upstream.reader.has_known_backlog() {
             // The lookup that the reply will need travels behind the poll, to save a round trip.
             self.look_up_topic(parts, ctx);
         }
@@ -537,18 +532,18 @@ impl FeedPoller {
             (parts.checkpoint.state_entry().upstream_created_at, parts.config.partition);
         let is_same =
             info.is_some_and(|it| it.created_at == created_at && it.partition(partition).is_some());
-        if !is_same && self.sends_queue_first(parts.destination.writer()) {
+        if !is_same && self.sends_queue_first(&parts.destination.writer) {
             return Continue(());
         }
         parts.copy().check_upstream(ctx, info)?;
         parts.upstream.mark_topic_verified();
-        let first = parts.destination.writer().first_queued_message();
+        let first = parts.destination.writer.first_queued_message();
         if let Some(first) = first.as_ref().filter(|_| !self.later_tie.is_lookup_too_early()) {
-            parts.upstream.history_mut().check_backlog_head(&mut parts.checkpoint, first)?;
+            parts.upstream.history.check_backlog_head(&mut parts.checkpoint, first)?;
         }
         let anchor = AnchorSize::of(&parts.checkpoint, &parts.buffers);
         self.later_tie.handle_same_topic(anchor, first.as_ref().map(fingerprint))?;
-        if parts.upstream.reader().not_ready_since().is_none() {
+        if parts.upstream.reader.not_ready_since().is_none() {
             parts.set_status(ctx, reason::RUNNING, "");
         }
         Continue(())
@@ -576,7 +571,7 @@ impl FeedPoller {
             JumpFinding::Contradiction(detail) => parts.reject_reply(ctx, detail),
             JumpFinding::BeginsAt(first) => {
                 if checkpoint.state_entry().last.is_none() {
-                    upstream.history_mut().known_end.set_backlog_head(polled);
+                    upstream.history.known_end.set_backlog_head(polled);
                 }
                 self.gap_detector
                     .handle_expired_offsets(config, upstream, checkpoint, ctx, first)?
@@ -598,7 +593,7 @@ impl FeedPoller {
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
         let outcome = if answered == asked {
-            parts.upstream.reader_mut().handle_reply(now, polled, ctx.reply_verification.take())
+            parts.upstream.reader.handle_reply(now, polled, ctx.reply_verification.take())
         } else {
             Outcome::Wrong(format!(
                 "polled partition {asked}, but the reply is for partition {answered}"
@@ -608,7 +603,7 @@ impl FeedPoller {
         if !has_records {
             ctx.budget.arrived(&mut parts.buffers.poll_reservation, 0, 0);
         }
-        let has_more = parts.upstream.reader().reported_end() > parts.upstream.reader().cursor();
+        let has_more = parts.upstream.reader.reported_end() > parts.upstream.reader.cursor();
         count_toward_rate_limit(&mut parts.upstream, ctx, bytes, has_records || has_more);
         let keeps_permit =
             matches!((&outcome, has_more), (Outcome::Idle, true) | (Outcome::Jump { .. }, _));
@@ -625,9 +620,9 @@ impl FeedPoller {
             }
             // Only the message that was read before has arrived, although upstream reports later
             // ones. Keep the status that reports this problem.
-            Outcome::Idle if parts.upstream.reader().not_ready_since().is_some() => {}
+            Outcome::Idle if parts.upstream.reader.not_ready_since().is_some() => {}
             Outcome::Idle => {
-                if parts.destination.writer().is_empty() && !has_more {
+                if parts.destination.writer.is_empty() && !has_more {
                     // Nothing is left to send, so earlier failures no longer matter.
                     parts.destination.handle_caught_up();
                     parts.health.clear_failures();
@@ -637,20 +632,15 @@ impl FeedPoller {
             Outcome::NotReady(detail) => self.handle_not_ready(parts, ctx, detail)?,
             Outcome::Jump { found } => self.gap_detector.set_unexplained_jump(Some(found)),
             Outcome::Wrong(detail) => parts.reject_reply(ctx, detail),
-            Outcome::OtherHistory(_) if self.sends_queue_first(parts.destination.writer()) => {}
+            Outcome::OtherHistory(_) if self.sends_queue_first(&parts.destination.writer) => {}
             Outcome::OtherHistory(why) => {
                 let MirrorFeedComponents { upstream, checkpoint, .. } = parts;
                 self.handle_last_message_mismatch(upstream, checkpoint, ctx, why)?
             }
             Outcome::Bad(error) => {
-                let (feed, may_skip) =
-                    ((&mut parts.upstream, &mut parts.checkpoint), parts.bad_records.may_skip);
-                self.unreadable_record.handle_bad_record(
-                    feed,
-                    ctx,
-                    (error.offset, error.why),
-                    may_skip,
-                )
+                let MirrorFeedComponents { upstream, checkpoint, bad_records, .. } = parts;
+                let may_skip = bad_records.may_skip;
+                self.unreadable_record.handle_bad_record(upstream, checkpoint, ctx, error, may_skip)
             }
         }
         Continue(())
@@ -671,13 +661,13 @@ impl FeedPoller {
         ctx: &mut Ctx<'_>,
         detail: String,
     ) -> Flow {
-        let cursor = upstream.reader().cursor();
+        let cursor = upstream.reader.cursor();
         if self.unconfirmed_mismatch_cursor.replace(cursor) != Some(cursor) {
             checkpoint.record_error(detail);
             upstream.close(ctx);
             return Continue(());
         }
-        upstream.history_mut().handle_lost_messages(checkpoint, ctx, detail)?;
+        upstream.history.handle_lost_messages(checkpoint, ctx, detail)?;
         self.unconfirmed_mismatch_cursor = None;
         Break(FeedTransition::ResumeAgain)
     }
@@ -691,30 +681,26 @@ impl FeedPoller {
         detail: String,
     ) -> Flow {
         let now = ctx.now.mono;
-        let since = parts.upstream.reader().not_ready_since().unwrap_or(now);
-        let (reason, detail) = parts.upstream.history().describe_lagging_node(ctx, since, detail);
+        let since = parts.upstream.reader.not_ready_since().unwrap_or(now);
+        let (reason, detail) = parts.upstream.history.describe_lagging_node(ctx, since, detail);
         let is_lasting = now.since(since) >= parts.config.plan.reset_grace
             || sabotage::is(Sabotage::EmptyAnswerIsReset);
-        let end = parts.upstream.reader().reported_end();
-        if is_lasting && end > parts.upstream.reader().cursor() {
+        let end = parts.upstream.reader.reported_end();
+        if is_lasting && end > parts.upstream.reader.cursor() {
             // Retention or a crash may have removed the messages. A query for the start of the log
             // will show which.
             self.gap_detector.set_unexplained_jump(Some(end));
             return Continue(());
         }
-        if is_lasting && !parts.upstream.history().may_be_lagging_follower(ctx) {
-            parts.upstream.history_mut().handle_lost_messages(
-                &mut parts.checkpoint,
-                ctx,
-                detail,
-            )?;
+        if is_lasting && !parts.upstream.history.may_be_lagging_follower(ctx) {
+            parts.upstream.history.handle_lost_messages(&mut parts.checkpoint, ctx, detail)?;
             return Break(FeedTransition::ResumeAgain);
         }
         if !parts.health.has_reason(reason) {
             parts.checkpoint.record_error(detail.clone());
         }
         parts.set_status(ctx, reason, detail);
-        parts.upstream.reader_mut().sleep_until(now + SHORT_LOG_POLL_PAUSE);
+        parts.upstream.reader.sleep_until(now + SHORT_LOG_POLL_PAUSE);
         parts.upstream.require_topic_lookup();
         Continue(())
     }
@@ -738,7 +724,7 @@ impl FeedPoller {
             // The size of the poll may have caused the failure, so start again with small polls.
             parts.rtt.poll_size.restart();
             // The messages count towards the rate limit only when they are read again.
-            parts.upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, ctx.now.mono, 0);
+            parts.upstream.throttle.handle_reply(ctx.rate_limit_bucket, ctx.now.mono, 0);
         } else {
             self.forget_queries();
         }
@@ -747,27 +733,27 @@ impl FeedPoller {
                 let detail = format!(
                     "the message at upstream offset {} needs a frame of {size} bytes, at most \
                      {OVERSIZE_PERMIT_BYTES} can be buffered",
-                    parts.upstream.reader().cursor()
+                    parts.upstream.reader.cursor()
                 );
                 if !is_poll {
                     return fail(reason::BAD_RECORD, detail);
                 }
-                let (offset, cause) = (parts.upstream.reader().cursor(), BadRecordCause::TooLarge);
+                let (offset, cause) = (parts.upstream.reader.cursor(), BadRecordCause::TooLarge);
                 parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail)?;
                 return Break(FeedTransition::ResumeAgain);
             }
             Failure::TooLarge { size } if is_poll => {
-                parts.upstream.reader_mut().too_large(u64::from(*size))
+                parts.upstream.reader.too_large(u64::from(*size))
             }
             Failure::TooLarge { .. } => {
                 self.needs_oversize_permit = true;
-                parts.upstream.reader_mut().unanswered();
+                parts.upstream.reader.unanswered();
             }
-            _ if is_poll => parts.upstream.reader_mut().unanswered(),
+            _ if is_poll => parts.upstream.reader.unanswered(),
             _ => {}
         }
         // Let another feed use the oversize permit until the poll is repeated.
-        parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
+        parts.buffers.release_unused_permit(ctx, parts.upstream.reader.is_waiting());
         if let Failure::Refused(code) = *failure {
             let (reason, detail) = match code {
                 ServerError::UNAUTHORIZED => {
@@ -776,11 +762,11 @@ impl FeedPoller {
                 _ => (reason::WAITING_UPSTREAM, format!("upstream refused with code {code}")),
             };
             // The lookup below shows whether a topic of a pattern was merely deleted.
-            let is_discovered = parts.upstream.history().absence.is_discovered;
+            let is_discovered = parts.upstream.history.absence.is_discovered;
             if !(is_poll && is_discovered && ServerError { code }.is_not_found()) {
                 parts.set_status(ctx, reason, detail);
             }
-            parts.upstream.reader_mut().sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
+            parts.upstream.reader.sleep_until(ctx.now.mono + parts.backoff.failed(ctx.rng));
             parts.upstream.require_topic_lookup();
             if (ServerError { code }).is_unauthenticated() {
                 parts.upstream.close(ctx);
@@ -800,9 +786,9 @@ fn plan_poll(
     let now = ctx.now.mono;
     let limits_bytes = ctx.conns.slot(upstream.conn()).capabilities.limits_bytes;
     let distance = rtt.poll_size.delay().filter(|delay| *delay >= LONG_PATH);
-    let reader = upstream.reader_mut();
-    reader.set_server_caps_reply_bytes(limits_bytes);
-    reader.set_can_poll_by_time(ctx.conns.can_send_calls);
+    let reader = &mut upstream.reader;
+    reader.server_caps_reply_bytes = limits_bytes;
+    reader.can_poll_by_time = ctx.conns.can_send_calls;
     reader.set_long_round_trip(distance);
     if distance.is_some() {
         let count = DISTANT_POLL_START_BYTES / reader.likely_message_size();
@@ -838,7 +824,7 @@ fn rate_limited_message_count(
     if !upstream.is_throttled() || buffers.has_oversize_permit() {
         return Some(count);
     }
-    let (reader, message) = (upstream.reader(), upstream.reader().message_size());
+    let (reader, message) = (&upstream.reader, upstream.reader.message_size());
     let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
     let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
     let demand = PollByteDemand {
@@ -846,7 +832,7 @@ fn rate_limited_message_count(
         known_backlog_bytes: backlog.saturating_mul(message),
         bytes_per_message: message,
     };
-    let admitted = upstream.throttle_mut().admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
+    let admitted = upstream.throttle.admit_poll(ctx.rate_limit_bucket, ctx.now.mono, demand);
     admitted.map(|allowed| allowed.min(count)).map_err(|at| ctx.request_turn_at(Some(at))).ok()
 }
 
@@ -855,7 +841,7 @@ fn rate_limited_message_count(
 fn count_toward_rate_limit(upstream: &mut Upstream, ctx: &mut Ctx<'_>, bytes: u64, has_news: bool) {
     if upstream.is_throttled() {
         let counted = if has_news { bytes } else { 0 };
-        upstream.throttle_mut().handle_reply(ctx.rate_limit_bucket, ctx.now.mono, counted);
+        upstream.throttle.handle_reply(ctx.rate_limit_bucket, ctx.now.mono, counted);
     }
 }
 
@@ -863,13 +849,12 @@ fn count_toward_rate_limit(upstream: &mut Upstream, ctx: &mut Ctx<'_>, bytes: u6
 pub(crate) fn has_read_enough(parts: &MirrorFeedComponents) -> bool {
     // A reply that ends with a whole record may have as little as half of the requested size.
     let size = parts.rtt.send_size.bytes().min(parts.config.plan.max_batch_bytes.into());
-    let most = match parts.destination.writer().waiting() + target_poll_bytes(parts).min(size) / 2
-        > size
-    {
+    let expected = parts.destination.writer.waiting() + target_poll_bytes(parts).min(size) / 2;
+    let most = match expected > size {
         _ if parts.buffers.has_oversize_permit() => 1,
         // Two replies are enough: one that is being sent, and one that is ready for the next send.
         true => 2,
         false => PARTS_MOST,
     };
-    parts.upstream.reader().is_waiting() || parts.buffers.poll_reservation.replies() >= most
+    parts.upstream.reader.is_waiting() || parts.buffers.poll_reservation.replies() >= most
 }

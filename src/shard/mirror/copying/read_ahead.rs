@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use super::read_pool::{ConnectionDemand, ConnectionQuota, ReadPool};
 use crate::config::MaxConnections;
-use crate::iggy_wire::{PollFrom, Reply, Request, Run, ServerError};
+use crate::iggy_wire::{PollFrom, Reply, Run, ServerError};
 use crate::ingest::iggy::{DroppedReply, ReadAheadReply, Reader};
 use crate::pacing::{MIN_REQUEST_BYTES, POLLS_PER_CONNECTION, READ_AHEAD_POLL_BYTES};
 use crate::shard::event::{ConnId, Failure, Ticket};
 use crate::shard::mirror::buffers::FeedBuffers;
-use crate::shard::mirror::parts::MirrorFeedComponents;
-use crate::shard::pipeline::conns::{ConnOptions, Side, UPSTREAM_CONNECTIONS};
+use crate::shard::mirror::parts::{MirrorFeedComponents, PartitionQuery};
+use crate::shard::pipeline::conns::{ConnOptions, UPSTREAM_CONNECTIONS};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::pipeline::waiter::RequestPurpose;
 use crate::status::bottleneck::LONG_PATH;
@@ -172,7 +172,7 @@ impl ReadAhead {
         let mut quota = None;
         loop {
             let allowance = ctx.conns.paced_paths.max_request_bytes(path, polls);
-            let fitting = parts.upstream.reader().messages_fitting_bytes(allowance, may_cut);
+            let fitting = parts.upstream.reader.messages_fitting_bytes(allowance, may_cut);
             if fitting < TARGET_MESSAGES_PER_RANGE / 2 {
                 // Each range reads one message twice. With so few messages in a range, that would
                 // waste too much bandwidth.
@@ -211,33 +211,26 @@ impl ReadAhead {
         most: u64,
         is_link_full: bool,
     ) -> Option<NextRange> {
-        let (count, bytes) = parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), most);
+        let (count, bytes) = parts.upstream.reader.size_read_ahead_poll(range_bytes(parts), most);
         let last = self.ranges.back().map_or(0, |range| range.offsets.end);
         // The messages of a dropped reply are left to the feed's own poll, which has room for them.
         let start = last
-            .max(parts.upstream.reader().requested_end_offset())
-            .max(parts.upstream.reader().dropped_reply().end_offset);
-        let backlog = parts.upstream.reader().end().saturating_sub(start) / u64::from(count);
+            .max(parts.upstream.reader.requested_end_offset())
+            .max(parts.upstream.reader.dropped_reply().end_offset);
+        let backlog = parts.upstream.reader.end().saturating_sub(start) / u64::from(count);
         let arrivals = self.ranges.iter().map(|range| (range.offsets.start, range.has_arrived()));
         let least = if backlog > 0 { MIN_OVERTAKING_RANGES } else { 1 };
-        if let Some(late) = first_late_range_index(arrivals, least).filter(|_| !is_link_full) {
-            let RequestedRange { offsets, reserved_bytes: bytes, .. } = &self.ranges[late];
-            let (index, offsets, bytes) = (late + 1, offsets.clone(), *bytes);
-            return Some(NextRange {
-                insert_index: index,
-                offsets,
-                bytes_to_reserve: bytes,
-                is_retry_of_late_range: true,
-                max_request_bytes: allowance,
-                unrequested_range_count: backlog,
-            });
-        }
-        let (index, offsets) = (self.ranges.len(), start..start + u64::from(count));
-        (backlog > 0).then_some(NextRange {
-            insert_index: index,
+        let late = first_late_range_index(arrivals, least).filter(|_| !is_link_full);
+        let (insert_index, offsets, bytes_to_reserve) = match late {
+            Some(at) => (at + 1, self.ranges[at].offsets.clone(), self.ranges[at].reserved_bytes),
+            None if backlog > 0 => (self.ranges.len(), start..start + u64::from(count), bytes),
+            None => return None,
+        };
+        Some(NextRange {
+            insert_index,
             offsets,
-            bytes_to_reserve: bytes,
-            is_retry_of_late_range: false,
+            bytes_to_reserve,
+            is_retry_of_late_range: late.is_some(),
             max_request_bytes: allowance,
             unrequested_range_count: backlog,
         })
@@ -252,14 +245,8 @@ impl ReadAhead {
         next: NextRange,
         quota: ConnectionQuota,
     ) -> bool {
-        let NextRange {
-            insert_index: index,
-            offsets,
-            bytes_to_reserve: bytes,
-            is_retry_of_late_range: is_repeat,
-            max_request_bytes: allowance,
-            unrequested_range_count: backlog,
-        } = next;
+        let NextRange { insert_index: index, offsets, bytes_to_reserve: bytes, .. } = next;
+        let (is_repeat, backlog) = (next.is_retry_of_late_range, next.unrequested_range_count);
         let now = ctx.now.mono;
         if !is_repeat && !self.has_room_for_range(quota.max_ranges_per_feed) {
             ctx.read_pool.record_conn_shortage(now, quota);
@@ -271,23 +258,21 @@ impl ReadAhead {
         self.lacks_memory =
             !ctx.budget.has_room_to_read_ahead(&parts.buffers.poll_reservation, room);
         let count = offsets.end - offsets.start + 1;
-        let expected = count.saturating_mul(parts.upstream.reader().likely_message_size());
+        let expected = count.saturating_mul(parts.upstream.reader.likely_message_size());
         let path = parts.path_for(ctx, RequestPurpose::Poll);
         if self.lacks_memory
             || !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, expected)
         {
             return false;
         }
-        let (feed, source, cluster) =
-            (parts.config.id, &parts.config.plan.key, &parts.config.plan.from);
         let demand = ConnectionDemand {
-            options: ConnOptions { feed, source, side: Side::Upstream, cluster, node: None },
+            options: ConnOptions::upstream(parts.config.id, &parts.config.plan),
             backoff: &parts.backoff,
             feed_conn: parts.upstream.conn(),
             // A second request would wait behind the first one on the same connection.
             stalled_conn: is_repeat.then(|| self.ranges[index - 1].conn),
-            is_feed_stalled: self.ranges.is_empty() && !parts.upstream.reader().is_waiting(),
-            can_split_polls: allowance >= 2 * MIN_REQUEST_BYTES,
+            is_feed_stalled: self.ranges.is_empty() && !parts.upstream.reader.is_waiting(),
+            can_split_polls: next.max_request_bytes >= 2 * MIN_REQUEST_BYTES,
             quota,
             max_conns_worth_opening: usize::try_from(backlog / BACKLOG_RANGES_PER_NEW_CONN)
                 .unwrap_or(usize::MAX),
@@ -297,21 +282,15 @@ impl ReadAhead {
             return false;
         };
         ctx.budget.reserve_read_ahead(&mut parts.buffers.poll_reservation, bytes);
-        let name = parts.config.topic.upstream.clone();
-        let poll = Request::Poll {
-            stream: name.stream,
-            topic: name.topic,
-            partition: parts.config.partition,
-            from: PollFrom::Offset(offsets.start - 1),
-            count: u32::try_from(count).unwrap_or(u32::MAX),
-        };
-        parts.send_read_ahead_poll(ctx, conn, poll, bytes);
-        parts.begin_paced_transfer(ctx, path, expected, allowance);
-        let state = RangeState::InFlight(parts.latest_request_ticket());
-        self.ranges.insert(
-            index,
-            RequestedRange { offsets, requested_at: now, conn, reserved_bytes: bytes, state },
-        );
+        let from = PollFrom::Offset(offsets.start - 1);
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        let query = PartitionQuery::new(RequestPurpose::Poll, from, count);
+        parts.request_untimed(ctx, conn, parts.config.poll_request(query), query.purpose, bytes);
+        parts.begin_paced_transfer(ctx, path, expected, next.max_request_bytes);
+        let state = RangeState::InFlight(parts.latest_request_ticket);
+        let range =
+            RequestedRange { offsets, requested_at: now, conn, reserved_bytes: bytes, state };
+        self.ranges.insert(index, range);
         true
     }
 
@@ -327,7 +306,7 @@ impl ReadAhead {
     /// The size to which the feed's own poll is limited while its backlog is read in ranges. Larger
     /// polls of many feeds would take the memory that the ranges need.
     pub fn own_poll_bytes(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Option<u64> {
-        let (reader, bytes) = (parts.upstream.reader(), range_bytes(parts));
+        let (reader, bytes) = (&parts.upstream.reader, range_bytes(parts));
         let backlog = (reader.end() - reader.cursor()).saturating_mul(reader.message_size());
         let reads_ranges = backlog > bytes && self.may_request(parts, ctx);
         (reads_ranges || !self.ranges.is_empty()).then_some(bytes)
@@ -338,7 +317,7 @@ impl ReadAhead {
         is_far
             && !ctx.conns.slot(parts.upstream.conn()).is_near
             && !self.is_disabled_by_conn_limit()
-            && parts.upstream.reader().size_read_ahead_poll(range_bytes(parts), u64::MAX).0
+            && parts.upstream.reader.size_read_ahead_poll(range_bytes(parts), u64::MAX).0
                 >= MIN_MESSAGES_PER_RANGE
             && ctx.now.mono >= self.paused_until
     }
@@ -371,9 +350,8 @@ impl ReadAhead {
         if let Some(index) =
             self.dropped_ranges_in_flight.iter().position(|(ticket, _)| Some(*ticket) == answered)
         {
-            return ctx
-                .budget
-                .release_read_ahead(polls, self.dropped_ranges_in_flight.swap_remove(index).1);
+            let (_, bytes) = self.dropped_ranges_in_flight.swap_remove(index);
+            return ctx.budget.release_read_ahead(polls, bytes);
         }
         let is_answered = |range: &RequestedRange| range.is_answered_by(answered);
         let index = self.ranges.iter().position(is_answered).expect("a reply has a request");
@@ -427,7 +405,7 @@ pub(crate) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usi
 /// because the poll is then rounded down to whole records. Otherwise a range would have only one
 /// record of just over 1 MiB, and the server would read two to answer it, because of the overlap.
 fn range_bytes(parts: &MirrorFeedComponents) -> u64 {
-    let reader = parts.upstream.reader();
+    let reader = &parts.upstream.reader;
     let wanted = (READ_AHEAD_POLL_BYTES + reader.record_bytes().min(READ_AHEAD_POLL_BYTES) / 2)
         .max(reader.message_size().saturating_mul(TARGET_MESSAGES_PER_RANGE));
     wanted.min(parts.config.plan.max_batch_bytes.into())

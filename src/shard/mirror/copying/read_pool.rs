@@ -122,16 +122,7 @@ impl ReadPool {
         conns: &mut Conns,
         demand: ConnectionDemand<'_>,
     ) -> Option<ConnId> {
-        let ConnectionDemand {
-            options,
-            backoff,
-            feed_conn: own,
-            stalled_conn,
-            is_feed_stalled,
-            can_split_polls,
-            quota,
-            max_conns_worth_opening: worthwhile_logins,
-        } = demand;
+        let ConnectionDemand { options, backoff, feed_conn: own, stalled_conn, quota, .. } = demand;
         let pooled: Vec<ConnId> =
             conns.read_pool_slots(options.source).take(quota.max_pooled_conns).collect();
         let load = |conn: &ConnId| conns.slot(*conn).requests_in_flight as usize;
@@ -141,17 +132,17 @@ impl ReadPool {
             .filter(|conn| conns.is_up(*conn))
             .min_by_key(|conn| (load(conn), duration(conn).unwrap_or(Duration::MAX)));
         let is_free = best.is_some_and(|conn| load(&conn) < POLLS_PER_CONNECTION);
-        if !is_free || can_split_polls {
+        if !is_free || demand.can_split_polls {
             let dialling = pooled.iter().filter(|conn| !conns.is_up(**conn)).count();
             let missing = quota.max_pooled_conns - pooled.len();
-            for _ in 0..worthwhile_logins.saturating_sub(dialling).min(missing) {
+            for _ in 0..demand.max_conns_worth_opening.saturating_sub(dialling).min(missing) {
                 conns.open_read_pool_slot(options, now, backoff.clone(), now + IDLE_CONN_LIFETIME);
             }
             if dialling > 0 {
                 self.adding_connections_until = now + DEMAND_EXPIRY;
             }
         }
-        let conn = best.filter(|_| is_free || is_feed_stalled)?;
+        let conn = best.filter(|_| is_free || demand.is_feed_stalled)?;
         self.last_poll_duration_by_conn.remove(&conn);
         if conn != own {
             conns.keep_in_read_pool(conn, now + IDLE_CONN_LIFETIME);

@@ -33,7 +33,7 @@ const BACKLOG_BYTES_FOR_OWN_CONN: u64 = 16 << 20;
 /// Whether the destination keeps acking the feed's messages. Only such a feed may take more than
 /// its own share of the shard's buffers.
 pub(crate) fn is_making_progress(parts: &MirrorFeedComponents, now: Millis) -> bool {
-    parts.destination.writer().is_empty()
+    parts.destination.writer.is_empty()
         || (parts.health.time_since_progress(now) < MAX_ACK_AGE_FOR_PROGRESS
             && !parts.destination.is_in_outage())
 }
@@ -43,20 +43,20 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
     if ctx.commit_lane.failing() || !ctx.conns.is_up(parts.destination.conn()) {
         return Continue(());
     }
-    match parts.destination.writer().next_upstream() {
+    match parts.destination.writer.next_upstream() {
         Some(next) => check_batch_at_position(&parts.checkpoint, next)?,
         None if sabotage::is(Sabotage::WindowOfTwo) => {}
         None => return Continue(()),
     }
     if has_large_distant_backlog(parts, ctx) {
-        parts.destination.leader_mut().claim_conn_for_backlog(ctx)?;
+        parts.destination.leader.claim_conn_for_backlog(ctx)?;
     }
     if awaits_fuller_first_send(parts, ctx.now.mono) {
         ctx.request_turn_at(Some(ctx.now.mono + LONG_PATH));
         return Continue(());
     }
     let path = parts.path_for(ctx, RequestPurpose::Send);
-    let unsent_bytes = parts.destination.writer().unsent_bytes();
+    let unsent_bytes = parts.destination.writer.unsent_bytes();
     if !ctx.conns.paced_paths.admit_or_enqueue(path, parts.config.id, unsent_bytes) {
         return Continue(());
     }
@@ -77,7 +77,7 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         is_far: true,
     };
     let whole_frame = SendLimits { bytes: MAX_REQUEST - overhead, ..limits };
-    let writer = parts.destination.writer_mut();
+    let writer = &mut parts.destination.writer;
     // Now and then a send has only one message, to measure the network delay. That is not done
     // while feeds wait for memory, because it would delay the acks that free buffers. Nor is it
     // done while the link is fully used, because pacing then decides the size anyway.
@@ -88,7 +88,7 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         false => writer.next(now, limits).or_else(|_| writer.next_single_message(now, whole_frame)),
     };
     match next {
-        Ok(None) => ctx.request_turn_at(parts.destination.writer().next_at()),
+        Ok(None) => ctx.request_turn_at(parts.destination.writer.next_at()),
         Ok(Some(record)) => {
             parts.rtt.send_measures_delay = is_probe || is_first_distant_send(parts);
             let frame_len = overhead + record.len();
@@ -121,9 +121,9 @@ fn is_first_distant_send(parts: &MirrorFeedComponents) -> bool {
 /// destination could ack. Linux also derives a receiver's largest window from the memory that its
 /// first full packet takes, and a lone packet can halve that window for the connection's lifetime.
 fn awaits_fuller_first_send(parts: &MirrorFeedComponents, now: Millis) -> bool {
-    let reader = parts.upstream.reader();
+    let reader = &parts.upstream.reader;
     is_first_distant_send(parts)
-        && !is_bulk(parts.destination.writer().unsent_bytes())
+        && !is_bulk(parts.destination.writer.unsent_bytes())
         && reader.reported_end() > reader.cursor()
         && parts.health.time_since_progress(now) < LONG_PATH
 }
@@ -131,8 +131,8 @@ fn awaits_fuller_first_send(parts: &MirrorFeedComponents, now: Millis) -> bool {
 /// Whether the feed has a large backlog for a distant destination; see
 /// [`BACKLOG_BYTES_FOR_OWN_CONN`].
 fn has_large_distant_backlog(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> bool {
-    let backlog = parts.upstream.reader().end().saturating_sub(parts.checkpoint.position());
-    backlog.saturating_mul(parts.upstream.reader().message_size()) >= BACKLOG_BYTES_FOR_OWN_CONN
+    let backlog = parts.upstream.reader.end().saturating_sub(parts.checkpoint.position());
+    backlog.saturating_mul(parts.upstream.reader.message_size()) >= BACKLOG_BYTES_FOR_OWN_CONN
         && !ctx.conns.slot(parts.destination.conn()).is_near
         && parts.rtt.send_size.delay().is_some_and(|delay| delay >= LONG_PATH)
         && !parts.upstream.is_throttled()
@@ -165,12 +165,10 @@ fn handle_ack(
     base_offset: Option<u64>,
 ) -> Flow {
     let ack = match base_offset {
-        _ if !parts.config.is_balanced() => parts.destination.writer_mut().confirmed(base_offset),
+        _ if !parts.config.is_balanced() => parts.destination.writer.confirmed(base_offset),
         None => Ack::Unknown,
-        Some(_) if !parts.destination.writer().is_waiting() => return Continue(()),
-        Some(_) => {
-            parts.destination.writer_mut().confirmed_anywhere().map_or(Ack::Unknown, Ack::Done)
-        }
+        Some(_) if !parts.destination.writer.is_waiting() => return Continue(()),
+        Some(_) => parts.destination.writer.confirmed_anywhere().map_or(Ack::Unknown, Ack::Done),
     };
     match ack {
         Ack::Done(batch) => record_acked_batch(parts, ctx, &batch, base_offset.unwrap_or(0)),
@@ -212,10 +210,8 @@ fn record_acked_batch(
     let (partition, len) =
         (parts.destination.latest_partition(), last_message_len(&parts.checkpoint));
     let offset = base_offset.saturating_add(u64::from(batch.count()).saturating_sub(1));
-    parts
-        .destination
-        .next_samples
-        .insert(partition, AckedSample { partition, offset, len, misses: 0 });
+    let sample = AckedSample { partition, offset, len, misses: 0 };
+    parts.destination.next_samples.insert(partition, sample);
     parts.checkpoint.record_balanced_ack(ctx, batch.first_offset(), partition, offset);
     parts.rtt.handle_ack(batch.records(), batch.len() as u64);
     // A refusal has kept the status from becoming `Running`, and no further poll may follow.
@@ -225,7 +221,7 @@ fn record_acked_batch(
     parts.health.clear_failures();
     *ctx.source_last_acked_at = Some(ctx.now.mono);
     ctx.budget.acked(&mut parts.buffers.poll_reservation, batch.next_offset());
-    parts.buffers.release_unused_permit(ctx, parts.upstream.reader().is_waiting());
+    parts.buffers.release_unused_permit(ctx, parts.upstream.reader.is_waiting());
     let was_in_outage = parts.destination.end_outage();
     if was_in_outage || was_refusing || parts.health.has_reason(reason::NOT_ACCEPTED) {
         parts.set_status(ctx, reason::RUNNING, "");
@@ -237,14 +233,10 @@ fn record_acked_batch(
 /// producer. The check is left out while messages are queued or in flight, because the offset in
 /// their ack reveals another producer too.
 pub(crate) fn check_destination_end(parts: &MirrorFeedComponents, end: u64) -> Flow {
-    match parts
-        .checkpoint
-        .expected_destination_end()
-        .filter(|_| parts.destination.writer().is_empty())
-    {
-        Some(expected_end)
-            if end > expected_end && parts.checkpoint.missing_only_message().is_none() =>
-        {
+    let is_conclusive =
+        parts.destination.writer.is_empty() && parts.checkpoint.missing_only_message().is_none();
+    match parts.checkpoint.expected_destination_end() {
+        Some(expected_end) if is_conclusive && end > expected_end => {
             Break(FeedTransition::DestinationAhead(format!(
                 "the destination ends at offset {end}, expected {expected_end}: another producer \
                  writes to it, or a former owner sent after its lease expired"
@@ -275,8 +267,8 @@ fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32
     if error.is_not_accepted() || error.is_unknown_outcome() {
         return handle_not_accepted(parts, ctx);
     }
-    let (first, next, _) = parts.destination.writer().outstanding().unwrap_or_default();
-    parts.destination.writer_mut().put_back();
+    let (first, next, _) = parts.destination.writer.outstanding().unwrap_or_default();
+    parts.destination.writer.put_back();
     match code {
         _ if error.is_unauthenticated() => {
             parts.checkpoint.record_error(format!("the session is gone ({code})"));
@@ -310,7 +302,7 @@ fn handle_refusal(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>, code: u32
             }
             // The batch is sent again in halves until the bad message is found.
             let half = u32::try_from((next - first) / 2).unwrap_or(u32::MAX);
-            parts.destination.writer_mut().limit_messages_per_send(first..next, half);
+            parts.destination.writer.limit_messages_per_send(first..next, half);
             parts.bad_records.handle_refusal(&mut parts.checkpoint, first..next, cause, detail)
         }
     }
@@ -323,7 +315,7 @@ fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> F
     let now = ctx.now.mono;
     parts.checkpoint.record_error("the destination did not accept a send (58)");
     parts.health.count_failure();
-    parts.destination.writer_mut().not_accepted(now);
+    parts.destination.writer.not_accepted(now);
     if ctx.conns.nodes(parts.destination.conn()).is_none_or(|nodes| nodes.to_try().len() < 2) {
         parts.set_status(ctx, reason::NOT_ACCEPTED, "code 58, not accepted");
         let blocks_others =

@@ -60,10 +60,8 @@ impl ByteTokenBucket {
     /// The most bytes that a feed may book for one poll. The amount shrinks as more feeds wait, so
     /// that even a thousand feeds each get to poll within seconds.
     fn max_booking_bytes(&self) -> u64 {
-        let (slice, queued) = (
-            self.burst_millibytes() as f64,
-            (self.booked_millibytes - self.supplied_millibytes).max(0) as f64,
-        );
+        let slice = self.burst_millibytes() as f64;
+        let queued = (self.booked_millibytes - self.supplied_millibytes).max(0) as f64;
         ((slice / (1.0 + queued / slice).powi(2) / 1000.0) as u64).max(1)
     }
 
@@ -165,11 +163,8 @@ impl Throttle {
         }
         // A poll that expects no message books only bytes that no other feed wants. Otherwise idle
         // feeds would delay those with a backlog.
-        let known = demand.known_backlog_bytes.max(if self.expects_message {
-            demand.bytes_per_message
-        } else {
-            0
-        });
+        let expected = if self.expects_message { demand.bytes_per_message } else { 0 };
+        let known = demand.known_backlog_bytes.max(expected);
         let wanted = known
             .max(bucket.unbooked_bytes())
             .min(demand.max_reply_bytes)

@@ -1,5 +1,6 @@
 //! Decides whether an upstream record that fails its checks is corrupt, or was damaged in transit.
 
+use crate::iggy_wire::RecordError;
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::upstream::Upstream;
 use crate::shard::pipeline::context::Ctx;
@@ -57,12 +58,13 @@ impl UnreadableRecordCheck {
     /// source's policy skips a corrupt record.
     pub fn handle_bad_record(
         &mut self,
-        (upstream, checkpoint): (&mut Upstream, &mut MirrorCheckpoint),
+        upstream: &mut Upstream,
+        checkpoint: &mut MirrorCheckpoint,
         ctx: &mut Ctx<'_>,
-        (offset, why): (u64, String),
+        RecordError { offset, why }: RecordError,
         may_skip: bool,
     ) {
-        let cursor = upstream.reader().cursor();
+        let cursor = upstream.reader.cursor();
         checkpoint.record_error(format!("upstream offset {offset}: {why}"));
         let earlier = self.record.take().filter(|record| record.cursor_when_found == cursor);
         let record = self.record.insert(UnreadableRecord {
@@ -84,7 +86,7 @@ impl UnreadableRecordCheck {
         if may_skip && earlier.is_some_and(|record| !record.was_polled_alone) {
             // The damage may be in the repeated previous message, which is already copied. Poll
             // again without it.
-            upstream.reader_mut().seek(cursor, None);
+            upstream.reader.seek(cursor, None);
             record.failed_reads = 1;
         }
         if record.failed_reads == 1 {

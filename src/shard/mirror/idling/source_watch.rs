@@ -22,23 +22,19 @@ use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(crate) struct SourceWatch {
-    announced_pace: Option<IdlePace>,
+    pub announced_pace: Option<IdlePace>,
     feeds_by_topic: BTreeMap<TopicName, BTreeSet<FeedId>>,
     /// The time up to which the control thread's watcher has reported every change.
-    watched_at: Option<Millis>,
+    pub watched_at: Option<Millis>,
     /// The shard leaves the watching to the control thread until this time.
     watched_by_control_until: Option<Millis>,
-    proofs: TopicProofs,
+    pub proofs: TopicProofs,
     own_watcher: TopicWatcher,
     /// The requests of the shard's own watcher, each with the feed whose connection carries it.
     requests_in_flight: Vec<(FeedId, RequestPurpose, WatchRequest)>,
 }
 
 impl SourceWatch {
-    pub fn announced_pace(&self) -> Option<IdlePace> {
-        self.announced_pace
-    }
-
     pub fn pace(&self) -> IdlePace {
         self.announced_pace.unwrap_or_default()
     }
@@ -46,10 +42,6 @@ impl SourceWatch {
     pub fn set_pace(&mut self, pace: IdlePace) {
         self.announced_pace = Some(pace);
         self.own_watcher = TopicWatcher::new(pace);
-    }
-
-    pub fn watched_at(&self) -> Option<Millis> {
-        self.watched_at
     }
 
     pub fn topic_count(&self) -> usize {
@@ -87,12 +79,8 @@ impl SourceWatch {
                 self.proofs.schedule_poll(now, watch, &feed.parts.config, &mut feed.parts.upstream)
             }
             // Only the control thread passes proofs on, and it watches only servers of version 0.9.
-            None => feed.parts.upstream.reader().replied_at() + self.pace().poll(),
+            None => feed.parts.upstream.reader.replied_at() + self.pace().poll(),
         }
-    }
-
-    pub fn take_unsent_proofs(&mut self) -> Vec<TopicProof> {
-        self.proofs.take_unsent()
     }
 
     /// Gives a turn to the feeds that can put their polls off because of these proofs.
@@ -208,7 +196,7 @@ impl SourceWatch {
             Some(Some(end)) if !is_replaced => *end,
             _ => None,
         };
-        let reader = parts.upstream.reader();
+        let reader = &parts.upstream.reader;
         let may_lag = cx.conns.may_topic_counts_lag(parts.upstream.conn());
         let is_read = |end| end == reader.awaited_offset() || (may_lag && end < reader.cursor());
         // A long poll brings the messages by itself, and fails if the topic is replaced.
@@ -218,8 +206,8 @@ impl SourceWatch {
         if is_replaced {
             parts.upstream.require_topic_lookup();
         }
-        parts.upstream.throttle_mut().expects_message = true;
-        parts.upstream.reader_mut().handle_hint(ChangeHint {
+        parts.upstream.throttle.expects_message = true;
+        parts.upstream.reader.handle_hint(ChangeHint {
             end,
             messages: change.new_messages,
             bytes: change.new_bytes,
@@ -231,5 +219,5 @@ impl SourceWatch {
 
 /// Whether the feed depends on a watcher, because it is copying and takes part in no long poll.
 fn needs_watcher(feed: &IdleFeedView<'_>) -> bool {
-    feed.is_copying && !feed.parts.upstream.reader().is_polling_suspended()
+    feed.is_copying && !feed.parts.upstream.reader.is_polling_suspended()
 }

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::watch::{IDLE_REQUEST_RETRY_DELAY, IdleFeedView, IdleMonitorCtx};
-use crate::batch::{FeedId, SourceKey, TopicName};
+use crate::batch::{FeedId, SourceKey};
 use crate::config::IdlePace;
 use crate::config::budget::SHARD_RESERVE;
 use crate::iggy_wire::{PollFrom, Polled, Request, TopicInfo, Verify};
 use crate::ingest::anchor::begins_with;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::Wake;
-use crate::shard::mirror::parts::MirrorFeedComponents;
+use crate::shard::mirror::parts::{FeedConfig, MirrorFeedComponents, PartitionQuery};
 use crate::shard::mirror::resuming::compare::last_message_len;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, topic_lookup_request};
 use crate::shard::pipeline::waiter::RequestPurpose;
@@ -72,14 +72,14 @@ impl StaleLagLookups {
     ) {
         let mut seen = BTreeSet::new();
         for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
-            let due_at = self.next_lookup_by_source.get(&feed.parts.config.plan.key);
+            let FeedConfig { id, plan, topic, .. } = &feed.parts.config;
+            let due_at = self.next_lookup_by_source.get(&plan.key);
             if cx.conns.is_up(feed.parts.upstream.conn())
                 && has_stale_lag(&feed, cx.now)
                 && due_at.is_none_or(|at| *at <= cx.now)
-                && seen.insert(source_and_topic(&feed))
+                && seen.insert((plan.key.clone(), topic.upstream.clone()))
             {
-                let lookup = topic_lookup_request(&feed.parts.config.topic.upstream);
-                self.queued_requests.push_back((feed.parts.config.id, lookup));
+                self.queued_requests.push_back((*id, topic_lookup_request(&topic.upstream)));
             }
         }
         for (source, _) in seen {
@@ -114,26 +114,26 @@ impl StaleLagLookups {
             let Some(feed) = cx.feeds.mirror_mut(*id) else { continue };
             let feed = feed.as_idle_feed_view();
             if info.partition(feed.parts.config.partition).is_some() {
-                feed.parts.upstream.history_mut().absence.restart();
+                feed.parts.upstream.history.absence.restart();
             }
             let MirrorFeedComponents { config, checkpoint, upstream, .. } = &*feed.parts;
             let known = checkpoint
                 .entry_with_position()
-                .map_or(upstream.history().topic_created_at(), |entry| entry.upstream_created_at);
+                .map_or(upstream.history.topic_created_at(), |entry| entry.upstream_created_at);
             let nodes = cx.conns.nodes(upstream.conn());
             let may_lag = info.created_at < known && nodes.is_none_or(Nodes::are_several);
             if known != info.created_at && !may_lag && !feed.is_copying {
-                feed.parts.upstream.history_mut().handle_other_topic(info.created_at);
+                feed.parts.upstream.history.handle_other_topic(info.created_at);
             } else if known == info.created_at
                 && has_stale_lag(&feed, cx.now)
                 && let Some(row) = info.partition(config.partition)
             {
                 let counters_lag = cx.conns.may_topic_counts_lag(feed.parts.upstream.conn());
-                let reader = feed.parts.upstream.reader_mut();
+                let reader = &mut feed.parts.upstream.reader;
                 let least = if counters_lag { reader.reported_end() } else { 0 };
                 reader.saw_end(row.end().max(least));
                 let end = reader.reported_end();
-                let has_risen = feed.parts.upstream.history_mut().known_end.confirm_by_lookup(end);
+                let has_risen = feed.parts.upstream.history.known_end.confirm_by_lookup(end);
                 feed.parts.track_progress(cx.now, false);
                 if end > feed.parts.checkpoint.position() {
                     // The feed saves the end of its backlog in its turn.
@@ -153,7 +153,7 @@ impl StaleLagLookups {
     pub fn handle_anchor(cx: &mut IdleMonitorCtx<'_>, id: FeedId, polled: &Polled) {
         let Some(IdleFeedView { parts, is_copying: false, .. }) = cx.feed(id) else { return };
         let records = polled.scan(Verify::Full).unwrap_or_default();
-        let known_end = &mut parts.upstream.history_mut().known_end;
+        let known_end = &mut parts.upstream.history.known_end;
         let end = polled.current_offset.saturating_add(1);
         let Some(anchor) = parts.checkpoint.state_entry().last else {
             known_end.set_backlog_head(polled);
@@ -173,21 +173,16 @@ fn anchor_poll(parts: &MirrorFeedComponents) -> Option<Request> {
     let fits = last_message_len(&parts.checkpoint) <= MAX_TOPIC_REPLY_BYTES / 2;
     let entry = parts.checkpoint.entry_with_position().filter(|_| fits)?;
     let from = PollFrom::Offset(entry.last.map_or(entry.position, |last| last.offset));
-    let TopicName { stream, topic } = parts.config.topic.upstream.clone();
-    Some(Request::Poll { stream, topic, partition: parts.config.partition, from, count: 1 })
-}
-
-fn source_and_topic(feed: &IdleFeedView<'_>) -> (SourceKey, TopicName) {
-    (feed.parts.config.plan.key.clone(), feed.parts.config.topic.upstream.clone())
+    Some(parts.config.poll_request(PartitionQuery::single_message(RequestPurpose::Poll, from)))
 }
 
 /// Whether the feed's reported lag is out of date, because the feed has not polled lately although
 /// it is not caught up and idle.
 fn has_stale_lag(feed: &IdleFeedView<'_>, now: Millis) -> bool {
-    let reader = feed.parts.upstream.reader();
+    let reader = &feed.parts.upstream.reader;
     let is_renewing = feed.is_copying && reader.has_paused_longest() && reader.is_waiting();
     !feed.is_caught_up_and_idle()
         && !is_renewing
-        && !feed.parts.upstream.history().absence.is_topic_deleted
+        && !feed.parts.upstream.history.absence.is_topic_deleted
         && now.since(reader.replied_at()) >= LAG_STALE_AFTER
 }

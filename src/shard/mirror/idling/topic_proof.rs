@@ -82,7 +82,7 @@ impl TopicProofs {
         upstream: &mut Upstream,
     ) -> Millis {
         let (topic, feed) = (&config.topic.upstream, config.id);
-        let reader = upstream.reader_mut();
+        let reader = &mut upstream.reader;
         let (replied_at, usual) = (reader.replied_at(), reader.replied_at() + pace.poll());
         let Some(confirmed_at) = reader.end_confirmed_at() else { return usual };
         // A purge cannot hide messages from the watcher in a partition that has never had any.

@@ -27,7 +27,6 @@ use crate::shard::pipeline::conns::{Conns, Side};
 use crate::shard::pipeline::feeds::Feeds;
 use crate::shard::pipeline::reserve::Use;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
-use crate::shard::wait::{WaitId, Waited};
 use crate::time::Millis;
 
 /// A request that is due but cannot be sent is tried again after this time.
@@ -68,12 +67,12 @@ pub(crate) struct IdleFeedView<'a> {
 impl IdleFeedView<'_> {
     /// Whether the feed is caught up, has nothing in flight and expects no message soon.
     pub(super) fn is_caught_up_and_idle(&self) -> bool {
-        self.has_nothing_to_read() && self.parts.destination.writer().is_empty()
+        self.has_nothing_to_read() && self.parts.destination.writer.is_empty()
     }
 
     /// Whether the feed may take part in a long poll. It may still be sending earlier messages.
     pub(super) fn can_await_messages(&self, now: Millis) -> bool {
-        let reader = self.parts.upstream.reader();
+        let reader = &self.parts.upstream.reader;
         self.has_nothing_to_read()
             && reader.reported_end() <= reader.cursor()
             && reader.can_begin_long_poll(now)
@@ -85,20 +84,20 @@ impl IdleFeedView<'_> {
     pub fn can_change_conn(&self) -> bool {
         let MirrorFeedComponents { upstream, checkpoint, .. } = &*self.parts;
         let can_check_log =
-            upstream.reader().last_read().is_some() || checkpoint.state_entry().last.is_none();
-        let is_waiting = upstream.reader().is_waiting() || self.has_query;
+            upstream.reader.last_read().is_some() || checkpoint.state_entry().last.is_none();
+        let is_waiting = upstream.reader.is_waiting() || self.has_query;
         upstream.is_topic_verified() && !is_waiting && can_check_log
     }
 
     fn has_nothing_to_read(&self) -> bool {
         let MirrorFeedComponents { upstream, buffers, .. } = &*self.parts;
-        let reader = upstream.reader();
+        let reader = &upstream.reader;
         let is_idle =
             reader.is_idle() && !reader.is_waiting() && reader.not_ready_since().is_none();
         self.is_copying
             && upstream.is_topic_verified()
             && is_idle
-            && !upstream.throttle().is_queued()
+            && !upstream.throttle.is_queued()
             // A feed gives the oversize permit back only after a poll, and other feeds may need it.
             && !buffers.holds_or_awaits_permit()
     }
@@ -160,7 +159,7 @@ pub(crate) fn reserve_use_for(purpose: RequestPurpose) -> Use {
 /// Checks all idle upstream topics of a shard for new messages.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTopicMonitors {
-    long_polls: IdleLongPolls,
+    pub long_polls: IdleLongPolls,
     sources: BTreeMap<SourceKey, SourceWatch>,
     stale_lags: StaleLagLookups,
 }
@@ -169,12 +168,12 @@ impl IdleTopicMonitors {
     /// How often the idle topics of `source` are checked, if the control thread has started that
     /// mirror.
     pub fn idle_check_intervals(&self, source: &SourceKey) -> Option<IdlePace> {
-        self.sources.get(source).and_then(SourceWatch::announced_pace)
+        self.sources.get(source)?.announced_pace
     }
 
     /// The time up to which a watcher has reported every change of the topics of `source`.
     pub fn watched_at(&self, source: &SourceKey) -> Option<Millis> {
-        self.sources.get(source).and_then(SourceWatch::watched_at)
+        self.sources.get(source)?.watched_at
     }
 
     /// Lets a new feed hear of the changes of its topic.
@@ -210,7 +209,7 @@ impl IdleTopicMonitors {
         let is_queued = conns.paced_paths.is_queued(slot.pacing_path, feed.parts.config.id);
         let (can_wait, is_idle) = (slot.capabilities.can_wait, feed.is_caught_up_and_idle());
         let may_join = can_wait && feed.can_await_messages(now);
-        let is_suspended = feed.parts.upstream.reader().is_polling_suspended();
+        let is_suspended = feed.parts.upstream.reader.is_polling_suspended();
         if is_queued || !(is_idle || may_join || is_suspended) {
             return None;
         }
@@ -218,11 +217,11 @@ impl IdleTopicMonitors {
         let is_admitted = can_wait && self.long_polls.admits(now, &mut feed);
         if may_join && is_admitted {
             self.long_polls.add_feed(&feed, source.pace());
-            feed.parts.upstream.reader_mut().suspend_polling();
+            feed.parts.upstream.reader.suspend_polling();
             // A feed that is still sending keeps its own timer.
             return is_idle.then_some(Millis::NEVER);
         }
-        let reader = feed.parts.upstream.reader_mut();
+        let reader = &mut feed.parts.upstream.reader;
         if is_suspended {
             reader.leave_long_polls();
             return Some(now);
@@ -236,15 +235,11 @@ impl IdleTopicMonitors {
             return Some(now + IDLE_REQUEST_RETRY_DELAY);
         }
         let poll_at = source.schedule_idle_poll(now, &mut feed, can_wait);
-        let poll_at = feed.parts.upstream.reader_mut().sleep_while_idle(poll_at);
+        let poll_at = feed.parts.upstream.reader.sleep_while_idle(poll_at);
         source.watch(now, &feed.parts.config.topic.upstream);
+        let topic_count = source.topic_count();
         let move_at = match can_wait {
-            true => self.long_polls.move_feed_if_conn_is_full(
-                now,
-                conns,
-                &mut feed,
-                source.topic_count(),
-            ),
+            true => self.long_polls.move_feed_if_conn_is_full(now, conns, &mut feed, topic_count),
             false => move_feed_if_conn_is_crowded(now, conns, &mut feed, out),
         };
         Some(move_at.map_or(poll_at, |at| at.min(poll_at)))
@@ -274,20 +269,11 @@ impl IdleTopicMonitors {
         }
     }
 
-    pub fn handle_long_poll_reply(
-        &mut self,
-        cx: &mut IdleMonitorCtx<'_>,
-        id: WaitId,
-        waited: Waited,
-    ) {
-        self.long_polls.handle_reply(cx, id, waited);
-    }
-
     /// Sends the long polls, topic lookups and stream listings that are due. Returns when the next
     /// ones are due.
     pub fn turn(&mut self, cx: &mut IdleMonitorCtx<'_>) -> Wake {
         for (key, source) in &mut self.sources {
-            let proofs = Some(source.take_unsent_proofs()).filter(|proofs| !proofs.is_empty());
+            let proofs = Some(source.proofs.take_unsent()).filter(|proofs| !proofs.is_empty());
             let message = proofs.map(|proofs| ShardMessage::Proven(key.clone(), proofs.into()));
             cx.out.extend(message.map(Output::ToControl));
         }
@@ -327,10 +313,10 @@ impl IdleTopicMonitors {
 fn refresh_end_offsets(cx: &mut IdleMonitorCtx<'_>, source: &SourceKey, max_age: Duration) {
     let max_age = max_age.max(MIN_END_REFRESH_INTERVAL);
     for feed in cx.feeds.mirrors_mut().map(|feed| feed.as_idle_feed_view()) {
-        let confirmed_at = feed.parts.upstream.reader().end_confirmed_at();
+        let confirmed_at = feed.parts.upstream.reader.end_confirmed_at();
         let is_old = confirmed_at.is_none_or(|at| cx.now.since(at) >= max_age);
         if is_old && feed.parts.config.plan.key == *source && feed.is_caught_up_and_idle() {
-            feed.parts.upstream.reader_mut().nudge();
+            feed.parts.upstream.reader.nudge();
             cx.ready_feeds.push_back(feed.parts.config.id);
         }
     }

@@ -48,10 +48,8 @@ impl AckCheck {
         let (partition, AckedSpan { last_offset, .. }) = self.next_span(checkpoint)?;
         let from =
             if self.is_polling_oldest { PollFrom::First } else { PollFrom::Offset(last_offset) };
-        Some(
-            PartitionQuery::single_message(RequestPurpose::CompareSaved, from)
-                .in_partition(partition),
-        )
+        let query = PartitionQuery::single_message(RequestPurpose::CompareSaved, from);
+        Some(query.in_partition(partition))
     }
 
     /// Ends the check. Returns the lowest upstream offset in a lost span, and the cause.

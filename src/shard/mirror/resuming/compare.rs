@@ -49,6 +49,12 @@ pub(crate) enum ComparisonOutcome {
     HistoryLost(String),
 }
 
+impl ComparisonOutcome {
+    fn poll(purpose: RequestPurpose, from: PollFrom, count: u32) -> ComparisonOutcome {
+        ComparisonOutcome::Poll(PartitionQuery::new(purpose, from, count))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct LogTailComparison {
     pub tail: DestinationLogTail,
@@ -139,10 +145,7 @@ impl LogTailComparison {
         if self.lacks_only_copied_message(checkpoint) {
             // The only copied message was missing at the destination. The destination's first
             // offset shows whether it was lost or removed by retention.
-            return ComparisonOutcome::Poll(PartitionQuery::single_message(
-                RequestPurpose::CompareSaved,
-                PollFrom::First,
-            ));
+            return ComparisonOutcome::poll(RequestPurpose::CompareSaved, PollFrom::First, 1);
         }
         let fit = MAX_COMPARED_BYTES / (last_message_len(checkpoint) + MESSAGE_OVERHEAD_BYTES);
         let most =
@@ -150,12 +153,7 @@ impl LogTailComparison {
         let count = most.min(end - first);
         let from = PollFrom::Offset(end - count);
         let count = u32::try_from(count).unwrap_or(1);
-        ComparisonOutcome::Poll(PartitionQuery {
-            purpose: RequestPurpose::CompareDownstream,
-            partition: None,
-            from,
-            count,
-        })
+        ComparisonOutcome::poll(RequestPurpose::CompareDownstream, from, count)
     }
 
     /// Compares the messages after a hole that ends at destination offset `to`. They must be the
@@ -260,10 +258,7 @@ impl LogTailComparison {
             let before = self.upstream_end_offset.saturating_sub(1);
             let is_skipped = checkpoint.state_entry().has_gap_at(before);
             let from = PollFrom::Offset(if is_skipped { self.upstream_end_offset } else { before });
-            return Continue(ComparisonOutcome::Poll(PartitionQuery::single_message(
-                RequestPurpose::CompareUpstream,
-                from,
-            )));
+            return Continue(ComparisonOutcome::poll(RequestPurpose::CompareUpstream, from, 1));
         }
         let Some((last, piece)) = last.zip(self.map.piece_of(end - 1)) else {
             return self.retry_destination_not_ready();
@@ -278,12 +273,7 @@ impl LogTailComparison {
         let first = self.destination_tail.first().map_or(last, |(offset, _)| *offset);
         let from = PollFrom::Offset(first.saturating_add_signed(-piece.delta));
         let count = u32::try_from(end - first).unwrap_or(1);
-        Continue(ComparisonOutcome::Poll(PartitionQuery {
-            purpose: RequestPurpose::CompareUpstream,
-            partition: None,
-            from,
-            count,
-        }))
+        Continue(ComparisonOutcome::poll(RequestPurpose::CompareUpstream, from, count))
     }
 
     fn handle_upstream_messages(
@@ -316,12 +306,8 @@ impl LogTailComparison {
                     "upstream offset {} and destination offset {there} hold different messages",
                     message.offset
                 );
-                return Continue(self.decide_which_side_changed(
-                    checkpoint,
-                    records,
-                    first.unwrap_or(0),
-                    detail,
-                ));
+                let from = first.unwrap_or(0);
+                return Continue(self.decide_which_side_changed(checkpoint, records, from, detail));
             }
             has_match = true;
         }
@@ -334,9 +320,8 @@ impl LogTailComparison {
         }
         if has_match {
             self.found_equal_messages = true;
-            return Continue(ComparisonOutcome::Equal(
-                self.destination_tail.last().map(|(_, seen)| *seen),
-            ));
+            let last = self.destination_tail.last().map(|(_, seen)| *seen);
+            return Continue(ComparisonOutcome::Equal(last));
         }
         let (now, shown) = (ctx.now.mono, first.map_or(0, |first| log_end.saturating_sub(first)));
         if let Some(asked) = asked.filter(|_| history.message_count() > shown) {
@@ -350,7 +335,7 @@ impl LogTailComparison {
                 return Continue(self.outcome_for_missing_offset(checkpoint, records, asked));
             }
         }
-        Continue(self.compare_with_saved(checkpoint, history.topic()))
+        Continue(self.compare_with_saved(checkpoint, &history.topic))
     }
 
     /// The outcome when upstream has no message at `offset`, although the destination has a copy of
@@ -446,10 +431,7 @@ impl LogTailComparison {
         if let Some(seen) = self.destination_fingerprint_at(at) {
             return self.outcome_for_saved(at, seen == saved);
         }
-        ComparisonOutcome::Poll(PartitionQuery::single_message(
-            RequestPurpose::CompareSaved,
-            PollFrom::Offset(at),
-        ))
+        ComparisonOutcome::poll(RequestPurpose::CompareSaved, PollFrom::Offset(at), 1)
     }
 
     /// Handles the destination's message that should match the saved fingerprint.
@@ -475,10 +457,8 @@ impl LogTailComparison {
 
     fn outcome_for_saved(&self, at: u64, is_equal: bool) -> ComparisonOutcome {
         if is_equal {
-            let last = self
-                .destination_tail
-                .last()
-                .filter(|(offset, _)| *offset + 1 == self.compared_end_offset);
+            let end = self.compared_end_offset;
+            let last = self.destination_tail.last().filter(|(offset, _)| *offset + 1 == end);
             return ComparisonOutcome::Equal(last.map(|(_, seen)| *seen));
         }
         ComparisonOutcome::Diverged(format!(

@@ -142,25 +142,26 @@ impl KeptCopyCheck {
         ctx: &mut Ctx<'_>,
         purge_detector: &mut PurgeDetector,
     ) -> Flow<PartitionQuery> {
-        if let KeptCopyStep::FindingEnd(search, cause) = &self.step {
+        let loss = if let KeptCopyStep::FindingEnd(search, cause) = &self.step {
             if let Some(from) = search.probe().map(PollFrom::Offset) {
-                return Continue(PartitionQuery::single_message(
-                    RequestPurpose::CompareSaved,
-                    from,
-                ));
+                let query = PartitionQuery::single_message(RequestPurpose::CompareSaved, from);
+                return Continue(query);
             }
-            let (end, cause) = (search.end().unwrap_or(0), *cause);
-            let first = copy.checkpoint.first_copied_from(end);
-            self.record_loss(copy, ctx, first, cause);
+            Some((copy.checkpoint.first_copied_from(search.end().unwrap_or(0)), *cause))
         } else if let Some(query) = self.ack_check.next_query(copy.checkpoint) {
             return Continue(query);
-        } else if let Some((first, cause)) = self.ack_check.finish() {
-            if !copy.config.is_balanced() {
+        } else {
+            let loss = self.ack_check.finish();
+            if let Some((first, cause)) = loss.filter(|_| !copy.config.is_balanced()) {
                 let lost = copy.checkpoint.map().downstream(first).unwrap_or(0);
                 self.step = KeptCopyStep::FindingEnd(LastBelow::new(lost, 0), cause);
                 return self.advance(copy, ctx, purge_detector);
             }
-            self.record_loss(copy, ctx, first, cause);
+            loss
+        };
+        if let Some((first, cause)) = loss {
+            copy.checkpoint.record_lost_copies(ctx, first, cause);
+            self.gap_cause = Some(cause);
         }
         // A resume that follows at once must still allow for a server that is starting.
         if copy.history.new_copy_cause.is_none() && copy.history.absence.has_lasted(ctx.now.mono) {
@@ -172,17 +173,6 @@ impl KeptCopyCheck {
     fn finish(&mut self) -> Flow<PartitionQuery> {
         self.is_done = true;
         Break(FeedTransition::ResumeAgain)
-    }
-
-    fn record_loss(
-        &mut self,
-        copy: &mut CopyState<'_>,
-        ctx: &mut Ctx<'_>,
-        first: u64,
-        cause: &'static str,
-    ) {
-        copy.checkpoint.record_lost_copies(ctx, first, cause);
-        self.gap_cause = Some(cause);
     }
 }
 

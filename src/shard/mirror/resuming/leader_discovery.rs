@@ -50,7 +50,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
         return Continue(LeaderSearch::AwaitingRoster);
     };
     // The current node has shown the right topic by now, so its roster can be trusted.
-    parts.destination.leader_mut().quarantine.keep_named(nodes);
+    parts.destination.leader.quarantine.keep_named(nodes);
     if !nodes.are_several() {
         return Continue(LeaderSearch::Here(None));
     }
@@ -60,7 +60,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
         return Break(FeedTransition::ResumeAgain);
     }
     if !ctx.conns.names_primaries(parts.destination.conn()) {
-        return query_other_nodes_for_end(parts.destination.leader_mut());
+        return query_other_nodes_for_end(&mut parts.destination.leader);
     }
     let (name, partition) = (parts.config.topic.downstream.clone(), parts.config.partition);
     let request = Request::Primary { stream: name.stream, topic: name.topic, partition };
@@ -168,18 +168,10 @@ impl QuorumRead {
                 continue;
             }
             let conn = leader.connect_to_other_node(ctx, &address);
-            let query = EndOffsetQuery::new(
-                &config.topic.downstream,
-                config.partition,
-                self.topic_created_at,
-            );
-            self.node_queries.push(NodeEndQuery {
-                address,
-                conn,
-                query,
-                is_in_flight: false,
-                answer: None,
-            });
+            let (name, partition) = (&config.topic.downstream, config.partition);
+            let query = EndOffsetQuery::new(name, partition, self.topic_created_at);
+            let vote = NodeEndQuery { address, conn, query, is_in_flight: false, answer: None };
+            self.node_queries.push(vote);
         }
         Continue(())
     }
@@ -191,7 +183,7 @@ impl QuorumRead {
         ctx: &mut Ctx<'_>,
     ) -> Flow<LeaderSearch> {
         if !std::mem::replace(&mut self.has_voters, true) {
-            self.choose_voters(&parts.config, parts.destination.leader_mut(), ctx)?;
+            self.choose_voters(&parts.config, &mut parts.destination.leader, ctx)?;
         }
         let limit = parts.buffers.max_query_reply_bytes() / MAX_PARALLEL_NODE_QUERIES as u64;
         let mut free = MAX_PARALLEL_NODE_QUERIES
@@ -290,10 +282,9 @@ impl QuorumRead {
         });
         let too_few =
             nodes.too_few(heard, &silent.take(MAX_NODES_IN_STATUS_DETAIL).collect::<String>());
-        let absent = self
-            .missing_topic_detail
-            .as_ref()
-            .map(|detail| format!("{detail}, according to the nodes that answered; "));
+        let missing = self.missing_topic_detail.as_ref();
+        let absent =
+            missing.map(|detail| format!("{detail}, according to the nodes that answered; "));
         retry_later(reason::DESTINATION_NOT_READY, absent.unwrap_or_default() + &too_few)
     }
 }

@@ -135,11 +135,8 @@ impl StartOffsetSearch {
             return Continue(self.choose_start_offset(history, start));
         }
         self.unconfirmed_start_offset = Some(start);
-        Continue(StartOffsetSearchStep::Poll(PollFrom::Offset(if is_latest {
-            start
-        } else {
-            start - 1
-        })))
+        let from = PollFrom::Offset(if is_latest { start } else { start - 1 });
+        Continue(StartOffsetSearchStep::Poll(from))
     }
 
     /// Checks that the second poll agrees with the first. It returned offset `first`, or else no

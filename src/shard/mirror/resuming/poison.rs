@@ -37,7 +37,7 @@ pub(crate) fn assess_lost_send(
     if !was_appended {
         bad_record::undo_skips_if_unanswered(parts, ctx)?;
     }
-    let suspicion = match parts.destination.writer_mut().looked(position, lost, at) {
+    let suspicion = match parts.destination.writer.looked(position, lost, at) {
         Suspicion::Message(offset) if parts.bad_records.should_disregard_blame(offset) => {
             Suspicion::Outage(offset)
         }
@@ -54,20 +54,15 @@ pub(crate) fn assess_lost_send(
                 "the destination does not ack the message at upstream offset {offset}: it was sent \
                  {UNKNOWNS_UNTIL_HALVED} times without a reply, while other messages were acked"
             );
-            parts.bad_records.reject_message(
-                &parts.checkpoint,
-                offset,
-                BadRecordCause::Unanswered,
-                detail,
-            )
+            let cause = BadRecordCause::Unanswered;
+            parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail)
         }
         Suspicion::Outage(offset) => {
             let detail = format!(
                 "the destination answers reads, but has not acked the message at upstream offset \
                  {offset} or any other message since"
             );
-            parts.checkpoint.record_error(detail.clone());
-            parts.set_status(ctx, reason::UNANSWERED, detail);
+            parts.report_error(ctx, reason::UNANSWERED, detail);
             Break(FeedTransition::BackOffForOutage)
         }
     }

@@ -39,12 +39,9 @@ impl PurgeDetector {
     }
 
     pub fn handle_conn_down(&mut self, is_fault: bool) {
-        if matches!(
-            self.conn_since_resume,
-            ConnStateSinceResume::Open | ConnStateSinceResume::Closed
-        ) {
-            self.conn_since_resume =
-                if is_fault { ConnStateSinceResume::Broken } else { ConnStateSinceResume::Closed };
+        use ConnStateSinceResume::{Broken, Closed, Open};
+        if matches!(self.conn_since_resume, Open | Closed) {
+            self.conn_since_resume = if is_fault { Broken } else { Closed };
         }
     }
 

@@ -94,7 +94,7 @@ pub(crate) struct Resume {
     query_size: QuerySize,
     /// Set if the destination acked a send at a lower offset than expected. The feed stops with
     /// this detail unless the resume finds that the destination topic was replaced.
-    destination_behind_detail: Option<String>,
+    pub destination_behind_detail: Option<String>,
     /// Set if the destination was at a higher offset than expected. The feed stops with this detail
     /// unless the resume finds a replaced topic or a hole.
     pub destination_ahead_detail: Option<String>,
@@ -145,10 +145,6 @@ impl Resume {
 
     pub fn awaits_roster(&self) -> bool {
         matches!(self.step, ResumeStep::Searching(LeaderSearch::AwaitingRoster))
-    }
-
-    pub fn set_behind_detail(&mut self, detail: String) {
-        self.destination_behind_detail = Some(detail);
     }
 
     /// Handles the operator's `restart` command, after which the logs are examined afresh.
@@ -211,7 +207,7 @@ impl Resume {
             return Continue(());
         }
         let (name, info) = (&parts.config.topic.downstream, lookup.info.as_deref());
-        let leader = parts.destination.leader_mut();
+        let leader = &mut parts.destination.leader;
         leader.check_node_shows_same_topic(ctx, &mut parts.checkpoint, name, info)?;
         let action = self.check_destination_topic(&mut parts.copy(), ctx, &lookup)?;
         self.carry_out(parts, ctx, action)
@@ -244,7 +240,7 @@ impl Resume {
         reply: Result<Reply, Failure>,
     ) -> Flow {
         use RequestPurpose::{Primary, Vote};
-        let leader = parts.destination.leader_mut();
+        let leader = &mut parts.destination.leader;
         let action = match (purpose, &reply, &mut self.step) {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
                 read.handle_reply(leader, &mut parts.checkpoint, ctx, conn, &reply);
@@ -270,7 +266,7 @@ impl Resume {
                 if let Some(Shown { place, end: higher }) = highest.filter(|it| it.end > end) {
                     let why =
                         format!("has the partition up to offset {higher}, this one up to {end}");
-                    let leader = parts.destination.leader_mut();
+                    let leader = &mut parts.destination.leader;
                     return Break(leader.follow_redirect(ctx, place.address, &why));
                 }
                 self.continue_tail_search(&mut parts.copy(), ctx, search)?
@@ -410,15 +406,15 @@ impl Resume {
         purpose: RequestPurpose,
         why: &Failure,
     ) -> Flow {
-        let Failure::TooLarge { size } = *why else {
-            return handle_failed_query(copy, purpose, why);
-        };
-        if is_lookup(purpose) || !self.query_size.handle_too_large(size.into()) {
-            return handle_failed_query(copy, purpose, why);
+        if let Failure::TooLarge { size } = *why
+            && !is_lookup(purpose)
+            && self.query_size.handle_too_large(size.into())
+        {
+            // The poll for the message before the start has failed only for lack of memory.
+            copy.history.tried_message_before_start = false;
+            return Break(FeedTransition::ResumeAgain);
         }
-        // The poll for the message before the start has failed only for lack of memory.
-        copy.history.tried_message_before_start = false;
-        Break(FeedTransition::ResumeAgain)
+        handle_failed_query(copy, purpose, why)
     }
 
     /// Checks that a lookup shows the destination topic that the feed has copied to.
@@ -544,11 +540,8 @@ impl Resume {
         let copied = copy.checkpoint.expected_destination_end().unwrap_or(0);
         if self.purge_detector.is_balanced_topic_purged(copied, self.retention_may_have_removed) {
             self.await_stable_end(copy, ctx, 0, copied)?;
-            return self.apply_stop_policy(
-                copy,
-                UnresolvedStop::for_purged_destination(copy.config, copied),
-                0,
-            );
+            let stop = UnresolvedStop::for_purged_destination(copy.config, copied);
+            return self.apply_stop_policy(copy, stop, 0);
         }
         // A balanced feed compares no messages, so only the operator's restart can end a stop for
         // lost messages.
@@ -559,7 +552,7 @@ impl Resume {
         if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
             return self.apply_stop_policy(copy, stop, 0);
         }
-        if self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some() {
+        if self.has_stopped_for_lost_destination() {
             // The operator has chosen to go on without the copies.
             copy.checkpoint.balanced_acks = BalancedAcks::default();
         }
@@ -621,19 +614,15 @@ impl Resume {
         if copy.is_new_copy() {
             return self.begin_start_offset_search(copy, end);
         }
-        let was_lost = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some()
-            && expected_end > 0;
+        let was_lost = self.has_stopped_for_lost_destination() && expected_end > 0;
         let is_purged = self.purge_detector.is_partition_purged(
             expected_end,
             copy.destination.is_one_node(ctx),
             self.retention_may_have_removed,
         );
         if end == 0 && (was_lost || is_purged) {
-            return self.apply_stop_policy(
-                copy,
-                UnresolvedStop::for_purged_destination(copy.config, expected_end),
-                0,
-            );
+            let stop = UnresolvedStop::for_purged_destination(copy.config, expected_end);
+            return self.apply_stop_policy(copy, stop, 0);
         }
         let is_lost = matches!(tail.hole, Some(Hole::Lost { .. }));
         if let Some(first) = first.filter(|_| is_lost || was_lost) {
@@ -662,8 +651,8 @@ impl Resume {
         self.begin_comparison(copy, ctx, tail)
     }
 
-    fn unresolved_stop_with_cause(&self, cause: StopCause) -> Option<UnresolvedStop> {
-        self.unresolved_stop.clone().filter(|stop| stop.cause == cause)
+    fn has_stopped_for_lost_destination(&self) -> bool {
+        self.unresolved_stop.as_ref().is_some_and(|stop| stop.cause == StopCause::DestinationLost)
     }
 
     /// Applies the configured policy to a stop whose cause remains: either stops the feed, or
@@ -700,7 +689,7 @@ impl Resume {
         end: u64,
         acked: u64,
     ) -> Flow {
-        let is_loss_known = self.unresolved_stop_with_cause(StopCause::DestinationLost).is_some();
+        let is_loss_known = self.has_stopped_for_lost_destination();
         let expected = ExpectedEnd {
             acked,
             may_be_starting: !is_loss_known && self.may_have_crashed(copy.destination, ctx),
@@ -787,12 +776,8 @@ impl Resume {
         comparison: LogTailComparison,
         outcome: ComparisonOutcome,
     ) -> Flow<ResumeAction> {
-        let LogTailComparison {
-            tail,
-            found_equal_messages: has_match,
-            upstream_end_offset: position,
-            ..
-        } = comparison;
+        let LogTailComparison { tail, found_equal_messages: has_match, .. } = comparison;
+        let position = comparison.upstream_end_offset;
         self.step = ResumeStep::Comparing(comparison);
         let (end, expected_end) =
             (tail.end, copy.checkpoint.expected_destination_end().unwrap_or(0));

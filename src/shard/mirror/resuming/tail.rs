@@ -129,22 +129,16 @@ impl TailSearch {
             self.last_message_search =
                 LastBelow::new(self.last_record_base_offset.unwrap_or(0), expected_end);
         }
-        if let Some(offset) = self.last_message_search.probe() {
-            return TailSearchStep::Poll(PartitionQuery::single_message(
-                RequestPurpose::Tail,
-                PollFrom::Offset(offset),
-            ));
+        if let Some(from) = self.last_message_search.probe().map(PollFrom::Offset) {
+            let query = PartitionQuery::single_message(RequestPurpose::Tail, from);
+            return TailSearchStep::Poll(query);
         }
-        let ExpectedTail {
-            includes_every_ack: is_current,
-            retention_may_have_removed: has_retention,
-            ..
-        } = self.expected;
+        let is_current = self.expected.includes_every_ack;
+        let may_have_expired = self.expected.retention_may_have_removed;
         let lacks_copies = |first| {
             let is_skip = is_current || is_first_after_crash(first);
             let evidence = if is_skip { Evidence::BeginsAfterSkip } else { Evidence::BeginsLater };
-            let circumstances =
-                Circumstances { may_have_expired: has_retention, ..Circumstances::NO_EXCUSE };
+            let circumstances = Circumstances { may_have_expired, ..Circumstances::NO_EXCUSE };
             checkpoint.has_copied_messages() && judge(evidence, circumstances).is_loss()
         };
         let hole =

@@ -61,7 +61,7 @@ struct Round {
     listed: Option<StreamTotals>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct WatchedStream {
     name: Arc<str>,
     pace: IdlePace,
@@ -89,23 +89,7 @@ pub(super) struct WatchedStream {
 
 impl WatchedStream {
     pub fn new(name: Arc<str>, pace: IdlePace) -> WatchedStream {
-        WatchedStream {
-            name,
-            pace,
-            topics: BTreeMap::new(),
-            round: None,
-            paused_until: Millis(0),
-            full_round_at: Millis(0),
-            is_left_to_summary: false,
-            is_full_round_requested: false,
-            has_active_topics: false,
-            busy_rounds: 0,
-            changed_rounds: 0,
-            listing_bytes: 0,
-            no_listing_until: Millis(0),
-            round_trip: Duration::MAX,
-            unchanged_at: None,
-        }
+        WatchedStream { name, pace, round_trip: Duration::MAX, ..WatchedStream::default() }
     }
 
     pub fn watch(&mut self, name: &TopicName) {
@@ -135,7 +119,7 @@ impl WatchedStream {
     }
 
     pub fn seen_at(&self) -> Option<Millis> {
-        self.topics.values().map(WatchedTopic::seen_at).min().flatten().max(self.unchanged_at)
+        self.topics.values().map(|topic| topic.seen_at).min().flatten().max(self.unchanged_at)
     }
 
     /// When the next round is due, which is never while one is in progress.
@@ -154,7 +138,7 @@ impl WatchedStream {
         mut is_wanted: impl FnMut(&TopicName) -> bool,
         outputs: &mut WatcherOutputs,
     ) -> bool {
-        self.topics.retain(|_, topic| topic.awaits_first_lookup() || is_wanted(topic.name()));
+        self.topics.retain(|_, topic| topic.awaits_first_lookup() || is_wanted(&topic.name));
         let is_full = self.is_full_round_requested || now >= self.full_round_at;
         let is_due = |topic: &WatchedTopic| is_full || topic.is_active(now);
         let due = || self.topics.values().filter(|topic| is_due(topic));

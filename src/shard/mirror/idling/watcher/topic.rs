@@ -86,7 +86,7 @@ pub(super) struct PendingLookup {
 
 #[derive(Debug)]
 pub(super) struct WatchedTopic {
-    name: TopicName,
+    pub name: TopicName,
     /// The totals that the reported changes account for, or `None` before the first lookup.
     reported: Option<TopicTotals>,
     /// The partitions at the latest lookup.
@@ -97,7 +97,7 @@ pub(super) struct WatchedTopic {
     /// Since when the lookups have shown counts that do not add up.
     inconsistent_since: Option<Millis>,
     /// Every change before this time has been reported.
-    seen_at: Option<Millis>,
+    pub seen_at: Option<Millis>,
     /// One bit for each of the latest checks, which is set if that check has found a change.
     recent_changes: u16,
     changed_at: Option<Millis>,
@@ -118,14 +118,6 @@ impl WatchedTopic {
             changed_at: None,
             active_until: Millis(0),
         }
-    }
-
-    pub fn name(&self) -> &TopicName {
-        &self.name
-    }
-
-    pub fn seen_at(&self) -> Option<Millis> {
-        self.seen_at
     }
 
     /// Whether the topic must be kept although it may no longer be wanted.
