@@ -56,3 +56,8 @@ pub(crate) fn change_lsn(context: &str) -> Option<Lsn> {
 pub(crate) fn of_passing_login(address: &str, error: &ServerError) -> Finding {
     Finding::of_error(&format!("login to {address}"), error)
 }
+
+/// The error for a row that does not match its description.
+pub(crate) fn protocol(error: impl ToString) -> SourceError {
+    SourceError::Retry(reason::UPSTREAM_PROTOCOL, error.to_string())
+}

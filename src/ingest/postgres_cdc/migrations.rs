@@ -314,10 +314,8 @@ impl Migrations {
 
     /// The report about the stale tables that the capture does not repair by itself.
     pub fn problem(&self) -> Option<Problem> {
-        let tables = self
-            .tables
-            .iter()
-            .filter(|(_, it)| it.needs_operator || self.max_repair_bytes.is_none());
+        let never_repairs = self.max_repair_bytes.is_none();
+        let tables = self.tables.iter().filter(|(_, it)| it.needs_operator || never_repairs);
         let tables = tables.filter_map(|(name, it)| Some((name.to_string(), it.staleness?)));
         let (names, commands): (Vec<String>, Vec<String>) = tables
             .map(|(name, staleness)| (name.clone(), repair_command(&name, staleness)))

@@ -78,12 +78,10 @@ impl TablePartitions {
             _ => None,
         };
         let entry = |table: KnownTable| {
-            let (arrival, root, file) = (arrival(&table)?, table.since >> 32, table.since);
+            let (arrival, root, file) =
+                (arrival(&table)?, (table.since >> 32) as u32, table.since as u32);
             let name = TableName { schema: table.schema, name: table.name };
-            Some((
-                table.oid,
-                TablePartition { name, root: root as u32, arrival, file: file as u32 },
-            ))
+            Some((table.oid, TablePartition { name, root, arrival, file }))
         };
         let entries = saved.extract_if(.., |table| arrival(table).is_some());
         TablePartitions { known: entries.filter_map(entry).collect(), ..TablePartitions::default() }

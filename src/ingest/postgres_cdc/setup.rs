@@ -71,7 +71,7 @@ pub use released::{
 };
 pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
-pub(super) use sql::{LOCK_TIMEOUT, WAL_END};
+pub(super) use sql::{LOCK_TIMEOUT, WAL_END, name_row};
 pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
 pub use trouble::Poison;
 pub(crate) use trouble::{of_encoding_error, of_lasting_error, of_skipped_changes};
@@ -295,12 +295,8 @@ impl Setup {
         let forks = read_timeline_history(rows).map_err(unexpected_answer)?;
         let current = self.timelines.current();
         self.timelines = Timelines::new(current, &forks).map_err(|error| {
-            finding::Finding::refusal(
-                "timeline_history",
-                error.to_string(),
-                "",
-                "see the server's log",
-            )
+            let fix = "see the server's log";
+            finding::Finding::refusal("timeline_history", error.to_string(), "", fix)
         })?;
         self.compare()
     }
@@ -315,13 +311,8 @@ impl Setup {
             _ => Level::Info,
         };
         let fix = "put its .history file back into pg_wal";
-        let finding = finding::Finding::new(
-            level,
-            "timeline_history",
-            found,
-            "a history that shows where earlier timelines ended",
-            fix,
-        );
+        let wanted = "a history that shows where earlier timelines ended";
+        let finding = finding::Finding::new(level, "timeline_history", found, wanted, fix);
         self.note([finding])?;
         self.compare()
     }
@@ -391,17 +382,14 @@ impl Setup {
     }
 
     fn identities(&self) -> validate::Identities<'_> {
-        let Setup {
-            tables, columns, publications, published, inventory, unwritable, options, ..
-        } = self;
         validate::Identities {
-            tables,
-            columns,
-            publications,
-            published,
-            inventory,
-            unwritable,
-            options,
+            tables: &self.tables,
+            columns: &self.columns,
+            publications: &self.publications,
+            published: &self.published,
+            inventory: &self.inventory,
+            unwritable: &self.unwritable,
+            options: &self.options,
         }
     }
 
@@ -615,14 +603,14 @@ impl Setup {
 
     fn ask(&mut self, state: SetupState) -> Step {
         self.state = state;
-        let (on, within) = match state {
+        let on = match state {
             SetupState::Settings | SetupState::Identify | SetupState::History => {
-                (Session::Replication, None)
+                Session::Replication
             }
-            SetupState::EnableFailover => (Session::Replication, None),
-            SetupState::CreateSlot => (Session::Replication, Some(self.options.create_patience)),
-            _ => (Session::Query, None),
+            SetupState::EnableFailover | SetupState::CreateSlot => Session::Replication,
+            _ => Session::Query,
         };
+        let within = (state == SetupState::CreateSlot).then_some(self.options.create_patience);
         Step::Ask(QueryRequest { on, sql: self.sql(state), within })
     }
 

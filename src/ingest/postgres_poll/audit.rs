@@ -102,11 +102,8 @@ impl RowCountAudit {
             self.is_random = cursor.settled().is_some_and(CursorKey::is_random_uuid);
             (self.missed, self.missed_at) = (self.missed + missed, Some(cx.now.mono));
             cx.warn(format!("rows_missed: {}", describe(table, missed)));
-            cx.record(
-                (MessageOutcome::Lost, reason::ROWS_MISSED.code),
-                missed,
-                &describe(table, missed),
-            );
+            let cause = describe(table, missed);
+            cx.record((MessageOutcome::Lost, reason::ROWS_MISSED.code), missed, &cause);
             cx.request(Action::CountError(describe(table, missed)));
         }
         false

@@ -156,24 +156,16 @@ impl PolledLayout {
                 true => format!("no schema of the role's search_path has {:?}", listed.name),
                 false => format!("{listed} does not exist"),
             };
-            return Err(refusal(
-                "table_missing",
-                found,
-                "",
-                "create it, or correct its name in tables",
-            ));
+            let fix = "create it, or correct its name in tables";
+            return Err(refusal("table_missing", found, "", fix));
         };
         let schema = columns[0].get("schema").unwrap_or(&listed.schema).to_owned();
         let table = &TableName { schema, name: listed.name.clone() };
         let find = |key: &str, name: &str| {
             columns.iter().find(|column| column.name() == name).cloned().ok_or_else(|| {
                 let found = format!("{table} has no column {name:?}");
-                refusal(
-                    "column_missing",
-                    found,
-                    "",
-                    Fix::setting(format!("correct {key} in [sources.<source>]")),
-                )
+                let fix = Fix::setting(format!("correct {key} in [sources.<source>]"));
+                refusal("column_missing", found, "", fix)
             })
         };
         let tracking = find("tracking_column", &plan.tracking_column)?;
@@ -489,12 +481,8 @@ fn primary_key(
         _ => {
             let found = format!("{table} has no primary key of 1 to {MAX_KEY_COLUMNS} columns");
             let fix = "add one, or name a unique column in primary_key_column";
-            Err(refusal(
-                "no_primary_key",
-                found,
-                "a key that orders rows with equal tracking values",
-                fix,
-            ))
+            let wanted = "a key that orders rows with equal tracking values";
+            Err(refusal("no_primary_key", found, wanted, fix))
         }
     }
 }

@@ -36,12 +36,8 @@ impl<'p> TableCheck<'p> {
             HorizonLimits::default(),
             None,
         );
-        statements.push(sql::page(
-            self.plan,
-            &self.layout,
-            (low.as_ref(), None),
-            (0, UnixMicros(0)),
-        ));
+        let page = sql::page(self.plan, &self.layout, (low.as_ref(), None), (0, UnixMicros(0)));
+        statements.push(page);
         sql::encode(&self.layout, &statements)
     }
 

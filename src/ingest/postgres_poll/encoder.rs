@@ -17,7 +17,7 @@ use crate::ingest::postgres::columns::labels::HeaderAndIdColumns;
 use crate::ingest::postgres::envelope::{
     Envelope, EnvelopeError, EnvelopeOptions, IggyConnectorFormat, NoPayload, Rendered,
 };
-use crate::ingest::postgres::errors::unroutable;
+use crate::ingest::postgres::errors::{protocol, unroutable};
 use crate::ingest::postgres::naming;
 use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
@@ -249,10 +249,6 @@ fn write_labelled(
     let written = write(batch, route, labels.wrap_message(message.row, message), unread, deferred);
     labels.take_warnings().into_iter().for_each(|text| batch.producer().tell(text));
     written
-}
-
-pub(super) fn protocol(error: impl ToString) -> SourceError {
-    SourceError::Retry(reason::UPSTREAM_PROTOCOL, error.to_string())
 }
 
 /// Describes the result as logical replication describes the table: a domain keeps its own OID, and

@@ -167,11 +167,8 @@ impl PostgresPoll {
                     None => continue,
                     Some(TableRequest::Describe(sql)) => {
                         self.next_table = index + 1;
-                        return self.session.query(
-                            cx,
-                            PollQuery::Describe(index),
-                            self.settings.simple(&sql),
-                        );
+                        let query = self.settings.simple(&sql);
+                        return self.session.query(cx, PollQuery::Describe(index), query);
                     }
                     Some(TableRequest::Probe(_) | TableRequest::Page(_))
                         if !self.check_columns(cx, index) =>

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::audit::{self, RowCountAudit};
 use super::catalog::{self, PolledLayout};
-use super::encoder::{PageRow, PolledRowEncoder, protocol};
+use super::encoder::{PageRow, PolledRowEncoder};
 use super::key::{CursorKey, MAX_KEY_BYTES, PolledRowIds};
 use super::probe::{self, TableProbe};
 use super::progress::{SavedTable, TableProgress};
@@ -27,6 +27,7 @@ use crate::config::{PollPlan, TableName};
 use crate::fanout::destinations::DestId;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
+use crate::ingest::postgres::errors::protocol;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::source::{BatchId, SourceError};
 use crate::pg_wire::ServerError;

@@ -23,21 +23,15 @@ pub(crate) fn unmatched(list: &ColumnList, tables: &[Described<'_>]) -> Option<F
     let covered = || tables.iter().filter(is_covered);
     if covered().next().is_none() {
         let found = format!("{list} names no table of the source");
-        return Some(refusal(
-            found,
-            "the name under which the table's rows are sent",
-            Fix::setting(CORRECT),
-        ));
+        let wanted = "the name under which the table's rows are sent";
+        return Some(refusal(found, wanted, Fix::setting(CORRECT)));
     }
     let is_absent = |name: &&String| !covered().any(|table| table.columns.contains(name));
     let found =
         format!("{list} names {:?}, which is not a column", list.columns.iter().find(is_absent)?);
     let fix = format!("{CORRECT}; if the column was dropped, remove its name and keep the entry");
-    Some(refusal(
-        found,
-        "existing columns, since a renamed one is not recognized",
-        Fix::setting(fix),
-    ))
+    let wanted = "existing columns, since a renamed one is not recognized";
+    Some(refusal(found, wanted, Fix::setting(fix)))
 }
 
 /// Refuses a table in which another key reads a column that the `filter` excludes.

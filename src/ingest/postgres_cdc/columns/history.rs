@@ -36,12 +36,8 @@ impl ColumnHistory {
 
     /// The tables that this one was a part of.
     pub fn ancestors(&self, oid: u32) -> Vec<TableName> {
-        self.tables
-            .get(&oid)
-            .iter()
-            .flat_map(|it| it.lineage.iter().skip(1))
-            .map(table_name)
-            .collect()
+        let table = self.tables.get(&oid);
+        table.iter().flat_map(|it| it.lineage.iter().skip(1)).map(table_name).collect()
     }
 
     pub fn has_columns(&self, oid: u32) -> bool {

@@ -12,6 +12,7 @@ use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::schemas::{is_named, may_select};
 use crate::ingest::postgres_cdc::setup::facts::Record;
+use crate::ingest::postgres_cdc::setup::name_row;
 use crate::pg_wire::query::quote_literal;
 
 /// The most tables that a query returns, the watched ones first. It leaves room for those in
@@ -57,8 +58,6 @@ fn streamed_tables(publication: Option<&str>) -> String {
 /// size is NULL if the rows cannot be sent now, because the table is unpublished, locked,
 /// unreadable or without a key.
 pub(super) fn sizes_sql(publication: Option<&str>, tables: &[&TableName]) -> String {
-    let row =
-        |it: &&TableName| format!("({}, {})", quote_literal(&it.schema), quote_literal(&it.name));
     format!(
         "SELECT k.schema AS stale_schema, k.name, CASE WHEN (n.nspname, c.relname) IN \
          (SELECT schemaname, tablename FROM {}) THEN CASE WHEN NOT tree.ids && ARRAY({LOCKED}) \
@@ -73,7 +72,7 @@ pub(super) fn sizes_sql(publication: Option<&str>, tables: &[&TableName]) -> Str
          LEFT JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = k.name \
          AND c.relkind IN ('r', 'p') CROSS JOIN LATERAL ({TREE}) tree",
         streamed_tables(publication),
-        tables.iter().map(row).collect::<Vec<_>>().join(", ")
+        tables.iter().copied().map(name_row).collect::<Vec<_>>().join(", ")
     )
 }
 

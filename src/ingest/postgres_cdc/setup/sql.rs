@@ -1,8 +1,6 @@
 //! The queries of set-up, for each server version. Every name is schema-qualified, so the role's
 //! search_path does not matter.
 
-use std::fmt::Write;
-
 use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
 use crate::batch::KnownTable;
@@ -145,13 +143,7 @@ impl QueriedTables<'_> {
         match self {
             QueriedTables::Named([]) => "false".to_owned(),
             QueriedTables::Named(tables) => {
-                let mut list = String::new();
-                for table in *tables {
-                    let comma = if list.is_empty() { "" } else { ", " };
-                    let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
-                    // Writing into a String does not fail.
-                    let _ = write!(list, "{comma}({schema}, {name})");
-                }
+                let list = tables.iter().map(name_row).collect::<Vec<_>>().join(", ");
                 let is_named = format!("(n.nspname, c.relname) IN ({list})");
                 if !tables.iter().any(TableName::is_in_any_schema) {
                     return is_named;
@@ -165,10 +157,7 @@ impl QueriedTables<'_> {
             QueriedTables::Schemas(tables, decoder) => {
                 let entries = tables.entries().unwrap_or_default();
                 let named: Vec<_> = entries.iter().filter(|it| !it.is_pattern()).cloned().collect();
-                let is_named = match named.is_empty() {
-                    true => "false".to_owned(),
-                    false => QueriedTables::Named(&named).condition(),
-                };
+                let is_named = QueriedTables::Named(&named).condition();
                 let is_sent = match decoder {
                     Decoder::TestDecoding => "c.relkind = 'r'".to_owned(),
                     Decoder::PgOutput => format!(
@@ -247,14 +236,8 @@ pub(super) const COLUMNS_PER_PAGE: usize = 65_536;
 
 /// One page of the columns of tables, in their order. It begins with the table `first`, if given.
 pub(super) fn columns_page(which: QueriedTables<'_>, first: Option<&TableName>) -> String {
-    let start = first.map_or(String::new(), |table| {
-        let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
-        format!(" AND (n.nspname, c.relname) >= ({schema}, {name})")
-    });
-    format!("{} LIMIT {COLUMNS_PER_PAGE}", columns_where(&(which.condition() + &start)))
-}
-
-fn columns_where(condition: &str) -> String {
+    let start = first.map(|table| format!(" AND (n.nspname, c.relname) >= {}", name_row(table)));
+    let condition = which.condition() + &start.unwrap_or_default();
     format!(
         "SELECT n.nspname AS schema, c.relname AS name, c.relreplident = 'f' AS is_full, \
          a.attname AS column, a.attnum AS number, \
@@ -269,7 +252,8 @@ fn columns_where(condition: &str) -> String {
          ELSE i.indisreplident END) AS key \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
-         WHERE {condition} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY 1, 2, a.attnum"
+         WHERE {condition} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY 1, 2, a.attnum \
+         LIMIT {COLUMNS_PER_PAGE}"
     )
 }
 
@@ -417,4 +401,9 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
 fn literals(names: &[String]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| quote_literal(name)).collect();
     quoted.join(", ")
+}
+
+/// The schema and the name of a table, as a row of two literals.
+pub(crate) fn name_row(table: &TableName) -> String {
+    format!("({}, {})", quote_literal(&table.schema), quote_literal(&table.name))
 }

@@ -145,12 +145,8 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
     ));
     let mut findings = Vec::from_iter(super::failover::slot(slot, server, options));
     let mut refuse = |code, found: String, wanted: String, fix: &Fix| {
-        findings.push(Finding::refusal(
-            code,
-            format!("slot {name:?} {found}"),
-            wanted,
-            fix.clone(),
-        ));
+        let found = format!("slot {name:?} {found}");
+        findings.push(Finding::refusal(code, found, wanted, fix.clone()));
     };
     if !slot.logical {
         refuse("slot_physical", "is a physical slot".into(), "a logical slot".into(), another);

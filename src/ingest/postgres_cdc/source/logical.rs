@@ -224,11 +224,8 @@ impl SourceMessage for OutgoingLogicalMessage<'_> {
         encode_header(out, "prefix", self.prefix);
         encode_header(out, "op", "M");
         encode_header(out, "message_lsn", &self.lsn.to_string());
-        encode_header(
-            out,
-            "transactional",
-            if self.transaction.is_some() { "true" } else { "false" },
-        );
+        let transactional = if self.transaction.is_some() { "true" } else { "false" };
+        encode_header(out, "transactional", transactional);
     }
 
     fn describe(&self) -> String {

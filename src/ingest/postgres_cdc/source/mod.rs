@@ -383,12 +383,8 @@ impl PostgresCdc {
             self.table_name_check.last_verified_lsn = None;
             sessions.schedule_slot_query_now(cx.now.mono);
         }
-        progress.start_status_updates(
-            cx.now.mono,
-            setup,
-            slot.durable_lsn(),
-            slot.group_lease_duration,
-        );
+        let lease = slot.group_lease_duration;
+        progress.start_status_updates(cx.now.mono, setup, slot.durable_lsn(), lease);
         let silence = setup.wal_sender_timeout.map(|timeout| timeout * 2);
         sessions.replication_session.command(cx, PgCommand::Watch(silence));
         self.phase = CapturePhase::Streaming;
@@ -705,11 +701,8 @@ impl Source for PostgresCdc {
             .add_known_tables(&mut self.capture_stream.encoder.unsaved_new_tables);
         let snapshots = self.capture_stream.snapshots.queue.checkpoint();
         let guarded = self.capture_stream.encoder.column_history_to_save();
-        Checkpoint::Slot(
-            Box::new(self.capture_stream.saved_slot_state.checkpoint()),
-            snapshots,
-            guarded,
-        )
+        let slot = Box::new(self.capture_stream.saved_slot_state.checkpoint());
+        Checkpoint::Slot(slot, snapshots, guarded)
     }
 
     /// Confirms the latest checkpoint to the server. The batch number in [`Durable`] is not used,
@@ -727,11 +720,8 @@ impl Source for PostgresCdc {
         capture.snapshots.rewind(cx);
         capture.wal_progress.rewind_to_acked(capture.saved_slot_state.acked_position());
         if let Some(setup) = &self.last_setup_result {
-            capture.reader.restart_at_position(
-                cx,
-                capture.saved_slot_state.acked_position(),
-                setup,
-            );
+            let acked = capture.saved_slot_state.acked_position();
+            capture.reader.restart_at_position(cx, acked, setup);
         }
     }
 

@@ -96,12 +96,8 @@ impl TableNameCheck {
                 if let Some(first) = checked_at.filter(|first| *first < position) {
                     detail += "; test_decoding does not report renames: copy by hand what was \
                         written to it until now";
-                    slot.record_gap_and_count_loss(
-                        cx,
-                        first,
-                        position,
-                        format!("rows of {now}, which was {was}"),
-                    );
+                    let why = format!("rows of {now}, which was {was}");
+                    slot.record_gap_and_count_loss(cx, first, position, why);
                 }
                 let problem = slot.mark_renamed_out_of_config(oid, &now, &detail);
                 Err(SourceError::of(SourceError::Fatal, problem))

@@ -294,11 +294,8 @@ impl CaptureStream {
         if self.encoder.abandoned_commit_lsn.is_some() {
             return Ok(());
         }
-        self.snapshots.truncates.handle_timeout(
-            cx,
-            query,
-            &mut self.saved_slot_state.copies.migrations,
-        );
+        let migrations = &mut self.saved_slot_state.copies.migrations;
+        self.snapshots.truncates.handle_timeout(cx, query, migrations);
         self.snapshots.handle_timeout(cx, query)
     }
 
@@ -375,14 +372,10 @@ impl CaptureStream {
 
     fn record_abandoned_gap(&mut self, cx: &mut SourceCtx<'_>, end: Lsn) {
         let first = self.saved_slot_state.acked_position().end_lsn;
+        let why = "given up by the operator".into();
         // Add the gap to the checkpoint without counting it as a loss, because the feed counts the
         // loss when it answers the operator's command.
-        self.saved_slot_state.add_gap_to_checkpoint(
-            cx,
-            first,
-            end,
-            "given up by the operator".into(),
-        );
+        self.saved_slot_state.add_gap_to_checkpoint(cx, first, end, why);
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
         ))));

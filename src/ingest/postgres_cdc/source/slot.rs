@@ -158,11 +158,8 @@ impl SavedReplicationSlot {
         last: Lsn,
         why: String,
     ) {
-        cx.record(
-            (MessageOutcome::Lost, "gap"),
-            1,
-            &format!("changes from {first} to {last}: {why}"),
-        );
+        let cause = format!("changes from {first} to {last}: {why}");
+        cx.record((MessageOutcome::Lost, "gap"), 1, &cause);
         self.add_gap_to_checkpoint(cx, first, last, why);
     }
 
@@ -448,12 +445,8 @@ impl SavedReplicationSlot {
         }
         let of_schemas = self.check_configured_schemas(cx, rows)?;
         let CapturePlan { publication, tables, .. } = &*self.plan;
-        let review = self.publication_members.review(
-            rows,
-            publication,
-            tables,
-            Lsn(self.capture_state.end_lsn),
-        )?;
+        let position = Lsn(self.capture_state.end_lsn);
+        let review = self.publication_members.review(rows, publication, tables, position)?;
         let empty = reason::PUBLICATION_EMPTY;
         let is_empty = review.finding.as_ref().is_some_and(|finding| finding.code == empty.code);
         // Report an empty publication only at the second query in a row, because the last rows of
@@ -599,12 +592,8 @@ impl SavedReplicationSlot {
     /// operator accepts. Returns whether the saved list has changed.
     fn reconcile_known_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let before = self.capture_state.tables.clone();
-        lineage::review(
-            &mut self.capture_state.tables,
-            &self.plan.tables,
-            &done.facts,
-            self.durable_lsn,
-        );
+        let known = &mut self.capture_state.tables;
+        lineage::review(known, &self.plan.tables, &done.facts, self.durable_lsn);
         for was in &before {
             let now = done.facts.iter().find(|fact| fact.oid == was.oid);
             let renamed = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));

@@ -400,12 +400,8 @@ impl TableSnapshots {
             let describe = catalog::describe_sql(&table, publication(&self.plan), version);
             let filter = self.column_filter(&table);
             self.session.query(cx, SnapshotQuery::Describe, describe.clone());
-            self.scan = Some(Box::new(SnapshotScan::new(
-                entry.id,
-                describe,
-                filter,
-                self.plan.snake_case_columns,
-            )));
+            let scan = SnapshotScan::new(entry.id, describe, filter, self.plan.snake_case_columns);
+            self.scan = Some(Box::new(scan));
         }
         Ok(())
     }

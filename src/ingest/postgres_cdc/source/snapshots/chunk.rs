@@ -12,6 +12,7 @@ use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::SourceCtx;
 use crate::ingest::pg_io::{PgCommand, PgEvent};
 use crate::ingest::pg_session::ReadBuffer;
+use crate::ingest::postgres::errors::protocol;
 use crate::ingest::postgres::relation::{ColumnDraft, Relation, Relations};
 use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::ingest::postgres_cdc::StreamError;
@@ -26,7 +27,6 @@ use crate::pg_wire::data_row::{self, Values};
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::pgoutput::{Column, TupleBuilder};
 use crate::statefile::snapshots::Cursor;
-use crate::status::reason;
 use crate::time::{Millis, Now};
 
 /// A chunk holds a lock that DDL waits for. It is cut when it has sent rows for this long, and
@@ -117,10 +117,6 @@ impl RowBuilder {
         let row = Row { relation, op: Op::Insert, new, old: None, tx, ordinal };
         encoder.append(batch, &row, oversized_bytes)
     }
-}
-
-fn protocol(error: impl ToString) -> SourceError {
-    SourceError::Retry(reason::UPSTREAM_PROTOCOL, error.to_string())
 }
 
 /// Why a chunk takes no further rows.
