@@ -245,12 +245,8 @@ impl Aggregator {
         feed.seen_at = now.mono;
         feed.history.note(&snapshot.condition);
         let counters = snapshot.counters;
-        FeedView {
-            shard,
-            rates: feed.rates.sample(now.mono, counters.messages, counters.bytes),
-            history: feed.history.to_vec(),
-            snapshot,
-        }
+        let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
+        FeedView { shard, rates, history: feed.history.to_vec(), snapshot }
     }
 
     fn derive_routed(&mut self, now: Now, shard: u16, mut snapshot: RoutedSnapshot) -> RoutedView {
@@ -262,12 +258,8 @@ impl Aggregator {
         }
         feed.blocked.apply(now, &mut snapshot);
         let counters = snapshot.counters;
-        RoutedView {
-            shard,
-            rates: feed.rates.sample(now.mono, counters.messages, counters.bytes),
-            waiting_since: feed.waiting.note(now, &snapshot),
-            snapshot,
-        }
+        let rates = feed.rates.sample(now.mono, counters.messages, counters.bytes);
+        RoutedView { shard, rates, waiting_since: feed.waiting.note(now, &snapshot), snapshot }
     }
 
     fn derive_source(&mut self, now: Now, view: &mut SourceOverview) {

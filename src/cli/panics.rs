@@ -43,12 +43,9 @@ pub(super) fn supervise() {
 /// first, and a request to do so on the returned socket.
 pub(super) fn supervise_daemon(drain_timeout: Duration) -> io::Result<StopWaker> {
     let (stopper, waker) = Stopper::new()?;
+    let control_thread = thread::current().id();
     // A second daemon in one process would end without a drain.
-    let _ = DAEMON.set(SupervisedDaemon {
-        stopper,
-        control_thread: thread::current().id(),
-        drain_timeout,
-    });
+    let _ = DAEMON.set(SupervisedDaemon { stopper, control_thread, drain_timeout });
     supervise();
     Ok(waker)
 }

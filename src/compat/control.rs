@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use super::config::{Plan, routed};
 use super::shard::snapshot;
+use crate::config::selection::Selection;
 use crate::config::{CapturePlan, MirrorPlan};
 use crate::control::placement::Placement;
 use crate::control::saved::{self, SavedRouted, SavedSource};
@@ -159,7 +160,8 @@ pub fn source_start(
 ) -> SourceStart {
     // With this many topics, each begins on the shard of its number, as `place` has it.
     let placement = Placement { topics: usize::MAX, shards };
-    saved::mirror_start(plan, first_topic, &found.to_vec().into(), placement, now)
+    let (selection, files) = (Selection::default(), found.to_vec().into());
+    saved::mirror_start(plan, &selection, first_topic, &files, placement, now)
         .map_or_else(SourceStart::Broken, SourceStart::Ready)
 }
 

@@ -131,11 +131,8 @@ pub(super) fn read_tls(root: &Section<'_>, listen: Option<&Listen>) -> Option<Tl
 }
 
 fn read_listen(section: &Section<'_>) -> Option<Listen> {
-    section.require(
-        "listen",
-        LISTEN_EXPECTED,
-        "add listen, or remove [admin] to run without it",
-    )?;
+    let advice = "add listen, or remove [admin] to run without it";
+    section.require("listen", LISTEN_EXPECTED, advice)?;
     let text = section.text("listen")?;
     let seen = format!("{:?}", short(&text.shown));
     if let Some(path) = text.value.strip_prefix("unix:") {

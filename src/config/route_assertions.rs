@@ -138,11 +138,8 @@ fn read_expectation(section: &Section<'_>) -> Option<Expectation> {
     section.refuse_unknown("expectation");
     if !keys::names("expectation").iter().any(|key| section.has(key)) {
         let expected = "stream and topic, or verdict";
-        section.fail_here(words(
-            "an empty table",
-            expected,
-            "state the expected result for the row",
-        ));
+        let advice = "state the expected result for the row";
+        section.fail_here(words("an empty table", expected, advice));
         return None;
     }
     let text = |key| section.text(key).map(|text| text.value);

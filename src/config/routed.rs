@@ -11,7 +11,7 @@ use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
 use super::routing::template::TableTemplate;
-use super::routing_plan::RoutingPlan;
+use super::routing_plan::{PartitionBy, RoutingPlan};
 use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
@@ -203,6 +203,12 @@ impl DeliveryPlan {
     /// What gives the partition key, if a transform does.
     pub fn partition_key(&self) -> Option<&Selector> {
         self.transforms.iter().find_map(|transform| transform.selectors()[1])
+    }
+
+    /// Whether a column, the replica identity or a transform gives the partition key.
+    pub(crate) fn has_partition_key(&self) -> bool {
+        let RoutingPlan { partition_key_column: column, partition_by, .. } = &self.routing;
+        column.is_some() || *partition_by == PartitionBy::Identity || self.partition_key().is_some()
     }
 
     /// The headers that the transforms read.

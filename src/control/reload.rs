@@ -187,13 +187,8 @@ impl Reloader {
         let unmapped = plan.filter(|it| mapping::url_of(it).is_some());
         let unmapped = unmapped.map(|_| (source.clone(), "its mapping is being fetched".into()));
         let sources = (vec![source.clone()], [source.clone()].into());
-        self.replace(
-            self.config.clone(),
-            BTreeSet::new(),
-            sources,
-            StartFailures::from_iter(unmapped),
-        )
-        .await?;
+        let failures = StartFailures::from_iter(unmapped);
+        self.replace(self.config.clone(), BTreeSet::new(), sources, failures).await?;
         Some(Ok(match sources::failures(&self.control).get(source) {
             Some(why) => format!("stopped: {why}"),
             None => "restarting from the saved state".into(),

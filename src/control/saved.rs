@@ -39,17 +39,6 @@ pub struct SavedSource {
 /// says why the mirror cannot start.
 pub(crate) fn mirror_start(
     plan: &MirrorPlan,
-    first_topic: usize,
-    found: &StateFiles,
-    placement: Placement,
-    now: UnixMicros,
-) -> Result<SavedSource, String> {
-    mirror_start_with(plan, &Selection::default(), first_topic, found, placement, now)
-}
-
-/// The same for a mirror that may have patterns.
-pub(crate) fn mirror_start_with(
-    plan: &MirrorPlan,
     selection: &Selection,
     first_topic: usize,
     found: &StateFiles,

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::group::{SharedPlan, marker};
 use super::import::Imports;
 use super::placement::{Placement, first_routed, first_topics};
-use super::saved::{mirror_start_with, misplaced_topics, routed_start};
+use super::saved::{mirror_start, misplaced_topics, routed_start};
 use super::{Control, FeedHome, RoutedSource, provision, source_lock};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
@@ -50,12 +50,8 @@ impl SourceStartInputs {
             }
             let (options, place) = (config.mirror_options(&plan.key), (placement, first_topic));
             if config.is_shared(&plan.key) {
-                self.share(
-                    control,
-                    config,
-                    &plan.key,
-                    SharedPlan::Mirror(plan.clone(), options, place),
-                );
+                let shared = SharedPlan::Mirror(plan.clone(), options, place);
+                self.share(control, config, &plan.key, shared);
                 continue;
             }
             let source = Rc::new(provision::task::MirrorTask::new(plan.clone(), options, place));
@@ -96,8 +92,7 @@ impl SourceStartInputs {
         let (plan, unreadable) = (&source.plan, |why| (reason::STATE_UNREADABLE, why));
         self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
         let (selection, first) = (&source.options.selection, source.first_topic);
-        let saved =
-            mirror_start_with(plan, selection, first, &self.files, source.placement, wall());
+        let saved = mirror_start(plan, selection, first, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;
         set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
         source.saved_acks.replace(SavedAcks::read(&self.files, &plan.key));
@@ -125,12 +120,8 @@ impl SourceStartInputs {
     fn share(&self, control: &Control, config: &Config, key: &SourceKey, plan: SharedPlan) {
         if let Some(group) = control.group.as_ref().filter(|group| !group.has(key)) {
             let checked = self.check(key, reason::STATE_UNREADABLE);
-            group.add(
-                control,
-                (key, plan),
-                &self.files,
-                checked.map(|()| config.source_digest(key)),
-            );
+            let digest = checked.map(|()| config.source_digest(key));
+            group.add(control, (key, plan), &self.files, digest);
         }
     }
 

@@ -111,11 +111,8 @@ impl Announcer {
             if !before.get(&key).is_some_and(|known| known.contains(&now)) {
                 let advice = self.advisor.fill(condition.advice, &finding.names());
                 let at = OutagePlace { source, topic: &topic, partition: None, advice: &advice };
-                self.log_condition(
-                    AffectedPart::Finding(source.clone(), topic.clone()),
-                    at,
-                    condition,
-                );
+                let part = AffectedPart::Finding(source.clone(), topic.clone());
+                self.log_condition(part, at, condition);
             }
             self.findings.entry(key).or_default().push(now);
         }

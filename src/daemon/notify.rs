@@ -68,13 +68,8 @@ impl Notifier {
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
         let ping_interval = sd_notify::watchdog_enabled().map(|it| it / PINGS_PER_TIMEOUT);
-        Ok(Notifier {
-            socket,
-            manager,
-            ping_interval,
-            sent: SentNotifications::default(),
-            has_warned: false,
-        })
+        let sent = SentNotifications::default();
+        Ok(Notifier { socket, manager, ping_interval, sent, has_warned: false })
     }
 
     /// Reports a daemon. It is ready once every shard has reported, whether or not any server is

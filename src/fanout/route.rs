@@ -628,12 +628,8 @@ impl Router {
         to: &TopicName,
     ) -> AdmissionVerdict {
         let admission = &self.plan.routing.admission;
-        find_or_admit_destination(
-            admission,
-            destinations,
-            to.stream.as_bytes(),
-            to.topic.as_bytes(),
-        )
+        let (stream, topic) = (to.stream.as_bytes(), to.topic.as_bytes());
+        find_or_admit_destination(admission, destinations, stream, topic)
     }
 
     fn drop_or_dead_letter(&mut self, reason: Reason, policy: Disposition) -> Routed {

@@ -641,12 +641,8 @@ impl<'a> BatchWriter<'a> {
                 self.place_dead_letter(route, &*message, dest, LetterReason::Refused(why))
             }
             Routed::Dropped(why) => {
-                self.log_first_refusal(
-                    route,
-                    message,
-                    why.map_or(NO_DESTINATION, Reason::as_str),
-                    true,
-                );
+                let why = why.map_or(NO_DESTINATION, Reason::as_str);
+                self.log_first_refusal(route, message, why, true);
                 return None;
             }
         })

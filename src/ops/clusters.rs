@@ -8,6 +8,7 @@ use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
 use crate::config::{ClusterPlan, Config, MirrorPlan};
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtime, Runtimes};
+pub(crate) use crate::status::cluster_names::ClusterNames;
 
 /// Both clusters of a mirror.
 pub(crate) struct MirrorClusters {
@@ -23,20 +24,6 @@ impl MirrorClusters {
 
     pub async fn close(&self) {
         monoio::join!(self.up.close(), self.down.close());
-    }
-}
-
-/// The keys of the clusters between which a mirror copies. Text for people uses these instead of
-/// "upstream" and "destination", because a failback swaps the roles.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterNames {
-    pub from: Arc<str>,
-    pub to: Arc<str>,
-}
-
-impl ClusterNames {
-    pub fn of(source: &MirrorPlan) -> ClusterNames {
-        ClusterNames { from: source.from.key.clone(), to: source.to.key.clone() }
     }
 }
 

@@ -200,13 +200,8 @@ impl PlannedRebuild {
             for entry in entries {
                 let answer = LookupAnswer::Deleted(Box::new(entry.clone()));
                 let looked = PartitionLookup { topic: 0, partition: Some(entry.partition), answer };
-                self.outcomes.push(RebuildOutcome::of(
-                    looked,
-                    &self.clusters,
-                    topic,
-                    Some(entry),
-                    now,
-                ));
+                let outcome = RebuildOutcome::of(looked, &self.clusters, topic, Some(entry), now);
+                self.outcomes.push(outcome);
             }
         }
     }

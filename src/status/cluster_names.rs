@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use crate::config::MirrorPlan;
+
 /// The words that a role can qualify, as in "the upstream topic".
 const NOUNS: [&str; 7] = ["topic", "topics", "partition", "offset", "offsets", "log", "stream"];
 /// After these words "upstream" is a noun. After any other it is a place, as in "missing upstream".
@@ -13,14 +15,19 @@ const BEFORE_NOUN: [&str; 18] = [
     "the", "to", "unread", "what", "while",
 ];
 
-/// The keys of the two clusters of a mirror.
-#[derive(Clone, Debug)]
+/// The keys of the clusters between which a mirror copies. Text for people uses these instead of
+/// "upstream" and "destination", because a failback swaps the roles.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterNames {
     pub from: Arc<str>,
     pub to: Arc<str>,
 }
 
 impl ClusterNames {
+    pub fn of(source: &MirrorPlan) -> ClusterNames {
+        ClusterNames { from: source.from.key.clone(), to: source.to.key.clone() }
+    }
+
     /// Only whole words are replaced, so a name such as `upstream/orders` stays as it is.
     pub fn insert_into(&self, text: &str) -> String {
         let words: Vec<&str> = text.split(' ').collect();

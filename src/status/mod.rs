@@ -6,7 +6,7 @@
 
 pub(crate) mod advice;
 pub(crate) mod bottleneck;
-mod cluster_names;
+pub(crate) mod cluster_names;
 pub(crate) mod failover;
 pub(crate) mod files;
 pub(crate) mod group;

@@ -60,7 +60,7 @@ pub(super) fn of_mirror(config: &Config, plan: &MirrorPlan) -> SourceRemedies {
     all.allow(Audience::Mirror, true);
     all.allow(Audience::Standby, matches!(plan.partitions, Partitions::Preserve));
     all.templates.extend(generic().templates);
-    all.clusters = Some(ClusterNames { from: plan.from.key.clone(), to: plan.to.key.clone() });
+    all.clusters = Some(ClusterNames::of(plan));
     all
 }
 

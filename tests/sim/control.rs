@@ -15,7 +15,7 @@ use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::oversize_permit::OversizePermit;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
-use crate::control::saved::{SavedSource, mirror_start_with, misplaced_topics, routed_start};
+use crate::control::saved::{SavedSource, mirror_start, misplaced_topics, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
@@ -164,7 +164,7 @@ impl Control {
             let now = world.agenda.clock().wall;
             let selection = &plan.mirror_options(&mirror.key).selection;
             let start =
-                mirror_start_with(mirror, selection, first_topic, &found, control.placement, now);
+                mirror_start(mirror, selection, first_topic, &found, control.placement, now);
             let saved = start.unwrap_or_else(|_| {
                 control.broken.push(mirror.key.clone());
                 SavedSource::default()

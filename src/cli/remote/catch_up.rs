@@ -137,11 +137,8 @@ impl Tracker {
         let left = lag.known().map_or(1.0, |it| it as f64 / self.largest.max(1) as f64);
         let done = snapshots.map_or(1.0 - left, Snapshots::fraction);
         let fraction = if is_caught_up { 1.0 } else { done.min(0.99) };
-        CatchUpProgress {
-            is_caught_up,
-            fraction,
-            line: format!("{}: lag {lag}, {outlook}", source.key),
-        }
+        let line = format!("{}: lag {lag}, {outlook}", source.key);
+        CatchUpProgress { is_caught_up, fraction, line }
     }
 
     fn reaches_wal_mark(&mut self, now: Duration, source: &Source, is_fresh: bool) -> bool {

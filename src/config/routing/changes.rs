@@ -5,7 +5,7 @@
 use crate::config::reader::{Section, words};
 use crate::config::{
     AvroType, DeliveryPlan, Dialect, Edit, EnvelopePlan, FieldTransform, OnRowMoved, Operations,
-    PartitionBy, PayloadEncoding, Selector, Transform,
+    PayloadEncoding, Selector, Transform,
 };
 
 /// The fields of an envelope and the headers whose values differ between the changes of one row.
@@ -64,9 +64,7 @@ pub(in crate::config) fn read(
     let choices = [("one_partition", false), ("every_partition", true)];
     let has_row_headers = section.boolean_or("row_headers", false);
     let has_rows = section.has("tables");
-    let has_key = plan.routing.partition_key_column.is_some()
-        || plan.routing.partition_by == PartitionBy::Identity
-        || plan.partition_key().is_some();
+    let has_key = plan.has_partition_key();
     let deletes = has_rows && operations.delete;
     if deletes && !has_row_headers && *envelope == EnvelopePlan::Record {
         warn_of_delete_without_row(section, plan);

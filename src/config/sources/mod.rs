@@ -218,11 +218,8 @@ pub(super) fn background_refused() -> FindingText {
 fn check_name(key: &str, section: &Section<'_>) -> bool {
     let is_usable = is_source_key(key);
     if !is_usable {
-        section.fail_here(words(
-            "not a usable source name",
-            "1 to 64 of a-z, 0-9, '_' and '-': it becomes part of a file name",
-            "rename the table",
-        ));
+        let expected = "1 to 64 of a-z, 0-9, '_' and '-': it becomes part of a file name";
+        section.fail_here(words("not a usable source name", expected, "rename the table"));
     }
     is_usable
 }

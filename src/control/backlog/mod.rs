@@ -128,11 +128,8 @@ impl Backlogs {
             if let Some(position) = tracked.backlog.undated().filter(|_| read_at <= now.mono) {
                 let (feed, topic, partition) =
                     (Some(feed.id), feed.upstream.clone(), feed.partition);
-                self.due.push((
-                    read_at,
-                    shard,
-                    BacklogProbe::Oldest { feed, topic, partition, position },
-                ));
+                let probe = BacklogProbe::Oldest { feed, topic, partition, position };
+                self.due.push((read_at, shard, probe));
             }
         }
         self.feeds.retain(|_, it| it.shard != shard || it.report == report);
@@ -205,11 +202,8 @@ fn oldest_of(position: u64, answer: Result<Reply, CallError>) -> Option<OldestMe
             // A server that is starting shows an empty log.
             let is_loaded = first.is_some() || polled.current_offset >= position.max(1);
             let appended_at = polled.first_appended_at().map(UnixMicros);
-            is_loaded.then_some(OldestMessage {
-                position,
-                appended_at,
-                is_gone: first != Some(position),
-            })
+            let is_gone = first != Some(position);
+            is_loaded.then_some(OldestMessage { position, appended_at, is_gone })
         }
         Err(CallError::Failed(Failure::TooLarge { .. })) => {
             Some(OldestMessage { position, appended_at: None, is_gone: false })

@@ -424,11 +424,8 @@ impl GroupTask {
             }
             Output::StopSource { source, has_lease } => {
                 tracing::debug!(%source, has_lease, "stopping the source on this member");
-                self.stop(
-                    control,
-                    &source,
-                    if has_lease { self.drain_timeout } else { Duration::ZERO },
-                );
+                let drain_timeout = if has_lease { self.drain_timeout } else { Duration::ZERO };
+                self.stop(control, &source, drain_timeout);
                 self.stopped_sources.borrow_mut().insert(source);
             }
             Output::StartUnit(unit, record) => self.start_unit(control, &unit, record),

@@ -71,8 +71,6 @@ use crate::status::problem::TO_DO;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
-const NEVER: Millis = Millis(u64::MAX);
-
 /// Schedules the rounds of one source's topics.
 pub struct Provisioner {
     /// The plan without its topics.
@@ -183,7 +181,7 @@ impl Provisioner {
     }
 
     pub(crate) fn listing_due(&mut self) -> Millis {
-        self.active_discovery().map_or(NEVER, |discovery| discovery.due())
+        self.active_discovery().map_or(Millis::NEVER, |discovery| discovery.due())
     }
 
     /// Takes the replies of the mirror's watcher, which replace requests of periodic rounds.
@@ -308,10 +306,8 @@ impl Provisioner {
         let mut new = BTreeMap::new();
         for name in names {
             let index = self.free_indexes.pop().unwrap_or(self.names.len());
-            new.insert(
-                name.clone(),
-                ProvisionedTopic::new(name.clone(), index, backoff.clone(), now),
-            );
+            let topic = ProvisionedTopic::new(name.clone(), index, backoff.clone(), now);
+            new.insert(name.clone(), topic);
             match self.names.get_mut(index) {
                 Some(free) => *free = name.clone(),
                 None => self.names.push(name.clone()),
@@ -750,7 +746,7 @@ impl Provisioner {
     fn ready_at(&self, topic: &ProvisionedTopic) -> Millis {
         let has_no_rounds = topic.is_held || self.deleted.has_no_rounds(&topic.name);
         if topic.step == ProvisionStep::Ended || has_no_rounds || self.in_flight.has(topic) {
-            return NEVER;
+            return Millis::NEVER;
         }
         topic.due.max(topic.quiet_until).max(self.rounds.link(topic.step.side()).retry_at)
     }
@@ -758,7 +754,7 @@ impl Provisioner {
     /// The topic whose turn it is, or the time to sleep until.
     fn next_topic(&mut self, now: Millis) -> Result<(TopicPlan, TopicRequest), Millis> {
         if self.in_flight.is_full() {
-            return Err(NEVER);
+            return Err(Millis::NEVER);
         }
         let is_idle = |key: &&TopicPlan| !self.in_flight.has(&self.topics[*key]);
         let unseen = self.unseen.iter().find(is_idle).map(|key| &self.topics[key]);
@@ -770,7 +766,7 @@ impl Provisioner {
             return Ok((topic.name.clone(), request));
         }
         if self.paused.is_some() || self.in_flight.has_first_sights() {
-            return Err(unseen.map_or(NEVER, |topic| self.ready_at(topic)));
+            return Err(unseen.map_or(Millis::NEVER, |topic| self.ready_at(topic)));
         }
         let is_starting = |key: &TopicPlan| self.topics[key].condition.status == Status::Starting;
         while self.fresh.pop_front_if(|key| !is_starting(key)).is_some() {}
@@ -780,7 +776,7 @@ impl Provisioner {
             Some(key) => (key, None),
             None => self.longest_due(now).map(|(at, key)| (key, Some(at)))?,
         };
-        let partitions = self.in_flight.room_for(&self.topics[&key]).ok_or(NEVER)?;
+        let partitions = self.in_flight.room_for(&self.topics[&key]).ok_or(Millis::NEVER)?;
         Ok((key, TopicRequest { due_at, partitions, ..TopicRequest::default() }))
     }
 
@@ -795,7 +791,9 @@ impl Provisioner {
             due.sort_unstable_by_key(|(at, topic)| Reverse((*at, topic.index)));
             self.due = due.into_iter().map(|(at, topic)| (at, topic.name.clone())).collect();
         }
-        let next = || self.topics.values().map(|topic| self.ready_at(topic)).min().unwrap_or(NEVER);
+        let next = || {
+            self.topics.values().map(|topic| self.ready_at(topic)).min().unwrap_or(Millis::NEVER)
+        };
         self.due.last().cloned().ok_or_else(next)
     }
 

@@ -48,12 +48,8 @@ impl ControlRecords {
     ) -> ControlRecords {
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial, start_time);
-        for start in state
-            .starts
-            .iter_mut()
-            .filter(|(topic, _)| !is_retirement(topic))
-            .map(|(_, it)| it)
-            .filter(|it| it.initial_offset != setting && !it.is_imported())
+        let starts = state.starts.iter_mut().filter(|(topic, _)| !is_retirement(topic));
+        for (_, start) in starts.filter(|(_, it)| it.initial_offset != setting && !it.is_imported())
         {
             let first_count = start.found.map_or(0, |(_, count)| count);
             start.offsets.retain(|partition, _| *partition >= first_count);
@@ -292,11 +288,8 @@ impl ControlRecords {
                 if topic.added.contains(&row.id) { shown_end } else { shown_end.max(row.end()) };
             end.checked_sub(*self.start_of(&topic.name)?.offsets.get(&row.id)?)
         };
-        info.partitions
-            .iter()
-            .filter(|row| !topic.remote.contains(&row.id))
-            .filter_map(backlog)
-            .sum()
+        let local = info.partitions.iter().filter(|row| !topic.remote.contains(&row.id));
+        local.filter_map(backlog).sum()
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {

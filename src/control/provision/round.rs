@@ -46,20 +46,18 @@ impl ProvisionRounds {
     pub fn new(plan: Arc<MirrorPlan>, records: ControlRecords, seed: u64) -> ProvisionRounds {
         let links =
             [Side::Upstream, Side::Downstream].map(|side| ClusterReachability::new(&plan, side));
-        let (catalogue, logged_options, outputs, checks, sharing, events) = Default::default();
-        let rng = fastrand::Rng::with_seed(seed);
         ProvisionRounds {
             plan,
-            rng,
+            rng: fastrand::Rng::with_seed(seed),
             links,
-            catalogue,
-            logged_options,
-            outputs,
+            catalogue: None,
+            logged_options: BTreeSet::new(),
+            outputs: Vec::new(),
             records,
             typos: TopicTypos::default(),
-            checks,
-            sharing,
-            events,
+            checks: None,
+            sharing: None,
+            events: Vec::new(),
         }
     }
 
@@ -287,10 +285,9 @@ impl ProvisionRounds {
             topic.condition.update(reason::WAITING_DESTINATION, detail, now);
         } else if self.plan.auto_create {
             let is_known = self.catalogue.is_some();
-            topic.go(
-                if is_known { ProvisionStep::CreateStream } else { ProvisionStep::AskOptions },
-                now.mono,
-            );
+            let step =
+                if is_known { ProvisionStep::CreateStream } else { ProvisionStep::AskOptions };
+            topic.go(step, now.mono);
         } else {
             self.retry(now, topic, reason::WAITING_DESTINATION, detail);
         }

@@ -735,11 +735,8 @@ impl Producer {
             self.forget_metadata(now, dest);
         }
         if opened {
-            self.notice_log.log_breaker_opened(
-                &self.destinations.at(dest).topic,
-                &self.plan,
-                failure,
-            );
+            let topic = &self.destinations.at(dest).topic;
+            self.notice_log.log_breaker_opened(topic, &self.plan, failure);
         }
         self.queues.refresh(now, &self.destinations, dest);
         close_breaker_if_idle(&mut self.destinations, &self.queues, dest);

@@ -149,11 +149,8 @@ impl RefusedRows {
                     reason,
                     (topic.stream.as_bytes(), topic.topic.as_bytes()),
                 ) {
-                    lines.push(first_refusal_log_line(
-                        reason,
-                        description,
-                        policy == Disposition::Drop,
-                    ));
+                    let is_dropped = policy == Disposition::Drop;
+                    lines.push(first_refusal_log_line(reason, description, is_dropped));
                 }
             } else if let Err(at) = kept.binary_search_by_key(batch, |(batch, _)| *batch) {
                 kept.insert(at, (*batch, description.to_string().into()));
@@ -235,13 +232,9 @@ fn out_of_range_dead_letter(
             headers.extend_from_slice(&row.origin_headers);
         }
         write_source(&mut headers, plan, Reason::PartitionIdOutOfRange.as_str());
+        let write = copy_of(message.payload(), &headers);
         // This cannot fail, because the message already fitted a record and no size limit is given.
-        let _ = copy.add(
-            message.id(),
-            message.origin_timestamp(),
-            usize::MAX,
-            copy_of(message.payload(), &headers),
-        );
+        let _ = copy.add(message.id(), message.origin_timestamp(), usize::MAX, write);
     }
     copy
 }

@@ -656,11 +656,8 @@ impl PartitionQueues {
         if most < entry.most_record {
             split::split_head_to_fit(queue, &mut self.pending_batches, most);
         }
-        let merged = queue.prepare_next_record(
-            self.send_bounds.max_merged_bytes.min(most),
-            ordered,
-            below,
-        )?;
+        let max_bytes = self.send_bounds.max_merged_bytes.min(most);
+        let merged = queue.prepare_next_record(max_bytes, ordered, below)?;
         self.first_unsent_batch =
             merged.batch_numbers.iter().map(|n| n + 1).fold(self.first_unsent_batch, u64::max);
         let (relay, suspect) = (merged.encoded_record.clone(), entry.is_suspect());

@@ -141,11 +141,9 @@ impl PartitionQueue {
             Again::Looked | Again::Later => {
                 self.consecutive_quick_retries = 0;
                 self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-                let wait = exponential_delay(
-                    options.retry_first,
-                    options.retry_longest,
-                    self.consecutive_failures - 1,
-                );
+                let earlier_failures = self.consecutive_failures - 1;
+                let wait =
+                    exponential_delay(options.retry_first, options.retry_longest, earlier_failures);
                 now + shorten_by_jitter(wait, rng)
             }
         };

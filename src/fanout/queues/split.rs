@@ -45,26 +45,16 @@ pub(super) fn split_head_to_fit(
         .and_then(|merged| unmerge_into_message_groups(merged, &[]))
         && let Some(merged) = queue.record_being_sent.take()
     {
-        replace_head_with_parts(
-            queue,
-            pending_batches,
-            groups,
-            merged.memory_bytes,
-            &merged.batch_numbers,
-        );
+        let (cost, batches) = (merged.memory_bytes, &merged.batch_numbers);
+        replace_head_with_parts(queue, pending_batches, groups, cost, batches);
     }
     if queue.record_being_sent.is_none()
         && let Some(parts) =
             queue.message_groups.front().and_then(|item| split_message_group(item, most))
         && let Some(whole) = queue.message_groups.pop_front()
     {
-        replace_head_with_parts(
-            queue,
-            pending_batches,
-            parts,
-            whole.memory_bytes(),
-            &[whole.batch_number],
-        );
+        let (cost, batches) = (whole.memory_bytes(), &[whole.batch_number]);
+        replace_head_with_parts(queue, pending_batches, parts, cost, batches);
     }
 }
 
@@ -89,13 +79,8 @@ pub(super) fn requeue_without_delivered(
     breaker.succeeded();
     queue.reset_backoff();
     queue.connection_resets = Resets::default();
-    replace_head_with_parts(
-        queue,
-        pending_batches,
-        groups,
-        merged.memory_bytes,
-        &merged.batch_numbers,
-    );
+    let (cost, batches) = (merged.memory_bytes, &merged.batch_numbers);
+    replace_head_with_parts(queue, pending_batches, groups, cost, batches);
 }
 
 /// Puts `parts` at the front of the queue. They replace message groups that belonged to `batches`

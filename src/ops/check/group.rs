@@ -12,13 +12,9 @@ use crate::workers::etcd::{EtcdClient, check_tls_files};
 pub(super) fn findings(config: &Config, offline: bool) -> Vec<Finding> {
     let Some(plan) = &config.coordination else { return Vec::new() };
     if let Err(seen) = check_tls_files(plan) {
-        return vec![Finding {
-            class: Class::Config,
-            subject: "coordination.tls".to_owned(),
-            seen,
-            expected: "certificates and an unencrypted key, in PEM files".to_owned(),
-            advice: "correct the paths, and let this user read the files".into(),
-        }];
+        let expected = "certificates and an unencrypted key, in PEM files";
+        let advice = "correct the paths, and let this user read the files";
+        return vec![Finding::new(Class::Config, "coordination.tls", seen, expected, advice)];
     }
     if offline {
         return Vec::new();

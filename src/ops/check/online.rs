@@ -56,7 +56,7 @@ const LISTED_TOPICS: usize = 3;
 /// Checks the plan against its clusters. `running` is true if a daemon holds the state `files`.
 pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Finding> {
     let mirrors: Vec<Option<Vec<FeedState>>> =
-        plan.mirrors.iter().map(|source| saved_of(&source.key, source, files)).collect();
+        plan.mirrors.iter().map(|source| saved_of(source, files)).collect();
     let saved = saved_positions(plan, files, mirrors.clone(), running);
     let taken = Runtimes::new(IoDriver::Epoll)
         .build()
@@ -64,13 +64,15 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
     let (selected, inventory) = match taken {
         Ok(answers) => answers,
         Err(error) => {
-            return vec![Finding {
-                class: Class::Other,
-                subject: "connections".to_owned(),
-                seen: error.to_string(),
-                expected: "a socket and a thread to resolve names".to_owned(),
-                advice: "check the limits of this user: ulimit -n, ulimit -u".into(),
-            }];
+            let expected = "a socket and a thread to resolve names";
+            let advice = "check the limits of this user: ulimit -n, ulimit -u";
+            return vec![Finding::new(
+                Class::Other,
+                "connections",
+                error.to_string(),
+                expected,
+                advice,
+            )];
         }
     };
     let mut findings = validate::clusters(&inventory);
@@ -92,25 +94,14 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         saved
             .iter_mut()
             .for_each(|all| all.retain(|it| is_known(it) && !unused.contains(&it.upstream)));
-        let control =
-            files.control(&listed.key).without_superseded(saved.as_deref().unwrap_or(&[]));
-        validate::source(
-            &selected.plan,
-            &inventory,
-            saved.as_deref(),
-            &control,
-            running,
-            &mut findings,
-        );
+        let saved = saved.as_deref();
+        let control = files.control(&listed.key).without_superseded(saved.unwrap_or(&[]));
+        validate::source(&selected.plan, &inventory, saved, &control, running, &mut findings);
     }
     for source in &plan.routed {
         findings.extend(upstream_findings(source, &inventory, running));
-        findings.extend(routed::findings(
-            source,
-            &used_destinations(source, files),
-            &inventory,
-            running,
-        ));
+        let used = used_destinations(source, files);
+        findings.extend(routed::findings(source, &used, &inventory, running));
         findings.extend(validate::mirrored_destinations(&source.delivery, &inventory));
     }
     findings.extend(bbr::findings(plan, &inventory));
@@ -151,17 +142,9 @@ fn saved_positions(
     let (captures, guarded) = captures.unzip();
     let imports = import::pending(plan, files).into_iter();
     let imports = imports.filter(|(_, import)| import.as_ref().is_ok_and(Import::needs_slot));
-    SavedPositions {
-        used_destinations: plan
-            .routed
-            .iter()
-            .map(|source| used_destinations(source, files))
-            .collect(),
-        mirrors,
-        captures,
-        guarded,
-        imported_slots: imports.map(|(source, _)| source.clone()).collect(),
-    }
+    let used = plan.routed.iter().map(|source| used_destinations(source, files));
+    let imported_slots = imports.map(|(source, _)| source.clone()).collect();
+    SavedPositions { used_destinations: used.collect(), mirrors, captures, guarded, imported_slots }
 }
 
 fn upstream_findings(
@@ -234,8 +217,8 @@ fn join_notes(findings: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// The newest entries of a source; `None` if an unreadable file would prevent its start.
-fn saved_of(key: &str, source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<FeedState>> {
-    let ours = || files.iter().filter(|file| &*file.source == key);
+fn saved_of(source: &MirrorPlan, files: &[FoundFile]) -> Option<Vec<FeedState>> {
+    let ours = || files.iter().filter(|file| file.source == source.key);
     let broken = ours().any(|file| file.state.is_err());
     if broken && source.on_corrupt_state == OnCorruptState::Fail {
         return None;

@@ -2,7 +2,7 @@
 //! messages: without a partition key, or with a TRUNCATE that reaches only one partition. Also
 //! warns if a snapshot runs without UPDATE, because it can then miss a row.
 
-use crate::config::{EnvelopePlan, PartitionBy, RoutedPlan};
+use crate::config::{EnvelopePlan, RoutedPlan};
 use crate::ingest::postgres_cdc::snapshot::catalog::missed_moves;
 use crate::ops::finding::{Class, Finding};
 
@@ -29,9 +29,7 @@ pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
 
 fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Finding> {
     let (plan, capture) = (&source.delivery, source.capture().filter(|_| partitions > 1)?);
-    let has_key = plan.routing.partition_key_column.is_some()
-        || plan.routing.partition_by == PartitionBy::Identity
-        || plan.partition_key().is_some();
+    let has_key = plan.has_partition_key();
     let sends_truncate =
         capture.operations.truncate && !matches!(capture.envelope, EnvelopePlan::Column { .. });
     let mut advice = plan.partition_key_advice();

@@ -165,12 +165,8 @@ impl RoutedCall {
         self.last_header_fields = Some(stamps);
         self.frame_to_resend = (!self.is_read()).then(|| frame.clone());
         let expect = self.request.expected();
-        let pending = PendingRequest::new(
-            ReplyRecipient::Call(ticket),
-            expect,
-            self.reply_limit,
-            self.timeout,
-        );
+        let recipient = ReplyRecipient::Call(ticket);
+        let pending = PendingRequest::new(recipient, expect, self.reply_limit, self.timeout);
         let pending = pending.with_resend(self.frame_to_resend.clone()).holdable_if(self.is_read());
         Ok((stamps.envelope.number, frame, pending))
     }

@@ -114,12 +114,8 @@ impl CallRouter {
             true => call.retry_at.min(call.give_up_at),
             false => call.give_up_at,
         };
-        self.wake_at = self
-            .calls_awaiting_send
-            .iter()
-            .filter_map(|ticket| self.calls.get(ticket))
-            .map(due)
-            .min();
+        let waiting = self.calls_awaiting_send.iter().filter_map(|ticket| self.calls.get(ticket));
+        self.wake_at = waiting.map(due).min();
         outcome
     }
 

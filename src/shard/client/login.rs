@@ -171,11 +171,8 @@ impl LoginState {
         }
         if self.can_join_session() {
             let envelope = self.next_request_envelope(true);
-            let bind = v010::encode_bind(
-                &self.identity.secret,
-                self.identity.last_seen_metadata_commit,
-                envelope,
-            )?;
+            let commit = self.identity.last_seen_metadata_commit;
+            let bind = v010::encode_bind(&self.identity.secret, commit, envelope)?;
             return Ok((envelope.number, bind));
         }
         let SessionIdentity { client_id: client, secret, login_nonce: stamp, .. } = &self.identity;

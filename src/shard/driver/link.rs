@@ -407,12 +407,8 @@ impl SharedLink {
 
     fn open(&self) -> Rc<Session> {
         let node = self.state.borrow().node.clone();
-        let session = Session::open(
-            self.cluster.clone(),
-            node,
-            self.resolver.clone(),
-            self.session_cache.clone(),
-        );
+        let (cluster, resolver) = (self.cluster.clone(), self.resolver.clone());
+        let session = Session::open(cluster, node, resolver, self.session_cache.clone());
         session.set_idle_ping(self.idle_ping.get());
         session
     }

@@ -219,12 +219,8 @@ impl FeedDelivery {
         }
         self.producer.outcomes.set_time(ctx.now.wall);
         let before = self.producer.acked_so_far();
-        self.producer.answer(
-            ctx.now.mono,
-            token,
-            reply.map_err(sender::to_producer_failure),
-            ctx.rng,
-        );
+        let reply = reply.map_err(sender::to_producer_failure);
+        self.producer.answer(ctx.now.mono, token, reply, ctx.rng);
         let (messages, bytes) = self.producer.acked_so_far();
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;

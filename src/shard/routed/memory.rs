@@ -14,7 +14,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::time::Millis;
 
 /// The free bytes that a feed needs in the budget before it appends more messages.
-const MIN_FREE_BYTES_TO_APPEND: u64 = 256 * 1024;
+pub(super) const MIN_FREE_BYTES_TO_APPEND: u64 = 256 * 1024;
 /// A feed that had an ack within this time counts as making progress, and may take memory from the
 /// shard's shared pool.
 const RECENT_ACK_MAX_AGE: Duration = Duration::from_secs(2);
@@ -127,15 +127,6 @@ impl MemoryAccount {
         }
     }
 
-    pub fn has_room_to_append(
-        &mut self,
-        ctx: &mut Ctx<'_>,
-        producer: &mut Producer,
-        input: &Input,
-    ) -> bool {
-        self.has_room_for(ctx, producer, input, MIN_FREE_BYTES_TO_APPEND)
-    }
-
     /// Reserves `bytes` for the source's next read, and returns whether that succeeded. If the
     /// shared pool cannot hold them, it requests the oversize permit.
     pub fn reserve_for_read(
@@ -171,7 +162,7 @@ impl MemoryAccount {
 
     /// Whether the budget has `bytes` available for this feed. If necessary, the producer's spare
     /// buffers are freed first.
-    fn has_room_for(
+    pub fn has_room_for(
         &mut self,
         ctx: &mut Ctx<'_>,
         producer: &mut Producer,

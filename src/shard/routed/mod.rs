@@ -338,12 +338,9 @@ impl RoutedFeed {
     /// Handles the completion of the latest save: its checkpoint is on disk, so the source may
     /// commit it.
     pub fn handle_saved(&mut self, ctx: &mut Ctx<'_>) {
-        self.runner
-            .delivery
-            .producer
-            .exactly_once
-            .iter_mut()
-            .for_each(|exactly_once| exactly_once.handle_saved());
+        if let Some(exactly_once) = &mut self.runner.delivery.producer.exactly_once {
+            exactly_once.handle_saved();
+        }
         if let Some(took) = self.runner.delivery.barrier.end_save(ctx.now.mono, true) {
             self.runner.stage_latencies.save.add(took);
             self.runner.source.saved();

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::delivery::FeedDelivery;
-use super::memory::MemoryAccount;
+use super::memory::{MIN_FREE_BYTES_TO_APPEND, MemoryAccount};
 use crate::batch::FeedId;
 use crate::commit::policy::Backoff;
 use crate::fanout::linger::{Linger, Open};
@@ -224,7 +224,8 @@ impl SourceRunner {
         {
             return true;
         }
-        input.reading.is_none() && !self.memory.has_room_to_append(ctx, producer, &input)
+        input.reading.is_none()
+            && !self.memory.has_room_for(ctx, producer, &input, MIN_FREE_BYTES_TO_APPEND)
     }
 
     /// Closes the batch under construction and queues it for sending, if it has waited long enough

@@ -50,11 +50,8 @@ pub(super) fn parse(text: &str) -> Result<Vec<QueryToken>, FindingText> {
             Some("limit") => return Err(own_limit(lexeme)),
             Some(_) => {
                 let seen = format!("the placeholder {}", short(lexeme));
-                return Err(words(
-                    seen,
-                    "$table, $offset, $limit, $now or $now_unix",
-                    "correct it",
-                ));
+                let expected = "$table, $offset, $limit, $now or $now_unix";
+                return Err(words(seen, expected, "correct it"));
             }
         };
         tokens.extend([QueryToken::Sql(std::mem::take(&mut sql)), token]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::postgres::TargetSession;
-use crate::config::{CapturePlan, ColumnRules, Decoder, PollPlan, PostgresPlan, TableName, Tables};
+use crate::config::{CapturePlan, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
@@ -46,15 +46,17 @@ struct DatabaseSessions {
 }
 
 /// Queries the database. `saved` holds the position to resume from, if any, and the publication's
-/// members. `is_iggy` is true for a capture with Iggy's envelope.
+/// members.
 pub(super) async fn ask(
-    plan: Arc<CapturePlan>,
-    (moves, columns, guarded): (Option<RowMoves>, Arc<ColumnRules>, Vec<GuardedTable>),
+    (source, plan): (RoutedPlan, Arc<CapturePlan>),
     (saved, members): (Option<CaptureState>, PublicationMembers),
-    (is_imported, is_iggy): (bool, bool),
-    (failover, snapshot_exclude): (bool, Vec<TableName>),
+    guarded: Vec<GuardedTable>,
+    is_imported: bool,
     resolver: Rc<Resolver>,
 ) -> Database {
+    let settings = source.capture_options().map(|it| (it.failover, it.snapshot_exclude.clone()));
+    let (failover, snapshot_exclude) = settings.unwrap_or_default();
+    let (moves, columns) = (Some(RowMoves::of(&source.delivery)), source.delivery.columns.clone());
     let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
         Err(cause) => {
@@ -73,7 +75,7 @@ pub(super) async fn ask(
         findings.extend(missing_members(&plan, members, &mut sessions.query).await);
     }
     if let Database::Judged(findings) = &mut database
-        && is_iggy
+        && source.delivery.dialect == Dialect::Iggy
     {
         findings.extend(namesakes(&plan.tables, &mut sessions.query).await);
     }

@@ -70,7 +70,7 @@ pub(crate) async fn ask(
 ) -> Result<MirrorDryRun, (Exit, String)> {
     let local = |error: std::io::Error| (Exit::Findings, format!("cannot connect: {error}"));
     let peer = |why: String| (Exit::Peer, format!("source {}: {why}", listed.key));
-    let Some(saved) = saved_of(&listed.key, listed, files) else {
+    let Some(saved) = saved_of(listed, files) else {
         let why = "a state file is unreadable; `tidegate check` says what to do";
         return Err((Exit::State, format!("source {}: {why}", listed.key)));
     };

@@ -19,14 +19,13 @@ use crate::admin_client::{
     similar_topics, topic_suggestion, try_side_by_side,
 };
 use crate::batch::{Fingerprint, SourceKey, TopicName};
-use crate::config::{BadRecordPolicy, ClusterPlan, Config, Dialect, Partitions};
+use crate::config::{BadRecordPolicy, ClusterPlan, Config, Partitions};
 use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
-use crate::ingest::postgres_cdc::setup::RowMoves;
 use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{CallError, ConnFailure, Failure};
@@ -138,19 +137,12 @@ impl Inventory {
             asked.push((key, monoio::spawn(asking)));
         }
         let (mut databases, imported_slots) = (Vec::new(), saved.imported_slots);
-        for ((capture, saved), guarded) in plan.captures().zip(saved.captures).zip(saved.guarded) {
-            let source = plan.routed.iter().find(|source| source.delivery.key == capture.key);
-            let moves = source.map(|source| RowMoves::of(&source.delivery));
-            let columns = source.map(|source| source.delivery.columns.clone()).unwrap_or_default();
-            let rules = (moves, columns, guarded);
+        let captures = plan.routed.iter().filter_map(|source| Some((source, source.capture()?)));
+        for (((source, capture), saved), guarded) in captures.zip(saved.captures).zip(saved.guarded)
+        {
+            let plans = (source.clone(), capture.clone());
             let is_imported = imported_slots.contains(&capture.key);
-            let is_iggy = source.is_some_and(|it| it.delivery.dialect == Dialect::Iggy);
-            let of_iggy = (is_imported, is_iggy);
-            let options = source.and_then(|it| it.capture_options());
-            let options =
-                options.map(|it| (it.failover, it.snapshot_exclude.clone())).unwrap_or_default();
-            let asking =
-                database::ask(capture.clone(), rules, saved, of_iggy, options, resolver.clone());
+            let asking = database::ask(plans, saved, guarded, is_imported, resolver.clone());
             databases.push((capture.key.clone(), monoio::spawn(asking)));
         }
         for source in &plan.routed {

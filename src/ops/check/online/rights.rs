@@ -124,9 +124,7 @@ impl<'a> Needs<'a> {
         let (to, subject) = (&*plan.to.key, format!("sources.{}: {topic}", self.source));
         match self.look(to, topic) {
             Some(TopicLookup::Refused(error)) => {
-                self.findings.push(crate::ops::check::online::validate::refused(
-                    subject, to, topic, *error, true,
-                ));
+                self.findings.push(super::validate::refused(subject, to, topic, *error, true));
             }
             Some(TopicLookup::Missing) if !plan.auto_create => self.findings.push(Finding {
                 class: Class::Other,

@@ -200,10 +200,8 @@ impl NamedDestinations<'_> {
         let known = self.answers.options.as_ref().unwrap_or(&none);
         let defaults = &self.plan.routing.topic_defaults;
         let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
-        let seen =
-            format!("cluster {} does not support all of these options: {}", self.plan.to.key, {
-                left_out.join("; ")
-            });
+        let (cluster, options) = (&self.plan.to.key, left_out.join("; "));
+        let seen = format!("cluster {cluster} does not support all of these options: {options}");
         let subject = format!("sources.{}{}.topic_defaults", self.plan.key, self.table);
         let expected = "a cluster that knows these options";
         let advice =
@@ -262,8 +260,7 @@ pub(super) fn upstream_cluster_findings(
                 _ => return None,
             },
         };
-        let (expected, advice) = (expected.to_owned(), advice.into());
-        Some(Finding { class, subject, seen, expected, advice })
+        Some(Finding::new(class, subject, seen, expected, advice))
     };
     plan.topics.iter().filter_map(|topic| validator(&topic.upstream)).collect()
 }

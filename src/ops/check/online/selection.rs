@@ -42,17 +42,15 @@ pub(crate) struct Selected {
 impl Selected {
     /// The listed topics alone.
     pub(super) fn listed(plan: &MirrorPlan) -> Selected {
-        let (excluded, refused, skipped, deleted, second_copies, failure) = Default::default();
-        let (plan, unmatched_exclusions) = (plan.clone(), Vec::new());
         Selected {
-            plan,
-            excluded,
-            refused,
-            skipped,
-            deleted,
-            second_copies,
-            unmatched_exclusions,
-            failure,
+            plan: plan.clone(),
+            excluded: Vec::new(),
+            refused: Vec::new(),
+            skipped: Vec::new(),
+            deleted: Vec::new(),
+            second_copies: None,
+            unmatched_exclusions: Vec::new(),
+            failure: None,
         }
     }
 

@@ -62,12 +62,8 @@ pub fn tls(plan: &PostgresPlan) -> TlsOptions<'_> {
         Some(RootCert::File(path)) => Roots::File(path),
         Some(RootCert::System) | None => Roots::Host,
     };
-    TlsOptions {
-        check,
-        roots,
-        client: plan.client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path())),
-        protocol: plan.direct_tls.then_some(b"postgresql"),
-    }
+    let client = plan.client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));
+    TlsOptions { check, roots, client, protocol: plan.direct_tls.then_some(b"postgresql") }
 }
 
 /// Socket options. `paced`: a replication stream from this host, which is read with pauses.
