@@ -14,10 +14,10 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use super::error::BenchError;
-use super::figures::{CaptureFigures, MIB, SideMeasurements, Spread, json_report, text_report};
+use super::figures::{CaptureFigures, SideMeasurements, json_report, text_report};
 use super::latency::{self, RATE};
 use super::null_sink::SLOTS;
-use super::testbed::{CaptureTestbed, create_slot};
+use super::testbed::{CaptureTestbed, RowInput, create_slot};
 use super::wait::ConditionWaiter;
 use super::workload::Workload;
 use super::{drain, finish, listed, name_of, postgres, procfs, progress};
@@ -101,14 +101,8 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
     show(args.workload.describe(rows));
-    let mut testbed = CaptureTestbed::start(
-        bin,
-        (args.workload, args.sink),
-        rows,
-        &slots,
-        2 * ROUNDS as usize,
-        waiter,
-    )?;
+    let (load, spare_slots) = ((args.workload, args.sink), 2 * ROUNDS as usize);
+    let mut testbed = CaptureTestbed::start(bin, load, rows, &slots, spare_slots, waiter)?;
     let (mut machine, options) = (procfs::machine(), options(args, rows));
     machine["postgres"] = testbed.session.value("SHOW server_version")?.into();
     show(format!("options: {}", listed(&options)));
@@ -144,17 +138,17 @@ pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchEr
     let (mut with, mut without) = (SideMeasurements::default(), SideMeasurements::default());
     for run in 0..args.runs {
         for has_key in [run.is_multiple_of(2), !run.is_multiple_of(2)] {
+            let slot = slot(if has_key { "a" } else { "b" }, run);
             match has_key {
-                true => with.runs.push(drain::exactly_once(&testbed, &slot("a", run))?),
-                false => without.runs.push(drain::ours(&testbed, &slot("b", run))?),
+                true => with.runs.push(drain::daemon(&testbed, RowInput::ExactlyOnce(&slot))?),
+                false => without.runs.push(drain::daemon(&testbed, RowInput::Slot(&slot))?),
             }
         }
     }
     let ratio = with.rows_per_second(rows).ratio(without.rows_per_second(rows));
     let (mut json, mut lines) = (json!({ "ratio": ratio, "options": options(args, rows) }), vec![]);
     for (name, side) in [("exactly_once", with), ("at_least_once", without)] {
-        let (rate, cpu) = (side.rows_per_second(rows), side.cpu(rows));
-        let peak = Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB));
+        let (rate, cpu, peak) = (side.rows_per_second(rows), side.cpu(rows), side.memory());
         lines.push(vec![name.to_owned(), rate.shown(0), cpu.shown(2), peak.shown(1)]);
         rate.add_to(&mut json[name], "rows_per_second");
         cpu.add_to(&mut json[name], "cpu_seconds_per_million");
@@ -177,7 +171,7 @@ fn drain_both(
 ) -> Result<(), BenchError> {
     for ours in if run.is_multiple_of(2) { [true, false] } else { [false, true] } {
         if ours {
-            figures.ours.runs.push(drain::ours(testbed, &slot("a", run))?);
+            figures.ours.runs.push(drain::daemon(testbed, RowInput::Slot(&slot("a", run)))?);
         } else {
             figures.theirs.runs.push(drain::pg_recvlogical(testbed, &slot("b", run))?);
         }

@@ -146,12 +146,8 @@ impl FromStr for ServerLogin {
         let address = crate::config::with_default_port(address);
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         port.ok_or("expected host:port, or user:password@host:port")?;
-        Ok(ServerLogin {
-            address,
-            username: username.to_owned(),
-            password: password.to_owned(),
-            tls,
-        })
+        let (username, password) = (username.to_owned(), password.to_owned());
+        Ok(ServerLogin { address, username, password, tls })
     }
 }
 

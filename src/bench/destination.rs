@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::capture::Sink;
 use super::error::BenchError;
 use crate::bench::null_sink::Report;
-use crate::loopback::{Acked, Arrival, Server, ServerOptions};
+use crate::loopback::{Acked, Arrival, Server};
 
 /// Time between two reads of the daemon's report, which is written twice a second. The report holds
 /// the time of the last ack, so the results do not depend on this.
@@ -41,8 +41,7 @@ impl BenchDestination {
         Ok(match sink {
             Sink::Null => BenchDestination::InProcess { report: dir.join("report"), seen: None },
             Sink::Loopback => {
-                let broker = Server::start(ServerOptions { discard, ..ServerOptions::default() });
-                let broker = broker.map_err(BenchError::machine("a broker"))?;
+                let broker = super::start_broker(discard)?;
                 broker.control().watch_arrivals(each);
                 BenchDestination::Broker(broker)
             }

@@ -41,36 +41,16 @@ pub struct Drained {
     pub sends: u64,
 }
 
-/// Drains `slot` with a daemon.
-pub fn ours(testbed: &CaptureTestbed, slot: &str) -> Result<Drained, BenchError> {
-    daemon(testbed, RowInput::Slot(slot))
-}
-
-/// The same with `exactly_once`.
-pub fn exactly_once(testbed: &CaptureTestbed, slot: &str) -> Result<Drained, BenchError> {
-    daemon(testbed, RowInput::ExactlyOnce(slot))
-}
-
-/// Polls the table with a daemon.
-pub fn polling(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
-    daemon(testbed, RowInput::Polling)
-}
-
-/// Takes the initial snapshot of the table with a daemon, whose slot stays behind.
-pub fn snapshot(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
-    daemon(testbed, RowInput::Snapshot)
-}
-
 /// When the clock of a run starts: without a slot, when its process was `started`.
 fn began(testbed: &CaptureTestbed, slot: Option<&str>, started: u64) -> Result<u64, BenchError> {
     slot.map_or(Ok(started), |slot| testbed.decoding_began(slot))
 }
 
-fn daemon(testbed: &CaptureTestbed, input: RowInput<'_>) -> Result<Drained, BenchError> {
-    let slot = if let RowInput::Slot(slot) | RowInput::ExactlyOnce(slot) = input {
-        Some(slot)
-    } else {
-        None
+/// Drains `input` with a daemon. After a snapshot, the daemon's slot stays behind.
+pub fn daemon(testbed: &CaptureTestbed, input: RowInput<'_>) -> Result<Drained, BenchError> {
+    let slot = match input {
+        RowInput::Slot(slot) | RowInput::ExactlyOnce(slot) => Some(slot),
+        _ => None,
     };
     let started = now();
     let run = || {

@@ -92,6 +92,11 @@ impl SideMeasurements {
         Spread::of(self.runs.iter().map(|run| run.server_cpu.as_secs_f64() * 1e6 / rows as f64))
     }
 
+    /// The largest memory, in MiB.
+    pub fn memory(&self) -> Spread {
+        Spread::of(self.runs.iter().map(|run| run.peak_memory as f64 / MIB))
+    }
+
     fn json(&self, rows: u64) -> Value {
         json!({
             "rows_per_second": self.rows_per_second(rows).median.round(),
@@ -146,9 +151,7 @@ impl CaptureFigures {
             line("CPU s per million rows", 3, &|side| side.cpu(rows)),
             vec!["of a reader that only reads".to_owned(), self.bare().shown(3), "-".to_owned()],
             line("walsender CPU s per million rows", 2, &|side| side.server_cpu(rows)),
-            line("largest memory, MiB", 1, &|side| {
-                Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB))
-            }),
+            line("largest memory, MiB", 1, &SideMeasurements::memory),
             vec!["messages a send".to_owned(), sends.shown(0), "-".to_owned()],
             latency(50),
             latency(99),
@@ -190,6 +193,26 @@ pub fn or_dash(value: Option<impl ToString>) -> String {
 /// Rounds to three decimals.
 pub fn rounded(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0
+}
+
+/// A figure of a run: its name in JSON, its label, its decimals in the table, and its value.
+pub(super) type Figure<Run> = (&'static str, &'static str, usize, fn(&Run) -> f64);
+
+/// Reports the spread of each figure over the runs. Given a JSON object, it adds them to that.
+/// Otherwise it makes a table.
+pub(super) fn report_runs<Run>(
+    runs: &[Run],
+    figures: &[Figure<Run>],
+    json: Option<Value>,
+) -> String {
+    let spread = |of: fn(&Run) -> f64| Spread::of(runs.iter().map(of));
+    if let Some(mut report) = json {
+        figures.iter().for_each(|(name, _, _, of)| spread(*of).add_to(&mut report, name));
+        return json_report(report, runs.len(), super::machine(json!({}))).to_string();
+    }
+    let line = |&(_, label, digits, of): &Figure<Run>| vec![label.into(), spread(of).shown(digits)];
+    let lines: Vec<_> = figures.iter().map(line).collect();
+    text_report(&report::table(&["", HEADING], &lines), runs.len())
 }
 
 #[cfg(test)]

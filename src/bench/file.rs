@@ -17,15 +17,14 @@ use serde_json::json;
 
 use super::client::ServerLogin;
 use super::error::BenchError;
-use super::figures::{MIB, Spread, json_report, text_report};
+use super::figures::{Figure, MIB, report_runs};
 use super::process::{Process, daemon_command};
 use super::route::{self, AckingDestination};
 use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
 use super::webhooks::{ROUTES, WHO, route_tables, webhook};
-use super::{finish, machine, procfs};
+use super::{procfs, start_broker};
 use crate::bench::flags;
-use crate::cli::{Exit, report};
 use crate::config::{Config, RoutedPlan, SourcePlan, SystemSecrets};
 use crate::fanout::producer::Producer;
 use crate::fanout::writer::BatchWriter;
@@ -33,12 +32,12 @@ use crate::ingest::file::Files;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::source::{Source, SourceError};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::loopback::{Server, ServerOptions};
 use crate::time::{Millis, Now};
 use crate::workers::file::FileReader;
 
 /// How long the daemon may take for one run.
 const RUN_LIMIT: Duration = Duration::from_secs(600);
+const ACKED: &str = "messages that were acked";
 
 /// Arguments of `tidegate bench file`.
 #[derive(Debug, Args)]
@@ -74,10 +73,7 @@ struct FileRound {
     peak_mib: f64,
 }
 
-/// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type FileFigure = (&'static str, &'static str, usize, fn(&FileRound) -> f64);
-
-const FIGURES: [FileFigure; 6] = [
+const FIGURES: [Figure<FileRound>; 6] = [
     ("cpu_seconds_per_million", "CPU s per million lines", 3, |run| run.line_cpu),
     ("baseline_cpu_seconds_per_million", "CPU s per million rows", 3, |run| run.row_cpu),
     ("ratio", "ratio", 3, |run| run.line_cpu / run.row_cpu.max(f64::EPSILON)),
@@ -86,26 +82,16 @@ const FIGURES: [FileFigure; 6] = [
     ("peak_rss_mib", "daemon: largest memory, MiB", 1, |run| run.peak_mib),
 ];
 
-/// Measures and prints.
-pub(crate) fn run(args: &FileArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &FileArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &FileArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(RUN_LIMIT)?;
     let dir = Scratch::create("bench-file").map_err(BenchError::machine("a directory"))?;
     let path = dir.path().join("events.log");
     write_lines(&path, args).map_err(BenchError::machine("the file"))?;
     let round = |_| measure(&path, args.lines, &waiter);
     let runs: Vec<FileRound> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
-    let spread = |of| Spread::of(runs.iter().map(of));
-    if args.json {
-        let mut report = json!({ "lines": args.lines, "size": args.size });
-        FIGURES.iter().for_each(|(name, _, _, of)| spread(*of).add_to(&mut report, name));
-        return Ok(json_report(report, runs.len(), machine(json!({}))).to_string());
-    }
-    let lines = FIGURES.map(|(_, head, digits, of)| vec![head.into(), spread(of).shown(digits)]);
-    Ok(text_report(&report::table(&["", "median (least to most)"], &lines), runs.len()))
+    let report = json!({ "lines": args.lines, "size": args.size });
+    Ok(report_runs(&runs, &FIGURES, args.json.then_some(report)))
 }
 
 fn write_lines(path: &Path, args: &FileArgs) -> io::Result<()> {
@@ -118,8 +104,7 @@ fn write_lines(path: &Path, args: &FileArgs) -> io::Result<()> {
 }
 
 fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRound, BenchError> {
-    let broker = Server::start(ServerOptions { discard: true, ..ServerOptions::default() });
-    let broker = broker.map_err(BenchError::machine("a broker"))?;
+    let broker = start_broker(true)?;
     let dir = Scratch::create("bench-run").map_err(BenchError::machine("a directory"))?;
     let quoted = |path: PathBuf| toml::Value::from(path.display().to_string());
     let glob = glob::Pattern::escape(&path.display().to_string());
@@ -144,7 +129,7 @@ fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRoun
     waiter.while_running(&format!("{lines} acked lines"), WHO, &mut daemon, is_done)?;
     let (elapsed, peak) = (started.elapsed(), procfs::peak_memory(daemon.id()));
     let daemon_cpu = daemon.stop(WHO, "an orderly stop")?.cpu;
-    expect_all(broker.control().acked().messages, lines)?;
+    BenchError::check_count(ACKED, broker.control().acked().messages, lines)?;
     let per_million = |cpu: Duration| cpu.as_secs_f64() * 1e6 / lines as f64;
     Ok(FileRound {
         line_cpu: per_million(line_cpu),
@@ -183,7 +168,7 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
         }
         source.acked(producer.complete());
         if !has_work {
-            expect_all(producer.counters().routed, lines)?;
+            BenchError::check_count(ACKED, producer.counters().routed, lines)?;
             return Ok(procfs::thread_cpu().saturating_sub(before));
         }
     }
@@ -206,9 +191,4 @@ fn step(
         None => return source.poll(cx).map(|_| input.held > 0),
     };
     source.handle_event(cx, event).map(|()| true)
-}
-
-fn expect_all(seen: u64, expected: u64) -> Result<(), BenchError> {
-    let what = "messages that were acked".to_owned();
-    (seen == expected).then_some(()).ok_or(BenchError::Different { what, seen, expected })
 }

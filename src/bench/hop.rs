@@ -7,8 +7,6 @@
 //! mirrored  producer ─▶ upstream ─▶ tidegate ─▶ destination    the same; added = the difference
 //! ```
 
-use std::time::Duration;
-
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -17,10 +15,9 @@ use super::figures::{HEADING, Spread, json_report, rounded, text_report};
 use super::pace::{Latencies, Pace};
 use super::relay::{Brokers, CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Upstream};
 use super::wait::ConditionWaiter;
-use crate::bench::finish;
-use crate::bench::flags;
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::bench::{finish, flags};
+use crate::cli::{Exit, report};
+use std::time::Duration;
 
 /// Seconds that a wait may take beyond the length of a run.
 const WAIT: u64 = 60;
@@ -65,14 +62,11 @@ pub struct LatencyArgs {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &LatencyArgs) -> Exit {
-    run_with(args, Brokers::default())
+    finish(args.json, perform(args, Brokers::default()))
 }
 
-pub(crate) fn run_with(args: &LatencyArgs, brokers: Brokers) -> Exit {
-    finish(args.json, perform(args, brokers))
-}
-
-fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
+/// Runs the benchmark on these brokers and returns its report.
+pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     let shape = Shape { size: args.size, record: 1, partitions: args.partitions };
     let (rate, seconds, partitions) = (args.rate, args.seconds, args.partitions);
     let pace = Pace { rate, seconds, size: args.size, partitions };
@@ -86,7 +80,7 @@ fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
-        let upstream = Upstream::open_on(brokers, setting.shape.clone(), None, Duration::ZERO)?;
+        let upstream = Upstream::open_on(brokers, setting.shape.clone())?;
         direct.push(pace.direct(&upstream, &waiter)?);
         mirrored.push(pace.through(CopierKind::Ours, &upstream, &setting, overrides, &waiter)?);
     }

@@ -24,12 +24,12 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::error::BenchError;
-use super::figures::{MIB, Spread, json_report, text_report};
+use super::figures::{Figure, MIB, Spread, json_report, text_report};
 use super::wait::ConditionWaiter;
 use super::webhooks::{ROUTES, WHO, WebhookSender, WebhookTestbed, webhook};
-use super::{finish, machine, procfs};
+use super::{machine, procfs};
 use crate::bench::flags;
-use crate::cli::{Exit, report};
+use crate::cli::report;
 use crate::loopback::ServerOptions;
 use crate::shard::driver::limits::raise_open_files;
 
@@ -79,10 +79,7 @@ struct WebhookRun {
     peak_mib: f64,
 }
 
-/// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type WebhookFigure = (&'static str, &'static str, usize, fn(&WebhookRun) -> f64);
-
-const FIGURES: [WebhookFigure; 5] = [
+const FIGURES: [Figure<WebhookRun>; 5] = [
     ("requests_per_second", "requests a second", 0, |run| run.rate),
     ("baseline_requests_per_second", "of the empty handler", 0, |run| run.baseline_rate),
     ("ratio", "ratio", 3, |run| run.rate / run.baseline_rate),
@@ -90,12 +87,8 @@ const FIGURES: [WebhookFigure; 5] = [
     ("peak_rss_mib", "largest memory, MiB", 1, |run| run.peak_mib),
 ];
 
-/// Measures and prints.
-pub(crate) fn run(args: &HttpArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &HttpArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &HttpArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(START_LIMIT)?;
     raise_open_files().map_err(io::Error::other).map_err(BenchError::machine("open files"))?;
     let (baseline, _running) = start_baseline().map_err(BenchError::machine("the baseline"))?;

@@ -45,7 +45,7 @@ use serde_json::Value;
 use self::error::BenchError;
 use self::relay::{Brokers, RelayOptions};
 use crate::cli::{Exit, report};
-use crate::loopback::Message;
+use crate::loopback::{Message, Server, ServerOptions};
 
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "built once")]
@@ -119,22 +119,22 @@ impl Benchmark {
             Self::Relay { args, options } => {
                 relay::run_with(args, &options.clone().with_omissions(matches))
             }
-            Self::Latency { args, brokers } => hop::run_with(args, *brokers),
+            Self::Latency { args, brokers } => finish(args.json, hop::perform(args, *brokers)),
             Self::Live(args) => relay::live::run(args),
             Self::Restart(args) => relay::live::restart::run(args),
             Self::Commit(args) => saves::run(args),
-            Self::Idle { args, brokers } => relay::idle::run_with(args, *brokers),
+            Self::Idle { args, brokers } => finish(args.json, relay::idle::perform(args, *brokers)),
             Self::Strain(args) => relay::strain::run(args),
             Self::Copy(args) => relay::run_copy(args),
             Self::Route(args) => route::run(args),
-            Self::Pack(args) => pack::run(args),
-            Self::Http(args) => http::run(args),
-            Self::Poll(args) => poll::run(args),
-            Self::Snapshot(args) => snapshot::run(args),
-            Self::File(args) => file::run(args),
-            Self::Placement(args) => placement::run(args),
-            Self::Verify(args) => verify::run(args),
-            Self::Coordination(args) => relay::coordination::run(args),
+            Self::Pack(args) => finish(args.json, pack::perform(args)),
+            Self::Http(args) => finish(args.json, http::perform(args)),
+            Self::Poll(args) => finish(args.json, poll::perform(args)),
+            Self::Snapshot(args) => finish(args.json, snapshot::perform(args)),
+            Self::File(args) => finish(args.json, file::perform(args)),
+            Self::Placement(args) => finish(args.json, placement::perform(args)),
+            Self::Verify(args) => finish(args.json, verify::perform(args)),
+            Self::Coordination(args) => finish(args.json, relay::coordination::perform(args)),
         }
     }
 }
@@ -193,4 +193,10 @@ fn listed(object: &Value) -> String {
     let members = object.as_object().into_iter().flatten();
     let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     members.map(|(key, value)| format!("{key} {}", shown(value))).collect::<Vec<_>>().join(", ")
+}
+
+/// Starts a built-in broker. With `discard`, it acks messages without storing them.
+fn start_broker(discard: bool) -> Result<Server, BenchError> {
+    let options = ServerOptions { discard, ..ServerOptions::default() };
+    Server::start(options).map_err(BenchError::machine("a broker"))
 }

@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use super::error::BenchError;
 use super::events::EventGenerator;
 use super::figures::{Spread, json_report, rounded, text_report};
+use super::machine;
 use super::relay::RUNS_WORTH;
-use super::{finish, machine};
-use crate::cli::{Exit, report};
+use crate::cli::report;
 use crate::gateway::codec::{Direction, Effort, Format, MAX_BLOCK_LEN, Packer, Unpacker};
 use crate::iggy_wire::build::{Message, build_record};
 use crate::iggy_wire::frame::{HEADER_LEN, OP_NON_REPLICATED, ReplyHeader};
@@ -65,12 +65,8 @@ struct PackSeries {
     unpacking: Vec<Duration>,
 }
 
-/// Runs the benchmark and prints its report.
-pub(crate) fn run(args: &PackArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &PackArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &PackArgs) -> Result<String, BenchError> {
     let count = args.events as usize;
     let payloads = match &args.payloads {
         Some(path) => read_lines(path, count).map_err(BenchError::machine("--payloads"))?,

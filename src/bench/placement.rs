@@ -17,9 +17,9 @@ use super::procfs::{self, ThreadTime};
 use super::relay::RUNS_WORTH;
 use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
-use super::{finish, flags, machine, plain_message};
-use crate::cli::{Exit, report};
-use crate::loopback::{Fault, Message, Scope, Server, ServerOptions, Times};
+use super::{flags, machine, plain_message, start_broker};
+use crate::cli::report;
+use crate::loopback::{Fault, Message, Scope, Server, Times};
 
 const WHO: &str = "tidegate";
 const WAIT: Duration = Duration::from_secs(120);
@@ -90,12 +90,8 @@ const FIGURES: [PlacementFigure; 3] = [
     ("shard_waiting_percent", "waiting, %", |run| run.waiting),
 ];
 
-/// Measures and prints.
-pub(crate) fn run(args: &PlacementArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let delays =
         |rate| [0, args.round_trip].map(|round_trip_ms| PlacementCase { rate, round_trip_ms });
@@ -214,8 +210,7 @@ impl MirrorTestbed {
 
 /// A broker with the empty topic. With `discard`, it checks messages and does not store them.
 fn broker(case: PlacementCase, discard: bool) -> Result<Server, BenchError> {
-    let options = ServerOptions { discard, ..ServerOptions::default() };
-    let broker = Server::start(options).map_err(BenchError::machine("a broker"))?;
+    let broker = start_broker(discard)?;
     broker.control().create_topic(STREAM, TOPIC, PARTITIONS);
     if case.round_trip_ms > 0 {
         let delay = Fault::Slow(Duration::from_millis(case.round_trip_ms));

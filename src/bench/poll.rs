@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use super::capture::{Sink, waiter_for};
 use super::error::BenchError;
-use super::figures::{HEADING, MIB, SideMeasurements, Spread, rounded};
+use super::figures::{HEADING, SideMeasurements, Spread, rounded};
 use super::null_sink::SLOTS;
-use super::testbed::CaptureTestbed;
+use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
-use super::{drain, finish, listed, machine, name_of, postgres, progress};
-use crate::cli::{Exit, report};
+use super::{drain, listed, machine, name_of, postgres, progress};
+use crate::cli::report;
 
 const SIDES: [&str; 3] = ["ours", "psql", "capture"];
 
@@ -44,12 +44,8 @@ pub(crate) struct PollArgs {
     pub json: bool,
 }
 
-/// Runs the benchmark and prints its report.
-pub(crate) fn run(args: &PollArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &PollArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &PollArgs) -> Result<String, BenchError> {
     let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
     let slots: Vec<String> = (0..args.runs).map(|run| format!("{SLOTS}a{run}")).collect();
     let load = (Workload::Bulk, args.sink);
@@ -63,9 +59,9 @@ fn perform(args: &PollArgs) -> Result<String, BenchError> {
     for (run, slot) in slots.iter().enumerate() {
         for side in (0..SIDES.len()).map(|turn| (run + turn) % SIDES.len()) {
             sides[side].runs.push(match side {
-                0 => drain::polling(&testbed)?,
+                0 => drain::daemon(&testbed, RowInput::Polling)?,
                 1 => drain::psql(&testbed)?,
-                _ => drain::ours(&testbed, slot)?,
+                _ => drain::daemon(&testbed, RowInput::Slot(slot))?,
             });
         }
         let elapsed =
@@ -86,13 +82,13 @@ fn perform(args: &PollArgs) -> Result<String, BenchError> {
 fn add_figures(sides: &[SideMeasurements; 3], rows: u64, result: &mut Value) -> String {
     let of = |figure: &dyn Fn(&SideMeasurements) -> Spread| sides.each_ref().map(figure);
     let (rate, cpu) = (of(&|side| side.rows_per_second(rows)), of(&|side| side.cpu(rows)));
-    let memory = of(&|side| Spread::of(side.runs.iter().map(|run| run.peak_memory as f64 / MIB)));
+
     let mut lines = Vec::new();
     for (name, label, digits, spreads) in [
         ("rows_per_second", "rows a second", 0, rate),
         ("cpu_seconds_per_million", "CPU s per million rows", 3, cpu),
         ("server_cpu_seconds_per_million", "the server's", 3, of(&|side| side.server_cpu(rows))),
-        ("peak_memory_mib", "largest memory, MiB", 1, memory),
+        ("peak_memory_mib", "largest memory, MiB", 1, of(&SideMeasurements::memory)),
     ] {
         SIDES.iter().zip(spreads).for_each(|(side, it)| it.add_to(&mut result[side], name));
         lines.push(

@@ -76,12 +76,9 @@ fn perform(args: &RouteArgs) -> Result<String, BenchError> {
     }
     let rounds =
         cases.first().zip(cases.last()).map(|(first, last)| first.runs.iter().zip(&last.runs));
-    let ratio = Spread::of(
-        rounds
-            .into_iter()
-            .flatten()
-            .map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)),
-    );
+    let rounds = rounds.into_iter().flatten();
+    let ratio =
+        Spread::of(rounds.map(|(first, last)| first.elapsed.div_duration_f64(last.elapsed)));
     if !args.json {
         let heads = ["destinations", "rows a second (least to most)", "CPU s per million", "sends"];
         let table = report::table(&heads, &cases.iter().map(RoutingCase::line).collect::<Vec<_>>());
@@ -203,16 +200,9 @@ fn topic_info(name: &str) -> TopicInfo {
 
 /// The plan of a capture that routes by two columns to `destinations` topics.
 fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
-    let names: Vec<String> = (0..destinations)
-        .map(|n| {
-            format!(
-                "{{ stream = \"{}\", topic = \"{}\" }}",
-                RowWorkload::STREAM,
-                RowWorkload::topic(n)
-            )
-        })
-        .collect();
     let stream = RowWorkload::STREAM;
+    let name = |topic: String| format!("{{ stream = \"{stream}\", topic = \"{topic}\" }}");
+    let names: Vec<String> = (0..destinations).map(RowWorkload::topic).map(name).collect();
     let text = format!(
         "[daemon]\nstate_dir = \"/nowhere\"\n\n\
          [clusters.sink]\naddress = \"127.0.0.1:1\"\nusername = \"iggy\"\npassword = \"iggy\"\n\n\

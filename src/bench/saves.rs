@@ -15,11 +15,10 @@ use super::pace::{Latencies, histogram};
 use super::relay::{CopierKind, Overrides, RUNS_WORTH, Setting, Shape, Side, Upstream};
 use super::wait::ConditionWaiter;
 use crate::batch::{DeltaPiece, Fingerprint, TopicName};
-use crate::bench::flags;
+use crate::bench::joined;
 use crate::bench::scratch::Scratch;
-use crate::bench::{finish, joined};
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::bench::{finish, flags};
+use crate::cli::{Exit, report};
 use crate::shard::driver::files::{FileFaults, StateDir, save};
 use crate::shard::driver::runtime::Runtimes;
 use crate::statefile::format::encode;
@@ -126,13 +125,9 @@ fn under_load(args: &CommitArgs, waiter: &ConditionWaiter) -> Result<SaveRun, Be
     let mut upstream = Upstream::open(LOAD, None, Duration::ZERO)?;
     upstream.fill(AHEAD)?;
     let mut destination = upstream.destination()?;
-    let mut side = Side::start_with(
-        CopierKind::Ours,
-        &upstream,
-        &destination,
-        &setting,
-        Overrides::shards(&setting),
-    )?;
+    let overrides = Overrides::shards(&setting);
+    let mut side =
+        Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
     let mut copied = || Ok::<u64, BenchError>(destination.acked()?.messages);
     side.until(waiter, "the mirror to copy", || Ok(copied()? > 0))?;
     let (result, before, after) = std::thread::scope(|scope| {

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::capture::{Sink, waiter_for};
 use super::error::BenchError;
-use super::figures::{HEADING, MIB, SideMeasurements, Spread, json_report, rounded, text_report};
-use super::testbed::CaptureTestbed;
+use super::figures::{HEADING, SideMeasurements, Spread, json_report, rounded, text_report};
+use super::testbed::{CaptureTestbed, RowInput};
 use super::workload::Workload;
-use super::{drain, finish, listed, machine, postgres, procfs, progress};
-use crate::cli::{Exit, report};
+use super::{drain, listed, machine, postgres, procfs, progress};
+use crate::cli::report;
 
 /// Arguments of `tidegate bench snapshot`.
 #[derive(Debug, Args)]
@@ -39,12 +39,8 @@ pub(crate) struct SnapshotArgs {
     pub json: bool,
 }
 
-/// Runs the benchmark and prints its report.
-pub(crate) fn run(args: &SnapshotArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
     let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
     progress(args.json, format!("writing {rows} rows"));
     let load = (Workload::Bulk, Sink::Loopback);
@@ -86,7 +82,7 @@ struct SnapshotFigures {
 impl SnapshotFigures {
     fn run_daemon(&mut self, testbed: &mut CaptureTestbed) -> Result<(), BenchError> {
         let before = other_threads_cpu();
-        self.ours.runs.push(drain::snapshot(testbed)?);
+        self.ours.runs.push(drain::daemon(testbed, RowInput::Snapshot)?);
         self.broker_cpu.push(other_threads_cpu().saturating_sub(before));
         // The next daemon creates the slot again, as at a first start.
         let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
@@ -104,7 +100,7 @@ impl SnapshotFigures {
         let ratio = rounded(rate[0].ratio(rate[1]));
         let server = of(&|side| side.server_cpu(rows));
         let broker = self.broker_cpu.iter().map(|cpu| cpu.as_secs_f64() * 1e6 / rows as f64);
-        let memory = of(&|side| Spread::of(side.runs.iter().map(|it| it.peak_memory as f64 / MIB)));
+
         let mut result =
             json!({ "ratio": { "rows_per_second": ratio }, "options": { "rows": rows } });
         let mut lines = Vec::new();
@@ -113,7 +109,7 @@ impl SnapshotFigures {
             ("cpu_seconds_per_million", "CPU s per million rows", 3, of(&|side| side.cpu(rows))),
             ("server_cpu_seconds_per_million", "the server's", 3, server),
             ("broker_cpu_seconds_per_million", "the broker's", 3, vec![Spread::of(broker)]),
-            ("peak_memory_mib", "largest memory, MiB", 1, memory),
+            ("peak_memory_mib", "largest memory, MiB", 1, of(&SideMeasurements::memory)),
         ] {
             let mut line = vec![label.to_owned(), "-".to_owned(), "-".to_owned()];
             for ((side, cell), spread) in ["ours", "psql"].iter().zip(&mut line[1..]).zip(spreads) {

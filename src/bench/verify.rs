@@ -11,13 +11,12 @@ use serde_json::{Value, json};
 
 use super::client::ServerLogin;
 use super::error::BenchError;
-use super::figures::{HEADING, MIB, Spread, json_report, text_report};
+use super::figures::{Figure, MIB, report_runs};
 use super::process::{Process, daemon_command};
 use super::scratch::Scratch;
 use super::wait::ConditionWaiter;
-use super::{finish, flags, machine, procfs};
-use crate::cli::{Exit, report};
-use crate::loopback::{Control, Message, Server, ServerOptions};
+use super::{flags, procfs, start_broker};
+use crate::loopback::{Control, Message, Server};
 
 /// How long one copy or one comparison may take.
 const RUN_LIMIT: Duration = Duration::from_secs(600);
@@ -74,10 +73,7 @@ struct VerifyRun {
     verify: ProcessCost,
 }
 
-/// The JSON name, the heading and the decimals of a figure, and its value in one run.
-type VerifyFigure = (&'static str, &'static str, usize, fn(&VerifyRun) -> f64);
-
-const FIGURES: [VerifyFigure; 7] = [
+const FIGURES: [Figure<VerifyRun>; 7] = [
     ("messages_per_second", "verify: messages a second", 0, |run| run.verify.rate),
     ("mirror_messages_per_second", "mirror: messages a second", 0, |run| run.mirror.rate),
     ("ratio", "ratio", 2, |run| run.verify.rate / run.mirror.rate),
@@ -87,31 +83,17 @@ const FIGURES: [VerifyFigure; 7] = [
     ("mirror_peak_rss_mib", "mirror: largest memory, MiB", 1, |run| run.mirror.peak_mib),
 ];
 
-/// Measures and prints.
-pub(crate) fn run(args: &VerifyBenchArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &VerifyBenchArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(super) fn perform(args: &VerifyBenchArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(RUN_LIMIT)?;
-    let up = broker()?;
+    let up = start_broker(false)?;
     let messages = fill(&up.control(), args)?;
     let round = |_| measure(&up, args.topics, messages, &waiter);
     let runs: Vec<VerifyRun> = (0..args.runs).map(round).collect::<Result<_, _>>()?;
-    let spread = |of| Spread::of(runs.iter().map(of));
-    if args.json {
-        let VerifyBenchArgs { size, topics, partitions, .. } = args;
-        let mut report =
-            json!({"messages": messages, "size": size, "topics": topics, "partitions": partitions});
-        FIGURES.iter().for_each(|(name, _, _, of)| spread(*of).add_to(&mut report, name));
-        return Ok(json_report(report, runs.len(), machine(json!({}))).to_string());
-    }
-    let lines = FIGURES.map(|(_, head, digits, of)| vec![head.into(), spread(of).shown(digits)]);
-    Ok(text_report(&report::table(&["", HEADING], &lines), runs.len()))
-}
-
-fn broker() -> Result<Server, BenchError> {
-    Server::start(ServerOptions::default()).map_err(BenchError::machine("a broker"))
+    let VerifyBenchArgs { size, topics, partitions, .. } = args;
+    let report =
+        json!({"messages": messages, "size": size, "topics": topics, "partitions": partitions});
+    Ok(report_runs(&runs, &FIGURES, args.json.then_some(report)))
 }
 
 /// Writes the backlog, and returns the number of its messages.
@@ -147,7 +129,7 @@ fn measure(
     messages: u64,
     waiter: &ConditionWaiter,
 ) -> Result<VerifyRun, BenchError> {
-    let down = broker()?;
+    let down = start_broker(false)?;
     let dir = Scratch::create("bench-verify").map_err(BenchError::machine("a directory"))?;
     let include = |number| format!("{{ stream = \"{STREAM}\", topic = \"t{number}\" }},\n");
     let text = format!(

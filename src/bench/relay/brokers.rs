@@ -113,16 +113,12 @@ impl Upstream {
         real: Option<(ServerLogin, ServerLogin)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
-        Upstream::open_on(Brokers::default(), shape, real, round_trip)
+        Upstream::open_across(None, Brokers::default(), shape, real, round_trip)
     }
 
-    pub(crate) fn open_on(
-        brokers: Brokers,
-        shape: Shape,
-        real: Option<(ServerLogin, ServerLogin)>,
-        round_trip: Duration,
-    ) -> Result<Upstream, BenchError> {
-        Upstream::open_across(None, brokers, shape, real, round_trip)
+    /// Opens an upstream on a built-in broker without delay.
+    pub(crate) fn open_on(brokers: Brokers, shape: Shape) -> Result<Upstream, BenchError> {
+        Upstream::open_across(None, brokers, shape, None, Duration::ZERO)
     }
 
     /// The same with the servers at the sites of a link.

@@ -23,12 +23,8 @@ impl BenchCertificate {
         let (pem, key) = (made.cert.pem(), made.signing_key.serialize_pem());
         let dir = Scratch::create("bench-tls")?;
         let ca_file = Some(dir.write_private("ca.pem", &pem)?.display().to_string());
-        Ok(BenchCertificate {
-            pem,
-            key,
-            trusted: TlsPlan { ca_file, ..TlsPlan::default() },
-            _dir: dir,
-        })
+        let trusted = TlsPlan { ca_file, ..TlsPlan::default() };
+        Ok(BenchCertificate { pem, key, trusted, _dir: dir })
     }
 
     /// Makes the broker serve TLS.

@@ -11,11 +11,9 @@ use super::side::{CopierKind, Overrides, Side};
 use super::{Brokers, RUNS_WORTH, Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, MIB, Spread, json_report, text_report};
-use crate::bench::flags;
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, machine};
-use crate::cli::Exit;
-use crate::cli::report;
+use crate::bench::{finish, flags, machine};
+use crate::cli::{Exit, report};
 
 const WAIT: Duration = Duration::from_secs(300);
 /// Pause after the initial copy, so that the poll back-off reaches its maximum.
@@ -54,14 +52,11 @@ pub struct IdleArgs {
 
 /// Runs the benchmark and prints its report.
 pub fn run(args: &IdleArgs) -> Exit {
-    run_with(args, Brokers::default())
+    finish(args.json, perform(args, Brokers::default()))
 }
 
-pub(crate) fn run_with(args: &IdleArgs, brokers: Brokers) -> Exit {
-    finish(args.json, perform(args, brokers))
-}
-
-fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
+/// Runs the benchmark on these brokers and returns its report.
+pub(crate) fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let (mut cpu, mut memory) = (Vec::new(), Vec::new());
     for _ in 0..args.runs {
@@ -95,8 +90,7 @@ fn measure(
     let shape = Shape { size: 100, record: 1, partitions: args.partitions };
     let setting = Setting { shape: shape.clone(), shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
-    let mut upstream =
-        Upstream::open_on(brokers, shape, None, Duration::ZERO)?.with_topics(args.topics)?;
+    let mut upstream = Upstream::open_on(brokers, shape)?.with_topics(args.topics)?;
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
     let mut destination = upstream.destination()?;
     let mut side =

@@ -342,10 +342,8 @@ pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
     };
     if let Some(rows) = options.matrix {
         let events = payloads.unwrap_or_else(Payloads::events);
-        return finish(
-            args.json,
-            matrix::perform(args, rows, options.link.link_congestion, &events),
-        );
+        let congestion = options.link.link_congestion;
+        return finish(args.json, matrix::perform(args, rows, congestion, &events));
     }
     match options.peer(args) {
         Ok(peer) => {
@@ -433,6 +431,8 @@ struct Bench {
     duration: Option<Duration>,
     /// A run that has not copied all messages when it has been timed for this long ends there.
     cut_off: Option<Duration>,
+    /// Further tables for the daemon's configuration.
+    tables: String,
     waiter: ConditionWaiter,
 }
 
@@ -451,6 +451,7 @@ impl Bench {
             messages,
             duration: None,
             cut_off: None,
+            tables: String::new(),
             waiter: waiter.clone(),
         }
     }
@@ -494,17 +495,15 @@ impl Bench {
         };
         Ok(Bench {
             overrides: options.overrides(&setting),
-            setting,
             real: real(&args.up).zip(real(&args.down)),
             tls,
             round_trip: Duration::from_millis(args.round_trip),
             link: path.map(open).transpose()?,
             payloads,
             uses_gateway: options.gateway,
-            messages,
             cut_off: (options.gateway && args.messages.is_none()).then_some(LINK_RUN),
             duration: args.duration.map(Duration::from_secs),
-            waiter: ConditionWaiter::for_bench(limit)?,
+            ..Bench::new(setting, messages, &ConditionWaiter::for_bench(limit)?)
         })
     }
 
@@ -522,16 +521,6 @@ impl Bench {
 
     /// One run, from the start of a process to its end.
     fn measure(&self, who: CopierKind, upstream: &mut Upstream) -> Result<RelayRun, BenchError> {
-        self.measure_with(who, upstream, "")
-    }
-
-    /// The same with further tables in the daemon's configuration.
-    fn measure_with(
-        &self,
-        who: CopierKind,
-        upstream: &mut Upstream,
-        tables: &str,
-    ) -> Result<RelayRun, BenchError> {
         let mut destination = upstream.destination()?;
         let start_gateway = |link| Gateway::start(link, upstream, &destination, &self.waiter);
         let gateway =
@@ -540,7 +529,7 @@ impl Bench {
         let sizes = (&self.setting, Overrides { gateway: route, ..self.overrides });
         let meter =
             self.link.as_deref().map(|link| Meter::start(link, &self.waiter)).transpose()?;
-        let mut side = Side::start_with_tables(who, upstream, &destination, sizes, tables)?;
+        let mut side = Side::start_with_tables(who, upstream, &destination, sizes, &self.tables)?;
         let expected = upstream.messages();
         let timeline = self.await_copy(&mut side, upstream, &mut destination)?;
         let peak_memory = side.peak_memory();

@@ -14,8 +14,8 @@ use super::{Bench, Brokers, CopierKind, RUNS_WORTH, Setting, Shape, wait_limit};
 use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, Spread, json_report, rounded, text_report};
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, machine, progress};
-use crate::cli::{Exit, report};
+use crate::bench::{flags, machine, progress};
+use crate::cli::report;
 use crate::config::{Config, CoordinationPlan, SystemSecrets};
 use crate::coordination::store::{MAX_OPERATIONS, Txn, Write};
 use crate::coordination::{Key, View};
@@ -62,12 +62,8 @@ struct BenchGroup {
     url: String,
 }
 
-/// Measures and prints.
-pub(crate) fn run(args: &CoordinationArgs) -> Exit {
-    finish(args.json, perform(args))
-}
-
-fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
+/// Runs the benchmark and returns its report.
+pub(crate) fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
     let waiter =
         ConditionWaiter::for_bench(wait_limit(args.messages) + Duration::from_secs(args.lease))?;
     let [alone, coordinated] = rates(args, &waiter)?;
@@ -104,12 +100,13 @@ fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
 /// Messages per second of one daemon without and with coordination.
 fn rates(args: &CoordinationArgs, waiter: &ConditionWaiter) -> Result<[Spread; 2], BenchError> {
     let group = BenchGroup::open(args)?;
-    let bench = Bench::new(Setting { shape: SHAPE, ..Setting::usual() }, args.messages, waiter);
+    let mut bench = Bench::new(Setting { shape: SHAPE, ..Setting::usual() }, args.messages, waiter);
     let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);
     let mut sides = [(0, "alone", ""), (1, "coordinated", &*group.table)];
     for turn in 1..=args.runs {
         for (side, name, tables) in sides {
-            let run = bench.measure_with(CopierKind::Ours, &mut upstream, tables)?;
+            tables.clone_into(&mut bench.tables);
+            let run = bench.measure(CopierKind::Ours, &mut upstream)?;
             progress(args.json, format!("run {turn} {}", run.line(name, SHAPE.size)));
             rates[side].push(run.rate());
         }

@@ -11,12 +11,12 @@ use super::BenchGroup;
 use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
-use crate::bench::plain_message;
 use crate::bench::process::{Process, Signal, daemon_command};
 use crate::bench::scratch::Scratch;
 use crate::bench::wait::ConditionWaiter;
+use crate::bench::{plain_message, start_broker};
 use crate::coordination::store::LeaseId;
-use crate::loopback::{Server, ServerOptions};
+use crate::loopback::Server;
 
 /// The destination's `settle`, which is the default for one node.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
@@ -81,17 +81,17 @@ impl<'a> Fleet<'a> {
     /// Restarts every member, and then kills one.
     pub fn measure(&mut self) -> Result<DeliveryPauses, BenchError> {
         self.await_shares()?;
-        self.traffic.take_longest_pause();
+        self.traffic.longest_pause = Duration::ZERO;
         for member in 0..MEMBERS {
             self.stop(member)?;
             self.spawn(member)?;
             self.await_shares()?;
         }
-        let restart = self.traffic.take_longest_pause();
+        let restart = std::mem::take(&mut self.traffic.longest_pause);
         let victim = self.kills % MEMBERS;
         (self.daemons[victim], self.kills) = (None, self.kills + 1);
         self.await_shares()?;
-        let kill = self.traffic.take_longest_pause();
+        let kill = std::mem::take(&mut self.traffic.longest_pause);
         self.spawn(victim)?;
         Ok(DeliveryPauses { restart, kill })
     }
@@ -169,9 +169,7 @@ impl<'a> Fleet<'a> {
 
 impl Traffic {
     fn new() -> Result<Traffic, BenchError> {
-        let broker =
-            || Server::start(ServerOptions::default()).map_err(BenchError::machine("a broker"));
-        let (up, down, none) = (broker()?, broker()?, (0, Instant::now()));
+        let (up, down, none) = (start_broker(false)?, start_broker(false)?, (0, Instant::now()));
         up.control().create_topic(STREAM, TOPIC, PARTITIONS as u32);
         let longest_pause = Duration::ZERO;
         Ok(Traffic { up, down, written: none, copied: [none; PARTITIONS], longest_pause })
@@ -196,10 +194,6 @@ impl Traffic {
                 (*copied, *grew_at) = (end, now);
             }
         }
-    }
-
-    fn take_longest_pause(&mut self) -> Duration {
-        std::mem::take(&mut self.longest_pause)
     }
 
     fn has_copied(&self, messages: u64) -> bool {

@@ -236,13 +236,8 @@ impl EmulatedLink {
         }
         conditions["far"] = name_of(path.far).into();
         let near = Site { namespace: near, address: Ipv4Addr::LOCALHOST };
-        Ok(EmulatedLink {
-            path,
-            near,
-            far: Site { namespace: far, address: FAR },
-            conditions,
-            line,
-        })
+        let far = Site { namespace: far, address: FAR };
+        Ok(EmulatedLink { path, near, far, conditions, line })
     }
 
     /// The site of that server.

@@ -103,8 +103,7 @@ fn unshare(flags: i32) -> io::Result<()> {
 }
 
 fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let result = std::thread::scope(|scope| scope.spawn(work).join());
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    crate::bench::joined(std::thread::scope(|scope| scope.spawn(work).join()))
 }
 
 fn checked(code: i32) -> io::Result<()> {

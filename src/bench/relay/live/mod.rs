@@ -34,6 +34,8 @@ use crate::cli::{Exit, report};
 /// The number of messages in a send to the busy partition.
 const BUSY_RECORD: u32 = 100;
 const MAX_PARTITIONS: u32 = 16_384;
+/// What a run waits for, as errors name it.
+const LAST_MESSAGES: &str = "the last message of every partition at the destination";
 
 /// Arguments of `tidegate bench live`.
 #[derive(Debug, Args)]
@@ -264,8 +266,7 @@ impl LiveBench<'_> {
     ) -> Result<(), BenchError> {
         let mut copy = destination.access()?;
         series.iter().flat_map(|series| &series.partitions).try_for_each(|partition| {
-            let what = "the last message of every partition at the destination";
-            daemon.until(&self.waiter, what, || partition.is_copied(&mut copy))
+            daemon.until(&self.waiter, LAST_MESSAGES, || partition.is_copied(&mut copy))
         })
     }
 

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::partition::MirroredPartition;
-use super::{MAX_PARTITIONS, too_many_partitions};
+use super::{LAST_MESSAGES, MAX_PARTITIONS, too_many_partitions};
 use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
@@ -162,13 +162,9 @@ impl<'a> Standby<'a> {
     fn measure(mut self, args: &RestartArgs, link: &EmulatedLink) -> Result<[f64; 4], BenchError> {
         self.append_to_all(FIRST_MESSAGES)?;
         let (setting, overrides, launched_at) = (Setting::usual(), Overrides::default(), now());
-        let mut daemon = Side::start_with(
-            CopierKind::Ours,
-            &self.upstream,
-            &self.destination,
-            &setting,
-            overrides,
-        )?;
+        let Standby { upstream, destination, .. } = &self;
+        let mut daemon =
+            Side::start_with(CopierKind::Ours, upstream, destination, &setting, overrides)?;
         let first_start = self.seconds_until_copied(&mut daemon, launched_at)?;
         let restart = self.restart(&mut daemon, false)?;
         let crash = self.restart(&mut daemon, true)?;
@@ -202,15 +198,11 @@ impl<'a> Standby<'a> {
     fn seconds_until_copied(&self, daemon: &mut Side, launched_at: u64) -> Result<f64, BenchError> {
         let (mut copy, mut latest) = (self.destination.access()?, launched_at);
         for partition in &self.partitions {
-            daemon.until(
-                self.waiter,
-                "the last message of every partition at the destination",
-                || {
-                    let copied_at = partition.last_copied_at(&mut copy)?;
-                    latest = latest.max(copied_at.unwrap_or(0));
-                    Ok(copied_at.is_some())
-                },
-            )?;
+            daemon.until(self.waiter, LAST_MESSAGES, || {
+                let copied_at = partition.last_copied_at(&mut copy)?;
+                latest = latest.max(copied_at.unwrap_or(0));
+                Ok(copied_at.is_some())
+            })?;
         }
         daemon.rest(self.waiter, SETTLE)?;
         Ok((latest - launched_at) as f64 / 1e6)

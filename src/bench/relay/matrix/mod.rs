@@ -8,13 +8,13 @@ mod report;
 mod rows;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use self::report::MeasuredRow;
 use self::rows::{MatrixRow, Network, ROWS, RowPeer};
+use super::direct_access::DirectAccess;
 use super::figures::{RelayFigures, ReportColumn};
 use super::link::{Congestion, EmulatedLink};
 use super::payloads::Payloads;
@@ -23,7 +23,6 @@ use super::{
     Bench, Brokers, CopierKind, Overrides, RelayArgs, Setting, Shape, few, link_allowance,
     wait_limit,
 };
-use crate::bench::client::{BenchClient, ServerLogin};
 use crate::bench::error::BenchError;
 use crate::bench::figures::json_report;
 use crate::bench::wait::ConditionWaiter;
@@ -65,7 +64,7 @@ pub(super) fn perform(
         Some(Err(error)) if wanted != MatrixRows::All => return Err(error),
         trial => trial.and_then(Result::err).map(|error| error.to_string()),
     };
-    args.up.iter().chain(&args.down).try_for_each(check_login)?;
+    args.up.iter().chain(&args.down).try_for_each(|it| DirectAccess::connect(it).map(drop))?;
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
     let limit = |row: &MatrixRow| {
@@ -97,11 +96,6 @@ pub(super) fn perform(
     Ok(json_report(report, runs, machine).to_string())
 }
 
-fn check_login(server: &ServerLogin) -> Result<(), BenchError> {
-    let failed = |why| BenchError::Server { address: server.address.clone(), why };
-    BenchClient::connect(server).map(drop).map_err(failed)
-}
-
 /// Why this row cannot run.
 fn obstacle(row: &MatrixRow, args: &RelayArgs) -> Option<&'static str> {
     if row.network == Network::Real && args.up.is_none() {
@@ -121,19 +115,15 @@ fn measure(
 ) -> Result<MeasuredRow, BenchError> {
     let is_real = args.up.is_some() && matches!(row.network, Network::Real | Network::Link(_));
     let shape = Shape { size: row.size, record: args.record, partitions: row.partitions };
+    let setting = Setting { shape, ..Setting::usual() };
     let bench = |shards| Bench {
-        setting: Setting { shape: shape.clone(), ..Setting::usual() },
         overrides: Overrides { shards, ..Overrides::default() },
         real: args.up.clone().zip(args.down.clone()).filter(|_| is_real),
-        round_trip: Duration::ZERO,
         link: link.clone(),
         payloads: payloads.clone(),
-        uses_gateway: false,
         tls: row.network == Network::Tls,
-        messages: row.messages(args.messages),
-        duration: None,
         cut_off: row.cut_off(args.messages),
-        waiter: waiter.clone(),
+        ..Bench::new(setting.clone(), row.messages(args.messages), waiter)
     };
     let (ours, peer, theirs) = match row.peer {
         // The SDK loop has one thread.
