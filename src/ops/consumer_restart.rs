@@ -11,6 +11,8 @@ use crate::statefile::FeedState;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerRestart {
     Unneeded,
+    /// Some copies have other names than their originals. The text names one such topic.
+    NamesDiffer(String),
     /// Some copies have other offsets than their originals. The text names one such partition.
     OffsetsDiffer(String),
     /// Consumers may have read messages that the destination lacks.
@@ -19,14 +21,16 @@ pub(crate) enum ConsumerRestart {
 
 impl ConsumerRestart {
     /// `is_complete` says that the copies are known to have all of upstream's messages.
-    pub fn of<'a>(copies: impl IntoIterator<Item = &'a FeedState>, is_complete: bool) -> Self {
+    pub fn of(copies: &[FeedState], is_complete: bool) -> Self {
         let is_shifted = |copy: &&FeedState| copy.deltas.iter().any(|piece| piece.delta != 0);
-        match copies.into_iter().find(is_shifted) {
-            Some(copy) => {
-                Self::OffsetsDiffer(format!("{} partition {}", copy.downstream, copy.partition))
-            }
-            None if is_complete => Self::Unneeded,
-            None => Self::MessagesMissing,
+        if let Some(copy) = copies.iter().find(|copy| copy.upstream != copy.downstream) {
+            Self::NamesDiffer(format!("{} is {}", copy.upstream, copy.downstream))
+        } else if let Some(copy) = copies.iter().find(is_shifted) {
+            Self::OffsetsDiffer(format!("{} partition {}", copy.downstream, copy.partition))
+        } else if is_complete {
+            Self::Unneeded
+        } else {
+            Self::MessagesMissing
         }
     }
 
@@ -39,16 +43,19 @@ impl ConsumerRestart {
                      {to}, because messages have the same offsets there as on {from}"
                 );
             }
+            Self::NamesDiffer(example) => {
+                format!("they need the names of the copies, for example {example} on {to}")
+            }
             Self::OffsetsDiffer(example) => {
                 format!("messages have other offsets on {to}, for example in {example}")
             }
             Self::MessagesMissing => {
-                format!("{to} may lack messages of {from}, and gives their offsets to new ones")
+                format!("{to} is not known to have every message of {from} at the same offset")
             }
         };
         format!(
             "restart the consumers when they move to {to}, and stop them before they can reach \
-             it; {cause}, so a client that remembers its offsets from {from} can skip or repeat \
+             it; {cause}, and a client that remembers its offsets from {from} can skip or repeat \
              messages"
         )
     }
@@ -56,6 +63,7 @@ impl ConsumerRestart {
     pub fn json(&self, from: &str, to: &str) -> Value {
         let reason = match self {
             Self::Unneeded => "offsets_equal",
+            Self::NamesDiffer(_) => "names_differ",
             Self::OffsetsDiffer(_) => "offsets_differ",
             Self::MessagesMissing => "messages_missing",
         };

@@ -255,9 +255,7 @@ impl Cutover<'_> {
         // A running daemon may know of a gap that it has not saved yet.
         self.summary.is_gapless = status["totals"]["gaps"].as_u64().unwrap_or(0) == 0
             && entries.iter().all(|entry| entry.counters.gaps == 0 && entry.gaps.is_empty());
-        let is_deleted =
-            |entry: &FeedState| self.deleted.iter().any(|topic| topic.upstream == entry.upstream);
-        self.summary.copies = Some(entries.into_iter().filter(|it| !is_deleted(it)).collect());
+        self.summary.copies = entries;
         Ok(())
     }
 
@@ -451,6 +449,8 @@ impl Cutover<'_> {
             self.summary.missing = Missing::of_status(&status);
             self.summary.upstream_seen_at = seen_at;
         }
+        self.find_stops()?;
+        self.summary.stops.add_replaced_logs(&mut self.summary.missing, &entries);
         self.recall_left_out(shown, &entries);
         self.summary.warnings.push(match &self.summary.upstream_seen_at {
             Some(at) => {

@@ -47,8 +47,11 @@ impl ConsumerApp {
             .polling_strategy(PollingStrategy::next())
             .auto_commit(AutoCommit::When(AutoCommitWhen::ConsumingEachMessage))
             .poll_interval(IggyDuration::new(RETRY));
-        if self.treatment == Treatment::KeptRunningWithReplay {
-            builder = builder.allow_replay();
+        // An automatic commit would skip every offset below the last one that it has stored, and
+        // so repeat one batch. The small batches make that visible.
+        let stores_offsets = self.treatment == Treatment::KeptRunningWithReplay;
+        if stores_offsets {
+            builder = builder.allow_replay().auto_commit(AutoCommit::Disabled).batch_length(4);
         }
         let received = Arc::clone(&self.received);
         self.task = Some(runtime.spawn(async move {
@@ -59,6 +62,10 @@ impl ConsumerApp {
                 let Ok(next) = next else { continue };
                 let number = u64::try_from(next.message.header.id - 1).expect("a small id");
                 received.lock().expect("no panic").push(number);
+                if stores_offsets {
+                    let (offset, partition) = (next.message.header.offset, next.partition_id);
+                    consumer.store_offset(offset, Some(partition)).await.expect("a stored offset");
+                }
             }
         }));
     }
@@ -225,7 +232,9 @@ fn with_lower_offsets_a_running_consumer_skips_messages_after_a_planned_cutover(
     sites.move_clients(westward);
     sites.exchange(30..60, &sites.west);
     assert_eq!(sites.missed(0..60), [20, 0, 0]);
-    assert_eq!(sites.consumers[2].received(), Vec::from_iter(0..60));
+    for consumer in &sites.consumers[1..] {
+        assert_eq!(consumer.received(), Vec::from_iter(0..60), "{}", consumer.group());
+    }
 }
 
 #[test]
@@ -251,6 +260,25 @@ fn after_a_forced_cutover_a_running_consumer_skips_as_many_messages_as_were_stra
     sites.move_clients(eastward);
     sites.exchange(60..90, &sites.east);
     assert_eq!(sites.missed(60..90), [0, 0, 0]);
+}
+
+#[test]
+fn an_upstream_that_has_lost_its_topic_does_not_prove_equal_offsets() {
+    let sites = Sites::start();
+    let daemon = sites.mirror("earliest");
+    sites.exchange(0..20, &sites.east);
+    eventually(LIMIT, "the copy", || when(daemon.feed(&topic(), 0)?["position"] == 20));
+    sites.link.swallow(true);
+    sites.exchange(20..30, &sites.east);
+    sites.runtime.block_on(async {
+        let [stream, topic] = [STREAM, TOPIC].map(|it| Identifier::named(it).expect("a name"));
+        logged_in(&sites.east).await.delete_topic(&stream, &topic).await.expect("a deletion");
+    });
+    sites.link.cut();
+    sites.link.swallow(false);
+    let forced = ["cutover", "--force", "--quiet-period", "100ms"];
+    assert_eq!(sites.run(&forced), "messages_missing");
+    assert_eq!(sites.run(&forced), "messages_missing", "a repetition compares nothing");
 }
 
 #[test]

@@ -138,8 +138,9 @@ impl Report {
         let mut report = CutoverReadiness::default();
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
-        let active = with(OffsetSyncOutcome::Active)
-            .map(|it| format!("{it}; stop its members there, or wait"));
+        // A server that has restarted can list a member for ever, although its client is gone.
+        let advice = "stop its members there, or delete the group there if no member is running";
+        let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
         let failures: Vec<String> = self.failures().chain(active).collect();
         if !failures.is_empty() {
             report.obstacle(

@@ -20,6 +20,7 @@ use crate::statefile::control::ControlState;
 use crate::status::failover::LossReport;
 use crate::status::losses::{Loss, partition_subject};
 use crate::status::readiness::{CutoverReadiness, kind};
+use crate::status::reason;
 use crate::time::UnixMicros;
 
 /// The most names in one line.
@@ -54,7 +55,7 @@ impl CutoverObstacle {
 pub(crate) struct Missing {
     pub topic: TopicName,
     pub partition: u32,
-    /// `None` if the copy has not begun.
+    /// `None` if no position in upstream's present log is saved.
     pub from: Option<u64>,
     /// `None` if upstream's end is unknown.
     pub to: Option<u64>,
@@ -106,7 +107,9 @@ impl Missing {
         let what = match (self.from, self.to) {
             (Some(from), Some(to)) => format!("offsets {from} to {} on {cluster}", to - 1),
             (Some(from), None) => format!("whatever {cluster} had from offset {from} on"),
-            (None, _) => "everything, because no position in this topic is saved".to_owned(),
+            (None, _) => {
+                format!("everything, because no position in its log on {cluster} is saved")
+            }
         };
         format!("{} partition {}: {what}", self.topic, self.partition)
     }
@@ -169,8 +172,8 @@ pub(crate) struct CutoverSummary {
     pub readiness: CutoverReadiness,
     /// The topics whose marks were removed, or would be.
     pub marked: Option<usize>,
-    /// The saved state of the partitions whose consumers move. `None` if it cannot be read.
-    pub copies: Option<Vec<FeedState>>,
+    /// The saved state of the partitions. If that cannot be read, `is_gapless` is false.
+    pub copies: Vec<FeedState>,
     /// What ended the command early.
     pub failure: Option<CommandFailure>,
 }
@@ -217,16 +220,13 @@ impl CutoverSummary {
         let starts_late =
             self.starts_late || self.tails.as_ref().is_some_and(|it| it.tally().before_start > 0);
         let is_shorter = self.offsets.as_ref().is_some_and(|it| it.0.has_shorter_copy);
-        let mut compared = self.tails.iter().flat_map(|tails| &tails.outcomes);
-        let names_missing_topic = has(CutoverObstacle::TopicsMissing)
-            || compared.any(|outcome| matches!(outcome.verdict, VerifyVerdict::UpstreamDeleted));
         let older = format!("older messages that {} does not hold", self.to);
         let all = [
             (!self.is_gapless, "gaps"),
             (starts_late, "offsets before the start of the saved copy"),
             (is_shorter && !starts_late, older.as_str()),
             (!self.left_out.is_empty(), "the topics that are left out"),
-            (names_missing_topic, "any topic whose name is mistyped in include"),
+            (self.names_missing_topic(), "any topic whose name is mistyped in include"),
             (self.has_earlier_cutovers, "the topics that were cut over before"),
             (self.has_exclusions, "the topics that exclude matches"),
             (!self.stops.0.is_empty(), "the effects of the stops"),
@@ -234,6 +234,13 @@ impl CutoverSummary {
         ];
         let named = all.into_iter().filter_map(|(applies, what)| applies.then_some(what));
         named.collect::<Vec<_>>().join(" and ")
+    }
+
+    /// Whether upstream lacks a topic that it should have, so that nothing shows what it held.
+    fn names_missing_topic(&self) -> bool {
+        let mut compared = self.tails.iter().flat_map(|tails| &tails.outcomes);
+        self.obstacles.contains_key(&CutoverObstacle::TopicsMissing)
+            || compared.any(|outcome| matches!(outcome.verdict, VerifyVerdict::UpstreamDeleted))
     }
 
     /// Whether upstream may have messages beyond the ends that were seen last.
@@ -248,12 +255,13 @@ impl CutoverSummary {
         let is_complete = self.missing.iter().all(|range| range.to == Some(0))
             && self.left_out.is_empty()
             && self.stops.0.is_empty()
-            && self.copies.is_some()
+            && self.is_gapless
+            && self.tails.is_some()
+            && !self.names_missing_topic()
             && self.upstream_seen_at.is_some()
             && !self.may_have_grown()
             && !self.obstacles.contains_key(&CutoverObstacle::Tails);
-        let copies = self.copies.iter().flatten();
-        self.failure.is_none().then(|| ConsumerRestart::of(copies, is_complete))
+        self.failure.is_none().then(|| ConsumerRestart::of(&self.copies, is_complete))
     }
 
     /// The command that saves the missing messages, with any that upstream has accepted since.
@@ -460,6 +468,20 @@ impl Stops {
                 let text = |key: &str| it[key].as_str().unwrap_or_default().to_owned();
                 Some(((topic, partition), (text("reason"), text("detail"))))
             }));
+        }
+    }
+
+    /// Makes each partition whose history has changed count as `missing` from its first offset. Its
+    /// position and its last known end belong to a log that upstream no longer has.
+    pub fn add_replaced_logs(&self, missing: &mut Vec<Missing>, entries: &[&FeedState]) {
+        for FeedState { upstream: topic, partition, .. } in entries {
+            let stop = |partition| self.0.get(&(topic.clone(), partition));
+            let mut stops = stop(Some(*partition)).into_iter().chain(stop(None));
+            if stops.any(|(code, _)| code == reason::HISTORY_CHANGED.code) {
+                let (topic, partition) = (topic.clone(), *partition);
+                missing.retain(|it| (&it.topic, it.partition) != (&topic, partition));
+                missing.push(Missing { topic, partition, from: None, to: None });
+            }
         }
     }
 

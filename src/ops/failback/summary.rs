@@ -12,6 +12,7 @@ use crate::ops::rebuild::outcome::{self, RebuildOutcome};
 use crate::ops::tail::export::ExportCommand;
 use crate::ops::topics::Refusal;
 use crate::ops::verify::outcome::topic_json;
+use crate::statefile::FeedState;
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 
 /// A reason to refuse.
@@ -68,8 +69,8 @@ pub(crate) struct FailbackSummary {
     pub left_behind: HeldTopics,
     /// Saves the uncopied messages from the old primary.
     pub export: ExportCommand,
-    /// Applies to the consumers' return to the old primary, if the copy stays as it begins.
-    consumer_restart: Option<ConsumerRestart>,
+    /// The new state of each partition that has a position, once the rebuild has looked for them.
+    copies: Option<Vec<Option<FeedState>>>,
     /// With what was seen and what to do.
     pub obstacles: Vec<(FailbackObstacle, String)>,
     pub warnings: Vec<String>,
@@ -111,9 +112,7 @@ impl FailbackSummary {
             let (topic, partition) = (it.downstream.clone(), it.partition?);
             Some(Uncopied { topic, partition, offsets: it.unshared.clone()? })
         }));
-        let copies = outcomes.iter().filter_map(|it| it.entry.as_ref());
-        let is_complete = !outcomes.iter().any(RebuildOutcome::is_refused);
-        self.consumer_restart = Some(ConsumerRestart::of(copies, is_complete));
+        self.copies = Some(outcomes.iter().map(|it| it.entry.clone()).collect());
         let start = |it: &RebuildOutcome| Some(it.replaced.as_ref()?.deltas.first()?.from_upstream);
         let mut late = outcomes.iter().filter_map(|it| Some((it, start(it).filter(|at| *at > 0)?)));
         if let Some((first, start)) = late.next() {
@@ -173,6 +172,14 @@ impl FailbackSummary {
         held.chain(self.warnings.iter().cloned()).collect()
     }
 
+    /// Applies to the consumers' return to the old primary, if the copy stays as it begins. A copy
+    /// without a position begins at the oldest message that is left, so its offsets are unknown.
+    fn consumer_restart(&self) -> Option<ConsumerRestart> {
+        let copies = self.copies.as_ref().filter(|_| self.failure.is_none())?;
+        let known: Vec<FeedState> = copies.iter().flatten().cloned().collect();
+        Some(ConsumerRestart::of(&known, known.len() == copies.len() && self.obstacles.is_empty()))
+    }
+
     pub fn exit(&self) -> Exit {
         let refusal = if self.obstacles.is_empty() { Exit::Ok } else { Exit::Findings };
         self.failure.as_ref().map_or(refusal, |(exit, _)| *exit)
@@ -204,7 +211,7 @@ impl FailbackSummary {
         self.all_warnings().iter().for_each(|it| add("warning: ", it));
         let label = if self.progress == FailbackStage::Done { "forced: " } else { "refused: " };
         self.obstacles.iter().for_each(|(_, why)| add(label, why));
-        if let (Some(restart), Some(way)) = (&self.consumer_restart, &self.direction) {
+        if let (Some(restart), Some(way)) = (self.consumer_restart(), &self.direction) {
             add("", &format!("the clients of {} keep running until the next cutover", way.from));
             add("expected at that cutover: ", &restart.text(&way.from, &way.to));
         }
@@ -223,7 +230,7 @@ impl FailbackSummary {
                 "export_command": command,
             })
         });
-        let restart = self.consumer_restart.as_ref().zip(self.direction.as_ref());
+        let restart = self.consumer_restart().zip(self.direction.as_ref());
         json!({
             "source": self.source,
             "result": self.result().0,

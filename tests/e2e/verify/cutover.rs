@@ -257,6 +257,23 @@ fn without_upstream_a_stop_and_foreign_messages_are_named() {
 }
 
 #[test]
+fn without_upstream_all_of_a_recreated_topic_is_missing_and_exported() {
+    let Some(brokers) = Loopbacks::start("cutover of a recreated topic") else { return };
+    let rig = Rig::copied(&brokers.pair, 1, 10);
+    rig.pair.up.delete_topic(&rig.topic);
+    rig.pair.up.create_topic(&rig.topic, 1);
+    rig.write(&*rig.pair.up, 0, 100..115);
+    let mut daemon = rig.start();
+    daemon.wait_for_reason(LIMIT, &rig.topic, 0, "history_changed");
+    brokers.up.stop();
+    let report = rig.json(&cutover(&["--force"]), 0);
+    let [missing] = &report["missing"].as_array().unwrap()[..] else { panic!("{report}") };
+    assert!(missing["position"].is_null(), "{report}");
+    assert!(missing["export_command"].as_str().unwrap().contains("--from-offset 0 "), "{report}");
+    assert_eq!(report["consumer_restart"]["reason"], "messages_missing");
+}
+
+#[test]
 fn a_way_back_leaves_skipped_copies_out() {
     let mut rig = Rig::new(&Pair::start(), 1, 10);
     rig.has_pattern = true;
