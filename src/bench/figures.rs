@@ -6,11 +6,14 @@ use serde_json::{Value, json};
 
 use super::drain::Drained;
 use super::latency::CommitLatencies;
-use super::relay::few;
+use super::relay::RUNS_WORTH;
 use crate::cli::report;
 
 /// Bytes of a MiB.
 pub const MIB: f64 = 1_048_576.0;
+/// Across a link this many runs are enough, because each is long, and the link limits its rate more
+/// than the host does.
+const LINK_RUNS: u32 = 3;
 /// Heading of the first column of every table.
 pub const HEADING: &str = "median (least to most)";
 
@@ -170,19 +173,43 @@ pub fn percentile(values: &[u64], percent: u32) -> Option<u64> {
     sorted.get(rank - 1).copied()
 }
 
+/// The number of runs behind a report, and whether they crossed an emulated link.
+#[derive(Clone, Copy)]
+pub(super) struct RunCount {
+    pub count: usize,
+    pub has_link: bool,
+}
+
+impl From<usize> for RunCount {
+    fn from(count: usize) -> RunCount {
+        RunCount { count, has_link: false }
+    }
+}
+
+impl RunCount {
+    /// A warning if there are too few runs to quote a figure.
+    pub fn warning(self) -> Option<String> {
+        let (count, enough) = (self.count, if self.has_link { LINK_RUNS } else { RUNS_WORTH });
+        (count < enough as usize)
+            .then(|| format!("{count} runs: a figure to quote needs {enough} or more"))
+    }
+}
+
 /// Completes a JSON report with the number of runs, the machine, and a note if the runs are few.
-pub fn json_report(mut report: Value, runs: usize, machine: Value) -> Value {
-    report["runs"] = runs.into();
+pub(super) fn json_report(mut report: Value, runs: impl Into<RunCount>, machine: Value) -> Value {
+    let runs = runs.into();
+    report["runs"] = runs.count.into();
     report["machine"] = machine;
-    if let Some(note) = few(runs) {
+    if let Some(note) = runs.warning() {
         report["note"] = note.into();
     }
     report
 }
 
 /// Completes a text report with a note if the runs are few.
-pub fn text_report(text: &str, runs: usize) -> String {
-    format!("{}\n{}", text.trim_end(), few(runs).unwrap_or_default()).trim_end().to_owned()
+pub(super) fn text_report(text: &str, runs: impl Into<RunCount>) -> String {
+    let note = runs.into().warning().unwrap_or_default();
+    format!("{}\n{note}", text.trim_end()).trim_end().to_owned()
 }
 
 /// A table cell for a value that may be missing.

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::RUNS_WORTH;
 use super::link::LinkUse;
 use super::timeline::RunPhases;
-use crate::bench::figures::{HEADING, MIB, Spread, json_report, or_dash, rounded, text_report};
+use crate::bench::figures::{
+    HEADING, MIB, RunCount, Spread, json_report, or_dash, rounded, text_report,
+};
 use crate::bench::pace::Latencies;
 use crate::cli::report;
 
@@ -177,7 +178,12 @@ impl RelayFigures {
             .ratios()
             .map(|(rate, cpu)| json!({ "messages_per_second": rate, "cpu_per_gb": cpu }));
         let report = json!({ "ours": self.ours.json(self.size), "peer": peer, "ratio": ratio });
-        json_report(report, self.ours.runs.len(), machine.clone())
+        json_report(report, self.run_count(), machine.clone())
+    }
+
+    fn run_count(&self) -> RunCount {
+        let has_link = self.ours.runs.iter().all(|run| run.link.is_some());
+        RunCount { count: self.ours.runs.len(), has_link }
     }
 
     /// The text report.
@@ -217,14 +223,13 @@ impl RelayFigures {
         if let Some((rate, cpu)) = self.ratios() {
             text += &format!("ratio: messages a second {rate}, CPU {cpu}");
         }
-        text_report(&text, self.ours.runs.len())
+        text_report(&text, self.run_count())
     }
 }
 
 /// A warning if there are too few runs to quote a figure.
 pub fn few(runs: usize) -> Option<String> {
-    let enough = RUNS_WORTH as usize;
-    (runs < enough).then(|| format!("{runs} runs: a figure to quote needs {enough} or more"))
+    RunCount::from(runs).warning()
 }
 
 impl SideRuns {

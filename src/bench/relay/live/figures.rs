@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::bench::figures::{HEADING, Spread, json_report, text_report};
+use crate::bench::figures::{HEADING, RunCount, Spread, json_report, text_report};
 use crate::cli::report;
 
 /// The percentiles of the lag that a report shows, each with its name.
@@ -56,7 +56,7 @@ impl LiveFigures {
         ] {
             spread.add_to(&mut report, name);
         }
-        json_report(report, self.runs.len(), machine)
+        json_report(report, RunCount { count: self.runs.len(), has_link: true }, machine)
     }
 
     pub fn text(&self) -> String {
@@ -74,6 +74,6 @@ impl LiveFigures {
         ];
         let lines: Vec<_> = lags.chain(others).collect();
         let table = report::table(&[HEADING, "tidegate", "compared with"], &lines);
-        text_report(&table, self.runs.len())
+        text_report(&table, RunCount { count: self.runs.len(), has_link: true })
     }
 }

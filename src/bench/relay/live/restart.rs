@@ -13,7 +13,7 @@ use super::{LAST_MESSAGES, MAX_PARTITIONS, too_many_partitions};
 use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
-use crate::bench::figures::{HEADING, Spread, json_report, text_report};
+use crate::bench::figures::{HEADING, RunCount, Spread, json_report, text_report};
 use crate::bench::relay::link::{EmulatedLink, LinkOptions};
 use crate::bench::relay::payloads::Payloads;
 use crate::bench::relay::{
@@ -113,7 +113,7 @@ fn perform(args: &RestartArgs) -> Result<String, BenchError> {
         }
         rows.push(row);
     }
-    let runs = args.runs as usize;
+    let runs = RunCount { count: args.runs as usize, has_link: true };
     if !args.json {
         return Ok(text_report(&report::table(&[HEADING, "tidegate"], &lines), runs));
     }

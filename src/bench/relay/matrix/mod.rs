@@ -20,11 +20,10 @@ use super::link::{Congestion, EmulatedLink};
 use super::payloads::Payloads;
 use super::side::sdk_program;
 use super::{
-    Bench, Brokers, CopierKind, Overrides, RelayArgs, Setting, Shape, few, link_allowance,
-    wait_limit,
+    Bench, Brokers, CopierKind, Overrides, RelayArgs, Setting, Shape, link_allowance, wait_limit,
 };
 use crate::bench::error::BenchError;
-use crate::bench::figures::json_report;
+use crate::bench::figures::{RunCount, json_report};
 use crate::bench::wait::ConditionWaiter;
 use crate::bench::{listed, machine};
 use crate::cli::report::complain;
@@ -85,9 +84,11 @@ pub(super) fn perform(
         link.iter().for_each(|link| complain(&format!("  link: {}", listed(&link.conditions))));
         all.push(measure(row, link, row.payloads(events), args, &waiter)?);
     }
-    let (table, missed, runs) = (report::table(&all), report::missed(&all), args.runs as usize);
+    let (table, missed) = (report::table(&all), report::missed(&all));
+    let has_link = all.iter().all(|row| row.link.is_some());
+    let runs = RunCount { count: args.runs as usize, has_link };
     complain(&format!("missed targets, shown in bold: {missed}"));
-    few(runs).iter().for_each(|note| complain(note));
+    runs.warning().iter().for_each(|note| complain(note));
     if !args.json {
         return Ok(table);
     }
