@@ -1,4 +1,5 @@
 //! Takes the README's picture of the console, from a healthy daemon under traffic.
+//! `scripts/picture` runs this.
 
 use std::fs::File;
 use std::io::Write;
