@@ -412,14 +412,15 @@ mod tests {
     #[test]
     fn the_manual_has_every_reason() {
         use crate::manual::{check, marker, read, row};
-        use crate::status::reason::SECTIONS;
+        use crate::status::reason::{self, SECTIONS};
 
-        let describe = |(reason, cause): &(crate::status::reason::Reason, &str)| {
+        let describe = |(reason, cause): &(reason::Reason, &str)| {
             row(&[&format!("`{}`", reason.code), reason.status.as_str(), cause.trim()])
         };
         check("reasons.md", "reasons", &["reason", "status", "cause"], |name| {
             let (_, reasons) = SECTIONS.iter().find(|it| it.0 == name).expect(name);
-            reasons.iter().filter(|it| !it.0.code.is_empty()).map(describe).collect()
+            let omitted = [reason::RUNNING, reason::BUFFERS_SHORT];
+            reasons.iter().filter(|it| !omitted.contains(&it.0)).map(describe).collect()
         });
         let page = read("reasons.md");
         for (name, _) in SECTIONS {

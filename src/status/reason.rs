@@ -127,7 +127,8 @@ reasons! {
          --accept-tail <position+1>`<resume>",
         "skip all such messages, which <to> then never gets: set `on_bad_record = \"skip\"` in \
          [sources.<source>] and <reload>";
-    /// The buffers are too small for all partitions. Only release 0.1.0 reports this.
+    /// The buffers are too small for all partitions. The daemon no longer reports this, and the
+    /// constant remains for programs that name it.
     BUFFERS_SHORT = Running "buffers_short",
         "the buffers are too small for all partitions" =>
         "raise max_buffered_bytes",
