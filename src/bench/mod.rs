@@ -50,7 +50,7 @@ use crate::loopback::{Message, Server, ServerOptions};
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "built once")]
 pub(crate) enum Benchmark {
-    /// Drain a Postgres replication slot, side by side with pg_recvlogical
+    /// Drain a Postgres replication slot, compared with pg_recvlogical
     Capture {
         #[command(flatten)]
         args: capture::CaptureArgs,
@@ -58,7 +58,7 @@ pub(crate) enum Benchmark {
         #[arg(long)]
         exactly_once: bool,
     },
-    /// Mirror between two built-in brokers or real servers, side by side with a peer
+    /// Mirror between two built-in brokers or real servers, compared with a peer
     Relay {
         #[command(flatten)]
         args: relay::RelayArgs,
@@ -92,19 +92,19 @@ pub(crate) enum Benchmark {
     Copy(relay::CopyArgs),
     /// Decode, route and batch rows in memory, for one destination and for many
     Route(route::RouteArgs),
-    /// Pack events as a gateway does, at each effort, side by side with zstd alone
+    /// Compress events as a gateway does, at each effort level, compared with zstd alone
     Pack(pack::PackArgs),
-    /// Route webhooks, side by side with an empty HTTP handler
+    /// Route webhooks, compared with an empty HTTP handler
     Http(http::HttpArgs),
-    /// Poll a Postgres table, side by side with psql and with a capture
+    /// Poll a Postgres table, compared with psql and with a capture
     Poll(poll::PollArgs),
-    /// Send the existing rows of a Postgres table, side by side with psql
+    /// Send the existing rows of a Postgres table, compared with psql
     Snapshot(snapshot::SnapshotArgs),
-    /// Route the lines of a file, side by side with the rows of `bench route`
+    /// Route the lines of a file, compared with routing rows as in `bench route`
     File(file::FileArgs),
-    /// Mirror two hot partitions on one shard, side by side with the same on two shards
+    /// Mirror two hot partitions on one shard, compared with mirroring them on two shards
     Placement(placement::PlacementArgs),
-    /// Compare a copy with its original, side by side with the mirror that made it
+    /// Verify a copy, and compare the speed with that of the mirror that made it
     Verify(verify::VerifyBenchArgs),
     /// Mirror with and without etcd, and time the takeovers among three daemons
     Coordination(relay::coordination::CoordinationArgs),

@@ -19,7 +19,7 @@ use crate::status::advice::shell_word;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Print the configuration that the files of Iggy's connectors runtime amount to
+    /// Convert the files of Iggy's connectors runtime, and print the configuration
     Convert(iggy_connectors::ConvertArgs),
     /// Write a commented configuration with one source, and create its state directory
     Init(InitArgs),

@@ -43,7 +43,7 @@ pub(super) struct ListArgs {
     /// Include the letters that have been replayed
     #[arg(long)]
     all: bool,
-    /// The most letters to print; all are counted
+    /// The most letters to print; the count includes the rest
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: usize,
 }

@@ -59,7 +59,7 @@ pub(crate) struct GatewayArgs {
     /// The number of threads; by default one for each CPU that the process may use
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     shards: Option<u16>,
-    /// The most connections that are logged in; each needs up to 2 MiB while it is busy
+    /// Limit on logged-in connections; each needs up to 2 MiB while it is busy
     #[arg(long, value_name = "N", default_value_t = 1024,
           value_parser = clap::value_parser!(u64).range(1..=65_536))]
     max_connections: u64,

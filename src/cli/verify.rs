@@ -28,7 +28,8 @@ pub(super) struct VerifyArgs {
     /// Only messages that upstream appended since an RFC 3339 time, or within a duration such as 2h
     #[arg(long, value_name = "TIME|DURATION", value_parser = since)]
     since: Option<UnixMicros>,
-    /// Only this share of each partition, such as 0.01 or 1%, with its first and last messages
+    /// Compare only this share of each partition, such as 0.01 or 1%, with its first and last
+    /// messages
     #[arg(long, value_name = "SHARE", value_parser = share)]
     sample: Option<f64>,
     /// Print the result as one JSON object

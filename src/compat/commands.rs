@@ -80,9 +80,9 @@ pub fn run_loopback(args: &LoopbackArgs) -> Exit {
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "released, and built once")]
 pub enum BenchCommand {
-    /// Drain a Postgres replication slot, side by side with pg_recvlogical
+    /// Drain a Postgres replication slot, compared with pg_recvlogical
     Capture(capture::CaptureArgs),
-    /// Mirror between two built-in brokers or real servers, side by side with a peer
+    /// Mirror between two built-in brokers or real servers, compared with a peer
     Relay(relay::RelayArgs),
     /// Measure the latency that a mirror adds at a steady rate
     Latency(hop::LatencyArgs),

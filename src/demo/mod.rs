@@ -59,7 +59,7 @@ How the figures are measured:
   kills_with_unacked_sends kills at which the destination had sends it had not answered yet
   duplicates, reordered    a message that upstream never had counts as a duplicate, an offset
                            out of step with the others as reordered
-Exit code 0 means that lost, duplicates and reordered are 0.")]
+Exit code 0 means that no message was lost, duplicated or reordered.")]
 pub struct DemoArgs {
     /// Print the result as one JSON object
     #[arg(long)]

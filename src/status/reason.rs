@@ -210,7 +210,7 @@ reasons! {
     JOINING = Starting "joining";
     /// Other members own all units of the source; `detail` names them.
     STANDBY = Running "standby";
-    /// Units have failed on this member alone, and it [takes none for a
+    /// Units have failed only on this member, so it [takes none for a
     /// while](groups.md#a-member-that-cannot-run-a-source).
     UNITS_GIVEN_UP = Running "units_given_up",
         "the source failed on this member alone, which leaves it to the others for a while" =>
@@ -283,7 +283,7 @@ reasons! {
         "no topic on <from> matches the patterns" =>
         "no action is needed if the topics are created later",
         "correct include or exclude in [sources.<source>], and <reload>";
-    /// Upstream gives no list of its streams or of a stream's topics.
+    /// Tidegate cannot list upstream's streams or a stream's topics.
     LISTING_FAILED = Degraded "listing_failed",
         "<from> does not list its topics, so only the known ones are copied" =>
         "look for the error in the log of <from>; the daemon retries";
@@ -329,8 +329,8 @@ reasons! {
         "<to> answers reads, but does not answer this source's writes" =>
         "check the log of <to>; the daemon retries",
         "if other clients can write, compare the waiting message with the limits of <to>";
-    /// The destination refuses sends with an error that is not about a particular message, such as
-    /// a full topic or an unknown code.
+    /// The destination refuses sends, but not because of a particular message. For example, the
+    /// topic is full, or Tidegate does not know the error code.
     SEND_REFUSED = Degraded "send_refused",
         "<to> refuses the messages, for example because the topic is full" =>
         "correct the error that <to> reports; the daemon retries, and skips no message";
@@ -338,8 +338,8 @@ reasons! {
     BATCH_REFUSED = Degraded "send_refused",
         "<to> refuses a batch as too large" =>
         "lower `max_batch_bytes` in [sources.<source>] and <reload>; no message is skipped";
-    /// With `partitions = "balanced"`, the destination topic appears empty, but [too few were
-    /// copied](mirrors.md#a-purged-destination) to prove a loss.
+    /// With `partitions = "balanced"`, the destination topic seems to have no messages, but [too
+    /// few were copied](mirrors.md#a-purged-destination) to prove a loss.
     DESTINATION_EMPTY = Running "destination_empty",
         "the copy on <to> shows no messages" =>
         "no action is needed if retention removed the messages, or if the configured node lags",
@@ -463,7 +463,7 @@ reasons! {
         "a topic has other options on <to> than on <from>, and its messages are still copied" =>
         "correct the reported error, if there is one; the daemon retries",
         "change the topic's options on <to> yourself";
-    /// `initial_offset` is a time that has not come.
+    /// `initial_offset` is a time in the future.
     WAITING_START = Starting "waiting_start",
         "the time in initial_offset has not come yet" =>
         "wait for that time",
@@ -485,8 +485,8 @@ reasons! {
     /// A message is held; `detail` has the destination and one of `cap`, `denylist`, `unknown`,
     /// `invalid_name`, `partition_id_out_of_range`, `too_large`. You can make the message a [dead
     /// letter](dead-letters.md), or [abandon its
-    /// batch](../guides/recover-capture.md#abandon-a-batch). A polled row can be corrected before a
-    /// restart.
+    /// batch](../guides/recover-capture.md#abandon-a-batch). For a poller, you can correct the row
+    /// and restart the source.
     DESTINATION_REFUSED = Degraded "destination_refused",
         "a message is held, because the source may not write to its topic" =>
         "admit the topic in [sources.<source>.routing.admission], or correct the routing, and \
@@ -545,7 +545,7 @@ reasons! {
     INCOMPATIBLE_ABI = Error "incompatible_abi",
         "the plug-in's library does not implement the configured ABI" =>
         "install a library that is built for this ABI at path, then <restart>";
-    /// A plug-in has crashed, hung, sent what cannot be delivered, or refused its configuration.
+    /// A plug-in has crashed, hung, sent undeliverable data, or refused its configuration.
     PLUGIN_FAILED = Error "plugin_failed",
         "the plug-in has failed" =>
         "correct the error, which the log may explain, then <apply>; the plug-in continues at \
@@ -595,7 +595,7 @@ reasons! {
         "to prevent another gap, turn on the broker's persistence, keep client_id, and raise \
          session_expiry_interval above the longest outage";
     /// Within the last hour, messages have waited in [the broker's
-    /// queue](../guides/mqtt.md#the-brokers-queue), which drops without notice when it is full.
+    /// queue](../guides/mqtt.md#the-brokers-queue), which silently drops messages when it is full.
     POSSIBLE_DROPS = Running "possible_drops",
         "messages have waited in the broker's queue, which drops them without notice when it is \
          full" =>
@@ -623,8 +623,8 @@ reasons! {
     [captures]
     /// The capture checks or creates its publication and slot. If this persists, read `detail`.
     SETTING_UP = Starting "setting_up";
-    /// The capture's checks of the database found a problem, and are repeated. `detail` starts with
-    /// the [code of the finding](postgres-setup.md#findings).
+    /// The capture found a problem in the database, and keeps checking. `detail` starts with the
+    /// [code of the finding](postgres-setup.md#findings).
     CAPTURE_WAITING = Degraded "capture_waiting",
         "the database is not ready for the capture" =>
         "correct the reported problem; the daemon retries";

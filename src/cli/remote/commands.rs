@@ -95,7 +95,7 @@ pub(in crate::cli) struct AbandonArgs {
 pub(in crate::cli) struct AcknowledgeArgs {
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Only the losses up to this number, which status prints; default: all
+    /// Acknowledge only the losses up to this number, which status prints; default: all
     #[arg(long, value_name = "NUMBER")]
     through: Option<u64>,
 }

@@ -54,7 +54,7 @@ pub(super) enum RemoteCommand {
     Snapshot(commands::SnapshotArgs),
     /// Give up rows that a Postgres capture cannot deliver; they are lost
     AbandonBatch(commands::AbandonArgs),
-    /// End the report of a source's lost messages; its position is kept
+    /// Stop reporting a source's lost messages; its position is kept
     Acknowledge(commands::AcknowledgeArgs),
 }
 

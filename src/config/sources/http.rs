@@ -52,7 +52,7 @@ pub(crate) struct HttpPlan {
     pub signature: Option<SignaturePlan>,
     /// The limit of a body after decompression.
     pub max_body_bytes: u64,
-    /// How long a sender may take for the body.
+    /// How long a sender may take to send the body.
     pub body_timeout: Duration,
     /// How long a request may wait for buffer memory and for its acks.
     pub ack_timeout: Duration,

@@ -40,7 +40,7 @@ pub(crate) struct PollPlan {
     pub tracking_column: String,
     /// Breaks ties of the tracking column. `None`: the table's primary key does.
     pub primary_key_column: Option<String>,
-    /// The wait after a table is caught up.
+    /// The wait after all rows of a table are read.
     pub poll_interval: Duration,
     /// How late a row may be. `None`: a default applies where the server gives no proof.
     pub look_back: Option<Duration>,
