@@ -75,6 +75,6 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
             ([("source", &*source.info.key), ("reason", reason)], u64::from(is))
         })
     });
-    let help = "1 for what limits the mirror while it has a backlog, else 0";
+    let help = "1 for the reason that limits a lagging mirror's speed, else 0";
     out.gauge("tidegate_mirror_bottleneck", help, rows)
 }

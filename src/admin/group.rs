@@ -94,10 +94,10 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
     let help = "Units of a shared source that this member owns";
     out.gauge("tidegate_group_units_owned", help, owned)?;
     let unowned = shared().map(|(labels, _, share)| (labels, share.unowned as u64));
-    let help = "Units that no member owns; every member reports the same ones";
+    let help = "Units that no member owns; all members report the same units";
     out.gauge("tidegate_group_units_unowned", help, unowned)?;
     let gaps = shared().map(|(labels, source, _)| (labels, last_gap(source) as f64 / 1e6));
-    let help = "When the latest gap of this member's units was recorded, or 0";
+    let help = "Unix time of the latest gap recorded for this member's units, or 0";
     out.gauge("tidegate_group_last_gap_timestamp_seconds", help, gaps)
 }
 

@@ -148,7 +148,7 @@ impl Exposition {
             let largest = feeds.chain(source.unstarted.largest).max();
             Some((of_source(source), source.lag_messages().and(largest)?))
         });
-        let help = "Largest lag of a single feed";
+        let help = "Uncopied messages of the feed that lags most";
         out.gauge("tidegate_mirror_lag_messages_max", help, largest)?;
         let trips = self.mirrors().filter_map(|source| {
             let feeds = source.feeds.iter().filter_map(|feed| feed.snapshot.round_trip);
@@ -177,7 +177,7 @@ impl Exposition {
                 "Gaps, which are ranges of upstream messages that were never copied",
                 |t| t.gaps,
             ),
-            ("tidegate_mirror_gap_messages", "Upstream offsets in gaps", |t| t.gap_messages),
+            ("tidegate_mirror_gap_messages", "Upstream offsets in all gaps", |t| t.gap_messages),
             (
                 "tidegate_mirror_resets",
                 "Times that a partition was copied anew, lost its tail, or had its position \
@@ -220,7 +220,7 @@ impl Exposition {
             ("tidegate_buffered_bytes", "Buffer memory reserved for messages", |s| s.buffered),
             (
                 "tidegate_buffer_limit_bytes",
-                "Limit on reserved bytes; one large message may add 64 MiB",
+                "Limit on buffer memory; one large message may exceed it by 64 MiB",
                 |s| s.buffer_limit,
             ),
         ];
@@ -230,7 +230,7 @@ impl Exposition {
         let counters: [CounterFamily<ShardSnapshot>; 3] = [
             ("tidegate_shard_loop_turns", "Iterations of the event loop", |s| s.loop_turns),
             ("tidegate_state_saves", "State files written", |s| s.saves),
-            ("tidegate_state_save_failures", "Saves that failed", |s| s.save_failures),
+            ("tidegate_state_save_failures", "Failed state file saves", |s| s.save_failures),
         ];
         for (name, help, of) in counters {
             out.counter(name, help, rows(of))?;
@@ -285,7 +285,7 @@ pub(super) fn encode_usage(process: &ProcessUsage, out: &mut MetricWriter<'_>) -
         out.plain_gauge("process_max_fds", "Limit on file descriptors", fds)?;
     }
     if let Some(seconds) = process.cpu_seconds {
-        out.plain_counter("process_cpu_seconds", "User and system time", seconds)?;
+        out.plain_counter("process_cpu_seconds", "User and system CPU time", seconds)?;
     }
     Ok(())
 }

@@ -77,7 +77,7 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
     let obstacles = view.sources.iter().filter_map(|it| {
         Some(([("source", &*it.info.key)], it.readiness.as_ref()?.report.obstacles.len() as f64))
     });
-    let help = "Problems that stand in the way of a cutover";
+    let help = "Number of obstacles to a cutover";
     out.gauge("tidegate_mirror_cutover_obstacles", help, obstacles)?;
     let seconds = |(source, it): (_, OffsetFigures)| {
         Some(([("source", source)], it.completed_at? as f64 / 1e6))

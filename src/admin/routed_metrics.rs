@@ -51,7 +51,7 @@ fn encode_routing(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::R
     let help = "Messages acked by the destination they were routed to";
     out.counter("iggy_connector_messages_routed", help, routed)?;
     let gauges: [CounterFamily<RoutedSnapshot>; 2] = [
-        ("iggy_connector_destinations_active", "Admitted destinations", |s| {
+        ("iggy_connector_destinations_active", "Destination topics that passed admission", |s| {
             u64::from(s.outlet.destinations)
         }),
         (
@@ -213,7 +213,7 @@ fn encode_slots(feeds: &[KeyedFeed<'_>], out: &mut MetricWriter<'_>) -> fmt::Res
     let help = "WAL after the slot's confirmed position";
     out.gauge("tidegate_capture_wal_unconfirmed_bytes", help, unconfirmed)?;
     let safe = watched.iter().filter_map(|(key, wal)| Some((source(key), wal.safe_wal_size?)));
-    let help = "WAL that can be written before the slot may be lost; absent without a limit";
+    let help = "WAL that can be written before the slot may be lost; absent without a WAL limit";
     out.gauge("tidegate_capture_wal_safe_bytes", help, safe)?;
     let status = watched.iter().flat_map(|(key, wal)| {
         WAL_STATUSES.map(|status| {

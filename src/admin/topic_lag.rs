@@ -64,7 +64,7 @@ pub(super) fn encode(view: &Overview, out: &mut MetricWriter<'_>) -> fmt::Result
     let ages = rows.iter().filter_map(|(labels, lag)| Some((*labels, lag.age?.as_secs_f64())));
     let help = "Age of the oldest uncopied message of an upstream topic";
     out.gauge("tidegate_mirror_topic_lag_seconds", help, ages)?;
-    let help = "Topics that have no series because of topic_lag_metrics";
+    let help = "Topics omitted because of the limit topic_lag_metrics";
     out.gauge("tidegate_mirror_topic_lag_omitted", help, omitted.into_iter())
 }
 

@@ -46,7 +46,8 @@ enum TopLevelCommand {
     Demo(demo::DemoOptions),
     /// Reverse a mirror that was cut over, so that the old primary follows the new one
     Failback(failback::FailbackArgs),
-    /// Run a gateway beside a distant cluster, to compress that cluster's traffic with the daemons
+    /// Run a gateway beside a distant cluster, to compress the traffic between that cluster and the
+    /// daemons
     Gateway(gateway::GatewayArgs),
     /// Run an in-memory stand-in for Iggy, and print the messages that arrive
     Loopback(loopback::BrokerArgs),

@@ -31,8 +31,8 @@ pub(super) enum ConfigCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
-    /// The kind of the source; mirror stands for iggy, capture for postgres_cdc, and webhook for
-    /// http
+    /// The kind of the source. You can also type mirror for iggy, capture for postgres_cdc, and
+    /// webhook for http
     #[arg(long, value_parser = kind_parser(), ignore_case = true)]
     kind: String,
     /// The file to create, or - for standard output; an existing file is never replaced

@@ -31,13 +31,15 @@ pub(super) struct CutoverArgs {
     /// Run the checks and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Cut over even if upstream still gets messages or is gone, or the copy is behind or differs
+    /// Cut over even if upstream still gets messages or is gone, or if the copy is behind or
+    /// differs
     #[arg(long)]
     force: bool,
     /// Set the consumer groups that are ahead at the destination back to upstream's position
     #[arg(long)]
     rewind_groups: bool,
-    /// Accept that this consumer group is ahead at the destination, and leave it there; repeatable
+    /// Accept that this consumer group is ahead at the destination, and keep its offsets;
+    /// repeatable
     #[arg(long, value_name = "NAME")]
     keep_group: Vec<String>,
     /// How long to wait for the mirror to catch up; default: 5m, and 0 with --dry-run

@@ -15,7 +15,7 @@ pub(super) enum DeadLetterCommand {
     List(ListArgs),
     /// Print one dead letter with its headers and payload
     Show(ShowLetterArgs),
-    /// Route the dead letters by the current configuration, and send those that are no longer
+    /// Route the dead letters by the current configuration, and send the letters that are no longer
     /// refused
     Replay(ReplayArgs),
 }
@@ -25,10 +25,10 @@ struct SourceArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The source; needed if several have a dead-letter topic
+    /// The source; needed if several sources have a dead-letter topic
     #[arg(long, value_name = "SOURCE")]
     source: Option<String>,
-    /// The dead-letter topic, if the source no longer names it
+    /// The dead-letter topic, if the configuration no longer names it
     #[arg(long, value_name = "STREAM/TOPIC")]
     topic: Option<String>,
     /// Print one JSON object
@@ -43,7 +43,7 @@ pub(super) struct ListArgs {
     /// Include the letters that have been replayed
     #[arg(long)]
     all: bool,
-    /// The most letters to print; the count includes the rest
+    /// Print at most this many dead letters, but count them all
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: usize,
 }

@@ -50,7 +50,7 @@ pub(crate) struct GatewayArgs {
     /// Connect to the nodes with TLS
     #[arg(long)]
     node_tls: bool,
-    /// The PEM file with the authorities of the nodes' certificates, in place of the system's
+    /// The PEM file with the CAs of the nodes' certificates, in place of the system's CAs
     #[arg(long, value_name = "FILE", requires = "node_tls")]
     node_ca_file: Option<String>,
     /// The name in the nodes' certificates, in place of the host in --to

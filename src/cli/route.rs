@@ -33,7 +33,8 @@ pub struct ExplainArgs {
     /// The name of the source; a mirror must have transforms
     #[arg(long, value_name = "SOURCE")]
     pub source: String,
-    /// Table of the row: schema.name, or a name in public; not needed if the source lists only one
+    /// The row's table, as schema.name (default schema: public); optional if the source lists one
+    /// table
     #[arg(long, value_name = "TABLE", default_value = "", hide_default_value = true)]
     pub table: String,
     /// The row as a JSON object with one member per column; null is NULL. For a source without

@@ -38,8 +38,8 @@ pub use crate::compat::paths::cli_state::*;
 pub(super) enum StateAction {
     /// Show the saved positions, gap records and repeat records
     Show(ShowArgs),
-    /// Reset the positions of a source (its files are renamed), a topic or a partition, so that the
-    /// next start treats them as new
+    /// Make the next start treat a source, a topic or a partition as new. Resetting a whole source
+    /// renames its state files
     Reset(ResetArgs),
     /// Rebuild positions from the destination after a state file was lost or the two sides
     /// diverged, or set the position of a partition
@@ -67,7 +67,7 @@ pub struct ResetArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Key of the source
+    /// The name of the source
     #[arg(long, value_name = "NAME")]
     pub source: String,
     /// Only this upstream topic; the others keep their positions

@@ -40,7 +40,7 @@ topic was deleted.";
 #[command(override_usage = "tidegate tail [OPTIONS] [CLUSTER] <STREAM/TOPIC>")]
 #[command(after_help = TAIL_EXAMPLES)]
 pub(super) struct TailArgs {
-    /// The cluster to read; default: the only one, or the only one that the sources write to
+    /// The cluster to read; default: the only configured cluster, or the only destination cluster
     cluster: Option<String>,
     /// The topic to read
     #[arg(value_name = "STREAM/TOPIC")]
@@ -48,7 +48,7 @@ pub(super) struct TailArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Only this partition; default: all, merged by the time of appending
+    /// Only this partition; default: all partitions, merged by append time
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u32>,
     /// Print this many of the newest messages
@@ -81,7 +81,7 @@ pub(super) struct TailArgs {
 /// Arguments of `tidegate topics`.
 #[derive(Debug, Args)]
 pub(super) struct TopicsArgs {
-    /// The cluster to read; default: the only one, or the only one that the sources write to
+    /// The cluster to read; default: the only configured cluster, or the only destination cluster
     cluster: Option<String>,
     /// Configuration file
     #[arg(long, value_name = "FILE")]

@@ -154,8 +154,8 @@ pub fn run_route(RouteCommand::Explain(args): &RouteCommand) -> Exit {
 pub enum StateCommand {
     /// Show the saved position of every partition
     Show(state::ShowArgs),
-    /// Reset the positions of a source (its files are renamed), a topic or a partition, so that the
-    /// next start treats them as new
+    /// Make the next start treat a source, a topic or a partition as new. Resetting a whole source
+    /// renames its state files
     Reset(state::ResetArgs),
     /// Rebuild positions from the destination after a state file was lost or the two sides
     /// diverged, or set the position of a partition

@@ -31,8 +31,7 @@ reasons! {
     [every]
     /// Copying, or caught up.
     RUNNING = Running "";
-    /// The source is opening its connections, or waits for [a turn to log
-    /// in](iggy-servers.md#logins).
+    /// The source is connecting, or is waiting for [a turn to log in](iggy-servers.md#logins).
     CONNECTING = Starting "connecting";
     /// The upstream server does not answer.
     UPSTREAM_UNREACHABLE = Degraded "upstream_unreachable",
@@ -65,7 +64,7 @@ reasons! {
         "a server refuses the login" =>
         "correct the credentials in the configuration, and <reload>",
         "create or correct the user on that server; the daemon retries";
-    /// The server is neither 0.9.x nor 0.10.x. Read its release notes before you set
+    /// The Iggy server is neither 0.9.x nor 0.10.x. Read its release notes before you set
     /// `allow_untested_server`.
     UNTESTED_SERVER = Degraded "untested_server",
         "Tidegate was not tested with this version of Iggy" =>
@@ -97,13 +96,13 @@ reasons! {
          daemon retries",
         "if it waits for memory, repair the source that holds the memory, or raise \
          max_buffered_bytes and <restart-daemon>";
-    /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) which messages
-    /// the destination had, so they were sent again.
+    /// `exactly_once` [could not tell](../guides/exactly-once.md#when-it-repeats) whether the
+    /// destination had some messages, so it sent them again.
     POSSIBLE_REPEATS = Running "possible_repeats",
         "the daemon could not tell which messages <to> already had, and sent them again" =>
         "have the consumers of that partition drop duplicates by message id";
     /// The destination closed the connection on large sends, so [they are
-    /// split](../../tuning.md#the-destinations-frame-limit); `detail` has the size.
+    /// split](../../tuning.md#the-destinations-frame-limit); `detail` has the size limit.
     SEND_LIMITED = Running "send_limited",
         "<to> closes the connection on large requests, so the daemon sends smaller ones and \
          loses no message" =>
@@ -137,7 +136,7 @@ reasons! {
     DISK_FULL = Degraded "disk_full",
         "the disk of <state-dir> is full, so the position cannot be saved" =>
         "free space on that disk; the daemon retries";
-    /// A state file cannot be saved for another reason.
+    /// A state file cannot be saved, although the disk is not full.
     SAVE_FAILED = Degraded "save_failed",
         "the position cannot be saved in <state-dir>" =>
         "check the permissions and the disk of that directory; the daemon retries with a new \
@@ -191,7 +190,7 @@ reasons! {
         "let the cutover end, or repeat it if it was interrupted",
         "to copy the topic again, run `tidegate cutover --config <config> --source <source> \
          --topic <topic> --undo`";
-    /// `cutover --topic` has stopped one topic for good, and the others are copied.
+    /// `cutover --topic` has stopped one topic for good, and the other topics are still copied.
     TOPIC_CUT_OVER = Running "topic_cut_over",
         "<topic> was cut over, and the other topics are still copied" =>
         "no action is needed, unless status also lists a loss",
@@ -210,7 +209,7 @@ reasons! {
     JOINING = Starting "joining";
     /// Other members own all units of the source; `detail` names them.
     STANDBY = Running "standby";
-    /// Units have failed only on this member, so it [takes none for a
+    /// Units of the source have failed only on this member, so it [takes no units for a
     /// while](groups.md#a-member-that-cannot-run-a-source).
     UNITS_GIVEN_UP = Running "units_given_up",
         "the source failed on this member alone, which leaves it to the others for a while" =>
@@ -224,8 +223,9 @@ reasons! {
         "this member has lost its lease in etcd, so the members that reach etcd take over" =>
         "restore etcd, or the network to it; the daemon retries",
         "correct [coordination], and <restart-daemon>";
-    /// Another member, which has had this source for longer, has [another
-    /// configuration](../guides/coordination.md#stops-upgrades-and-changes) of it.
+    /// This source is [configured
+    /// differently](../guides/coordination.md#stops-upgrades-and-changes) on a member that has had
+    /// the source for longer.
     CONFIG_DISAGREES = Degraded "config_disagrees",
         "another member has a different configuration of this source" =>
         "compare `tidegate config show --config <config>` on both members, give all the same \
@@ -237,8 +237,8 @@ reasons! {
         "wait for the command to end",
         "if it was interrupted, start the daemon or repeat the command on the machine where it \
          ran";
-    /// The source has run in a group, and etcd has [no state](groups.md#a-lost-or-restored-etcd) of
-    /// it.
+    /// The source has run in a group, but etcd has [no state](groups.md#a-lost-or-restored-etcd)
+    /// for the source.
     SHARED_STATE_MISSING = Error "shared_state_missing",
         "the source has run in a group, but etcd has no state of it" =>
         "correct etcd and group in [coordination], and <restart-daemon>",
@@ -258,8 +258,8 @@ reasons! {
     /// The feed waits for the time `settle`, because the destination may still store a send from a
     /// broken connection.
     SETTLING = Starting "settling";
-    /// The feed is comparing the upstream partition with its copy, or waits for its turn to do so.
-    /// If this persists, read `detail`.
+    /// The feed is comparing the upstream partition with its copy, or is waiting for its turn. If
+    /// this persists, read `detail`.
     RESUMING = Starting "resuming";
     /// The upstream topic or partition is missing, or its log is shorter than before.
     /// [Reset](../guides/recovery.md#reset-a-position) a partition that was removed.
@@ -312,8 +312,8 @@ reasons! {
         "<to> refuses to create a topic or to add partitions" =>
         "correct the error that <to> reports; the daemon retries",
         "create the topic on <to> yourself, with as many partitions as on <from>";
-    /// The destination does not show all messages that it acked, as can happen while it starts, or
-    /// too few of its nodes answer. If `detail` asks for it, list every node in `addresses`.
+    /// Too few of the destination's nodes answer, or it does not show all messages that it acked,
+    /// as can happen while it starts. If `detail` asks for it, list every node in `addresses`.
     DESTINATION_NOT_READY = Degraded "destination_not_ready",
         "<to> does not show all messages that it acked, as happens while it starts or lacks \
          nodes" =>
@@ -339,7 +339,7 @@ reasons! {
         "<to> refuses a batch as too large" =>
         "lower `max_batch_bytes` in [sources.<source>] and <reload>; no message is skipped";
     /// With `partitions = "balanced"`, the destination topic seems to have no messages, but [too
-    /// few were copied](mirrors.md#a-purged-destination) to prove a loss.
+    /// few messages were copied](mirrors.md#a-purged-destination) to prove a loss.
     DESTINATION_EMPTY = Running "destination_empty",
         "the copy on <to> shows no messages" =>
         "no action is needed if retention removed the messages, or if the configured node lags",
@@ -367,7 +367,7 @@ reasons! {
          messages twice after a failover" =>
         "correct the reported error; the daemon retries";
     /// Upstream's retention deleted messages before they were copied, and `on_offset_expired` is
-    /// `fail`. If you restore them upstream, the copy has no gap.
+    /// `fail`. If you restore the messages upstream, the copy has no gap.
     OFFSET_EXPIRED = Error "offset_expired",
         "retention on <from> removed messages before they were copied" =>
         "continue after the gap, which loses those messages: set `on_offset_expired = \
@@ -407,7 +407,7 @@ reasons! {
         "continue at the last acked position, which may repeat messages: run `tidegate state \
          rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
          --accept-tail <position>`<start>";
-    /// An internal check withheld a batch that does not follow the last one.
+    /// An internal check withheld a batch that does not follow the previous batch.
     OUT_OF_ORDER = Error "out_of_order",
         "an internal check withheld a batch, and no message is lost" =>
         "<restart>, after which the source reads its position from <to>; please report this \
@@ -458,7 +458,7 @@ reasons! {
         "no action is needed",
         "to copy such a topic under a new name, list it in include, and <reload>";
     /// A topic and its copy have [different options](mirrors.md#topic-options); `detail` says why.
-    /// `sync_topic_options = true` copies them.
+    /// `sync_topic_options = true` copies the options.
     OPTIONS_DIFFER = Running "options_differ",
         "a topic has other options on <to> than on <from>, and its messages are still copied" =>
         "correct the reported error, if there is one; the daemon retries",
@@ -510,7 +510,7 @@ reasons! {
         "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
          [sources.<source>.routing.admission] and <reload>";
     /// Sends to a topic have failed repeatedly and are paused (its circuit breaker is open);
-    /// `/connectors/{key}/destinations` has its error.
+    /// `/connectors/{key}/destinations` has the topic's error.
     CIRCUIT_OPEN = Degraded "circuit_open",
         "writes to a topic on <to> have failed repeatedly, so the daemon pauses them" =>
         "correct the error that <to> reports; the daemon retries after cool_down";
@@ -521,8 +521,8 @@ reasons! {
         "accept that a crash of <to> can lose messages: set `require_durable = \"warn\"` in \
          [sources.<source>] and <reload>";
     /// A destination does not return messages that it acked, or was recreated while Tidegate was
-    /// not connected. They are not resent. This reason lasts for the time `degraded_after`. The
-    /// loss is reported until you acknowledge it.
+    /// not connected. The messages are not resent. This reason lasts for the time `degraded_after`.
+    /// The loss is reported until you acknowledge it.
     DESTINATION_LOST_TAIL = Degraded "destination_lost_tail",
         "<to> has lost acked messages, and the daemon does not send them again" =>
         "send the missing messages again from their origin, and give the topic durability = \
@@ -536,7 +536,7 @@ reasons! {
         "raise max_line_bytes, and <reload>",
         "skip such lines, which loses their content: set on_admission_failure to \
          \"dead_letter\" or \"drop\", and <reload>";
-    /// One of the source's files cannot be read. Each scan for files tries it again.
+    /// One of the source's files cannot be read. Each scan retries the file.
     FILE_UNREADABLE = Degraded "file_unreadable",
         "a file cannot be read, while the other files are" =>
         "make the file readable for the daemon's user; the daemon retries",
@@ -575,7 +575,8 @@ reasons! {
         "the polled server gives no complete reply" =>
         "start the server, or repair the network to it; the daemon retries",
         "correct url, ca_file or timeout, and <reload>";
-    /// The server refuses the query, or its reply is partial or malformed; no row of it is used.
+    /// The server refuses the query, or its reply is partial or malformed; no row of the reply is
+    /// used.
     QUERY_FAILED = Degraded "query_failed",
         "the query fails, and no row is skipped" =>
         "correct the error on the server; the daemon retries",
@@ -613,7 +614,7 @@ reasons! {
         "if it limits a filter, accept losses: give that filter qos = 0, and <reload>",
         "if it keeps no session, accept losses: set `clean_start = true` in [sources.<source>] \
          and <reload>";
-    /// A packet exceeds `max_packet_bytes` under `on_admission_failure = "error"`.
+    /// A packet exceeds `max_packet_bytes`, and `on_admission_failure` is `error`.
     PACKET_TOO_LARGE = Error "packet_too_large",
         "a message is larger than max_packet_bytes; the broker keeps it if its QoS is 1 or 2" =>
         "raise max_packet_bytes in [sources.<source>] to the size of that message, and <reload>",
@@ -640,7 +641,7 @@ reasons! {
         "remove its slot from synchronized_standby_slots; a failover to that standby can then \
          lose changes";
     /// The publication has no tables, or does not exist. Changes of a table are not captured until
-    /// you add it, so send its existing rows again.
+    /// you add the table, so send its existing rows again.
     PUBLICATION_EMPTY = Degraded "publication_empty",
         "the publication has no tables, so no change is captured" =>
         "add the tables to the publication; the capture then continues";
@@ -682,8 +683,8 @@ reasons! {
     UPSTREAM_PROTOCOL = Degraded "upstream_protocol",
         "<from> sent inconsistent data" =>
         "wait while the daemon retries, and please report the error if it persists";
-    /// The server sends data that this version of Tidegate does not support, and would send it
-    /// again.
+    /// The server sends data that this version of Tidegate does not support, and a retry would get
+    /// the same data.
     UPSTREAM_UNSUITED = Error "upstream_unsuited",
         "<from> sends data that this release does not support" =>
         "correct the reported problem, then <apply>";
@@ -691,8 +692,8 @@ reasons! {
     SNAPSHOT_BLOCKED = Degraded "snapshot_blocked",
         "the existing rows of a table cannot be read, while changes are still delivered" =>
         "correct the reported problem; the daemon retries";
-    /// A [migration](captures.md#migrations) has changed rows without messages. The source stays
-    /// `Running` unless it has `snapshot = "initial"` and `row_headers`.
+    /// A [migration](captures.md#migrations) has changed rows without producing messages. The
+    /// source stays `Running` unless it has `snapshot = "initial"` and `row_headers`.
     ROWS_MIGRATED = Degraded "rows_migrated",
         "a migration has changed the rows of a table, and Postgres sends no messages for that" =>
         "request a snapshot of the table";
@@ -749,7 +750,7 @@ reasons! {
         "too many rows are so recent that earlier ones may still appear" =>
         "wait; polling continues when the oldest rows have settled",
         "if this persists, lower look_back or track a finer column, and <reload>";
-    /// Within the last hour, the poller found rows behind its position that it never sent.
+    /// Within the last hour, the poller found unsent rows behind its position.
     ROWS_MISSED = Degraded "rows_missed",
         "rows have appeared behind the poller's position, and were not sent" =>
         "raise look_back in [sources.<source>] and <reload>; to send the missed rows, reset the \

@@ -78,14 +78,16 @@ pub(in crate::cli) struct SnapshotArgs {
 pub(in crate::cli) struct AbandonArgs {
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Refuse unless this is still the oldest held position; default: the one that is shown
+    /// Refuse unless this LSN is still the oldest held position; default: the position that the
+    /// command shows
     #[arg(long, value_name = "LSN", value_parser = lsn)]
     oldest: Option<Lsn>,
-    /// An LSN in the last transaction to abandon, or "current" for all that were read; default:
+    /// An LSN in the last transaction to abandon, or "current" for all transactions read; default:
     /// only the oldest batch
     #[arg(long, value_name = "LSN", value_parser = through)]
     through: Option<Through>,
-    /// Do not ask; needs --oldest, so that a repeated command loses no further rows
+    /// Do not ask for confirmation; needs --oldest, so that a repeated command loses no further
+    /// rows
     #[arg(long, requires = "oldest")]
     yes: bool,
 }

@@ -30,7 +30,7 @@ pub(in crate::cli) struct DaemonFlags {
     /// A file with the admin token; default: the configured token, or else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
-    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    /// A PEM file with the CA of the daemon's certificate; HOST:PORT then means HTTPS
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }

@@ -44,17 +44,17 @@ pub(super) enum RemoteCommand {
     Top(top::TopArgs),
     /// Pause a source of a running daemon; the pause survives restarts
     Pause(commands::SourceArgs),
-    /// Resume a paused source at the same position
+    /// Resume a paused source where it stopped
     Resume(commands::SourceArgs),
-    /// Restart a source from its saved positions, also after an error
+    /// Restart a source from its saved positions, even after an error
     Restart(commands::RestartArgs),
     /// Make a running daemon apply its changed configuration file, as SIGHUP does
     Reload(reload::ReloadArgs),
     /// Make a Postgres capture send the existing rows of a table
     Snapshot(commands::SnapshotArgs),
-    /// Give up rows that a Postgres capture cannot deliver; they are lost
+    /// Discard rows that a Postgres capture cannot deliver; the rows are lost
     AbandonBatch(commands::AbandonArgs),
-    /// Stop reporting a source's lost messages; its position is kept
+    /// Stop reporting a source's lost messages, without changing the source's position
     Acknowledge(commands::AcknowledgeArgs),
 }
 

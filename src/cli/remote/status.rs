@@ -27,7 +27,7 @@ pub(in crate::cli) struct StatusArgs {
     source: Option<String>,
     #[command(flatten)]
     target: TargetArgs,
-    /// Wait until the lag is zero, snapshots are done, and all that upstream holds now has been
+    /// Wait until the lag is zero, snapshots are done, and everything now upstream has been
     /// delivered
     #[arg(long)]
     wait_caught_up: bool,

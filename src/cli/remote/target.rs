@@ -22,13 +22,13 @@ pub(super) struct TargetArgs {
     /// The daemon's configuration file, of which only the admin table is read
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The admin interface, in place of --config: HOST:PORT, a URL or unix:/path
+    /// The daemon's admin address, in place of --config: HOST:PORT, a URL or unix:/path
     #[arg(long, value_name = "ADDRESS", conflicts_with = "config")]
     pub admin: Option<String>,
     /// A file with the admin token; default: the configured token, or else $TIDEGATE_ADMIN_TOKEN
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<String>,
-    /// A PEM file with the authority of the daemon's certificate; HOST:PORT then means HTTPS
+    /// A PEM file with the CA of the daemon's certificate; HOST:PORT then means HTTPS
     #[arg(long, value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
 }

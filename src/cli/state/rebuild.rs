@@ -19,7 +19,7 @@ pub struct RebuildArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Key of the source
+    /// The name of the source
     #[arg(long, value_name = "NAME")]
     pub source: String,
     /// Only this upstream topic; the others keep their positions
