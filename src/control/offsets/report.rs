@@ -138,7 +138,7 @@ impl Report {
         let mut report = CutoverReadiness::default();
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
-        // A server that has restarted can list a member for ever, although its client is gone.
+        // A server that has restarted can go on listing a member whose client is gone.
         let advice = "stop its members there, or delete the group there if no member is running";
         let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
         let failures: Vec<String> = self.failures().chain(active).collect();

@@ -69,7 +69,7 @@ pub(crate) struct FailbackSummary {
     pub left_behind: HeldTopics,
     /// Saves the uncopied messages from the old primary.
     pub export: ExportCommand,
-    /// The new state of each partition that has a position, once the rebuild has looked for them.
+    /// `None` until the rebuild has run. An element is `None` if its partition has no position.
     copies: Option<Vec<Option<FeedState>>>,
     /// With what was seen and what to do.
     pub obstacles: Vec<(FailbackObstacle, String)>,
