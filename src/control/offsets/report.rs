@@ -139,7 +139,9 @@ impl Report {
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
         // A server that has restarted can go on listing a member whose client is gone.
-        let advice = "stop its members there, or delete the group there if no member is running";
+        // The advice names its condition, because a forced cutover repeats the last report.
+        let advice = "stop its members there, or delete the group there if no member is running \
+                      and upstream is still reachable to supply its offsets again";
         let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
         let failures: Vec<String> = self.failures().chain(active).collect();
         if !failures.is_empty() {
