@@ -541,7 +541,8 @@ fn saves_are_counted_alone_and_beside_a_mirror() {
 #[test]
 fn a_mirror_with_nothing_to_copy_is_measured() {
     let dir = scratch();
-    let report = report(&dir, "idle --topics 3 --partitions 4 --seconds 1 --runs 1");
+    // The run lasts long enough for the mirror to check that the destination still has its copies.
+    let report = report(&dir, "idle --topics 3 --partitions 4 --seconds 10 --runs 1");
     let parts = [
         "cpu_percent",
         "machine",

@@ -92,7 +92,8 @@ fn measure(
     let overrides = Overrides::shards(&setting);
     let mut upstream = Upstream::open_on(brokers, shape)?.with_topics(args.topics)?;
     let expected = upstream.fill(u64::from(args.partitions))? * u64::from(args.topics);
-    let mut destination = upstream.destination()?;
+    // A partition that discarded its only message would look purged, and the mirror would stop.
+    let mut destination = upstream.storing_destination()?;
     let mut side =
         Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
     let what = "one message of every partition";
