@@ -29,7 +29,8 @@ pub(crate) struct NodeConns {
     /// The node, or `None` for the first configured address that answers.
     node: Option<Arc<str>>,
     /// The connections that have been opened. The first always exists, and the last is for
-    /// [`ConnChoice::Suspect`].
+    /// [`ConnChoice::Suspect`]. No connection may appear twice: giving up an additional one would
+    /// then release the first too, and nothing would dial the node again.
     slots: [Option<ConnId>; MAX_HEALTHY_CONNS + 1],
 }
 
@@ -58,9 +59,8 @@ impl NodeConns {
     ) -> Option<ConnId> {
         let other = self.any_up(ctx)?;
         let ConnChoice::Plain { most } = wanted else {
-            let own = self.slots[MAX_HEALTHY_CONNS]
-                .get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
-            return Some(if ctx.conns.is_up(*own) { *own } else { other });
+            let own = self.open_suspect_conn(ctx, dialer);
+            return own.filter(|conn| ctx.conns.is_up(*conn)).or(Some(other));
         };
         let plain = &mut self.slots[..MAX_HEALTHY_CONNS];
         let in_flight = |conn: &ConnId| ctx.conns.slot(*conn).requests_in_flight;
@@ -70,7 +70,7 @@ impl NodeConns {
         if plain.iter().flatten().all(|conn| in_flight(conn) > 0)
             && let Some(free) = plain.iter_mut().take(most).find(|slot| slot.is_none())
         {
-            *free = Some(dialer.assign(ctx, self.node.as_ref()));
+            *free = dialer.assign_unshared(ctx, self.node.as_ref());
         }
         best.or(Some(other))
     }
@@ -83,8 +83,7 @@ impl NodeConns {
     pub fn handle_down(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer, conn: ConnId) {
         let is_silent = matches!(ctx.conns.slot(conn).down_cause, Some(ConnFailure::Silent(_)));
         if is_silent && self.slots.contains(&Some(conn)) {
-            self.slots[MAX_HEALTHY_CONNS]
-                .get_or_insert_with(|| dialer.assign(ctx, self.node.as_ref()));
+            self.open_suspect_conn(ctx, dialer);
         }
         if let Some(slot) =
             self.slots[1..MAX_HEALTHY_CONNS].iter_mut().find(|slot| **slot == Some(conn))
@@ -92,5 +91,11 @@ impl NodeConns {
             *slot = None;
             ctx.conns.release_slot(dialer.feed, conn, ctx.outputs);
         }
+    }
+
+    fn open_suspect_conn(&mut self, ctx: &mut Ctx<'_>, dialer: &Dialer) -> Option<ConnId> {
+        let slot = &mut self.slots[MAX_HEALTHY_CONNS];
+        *slot = slot.or_else(|| dialer.assign_unshared(ctx, self.node.as_ref()));
+        *slot
     }
 }

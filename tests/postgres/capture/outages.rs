@@ -322,6 +322,32 @@ fn others_flow_past_a_black_hole_until_the_buffers_are_full_and_nothing_is_lost(
     daemon.stop();
 }
 
+#[test]
+fn a_capture_dials_again_after_losing_many_connections_to_a_distant_destination() {
+    let test = "a_capture_dials_again_after_losing_many_connections_to_a_distant_destination";
+    let routing = "partition_by = \"identity\"\n\
+                   [sources.shop.routing.topic_defaults]\npartitions_count = 12\n";
+    let stage = Stage::new(EVENTS, &routed(routing));
+    let Some(control) = stage.switches(test) else { return };
+    let mut daemon = stage.streaming();
+    // Large sends with late acks make the capture open a connection for each busy partition.
+    control.fault(Fault::Slow(Duration::from_millis(100)), Scope::sends(), Times::UntilCleared);
+    let mut count = 0;
+    eventually(limit(), "more connections than a short path gets", || {
+        stage.pg.sql(&format!(
+            "insert into events select n, 'a', repeat('x', 100000) \
+             from generate_series({count}, {count} + 99) n"
+        ));
+        count += 100;
+        rows(&stage, &mut daemon, "a", &Vec::from_iter(0..count));
+        when(control.connections() > 4)
+    });
+    control.disconnect_all();
+    write(&stage, count..count + 1);
+    rows(&stage, &mut daemon, "a", &Vec::from_iter(0..=count));
+    daemon.stop();
+}
+
 /// 8 MiB in one row, which does not fit what captures share of these buffers.
 const TIGHT: &str = "\nshards = 1\nmax_buffered_bytes = \"14MiB\"";
 const LARGE: &str = "repeat('x', 8 << 20)";
