@@ -27,6 +27,7 @@ use super::setup::{few, read_all, result_set};
 use crate::batch::KnownTable;
 use crate::config::{ColumnFilter, TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, quoted};
+use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::status::Status;
 use crate::status::advice::shell_word;
@@ -45,6 +46,9 @@ pub(crate) enum SentRows {
     /// Rows follow of the table with this OID, which is 0 if the decoder has none. `key` is a hash
     /// of the names of those `columns` that are their key.
     Described { oid: u32, key: u32, columns: Vec<String> },
+    /// The replication stream has named this table before the row at `place`. That is the only
+    /// trace of a partition, whose rows are sent as those of its root.
+    Announced { oid: u32, place: (Lsn, u64) },
     /// A row has moved to another key without its TOASTed values.
     Incomplete,
     /// The transaction `xid` has truncated the table as a whole.

@@ -13,7 +13,6 @@ use super::setup::{few, read_all, result_set};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
-use crate::ingest::postgres::relation::Relation;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 
@@ -120,25 +119,24 @@ impl TablePartitions {
     }
 
     /// Takes a description from the replication stream, which precedes the row at `place`.
-    pub fn handle_described(&mut self, relation: &Relation, place: (Lsn, u64)) {
-        if let Some((root, earlier)) = self.described.replace((relation.oid, place))
+    pub fn handle_described(&mut self, oid: u32, name: &TableName, place: (Lsn, u64)) {
+        if let Some((root, earlier)) = self.described.replace((oid, place))
             && earlier == place
             && self.known.len() < MAX_PARTITIONS
         {
-            let name = TableName { schema: relation.schema.clone(), name: relation.name.clone() };
-            let partition = TablePartition { name, root, arrival: DESCRIBED, file: 0 };
-            self.known.entry(relation.oid).or_insert(partition);
+            let partition =
+                TablePartition { name: name.clone(), root, arrival: DESCRIBED, file: 0 };
+            self.known.entry(oid).or_insert(partition);
         }
     }
 
-    /// Forgets the partitions that only the stream has shown, because a TRUNCATE has covered them.
-    pub fn forget_described(&mut self, root: u32) {
-        self.known.retain(|_, it| it.root != root || ![DESCRIBED, MISSED].contains(&it.arrival));
-    }
-
     /// Records that Postgres has sent a TRUNCATE of `root`, which gives each partition a new file.
+    ///
+    /// The partitions that only the stream has shown are forgotten, because their rows are gone and
+    /// Postgres describes them again before their next row. It does not do so after the TRUNCATE of
+    /// a repair, so a repair keeps them.
     pub fn handle_truncated(&mut self, root: u32, xid: u32) {
-        self.forget_described(root);
+        self.known.retain(|_, it| it.root != root || ![DESCRIBED, MISSED].contains(&it.arrival));
         self.truncated_by.extend(self.known.contains_key(&root).then_some((root, xid)));
     }
 
@@ -177,12 +175,16 @@ impl TablePartitions {
                 is_full = true;
                 continue;
             }
-            let described =
-                self.known.iter().filter(|(_, it)| (it.root, it.arrival) == (root, DESCRIBED));
-            known.extend(
-                described.map(|(oid, it)| (*oid, TablePartition { arrival: MISSED, ..it.clone() })),
-            );
             known.extend(tree.iter().map(|it| (it.oid, it.partition.clone())));
+        }
+        // The answer may be older than such a partition, and even older than its root.
+        let described = self.known.iter().filter(|(_, it)| it.arrival == DESCRIBED);
+        for (oid, partition) in described {
+            if known.len() < MAX_PARTITIONS {
+                known
+                    .entry(*oid)
+                    .or_insert(TablePartition { arrival: MISSED, ..partition.clone() });
+            }
         }
         if is_full && !self.is_full {
             let found = format!("only {MAX_PARTITIONS} partitions are watched");
@@ -235,4 +237,31 @@ impl TablePartitions {
 
 fn warning(code: &'static str, found: String, fix: &str) -> Finding {
     Finding::new(Level::Warning, code, found, "", fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ingest::postgres_cdc::setup::fixture::{rows, table};
+
+    fn answer(records: &[&str]) -> Vec<Rows> {
+        let columns = "partition_root oid schema name arrival file has_moved writer is_empty";
+        let values = |record: &&str| record.split(' ').map(|it| Some(it.to_owned())).collect();
+        rows(&Vec::from_iter(columns.split(' ')), records.iter().map(values).collect())
+    }
+
+    #[test]
+    fn a_described_partition_outlasts_an_answer_that_is_older_than_its_root() {
+        let mut partitions = TablePartitions::default();
+        partitions.handle_described(20, &table("events"), (Lsn(7), 0));
+        partitions.handle_described(21, &table("brief"), (Lsn(7), 0));
+        let mut warnings = |records: &[&str]| {
+            let found = partitions.review(&answer(records), &Tables::All, Some(10)).unwrap();
+            Vec::from_iter(found.into_iter().flatten().map(|(_, warning)| warning.code))
+        };
+        let root = ["20 20 public events 0 0 f 700 f"];
+        assert!(warnings(&[]).is_empty());
+        assert_eq!(warnings(&root), ["partition_removed"]);
+        assert!(warnings(&root).is_empty());
+    }
 }

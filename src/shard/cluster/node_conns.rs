@@ -29,8 +29,9 @@ pub(crate) struct NodeConns {
     /// The node, or `None` for the first configured address that answers.
     node: Option<Arc<str>>,
     /// The connections that have been opened. The first always exists, and the last is for
-    /// [`ConnChoice::Suspect`]. No connection may appear twice: giving up an additional one would
-    /// then release the first too, and nothing would dial the node again.
+    /// [`ConnChoice::Suspect`]. No connection may appear twice, because `release_slot` drops every
+    /// use of a connection by the feed. Giving up an additional one would then release the first
+    /// too, and nothing would dial the node again.
     slots: [Option<ConnId>; MAX_HEALTHY_CONNS + 1],
 }
 

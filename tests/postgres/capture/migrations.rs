@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use tidegate::loopback::faults::{Fault, Scope, Times};
+use tidegate::pg_wire::Lsn;
 
 use super::copies::{SOURCE, copy_of};
 use super::snapshot_writes::{INITIAL, ROWS};
@@ -186,6 +188,48 @@ fn small_tables_are_repaired_unasked_and_large_ones_by_the_command_in_status() {
     let daemon = stage.streaming();
     has("large", 4951);
     eventually(limit(), "the end of the report", || when(stage.source(&daemon)?["reason"] == ""));
+}
+
+const ROOT: &str = "create table t (id int primary key) partition by list (id)";
+/// No catalog query can see this partition, so only the replication stream shows it.
+const BRIEF_PARTITION: &str = "begin; create table brief partition of t default; \
+    insert into t select generate_series(1, 40); drop table brief; commit";
+
+/// Waits until the rows of that partition have arrived, and a TRUNCATE has removed them again.
+fn await_removal_of_brief_partition(stage: &Stage, daemon: &mut Daemon) {
+    stage.wait_confirmed(daemon);
+    eventually(limit(), "the repair", || when(operations(stage, "t").ends_with("TIT")));
+    eventually(limit(), "an empty copy", || when(copy_of(stage, "t").is_empty()));
+}
+
+#[test]
+fn a_partition_that_comes_and_goes_right_after_a_truncate_is_repaired() {
+    let stage = Stage::new(ROOT, SOURCE);
+    started(&stage, 1).stop();
+    stage.pg.sql(&BRIEF_PARTITION.replace("begin;", "begin; truncate t;"));
+    await_removal_of_brief_partition(&stage, &mut stage.streaming());
+}
+
+#[test]
+fn a_partition_that_comes_and_goes_during_a_repair_is_repaired() {
+    let test = "a_partition_that_comes_and_goes_during_a_repair_is_repaired";
+    let old = "create table old partition of t default; insert into t values (0)";
+    let stage = Stage::new(&format!("{ROOT}; {old}"), SOURCE);
+    let Some(control) = stage.switches(test) else { return };
+    started(&stage, 1).stop();
+    stage.pg.sql("drop table old");
+    control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
+    let mut daemon = stage.streaming();
+    eventually(limit(), "the first TRUNCATE", || when(control.held() > 0));
+    stage.pg.sql(BRIEF_PARTITION);
+    let end = stage.wal_end();
+    eventually(limit(), "the capture to read the rows", || {
+        let received = stage.source(&daemon)?["capture"]["received"].as_str()?.parse::<Lsn>();
+        when(received.expect("an LSN").0 >= end)
+    });
+    control.clear_all();
+    control.release_held();
+    await_removal_of_brief_partition(&stage, &mut daemon);
 }
 
 #[test]

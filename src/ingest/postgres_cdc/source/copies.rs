@@ -8,11 +8,9 @@ use crate::batch::KnownTable;
 use crate::config::{CapturePlan, EnvelopePlan, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::finding::Finding;
-use crate::ingest::postgres::relation::Relation;
 use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows};
 use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::source::BatchId;
-use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 use crate::status::problem::Problem;
 use crate::status::snapshots::SnapshotRequest;
@@ -110,13 +108,6 @@ impl TableCopies {
         Ok(())
     }
 
-    /// Takes a description from the replication stream, which precedes the row at `place`.
-    pub fn handle_described(&mut self, relation: &Relation, place: (Lsn, u64)) {
-        if self.are_promised() {
-            self.partitions.handle_described(relation, place);
-        }
-    }
-
     /// Takes what the messages of a turn have shown. The next catalog query acts on it.
     pub fn handle_sent(
         &mut self,
@@ -124,8 +115,12 @@ impl TableCopies {
         sent: SentRows,
         snapshots: &mut TableSnapshots,
     ) {
-        if let SentRows::Truncated { oid, xid } = sent {
-            self.partitions.handle_truncated(oid, xid);
+        match sent {
+            SentRows::Announced { oid, place } if self.are_promised() => {
+                return self.partitions.handle_described(oid, table, place);
+            }
+            SentRows::Truncated { oid, xid } => self.partitions.handle_truncated(oid, xid),
+            _ => {}
         }
         // A snapshot that is still reading reads a moved row again by itself.
         if self.are_promised()
@@ -162,7 +157,6 @@ impl TableCopies {
     pub fn acked(&mut self, below: BatchId, snapshots: &mut TableSnapshots) {
         if snapshots.truncates.acked(below) {
             for oid in self.migrations.finish_truncates() {
-                self.partitions.forget_described(oid);
                 snapshots.queue.start_over_after_migration(oid);
             }
             self.needs_query = true;

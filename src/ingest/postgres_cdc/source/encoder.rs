@@ -71,7 +71,8 @@ pub(super) struct RowEncoder {
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
     /// the decoder reports table OIDs.
     pub unsaved_new_tables: Vec<KnownTable>,
-    /// What the messages of this turn say about the copies of their tables.
+    /// What the messages of this turn say about the copies of their tables. The order is that of
+    /// the stream, because a TRUNCATE covers only the rows that precede it.
     pub sent_rows: Vec<(TableName, SentRows)>,
     /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
     /// skipped.
@@ -358,7 +359,7 @@ impl RowEncoder {
         }
     }
 
-    fn note_sent_rows(&mut self, relation: &Relation, sent: SentRows) {
+    pub fn note_sent_rows(&mut self, relation: &Relation, sent: SentRows) {
         let (schema, name) = relation.configured();
         self.sent_rows.push((TableName { schema: schema.into(), name: name.into() }, sent));
     }

@@ -22,6 +22,7 @@ use crate::ingest::postgres::errors::change_lsn;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
 use crate::ingest::postgres_cdc::columns::shapes::Shapes;
 use crate::ingest::postgres_cdc::confirm::{Confirm, Status, Verdict};
+use crate::ingest::postgres_cdc::migrations::SentRows;
 use crate::ingest::postgres_cdc::setup::fixes::SkipTarget;
 use crate::ingest::postgres_cdc::stream::POSTGRES_EPOCH_US;
 use crate::ingest::postgres_cdc::{Position, StreamError};
@@ -107,7 +108,7 @@ impl CaptureStream {
         }
         let relation = described.and_then(|oid| stream.relations_and_xid().0.get(oid));
         if let Some((relation, place)) = relation.zip(place) {
-            self.saved_slot_state.copies.handle_described(relation, place);
+            self.encoder.note_sent_rows(relation, SentRows::Announced { oid: relation.oid, place });
         }
     }
 
