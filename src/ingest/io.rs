@@ -66,6 +66,9 @@ pub(crate) enum Action {
     Save,
     /// Save the checkpoint at once, answered by [`SourceEvent::Saved`].
     SaveNow,
+    /// Save the checkpoint at once, and send nothing until it is on disk. This is for facts about
+    /// the appended messages that the source could not find out again after a crash.
+    SaveBeforeSending,
     /// The outcome of `Source::commit`.
     Committed(Result<(), String>),
     /// The position has moved without a batch, which ends a series of failures.

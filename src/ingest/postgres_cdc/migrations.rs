@@ -44,11 +44,14 @@ const MAX_COMMANDS: usize = 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SentRows {
     /// Rows follow of the table with this OID, which is 0 if the decoder has none. `key` is a hash
-    /// of the names of those `columns` that are their key.
-    Described { oid: u32, key: u32, columns: Vec<String> },
+    /// of the names of those `columns` that are their key. `xid` is the transaction of the first
+    /// row, or 0 in a snapshot.
+    Described { oid: u32, xid: u32, key: u32, columns: Vec<String> },
     /// The replication stream has named this table before the row at `place`. That is the only
     /// trace of a partition, whose rows are sent as those of its root.
     Announced { oid: u32, place: (Lsn, u64) },
+    /// A snapshot is about to read this table as a partition of `root`.
+    Scanned { oid: u32, root: u32 },
     /// A row has moved to another key without its TOASTed values.
     Incomplete,
     /// The transaction `xid` has truncated the table as a whole.
@@ -106,6 +109,10 @@ impl Migrations {
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
         let named = self.tables.iter().map(|(name, table)| table.to_saved(Some(name)));
         named.chain(self.unnamed.values().map(|table| table.to_saved(None)))
+    }
+
+    pub fn saved_entry(&self, name: &TableName) -> Option<KnownTable> {
+        self.tables.get(name).map(|table| table.to_saved(Some(name)))
     }
 
     /// The query that reads the definitions of the `captured` tables, as far as `publication` has
@@ -225,7 +232,7 @@ impl Migrations {
     /// unfinished snapshot of it must start over.
     pub fn observe(&mut self, name: &TableName, sent: SentRows) -> Option<u32> {
         let table = self.entry(name, true)?;
-        let SentRows::Described { oid, key, columns } = sent else {
+        let SentRows::Described { oid, xid, key, columns } = sent else {
             if sent == SentRows::Incomplete {
                 table.mark(Staleness::Values);
                 (table.has_incomplete_rows, table.needs_operator) = (true, true);
@@ -235,6 +242,9 @@ impl Migrations {
         let is_new = oid != 0 && oid != table.oid;
         let is_replaced = is_new && table.hand_over(oid);
         table.sent_columns.extend(columns);
+        if xid != 0 && (table.sent_key.is_none() || table.fingerprint.is_none()) {
+            table.first_xid.get_or_insert(xid);
+        }
         let mut staleness = (table.adopt_key(key) || is_replaced).then_some(Staleness::Rows);
         let has_oid =
             |(other, it): &(&TableName, &mut WatchedTable)| it.oid == oid && *other != name;
@@ -246,6 +256,13 @@ impl Migrations {
             staleness = staleness.max(Some(Staleness::Values));
         }
         Some(self.tables.get_mut(name)?.mark(staleness?))
+    }
+
+    /// Records that Postgres has sent the TRUNCATE with which transaction `xid` rewrote this table.
+    pub fn handle_truncated(&mut self, name: &TableName, xid: u32) {
+        if let Some(table) = self.entry(name, false) {
+            table.first_xid = table.first_xid.map(|_| xid.wrapping_add(1));
+        }
     }
 
     /// Records that rows have come or gone with a partition of this table.

@@ -4,11 +4,11 @@
 //! detached, dropped or truncated. This module finds those events by comparing the current
 //! partitions with the previous ones, even across a restart. A partition that comes and goes
 //! between two comparisons shows only in the replication stream, which describes it right after its
-//! root.
+//! root, or in a chunk of a snapshot.
 
 use std::collections::BTreeMap;
 
-use super::migrations::LOCKED;
+use super::migrations::{LOCKED, SentRows};
 use super::setup::{few, read_all, result_set};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
@@ -21,9 +21,9 @@ const MAX_PARTITIONS: usize = 4096;
 /// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
 /// reaches. The lower half is the entry's `arrival`.
 const MARK: u64 = 0xFFFF_FFFD;
-/// The `arrival` of a partition that only the replication stream has shown. If the next query
-/// lacks it, it becomes `MISSED`, because that query may have begun before the partition was
-/// created. No transaction has these ids.
+/// The `arrival` of a partition that no catalog query has shown yet. If the next query lacks it, it
+/// becomes `MISSED`, because that query may have begun before the partition was created.
+/// No transaction has these ids.
 const DESCRIBED: u32 = 1;
 const MISSED: u32 = 2;
 
@@ -122,12 +122,20 @@ impl TablePartitions {
     pub fn handle_described(&mut self, oid: u32, name: &TableName, place: (Lsn, u64)) {
         if let Some((root, earlier)) = self.described.replace((oid, place))
             && earlier == place
-            && self.known.len() < MAX_PARTITIONS
         {
+            self.remember(oid, name, root);
+        }
+    }
+
+    /// Records that rows of a partition are being sent. Returns whether the partition was added.
+    pub fn remember(&mut self, oid: u32, name: &TableName, root: u32) -> bool {
+        let is_added = self.known.len() < MAX_PARTITIONS && !self.known.contains_key(&oid);
+        if is_added {
             let partition =
                 TablePartition { name: name.clone(), root, arrival: DESCRIBED, file: 0 };
-            self.known.entry(oid).or_insert(partition);
+            self.known.insert(oid, partition);
         }
+        is_added
     }
 
     /// Records that Postgres has sent a TRUNCATE of `root`, which gives each partition a new file.
@@ -233,6 +241,27 @@ impl TablePartitions {
         };
         events.map(describe).collect()
     }
+}
+
+/// The statement with which a chunk of a snapshot lists the attached partitions of `root`. The
+/// stream does not show such a partition unless its rows change.
+pub(super) fn scanned_sql(root: u32) -> String {
+    format!(
+        "SELECT {root} AS scanned_root, c.oid, n.nspname AS schema, c.relname AS name \
+         FROM pg_catalog.pg_partition_tree({root}::pg_catalog.oid) t \
+         JOIN pg_catalog.pg_class c ON c.oid = t.relid \
+         JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
+         WHERE t.level > 0 AND {HAS_MOVED} LIMIT {MAX_PARTITIONS}"
+    )
+}
+
+/// Reads the partitions from an answer that may include the one to [`scanned_sql`].
+pub(super) fn read_scanned(answer: &[Rows]) -> Result<Vec<(TableName, SentRows)>, Finding> {
+    let rows = result_set(answer, "scanned_root").unwrap_or_default();
+    read_all("the partitions of a snapshot", rows, |row| {
+        let (oid, root) = (row.parsed("oid")?, row.parsed("scanned_root")?);
+        Ok((row.table("schema", "name")?, SentRows::Scanned { oid, root }))
+    })
 }
 
 fn warning(code: &'static str, found: String, fix: &str) -> Finding {

@@ -462,6 +462,7 @@ impl RoutedFeed {
             RoutedStage::Failing { .. } => !ctx.paused,
             _ => true,
         };
+        let may_send = may_send && !self.runner.sends_await_save(ctx);
         self.runner.delivery.send_due_requests(ctx, may_send);
     }
 
@@ -555,13 +556,14 @@ impl RoutedFeed {
 
     /// Finishes the partly sent batches during a drain. Sends start only in the first half of the
     /// remaining time, which leaves the second half for their acks and the last save. Returns
-    /// whether a reply is outstanding.
+    /// whether a reply is outstanding, or such a batch waits for a save.
     fn send_while_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) -> bool {
         let now = ctx.now.mono;
         let send_until = if ctx.paused { now } else { now + until.since(now) / 2 };
         self.runner.delivery.producer.drain(send_until);
         self.send_due_requests(ctx);
-        self.runner.delivery.producer.outstanding() > 0
+        let producer = &self.runner.delivery.producer;
+        producer.outstanding() > 0 || self.runner.sends_await_save(ctx) && producer.is_half_done()
     }
 
     fn finish_draining(&mut self, ctx: &mut Ctx<'_>, until: Millis) {

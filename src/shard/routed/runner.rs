@@ -62,6 +62,8 @@ pub(super) struct SourceRunner {
     requested_actions: Vec<Action>,
     /// The generation of the save that the source requested with [`Action::SaveNow`] and waits for.
     awaited_save_generation: Option<u64>,
+    /// Nothing is sent until the save with this generation is on disk.
+    generation_before_sending: u64,
     /// The number that identifies the operator's abandon command (an order to give up undelivered
     /// batches) that the source is working on.
     abandon_command_number: Option<u64>,
@@ -101,6 +103,7 @@ impl SourceRunner {
             is_waiting_for_acks: false,
             requested_actions: Vec::new(),
             awaited_save_generation: None,
+            generation_before_sending: 0,
             abandon_command_number: None,
             answers_awaiting_save: Vec::new(),
         }
@@ -154,6 +157,11 @@ impl SourceRunner {
     pub fn set_problem(&mut self, problem: Problem, now: Now) {
         self.advised_problem = problem.advice.is_some().then(|| problem.clone());
         self.condition.update(problem.reason, problem.detail, now);
+    }
+
+    /// Whether the save that [`Action::SaveBeforeSending`] has requested is not on disk yet.
+    pub fn sends_await_save(&self, ctx: &Ctx<'_>) -> bool {
+        !ctx.commit_lane.reached(self.generation_before_sending)
     }
 
     /// Polls the source until it is idle or the buffers are full.
@@ -421,6 +429,9 @@ impl SourceRunner {
             Action::SaveNow => {
                 delivery.state.clean_stop = false;
                 self.awaited_save_generation = Some(delivery.request_immediate_save(ctx));
+            }
+            Action::SaveBeforeSending => {
+                self.generation_before_sending = delivery.request_immediate_save(ctx);
             }
             Action::Committed(result) => {
                 delivery.barrier.end_commit(result.is_ok());

@@ -12,7 +12,7 @@ use crate::support::stage::{Stage, limit};
 use crate::support::{Advice, Daemon, eventually, when};
 
 /// In each of these, `$t` stands for a table of its own.
-const MIGRATIONS: [&str; 17] = [
+const MIGRATIONS: [&str; 18] = [
     "alter table $t add b bool default true not null; alter table $t alter b drop default",
     "alter table $t add b int default 1; alter table $t alter b drop default; vacuum full $t",
     "alter table $t add b uuid default gen_random_uuid(); alter table $t alter b drop default",
@@ -22,6 +22,7 @@ const MIGRATIONS: [&str; 17] = [
     "alter table $t alter n type int using n * 100",
     "alter table $t alter n type int using n * 100; vacuum full $t",
     "begin; alter table $t alter n type int using -n; alter table $t alter n set default 1; commit",
+    "alter table $t alter preset type int using preset + 1; vacuum full $t",
     "alter table $t alter old type int using old + 1",
     "alter table $t alter at type timestamptz",
     "alter table $t rename n to m",
@@ -50,7 +51,7 @@ const HARMLESS: [&str; 13] = [
 
 /// The column `old` has a default that only the catalog supplies, until the table is rewritten.
 const TABLE: &str = "create type $t_kind as enum ('a'); create table $t (id int primary key, \
-    n int, note varchar(10), at timestamp, kind $t_kind); \
+    n int, note varchar(10), at timestamp, kind $t_kind, preset int default 3); \
     insert into $t values (1, 2, 'x', now(), 'a'); alter table $t add old int default 7";
 
 fn named(prefix: &str, statements: &[&str]) -> String {
@@ -142,7 +143,7 @@ fn each_migration_while_the_daemon_is_down_is_reported_until_its_snapshot_is_don
         Advice::of(&source).follow(&stage.home, None, None);
     }
     let expected = (0..MIGRATIONS.len()).map(|at| format!("m{at:02}"));
-    assert_eq!(reported, expected.chain(["m16_renamed".to_owned()]).collect());
+    assert_eq!(reported, expected.chain(["m17_renamed".to_owned()]).collect());
     assert_eq!(stage.reason(&mut daemon, "")["reason"], "");
 }
 
@@ -230,6 +231,81 @@ fn a_partition_that_comes_and_goes_during_a_repair_is_repaired() {
     control.clear_all();
     control.release_held();
     await_removal_of_brief_partition(&stage, &mut daemon);
+}
+
+/// Waits until the copy of a table has exactly the rows with these ids.
+#[track_caller]
+fn await_ids(stage: &Stage, table: &str, ids: &[u32]) {
+    eventually(limit(), &format!("the ids {ids:?} in {table}"), || {
+        when(copy_of(stage, table).iter().map(|row| &row["id"]).eq(ids))
+    });
+}
+
+#[test]
+fn a_partition_that_only_a_snapshot_has_seen_is_repaired() {
+    let tables = "create table old partition of t for values in (1); insert into t values (1); \
+        create table brief (like t including all); insert into brief values (2)";
+    let stage = Stage::new(&format!("{ROOT}; {tables}"), &SOURCE.replace("public.*", "t"));
+    let daemon = started(&stage, 1);
+    let mut session = stage.pg.session("postgres");
+    // The lock delays the snapshot, but not the catalog query that precedes it.
+    session.sql("begin; lock table old; alter table t attach partition brief for values in (2)");
+    let config = stage.home.config_file().display().to_string();
+    assert_eq!(stage.home.run(&["snapshot", "shop", "--table", "t", "--config", &config]).0, 0);
+    let waits = "select exists (select from pg_locks where not granted)";
+    eventually(limit(), "the snapshot to wait", || when(stage.pg.value(waits) == "t"));
+    session.sql("commit");
+    await_ids(&stage, "t", &[1, 2]);
+    daemon.kill();
+    session.sql("drop table brief");
+    let _daemon = stage.streaming();
+    await_ids(&stage, "t", &[1]);
+}
+
+#[test]
+fn the_key_of_rows_that_were_sent_just_before_a_kill_is_remembered() {
+    let test = "the_key_of_rows_that_were_sent_just_before_a_kill_is_remembered";
+    let sql = "create table t (id int primary key, k int); alter table t replica identity full";
+    let stage = Stage::new(sql, SOURCE);
+    let Some(control) = stage.switches(test) else { return };
+    let mut daemon = started(&stage, 1);
+    stage.wait_confirmed(&mut daemon);
+    control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
+    stage.pg.sql("insert into t values (1, 0)");
+    eventually(limit(), "the row", || when(control.held() > 0));
+    daemon.kill();
+    control.clear_all();
+    stage.pg.sql("alter table t drop constraint t_pkey, add primary key (k, id)");
+    let mut daemon = stage.streaming();
+    stage.wait_confirmed(&mut daemon);
+    await_ids(&stage, "t", &[1]);
+}
+
+#[test]
+fn keys_that_disappear_before_the_first_check_of_a_table_are_repaired() {
+    let publication = "create publication tidegate_shop for tables in schema public \
+        with (publish_via_partition_root)";
+    let stage = Stage::new(publication, SOURCE);
+    stage.streaming().stop();
+    let create = "create table $t (id serial primary key, n int); insert into $t values (1)";
+    let convert = "alter table $t alter id type bigint using id + 1";
+    let partitioned = "create table $t (id int primary key) partition by list (id); \
+        create table $t_all partition of $t default; insert into $t values (1)";
+    let cases = [
+        ("converted", format!("{create}; {convert}; vacuum full $t"), 2, true),
+        ("at_once", format!("begin; {create}; {convert}; commit"), 2, true),
+        ("parted", format!("{partitioned}; truncate $t_all; insert into $t values (2)"), 2, true),
+        ("vacuumed", format!("begin; {create}; commit; vacuum full $t"), 1, false),
+        ("widened", format!("{create}; alter table $t alter n type bigint"), 1, false),
+    ];
+    for (table, sql, ..) in &cases {
+        stage.pg.sql(&sql.replace("$t", table));
+    }
+    let _daemon = started(&stage, cases.len());
+    for (table, _, id, needs_truncate) in cases {
+        await_ids(&stage, table, &[id]);
+        assert_eq!(operations(&stage, table).contains('T'), needs_truncate, "{table}");
+    }
 }
 
 #[test]

@@ -36,6 +36,17 @@ const REWRITE: &str = "SELECT w.xmin AS writer, w.cmin AS command FROM pg_catalo
 const COLUMNS: &str = "pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
     AND a.attrelid = c.oid AND a.attnum > 0";
 
+/// Whether column `a` is in the key of table `c`.
+const IS_KEY: &str = "(SELECT pg_catalog.bool_or(a.attnum = ANY (i.indkey)) \
+    FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND (i.indisprimary OR i.indisreplident)) \
+    IS NOT FALSE";
+
+/// The default of column `a`. `ALTER COLUMN … TYPE` stores it again, under a new OID and without
+/// its positions in the text of the original statement, so neither may count.
+const DEFAULT: &str = "SELECT pg_catalog.regexp_replace(adbin::pg_catalog.text, \
+    'location -?[0-9]+', '', 'g') FROM pg_catalog.pg_attrdef \
+    WHERE adrelid = c.oid AND adnum = a.attnum";
+
 /// The labels `e` of type `t`, if that is an enum, or an array or domain of one.
 const LABELS: &str =
     "pg_catalog.pg_enum e WHERE e.enumtypid IN (t.oid, t.typelem, t.typbasetype) ORDER BY e.oid";
@@ -76,6 +87,20 @@ pub(super) fn sizes_sql(publication: Option<&str>, tables: &[&TableName]) -> Str
     )
 }
 
+/// The query for [`CatalogTable::rekeyed_by`] of table `c`. A table's first file has the number of
+/// the table, and the catalog row of a system column is written only when the table is created.
+fn rekeyed_by_sql() -> String {
+    format!(
+        "SELECT writer FROM (SELECT xmin AS writer FROM pg_catalog.pg_class \
+         WHERE oid = ANY (tree.ids) AND oid <> c.oid AND relfilenode NOT IN (0, oid) \
+         UNION ALL SELECT a.xmin FROM {COLUMNS} \
+         JOIN pg_catalog.pg_attribute sys ON sys.attrelid = c.oid AND sys.attnum = -1 \
+         WHERE c.relfilenode NOT IN (0, c.oid) AND {IS_KEY} \
+         AND (a.xmin <> sys.xmin OR c.xmin = sys.xmin AND NOT a.cmin = sys.cmin)) w \
+         WHERE pg_catalog.age(writer) >= 0 ORDER BY pg_catalog.age(writer) LIMIT 1"
+    )
+}
+
 /// The query for the [`CatalogTable`]s of `captured`. It omits the columns of the tables that have
 /// these `digests`, and of those that it defers to the next query. It measures a table only if
 /// nobody has locked it, so that it never waits for a migration.
@@ -92,7 +117,7 @@ pub(super) fn sql<'a>(
         None => "true",
     };
     let digests: Vec<String> = digests.iter().map(i64::to_string).collect();
-    let is_captured = may_select(captured);
+    let (is_captured, rekeyed_by) = (may_select(captured), rekeyed_by_sql());
     let has_room = format!(
         "pg_catalog.sum(c.relnatts) FILTER (WHERE NOT k.is_known) OVER (ORDER BY c.oid) \
          - c.relnatts < {COLUMNS_PER_QUERY}"
@@ -107,18 +132,17 @@ pub(super) fn sql<'a>(
          c.relnatts AS last_column, NOT k.is_known AND NOT {has_room} AS is_deferred, \
          CASE WHEN NOT k.is_known AND c.relkind = 'r' AND c.relpages = 0 AND c.oid NOT IN \
          ({LOCKED}) THEN pg_catalog.pg_relation_size(c.oid) = 0 END AS is_empty, \
+         CASE WHEN NOT k.is_known THEN ({rekeyed_by}) END AS rekeyed_by, \
          CASE WHEN NOT k.is_known AND {has_room} THEN (SELECT COALESCE(pg_catalog.json_agg(x \
          ORDER BY x.number), '[]') FROM (SELECT a.attnum AS number, a.attname AS name, \
          NOT a.attisdropped AND (p.sent ? a.attname::pg_catalog.text) IS NOT FALSE \
          AND (a.attgenerated = '' OR {sends_generated}) AS is_sent, \
-         (SELECT pg_catalog.bool_or(a.attnum = ANY (i.indkey)) FROM pg_catalog.pg_index i \
-         WHERE i.indrelid = c.oid AND (i.indisprimary OR i.indisreplident)) IS NOT FALSE \
-         AS is_key, \
+         {IS_KEY} AS is_key, \
          COALESCE(NULLIF(t.oid, 1043), 25)::pg_catalog.int8 AS type_oid, \
          ARRAY(SELECT pg_catalog.json_build_array(e.oid::pg_catalog.int8, e.enumlabel) \
          FROM {LABELS}) AS labels, a.xmin::pg_catalog.text AS version, \
-         pg_catalog.hashtext(pg_catalog.concat(pg_catalog.to_jsonb(a) - 'atttypmod', (SELECT oid \
-         FROM pg_catalog.pg_attrdef WHERE adrelid = c.oid AND adnum = a.attnum))) AS properties, \
+         pg_catalog.hashtext(pg_catalog.concat(pg_catalog.to_jsonb(a) - 'atttypmod', ({DEFAULT}))) \
+         AS properties, \
          EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE m.attrelid = ANY (tree.ids) \
          AND m.attname = a.attname AND m.atthasmissing) AS has_fast_default, \
          a.atthasdef OR a.attnotnull OR t.typdefault IS NOT NULL \
@@ -185,6 +209,9 @@ pub(super) struct CatalogTable {
     /// A hash of the numbers of its data files.
     pub files: u32,
     pub is_empty: bool,
+    /// The latest transaction that may have removed keys without a message, because it has altered
+    /// a rewritten partition, or a key column of the rewritten table.
+    pub rekeyed_by: Option<u32>,
     /// The number of its newest column, even if that was dropped.
     pub last_column: u32,
     /// `None` if nothing has changed since the previous query, or if the next one will have them.
@@ -249,8 +276,14 @@ impl CatalogTable {
             files: row.parsed::<i32>("files")?.cast_unsigned(),
             last_column: row.parsed("last_column")?,
             is_empty: row.value("is_empty") == Some("t"),
+            rekeyed_by: row.optional("rekeyed_by")?,
             columns: row.json("columns")?,
         })
+    }
+
+    /// Whether keys that transaction `xid` has written may have disappeared without a message.
+    pub fn may_have_lost_keys_since(&self, xid: u32) -> bool {
+        self.rekeyed_by.is_some_and(|writer| writer.wrapping_sub(xid).cast_signed() >= 0)
     }
 
     fn sent_columns(&self) -> impl Iterator<Item = &CatalogColumn> {
@@ -309,7 +342,9 @@ impl CatalogTable {
             _ => it.is_of_rewrite && it.precedes_rewrite,
         };
         // `ALTER COLUMN … TYPE` with the same type writes the catalog row and changes no setting.
-        let is_retyped = now.versions != before.versions && now.properties == before.properties;
+        // A fingerprint without a key is from release 0.5.0, which hashed the settings differently.
+        let has_new_setting = now.properties != before.properties && before.key != 0;
+        let is_retyped = now.versions != before.versions && !has_new_setting;
         let is_converted = is_rewritten && (is_retyped || self.sent_columns().any(caused_rewrite));
         let has_migrated = now.definition != before.definition
             || is_converted

@@ -33,6 +33,7 @@ fn table(name: &str) -> CatalogTable {
         name,
         files: 0xabc,
         is_empty: false,
+        rekeyed_by: None,
         last_column: 3,
         columns,
     }
@@ -57,7 +58,7 @@ fn written(migrations: &Migrations) -> String {
 }
 
 fn described(oid: u32, key: u32) -> SentRows {
-    SentRows::Described { oid, key, columns: Vec::new() }
+    SentRows::Described { oid, xid: 740, key, columns: Vec::new() }
 }
 
 fn advice(migrations: &Migrations) -> String {
@@ -77,6 +78,16 @@ fn the_entries_of_the_last_release_open_and_the_saved_form_is_frozen() {
     migrations.request_repair(&named("B b")).unwrap();
     assert_eq!(written(&migrations), GOLDEN);
     assert_eq!(read(GOLDEN).tables, migrations.tables);
+}
+
+#[test]
+fn a_conversion_during_an_upgrade_is_found_although_the_settings_have_another_hash() {
+    let mut converted = CatalogTable { files: 0xdef, ..table("a") };
+    let id = &mut converted.columns.as_mut().unwrap()[0];
+    (id.version, id.properties) = ("750".to_owned(), 9);
+    for (saved, expected) in [(RELEASED, Some(Staleness::Rows)), (GOLDEN, None)] {
+        assert_eq!(read(saved).entry(&named("a"), false).unwrap().compare(&converted), expected);
+    }
 }
 
 #[test]

@@ -32,6 +32,9 @@ pub(super) struct WatchedTable {
     pub fingerprint: Option<Fingerprint>,
     /// A hash of the key columns of the rows that were sent last, unless no row was sent.
     pub sent_key: Option<u32>,
+    /// The transaction of the table's first streamed row, until a catalog query has followed it.
+    /// That row can be older than the first fingerprint, so fingerprints cannot vouch for it.
+    pub first_xid: Option<u32>,
     pub staleness: Option<Staleness>,
     /// Whether the copies are to be repaired. The fields after this one are not saved.
     pub is_requested: bool,
@@ -82,13 +85,16 @@ impl WatchedTable {
         let mut unknown = std::mem::take(table.columns.as_ref().map(|_| &mut self.sent_columns)?);
         table.columns.iter().flatten().for_each(|column| _ = unknown.remove(&column.name));
         let before = self.fingerprint.replace(table.fingerprint());
+        if self.first_xid.take().is_some_and(|xid| table.may_have_lost_keys_since(xid)) {
+            return Some(Staleness::Rows);
+        }
         let staleness = before.and_then(|before| table.staleness_since(&before));
         staleness.or((!unknown.is_empty() && !table.is_empty).then_some(Staleness::Values))
     }
 
     /// Whether the next catalog query must describe the table even if it seems unchanged.
     pub fn awaits_definition(&self) -> bool {
-        self.fingerprint.is_none() || !self.sent_columns.is_empty()
+        self.fingerprint.is_none() || self.first_xid.is_some() || !self.sent_columns.is_empty()
     }
 
     /// Records that a TRUNCATE has emptied the copies, and returns the table's OID.
@@ -100,9 +106,9 @@ impl WatchedTable {
     }
 
     pub fn forget_staleness(&mut self) {
-        let WatchedTable { oid, fingerprint, sent_key, .. } = *self;
+        let WatchedTable { oid, fingerprint, sent_key, first_xid, .. } = *self;
         let sent_key = sent_key.filter(|_| oid != 0);
-        *self = WatchedTable { oid, fingerprint, sent_key, ..WatchedTable::default() };
+        *self = WatchedTable { oid, fingerprint, sent_key, first_xid, ..WatchedTable::default() };
     }
 
     /// The saved entry. Its field `oid` is 0, so that an older release does not take it for a
@@ -117,7 +123,7 @@ impl WatchedTable {
             oid: 0,
             name: numbers.map(|number| format!("{number:x} ")).collect::<String>() + &name,
             schema: self.staleness.map(|_| name).unwrap_or_default(),
-            since: self.oid.into(),
+            since: (u64::from(self.first_xid.unwrap_or(0)) << 32) | u64::from(self.oid),
             custody: MARK,
         }
     }
@@ -135,6 +141,8 @@ impl WatchedTable {
             if flags & HAS_STALE_ROWS == 0 { Staleness::Values } else { Staleness::Rows };
         let table = WatchedTable {
             oid: entry.since as u32,
+            // Release 0.5.0 has saved 0 or 1 here. No transaction has these ids.
+            first_xid: Some((entry.since >> 32) as u32).filter(|xid| *xid > 1),
             fingerprint: Some(Fingerprint::from_numbers(fingerprint))
                 .filter(|it| *it != Fingerprint::default()),
             sent_key: Some(sent_key).filter(|key| *key != 0),

@@ -2,6 +2,7 @@
 
 use super::PREFIX;
 use super::catalog::{KeyColumn, SnapshotLayout};
+use crate::ingest::postgres_cdc::partitions;
 use crate::pg_wire::data_row::Values;
 use crate::pg_wire::money;
 use crate::pg_wire::query::{self, quote_identifier, quote_literal};
@@ -77,8 +78,12 @@ pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> St
         true => (format!("LOCK TABLE {table} IN ACCESS SHARE MODE"), "true".to_owned()),
         false => (format!("SELECT FROM {table} LIMIT 0"), is_current(layout)),
     };
+    let partitions = match layout.is_partitioned {
+        true => partitions::scanned_sql(layout.oid) + "; ",
+        false => String::new(),
+    };
     format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {lock}; \
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {lock}; {partitions}\
          {describe}; SELECT {SNAPSHOT}, {SERVER}, {is_current} AS is_current, \
          pg_catalog.set_config('enable_sort', '{has_condition}', true), \
          pg_catalog.set_config('enable_indexscan', '{has_key}', true), \

@@ -1,5 +1,9 @@
 //! Reports migrations that make a consumer's copy of a table wrong, and starts the repairs.
 //! [`Migrations`] has the rules.
+//!
+//! What the capture learns about the copies is saved before it sends further messages. For example,
+//! a snapshot sends rows under the table's current key. If the daemon were killed before it had
+//! saved that key, and the table then got another one, nothing would reveal those rows.
 
 use std::sync::Arc;
 
@@ -101,34 +105,47 @@ impl TableCopies {
             ));
         }
         if outcome.must_save || changes.is_some() {
-            cx.request(Action::Save);
+            cx.request(if self.are_promised() { Action::SaveBeforeSending } else { Action::Save });
         }
         snapshots.truncates.may_be_due = true;
         self.needs_query |= outcome.is_partial;
         Ok(())
     }
 
-    /// Takes what the messages of a turn have shown. The next catalog query acts on it.
+    /// Takes what a message has shown. The next catalog query acts on it.
     pub fn handle_sent(
         &mut self,
+        cx: &mut SourceCtx<'_>,
         table: &TableName,
         sent: SentRows,
         snapshots: &mut TableSnapshots,
     ) {
-        match sent {
-            SentRows::Announced { oid, place } if self.are_promised() => {
-                return self.partitions.handle_described(oid, table, place);
-            }
-            SentRows::Truncated { oid, xid } => self.partitions.handle_truncated(oid, xid),
-            _ => {}
+        if let SentRows::Truncated { oid, xid } = sent {
+            self.partitions.handle_truncated(oid, xid);
         }
-        // A snapshot that is still reading reads a moved row again by itself.
-        if self.are_promised()
-            && snapshots.watches(table)
-            && !(sent == SentRows::Incomplete && snapshots.queue.is_reading(table))
-            && let Some(oid) = self.migrations.observe(table, sent)
-        {
-            snapshots.queue.start_over_after_migration(oid);
+        match sent {
+            _ if !self.are_promised() => {}
+            SentRows::Announced { oid, place } => {
+                self.partitions.handle_described(oid, table, place)
+            }
+            SentRows::Scanned { oid, root } => {
+                if self.partitions.remember(oid, table, root) {
+                    cx.request(Action::SaveBeforeSending);
+                }
+            }
+            _ if !snapshots.watches(table) => {}
+            SentRows::Truncated { xid, .. } => self.migrations.handle_truncated(table, xid),
+            // A snapshot that is still reading reads a moved row again by itself.
+            SentRows::Incomplete if snapshots.queue.is_reading(table) => {}
+            SentRows::Incomplete | SentRows::Described { .. } => {
+                let before = self.migrations.saved_entry(table);
+                if let Some(oid) = self.migrations.observe(table, sent) {
+                    snapshots.queue.start_over_after_migration(oid);
+                }
+                if self.migrations.saved_entry(table) != before {
+                    cx.request(Action::SaveBeforeSending);
+                }
+            }
         }
     }
 
@@ -144,6 +161,7 @@ impl TableCopies {
             request.condition.as_ref().is_some_and(|it| it.eq_ignore_ascii_case("false"));
         if request.truncates {
             self.migrations.request_repair(&request.table)?;
+            cx.request(Action::SaveBeforeSending);
         } else if is_dismissal && self.migrations.dismiss(&request.table) {
             snapshots.truncates.interrupt();
         } else {

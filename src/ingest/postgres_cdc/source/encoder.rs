@@ -71,7 +71,7 @@ pub(super) struct RowEncoder {
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
     /// the decoder reports table OIDs.
     pub unsaved_new_tables: Vec<KnownTable>,
-    /// What the messages of this turn say about the copies of their tables. The order is that of
+    /// What the latest messages say about the copies of their tables. The order is that of
     /// the stream, because a TRUNCATE covers only the rows that precede it.
     pub sent_rows: Vec<(TableName, SentRows)>,
     /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
@@ -475,7 +475,7 @@ impl RowEncoder {
     ) -> Result<Arc<BoundRoute>, SourceError> {
         match self.routes_by_relation_version.get(&row.relation.version) {
             Some(route) => Ok(route.clone()),
-            None => self.compute_and_cache_route(batch, row.relation, row.tx.final_lsn),
+            None => self.compute_and_cache_route(batch, row.relation, row.tx),
         }
     }
 
@@ -511,14 +511,15 @@ impl RowEncoder {
     }
 
     /// Computes and caches the route for a version of a table, and warns if its replica identity is
-    /// unsuitable. `lsn` is the commit LSN of the first row with this version of the table.
+    /// unsuitable. `tx` is the transaction of the first row with this version of the table.
     #[cold]
     fn compute_and_cache_route(
         &mut self,
         batch: &mut BatchWriter<'_>,
         relation: &Relation,
-        lsn: Lsn,
+        tx: TxHead,
     ) -> Result<Arc<BoundRoute>, SourceError> {
+        let TxHead { xid, final_lsn: lsn, .. } = tx;
         if self.routes_by_relation_version.len() >= MAX_CACHED_ROUTES {
             self.routes_by_relation_version.clear();
         }
@@ -551,7 +552,7 @@ impl RowEncoder {
         let key = XxHash32::oneshot(0, key.join("\0").as_bytes());
         let names = relation.columns.iter().map(|column| column.name.clone()).collect();
         let oid = if self.decoder_reports_oids { relation.oid } else { 0 };
-        self.note_sent_rows(relation, SentRows::Described { oid, key, columns: names });
+        self.note_sent_rows(relation, SentRows::Described { oid, xid, key, columns: names });
         self.routes_by_relation_version.insert(relation.version, route.clone());
         self.has_new_routes = true;
         if !relation.can_identify() && self.needs_replica_identity {

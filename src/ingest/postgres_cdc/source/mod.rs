@@ -578,12 +578,19 @@ impl Source for PostgresCdc {
     }
 
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        if self.is_streaming() { self.capture_stream.poll(cx) } else { Ok(Polled::Idle) }
+        let polled =
+            if self.is_streaming() { self.capture_stream.poll(cx) } else { Ok(Polled::Idle) };
+        self.capture_stream.handle_sent_rows(cx);
+        polled
     }
 
     fn handle_event(&mut self, cx: &mut SourceCtx<'_>, event: SourceEvent) -> CaptureResult {
         match event {
-            SourceEvent::Pg(conn, event) => return self.handle_postgres_event(cx, conn, event),
+            SourceEvent::Pg(conn, event) => {
+                let result = self.handle_postgres_event(cx, conn, event);
+                self.capture_stream.handle_sent_rows(cx);
+                return result;
+            }
             SourceEvent::Worker(_) => {}
             SourceEvent::Saved => self.start_replication(cx),
             SourceEvent::Credit { linger } => {
@@ -616,7 +623,6 @@ impl Source for PostgresCdc {
         if std::mem::take(&mut self.capture_stream.encoder.has_new_routes) {
             self.capture_stream.saved_slot_state.store_routing_columns(cx.batch.producer());
         }
-        self.capture_stream.handle_sent_rows();
         match self.phase {
             CapturePhase::SettingUp { timer: Some((at, due)), .. } if at <= cx.now.mono => {
                 self.advance_setup(cx, due)?;
@@ -682,7 +688,6 @@ impl Source for PostgresCdc {
                 transactions;
             self.capture_stream.saved_slot_state.set_acked_position(end);
         }
-        self.capture_stream.handle_sent_rows();
         let CaptureStream { saved_slot_state: slot, snapshots, .. } = &mut self.capture_stream;
         slot.copies.acked(below, snapshots);
     }

@@ -263,11 +263,12 @@ impl CaptureStream {
         }
     }
 
-    /// Passes on what the appended messages say about the copies of their tables. That must reach
-    /// the checkpoint before their position does.
-    pub fn handle_sent_rows(&mut self) {
+    /// Passes on what the appended messages say about the copies of their tables. This follows
+    /// every call that can append a message, because it must happen before the message is sent.
+    #[inline]
+    pub fn handle_sent_rows(&mut self, cx: &mut SourceCtx<'_>) {
         for (table, sent) in self.encoder.sent_rows.drain(..) {
-            self.saved_slot_state.copies.handle_sent(&table, sent, &mut self.snapshots);
+            self.saved_slot_state.copies.handle_sent(cx, &table, sent, &mut self.snapshots);
         }
     }
 

@@ -25,6 +25,7 @@ use crate::ingest::pg_session;
 use crate::ingest::postgres::row::{Item, Row};
 use crate::ingest::postgres_cdc::SetupDone;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::partitions::read_scanned;
 use crate::ingest::postgres_cdc::snapshot::queue::Queue;
 use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
 use crate::ingest::postgres_cdc::snapshot::{catalog, sql};
@@ -334,6 +335,7 @@ impl TableSnapshots {
                 (None | Some(SnapshotQuery::Settings | SnapshotQuery::End), _) => {}
                 (Some(purpose), Ok(rows)) => {
                     self.with_scan(cx, query, |scan, cx, links| {
+                        encoder.sent_rows.extend(read_scanned(&rows)?);
                         scan.handle_answer(cx, links, purpose, &rows)
                     });
                     if purpose == SnapshotQuery::Begin {
