@@ -185,7 +185,7 @@ impl TablePartitions {
             }
             known.extend(tree.iter().map(|it| (it.oid, it.partition.clone())));
         }
-        // The answer may be older than such a partition, and even older than its root.
+        // The query may have begun before a `DESCRIBED` partition, or even its root, was created.
         let described = self.known.iter().filter(|(_, it)| it.arrival == DESCRIBED);
         for (oid, partition) in described {
             if known.len() < MAX_PARTITIONS {

@@ -209,8 +209,8 @@ pub(super) struct CatalogTable {
     /// A hash of the numbers of its data files.
     pub files: u32,
     pub is_empty: bool,
-    /// The latest transaction that may have removed keys without a message, because it has altered
-    /// a rewritten partition, or a key column of the rewritten table.
+    /// The xid of the latest DDL that may have removed rows or changed their keys, such as the
+    /// TRUNCATE of one partition, or `ALTER COLUMN … TYPE` on a key column.
     pub rekeyed_by: Option<u32>,
     /// The number of its newest column, even if that was dropped.
     pub last_column: u32,

@@ -32,8 +32,8 @@ pub(super) struct WatchedTable {
     pub fingerprint: Option<Fingerprint>,
     /// A hash of the key columns of the rows that were sent last, unless no row was sent.
     pub sent_key: Option<u32>,
-    /// The transaction of the table's first streamed row, until a catalog query has followed it.
-    /// That row can be older than the first fingerprint, so fingerprints cannot vouch for it.
+    /// The xid of the table's first streamed row. The next comparison with the catalog takes it, to
+    /// find a migration that ran after that row but before the table's first fingerprint.
     pub first_xid: Option<u32>,
     pub staleness: Option<Staleness>,
     /// Whether the copies are to be repaired. The fields after this one are not saved.

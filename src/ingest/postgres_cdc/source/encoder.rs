@@ -71,8 +71,8 @@ pub(super) struct RowEncoder {
     /// The tables that had their first rows and are not in the checkpoint yet. It is filled only if
     /// the decoder reports table OIDs.
     pub unsaved_new_tables: Vec<KnownTable>,
-    /// What the latest messages say about the copies of their tables. The order is that of
-    /// the stream, because a TRUNCATE covers only the rows that precede it.
+    /// Events that may make a consumer's copy of a table stale, or empty it. They are kept in WAL
+    /// order, because a TRUNCATE covers only the rows that precede it.
     pub sent_rows: Vec<(TableName, SentRows)>,
     /// The commit LSN of a transaction that an operator has abandoned. Its remaining rows are
     /// skipped.
