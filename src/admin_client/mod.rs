@@ -10,9 +10,11 @@
 
 mod authority;
 mod error;
+pub(crate) mod inspect;
 mod partition;
 mod poll_window;
 mod similar_topics;
+mod surveyor;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -30,6 +32,7 @@ pub(crate) use self::error::{AdminError, AdminErrorCause};
 pub(crate) use self::partition::PartitionClient;
 use self::poll_window::PollWindow;
 pub(crate) use self::similar_topics::{MAX_SUGGESTIONS, similar_topics, topic_suggestion};
+pub(crate) use self::surveyor::Surveyor;
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
@@ -80,6 +83,11 @@ pub(crate) trait ClusterAdmin {
         0
     }
 
+    /// Why no request is to be made at the moment, if so.
+    fn outage(&self) -> Option<AdminError> {
+        None
+    }
+
     /// Calls `attempt` until it succeeds, fails with an error that a retry would not cure, or has
     /// used up its retries. A busy server is retried after each of `BUSY_PAUSES`, and a missing
     /// reply up to `resends` times.
@@ -90,6 +98,7 @@ pub(crate) trait ClusterAdmin {
         let mut busy_pauses = BUSY_PAUSES.into_iter();
         let mut resend_pauses = std::iter::repeat_n(RESEND_PAUSE, self.resends());
         loop {
+            self.outage().map_or(Ok(()), Err)?;
             let error = match attempt().await {
                 Ok(answer) => return Ok(answer),
                 Err(cause) => AdminError::new(self.key(), cause),
@@ -165,6 +174,7 @@ pub(crate) struct AdminClient {
     /// cleared when a search fails.
     unreachable_nodes: RefCell<BTreeMap<Arc<str>, String>>,
     poll_window: PollWindow,
+    outage: RefCell<Option<String>>,
 }
 
 /// Identifies one of a client's connections.
@@ -190,6 +200,7 @@ impl AdminClient {
             nodes: OnceCell::new(),
             unreachable_nodes: RefCell::default(),
             poll_window: PollWindow::new(),
+            outage: RefCell::default(),
         }
     }
 
@@ -197,6 +208,17 @@ impl AdminClient {
     /// short outage.
     pub fn for_command(plan: &Arc<ClusterPlan>, resolver: &Rc<Resolver>) -> AdminClient {
         AdminClient { resends: COMMAND_RESENDS, ..AdminClient::new(plan, resolver) }
+    }
+
+    /// Creates a client that asks only this node.
+    fn for_node(plan: &Arc<ClusterPlan>, resolver: &Rc<Resolver>, node: &Arc<str>) -> AdminClient {
+        let link = SharedLink::new(plan.clone(), resolver.clone(), Some(node.clone()));
+        AdminClient { link, ..AdminClient::new(plan, resolver) }
+    }
+
+    /// Makes every call fail for this reason, or with `None` lets the calls through again.
+    pub fn set_outage(&self, why: Option<String>) {
+        self.outage.replace(why);
     }
 
     /// The main connection, which goes to one of the configured addresses.
@@ -298,6 +320,10 @@ impl ClusterAdmin for AdminClient {
 
     fn resends(&self) -> usize {
         self.resends
+    }
+
+    fn outage(&self) -> Option<AdminError> {
+        Some(AdminError::unavailable(self.key(), self.outage.borrow().as_ref()?))
     }
 }
 

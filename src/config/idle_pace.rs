@@ -84,6 +84,12 @@ impl IdlePace {
         (self.interval * 60).min(Duration::from_secs(24))
     }
 
+    /// The time between two comparisons of the nodes of an idle upstream. With three nodes, they
+    /// add about a fifth to the traffic of the checks for new messages.
+    pub fn node_comparison(self) -> Duration {
+        (self.interval * 20).min(self.discovery())
+    }
+
     /// The silence after which a connection is pinged. Some address translators forget a
     /// connection after four silent minutes.
     pub fn ping(self) -> Duration {

@@ -15,6 +15,7 @@
 
 mod backlog;
 mod bandwidth;
+mod clusters;
 mod commands;
 pub(crate) mod control_file;
 pub(crate) mod cut_over;
@@ -56,6 +57,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::clusters::Clusters;
 use self::commands::AdminCommands;
 use self::discovery::Destinations;
 use self::group::{GroupTask, PublishGroup};
@@ -204,6 +206,7 @@ pub(crate) fn run(
             traffic: RefCell::default(),
             shards,
             group,
+            clusters: Clusters::default(),
             mirrors: RefCell::default(),
             destinations: RefCell::new(Destinations::new(config, files)),
             routed: RefCell::default(),
@@ -279,6 +282,7 @@ struct Control {
     traffic: RefCell<TrafficByCluster>,
     /// `None` without `[coordination]`.
     group: Option<GroupTask>,
+    clusters: Clusters,
     mirrors: RefCell<Vec<Rc<provision::task::MirrorTask>>>,
     destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
@@ -313,11 +317,12 @@ struct FeedHome {
 
 impl Control {
     /// Runs until every shard has ended, or until the time limits of a stop have passed.
-    async fn main_loop(&self, drain_timeout: Duration) -> Ended {
+    async fn main_loop(self: &Rc<Self>, drain_timeout: Duration) -> Ended {
         let mut deadline: Option<Instant> = None;
         // Once the drain is over: the shards that had not drained by then.
         let mut late: Option<Vec<u16>> = None;
         loop {
+            clusters::start_tasks(self);
             let has_backlog = self.shards.flush();
             self.resolver.traffic().drain_into(&mut self.traffic.borrow_mut());
             let now = Instant::now();
@@ -441,6 +446,9 @@ impl Control {
     fn handle_message(&self, shard: u16, message: ShardMessage) {
         match message {
             ShardMessage::Status(mut status) => {
+                for cluster in &status.clusters_awaiting_views {
+                    self.clusters.handle_several_nodes(cluster);
+                }
                 self.mirrors.borrow().iter().for_each(|it| it.handle_status(self, &mut status));
                 self.review_stranded(&status.shard.feeds);
                 if self.shards.handle_status(shard, *status) {

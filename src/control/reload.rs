@@ -357,6 +357,7 @@ impl Reloader {
         stopped: Vec<SourceKey>,
         started: BTreeSet<SourceKey>,
     ) -> SourceStartInputs {
+        clusters.iter().for_each(|cluster| super::clusters::forget(&self.control, cluster));
         let (workers, resolver) = (self.workers.clone(), self.resolver.clone());
         let (config, accept_gap) = (config.clone(), self.accept_gap.clone());
         let work = Arc::new(move || {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::ControlOptions;
 use crate::batch::FeedId;
+use crate::batch::TopicName;
 use crate::config::Config;
 use crate::pg_wire::Lsn;
 use crate::shard::driver::files::StateDir;
@@ -135,6 +136,17 @@ impl ShardSet {
     /// The latest status of every shard that has reported.
     pub fn statuses(&self) -> Vec<ShardStatus> {
         self.0.iter().filter_map(|shard| shard.borrow().status.clone()).collect()
+    }
+
+    /// The existing topics that a routed source writes to.
+    pub fn destinations_of(&self, source: &str) -> Vec<TopicName> {
+        let mut topics = Vec::new();
+        for shard in self.0.iter().map(RefCell::borrow) {
+            let feeds = shard.status.iter().flat_map(|status| &status.routed);
+            let all = feeds.filter(|it| *it.source == *source).flat_map(|it| &it.destinations);
+            topics.extend(all.filter(|it| it.partitions.is_some()).map(|it| it.topic.clone()));
+        }
+        topics
     }
 
     pub fn mark_drained(&self, shard: u16) {

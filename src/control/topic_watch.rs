@@ -66,6 +66,7 @@ pub(super) fn share_proofs(control: &Control, source: &str, proofs: Arc<[TopicPr
 /// Makes every mirror ask upstream again for the ends, topics and partitions that it last saw
 /// longer ago than `max_age`.
 pub(super) fn renew_lags(control: &Control, max_age: Duration) {
+    control.clusters.hurry();
     for source in control.mirrors.borrow().iter().filter(|source| !source.ending.is_set()) {
         tell_shards(control, source, &IdleEvent::RenewEnds(max_age));
         source.renew_topics(control.clock.now(), max_age);

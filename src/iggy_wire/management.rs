@@ -12,6 +12,7 @@
 //! update, 0.10  scope 01 | stream | topic | resets 00 | options
 //! ```
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use iggy_binary_protocol::{KIND_CONSUMER, KIND_CONSUMER_GROUP, WirePollingStrate
 
 use super::blob::BATCH_HEADER_LEN;
 use super::command::{Node, Polled, Reply, Request, TopicOption};
-use super::decode::{self, Expect, outcome};
+use super::decode::{self, Expect, StreamTotals, outcome};
 use super::dialect::Dialect;
 use super::encode::{
     self, Envelope, Outgoing, UnfinishedRequest, buffer_with_blank_header, command_code,
@@ -126,6 +127,8 @@ pub(crate) enum Call {
     PollSince { stream: Arc<str>, topic: Arc<str>, partition: u32, time: UnixMicros, count: u32 },
     /// → [`Answer::Ids`].
     StreamIds,
+    /// → [`Answer::StreamTotals`].
+    StreamTotals,
     /// → [`Answer::Ids`].
     TopicIds { stream: Arc<str> },
     /// → [`Answer::Users`].
@@ -146,6 +149,7 @@ pub(crate) enum Answer {
     Groups(Vec<GroupInfo>),
     Offset(Option<u64>),
     Ids(Ids),
+    StreamTotals(BTreeMap<Arc<str>, StreamTotals>),
     Users(Vec<UserInfo>),
     UserId(u32),
     Grants(Grants),
@@ -179,6 +183,7 @@ pub(crate) enum Expected {
     StoredOffset,
     FirstOffset,
     StreamIds,
+    StreamTotals,
     TopicIds,
     Users,
     OwnUser,
@@ -215,6 +220,7 @@ impl Call {
             Call::FirstSince { .. } => Expected::FirstOffset,
             Call::PollSince { .. } => Expected::Plain(Expect::Polled),
             Call::StreamIds => Expected::StreamIds,
+            Call::StreamTotals => Expected::StreamTotals,
             Call::TopicIds { .. } => Expected::TopicIds,
             Call::Users => Expected::Users,
             Call::OwnUser => Expected::OwnUser,
@@ -288,7 +294,7 @@ impl Call {
                 body = encode(stream, topic, *partition, from, count, false)?;
                 codes::POLL_MESSAGES_CODE
             }
-            Call::StreamIds => codes::GET_STREAMS_CODE,
+            Call::StreamIds | Call::StreamTotals => codes::GET_STREAMS_CODE,
             Call::TopicIds { stream } => {
                 put_name(&mut body, "stream name", stream)?;
                 codes::GET_TOPICS_CODE
@@ -372,14 +378,31 @@ impl From<Expect> for Expected {
     }
 }
 
+fn stream_totals(dialect: Dialect, body: &[u8]) -> Result<Answer, WireError> {
+    if dialect == Dialect::V09 {
+        return decode::stream_totals(body).map(Answer::StreamTotals);
+    }
+    let streams = v010::reply::stream_heads(body)?.into_iter().map(|head| {
+        let totals = StreamTotals {
+            created_at: head.created_at,
+            topics: head.partitions_count,
+            messages: head.messages_count,
+            bytes: head.size,
+        };
+        (head.name.into(), totals)
+    });
+    Ok(Answer::StreamTotals(streams.collect()))
+}
+
 impl Expected {
     /// The kinds of reply that [`Expect`] does not have.
-    pub const MANAGED: [Expected; 9] = [
+    pub const MANAGED: [Expected; 10] = [
         Expected::Done(OP_STORE_OFFSET),
         Expected::Groups,
         Expected::StoredOffset,
         Expected::FirstOffset,
         Expected::StreamIds,
+        Expected::StreamTotals,
         Expected::TopicIds,
         Expected::Users,
         Expected::OwnUser,
@@ -410,7 +433,7 @@ impl Expected {
             Expected::Groups => "consumer groups",
             Expected::StoredOffset => "consumer offset",
             Expected::FirstOffset => "poll by time",
-            Expected::StreamIds => "streams",
+            Expected::StreamIds | Expected::StreamTotals => "streams",
             Expected::TopicIds => "topics",
             Expected::Users => "users",
             Expected::OwnUser | Expected::Grants => "user",
@@ -438,6 +461,7 @@ impl Expected {
             }
             Expected::Done(_) => |_, _| Ok(Answer::Done),
             Expected::Groups => groups,
+            Expected::StreamTotals => stream_totals,
             Expected::StoredOffset => |_, body| stored_offset(body),
             Expected::StreamIds => |dialect, it| users::stream_ids(dialect, it).map(Answer::Ids),
             Expected::TopicIds => |dialect, it| users::topic_ids(dialect, it).map(Answer::Ids),

@@ -1,5 +1,6 @@
 //! What a source may ask of its feed and of the driver, and the events that answer it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::pg_io::{PgCommand, PgConnId, PgEvent};
@@ -46,6 +47,8 @@ impl SourceCtx<'_> {
 /// A request of a source.
 #[derive(Debug)]
 pub(crate) enum Action {
+    /// The Iggy cluster with this key has several nodes, which must be compared.
+    CompareNodes(Arc<str>),
     /// Work on a Postgres connection, answered by [`SourceEvent::Pg`].
     Pg(PgConnId, PgCommand),
     /// Work on a spill file, answered by [`SourceEvent::Spilled`].

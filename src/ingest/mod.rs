@@ -5,6 +5,7 @@
 
 pub(crate) mod anchor;
 pub(crate) mod cursor;
+pub(crate) mod evidence;
 pub(crate) mod file;
 pub mod history;
 pub(crate) mod holes;

@@ -8,6 +8,7 @@
 //! batch number to position. A source does no I/O: it requests it through [`SourceCtx`].
 
 use std::any::Any;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -18,6 +19,7 @@ use super::reset::ForgottenPosition;
 pub(crate) use crate::commit::barrier::{BatchId, Durable};
 use crate::config::SourceMode;
 use crate::fanout::destinations::DestId;
+use crate::ingest::evidence::Evidence;
 use crate::statefile::routed::{Checkpoint, OpaqueCheckpoint, SLOT_KIND};
 use crate::status::files::FileStatus;
 use crate::status::problem::Problem;
@@ -84,6 +86,14 @@ pub(crate) trait Source: Any + Send {
     fn lag_as_of(&self) -> Option<Millis> {
         None
     }
+
+    /// The key of the Iggy cluster that the source reads, if it reads one.
+    fn upstream_cluster(&self) -> Option<&str> {
+        None
+    }
+
+    /// Takes the latest comparison of that cluster's nodes, and those to read from, the best first.
+    fn handle_evidence(&mut self, _evidence: Evidence, _nodes: Vec<Arc<str>>) {}
 
     /// Takes the result of an operation that was requested through `cx`.
     fn handle_event(

@@ -25,6 +25,7 @@ use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::pacing::{Grant, PathKey};
 use crate::shard::admin_command::{Abandon, SnapshotOrder};
+use crate::shard::cluster::view::ClusterView;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::idling::watch::IdleEvent;
@@ -34,7 +35,7 @@ use crate::shard::wait::{ConnEvent, WaitCommand};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
-use crate::time::Millis;
+use crate::time::{Millis, Now};
 
 /// Something that the pipeline has to react to. Inputs are handled in the order of their arrival.
 #[derive(Debug)]
@@ -96,6 +97,9 @@ pub(crate) enum Input {
     /// News about the idle partitions of this mirror. It goes to the *watches*, which check a topic
     /// for new messages once for all its idle partitions.
     Idle(SourceKey, IdleEvent),
+    /// The new view of the cluster with this key, and the time by the sender's clock. `None`
+    /// withdraws the view.
+    ClusterView(Arc<str>, Option<Box<(ClusterView, Now)>>),
     /// How many bytes this shard may now have in flight to or from one cluster.
     Grant(Box<(PathKey, Grant)>),
     /// An operator has paused or resumed a source. At start-up, a pause precedes the feeds.

@@ -47,6 +47,8 @@ pub(crate) struct ShardStatus {
     pub stop_causes: StopCauses,
     pub routed: Vec<RoutedSnapshot>,
     pub lag_times: LagTimes,
+    /// The keys of the clusters that have shown several nodes, which are not compared yet.
+    pub clusters_awaiting_views: Vec<Arc<str>>,
     /// For each mirror feed that is copying, the last time at which upstream had no message beyond
     /// the feed's end offset.
     pub ends_seen_at: HashMap<FeedId, UnixMicros>,
@@ -76,6 +78,7 @@ impl ShardStatus {
             stop_causes: StopCauses::new(),
             routed: Vec::new(),
             lag_times: LagTimes::default(),
+            clusters_awaiting_views: Vec::new(),
             ends_seen_at: HashMap::new(),
             copy_verdicts: BTreeMap::new(),
             losses: Vec::new(),

@@ -21,8 +21,8 @@ use crate::shard::event::{CallError, Failure};
 use crate::shard::mailbox::{ChannelSender, Inbox, WorkerHandle, mailbox};
 use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 
-/// The most that can wait is a close, one request, another close and the end.
-const CAPACITY: usize = 4;
+/// The most that can wait is a close, the preferred nodes, one request, another close and the end.
+const CAPACITY: usize = 5;
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 
@@ -100,6 +100,7 @@ async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<LinkJob>, po
                     _ => LinkAnswer::Failed(UPSTREAM_PROTOCOL, "a reply without an offset".into()),
                 })));
             }
+            Some(Some(LinkRequest::Prefer(nodes))) => link.prefer(nodes),
             Some(Some(LinkRequest::Close)) => link.close().await,
             Some(None) => break,
             None if unsent.is_some() => monoio::time::sleep(RESEND_AFTER).await,

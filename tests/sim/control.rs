@@ -293,7 +293,7 @@ impl Control {
     pub fn handle_feeds(&mut self, world: &mut World, shard: &Pipeline) {
         let now = world.agenda.clock();
         let (feeds, causes, verdicts) =
-            (shard.snapshot(now), shard.feeds.stop_causes(), shard.feeds.copy_verdicts(now));
+            (shard.snapshot(now), shard.feeds.stop_causes(), shard.copy_verdicts(now));
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
             let listing_due = machine.listing_due();

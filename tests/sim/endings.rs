@@ -255,8 +255,7 @@ impl Trial {
         };
         let now = self.sim.world.agenda.clock();
         let shards = &self.sim.daemon.as_ref().expect("it runs").shards;
-        let verdict =
-            shards.iter().find_map(|it| it.pipeline.feeds.copy_verdicts(now).remove(&feed.id));
+        let verdict = shards.iter().find_map(|it| it.pipeline.copy_verdicts(now).remove(&feed.id));
         let seen_at = shards.iter().find_map(|it| it.pipeline.ends_seen_at(now).remove(&feed.id));
         let life = self.life();
         let is_other_log = copied < feed.position;

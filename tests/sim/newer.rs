@@ -95,7 +95,7 @@ impl Sim {
         let is_renewed = |sim: &Sim| {
             let now = sim.world.agenda.clock();
             sim.daemon.iter().flat_map(|daemon| &daemon.shards).all(|shard| {
-                let times = shard.pipeline.feeds.lag_times(now);
+                let times = shard.pipeline.lag_times(now);
                 shard.pipeline.snapshot(now).iter().all(|it| times.of(&it.source) >= Some(since))
             })
         };

@@ -111,6 +111,10 @@ impl TopicListing {
         self.streams.values().flat_map(|stream| &stream.matching)
     }
 
+    pub fn shows(&self, topic: &TopicName) -> bool {
+        self.streams.get(&topic.stream).is_some_and(|it| it.matching.binary_search(topic).is_ok())
+    }
+
     /// The latest creation time of a topic in the listed streams, or 0.
     pub fn newest(&self) -> u64 {
         self.streams.values().map(|stream| stream.newest).max().unwrap_or(0)

@@ -30,6 +30,7 @@ use crate::commit::policy::Backoff;
 use crate::config::exclusions::advice_for_unmatched;
 use crate::config::selection::{Selection, TopicPattern};
 use crate::config::{MirrorPlan, TopicPlan};
+use crate::ingest::evidence::Evidence;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
@@ -45,6 +46,8 @@ const MAX_FINDINGS: usize = 100;
 pub(crate) struct Discovery {
     plan: Arc<MirrorPlan>,
     listing: TopicListing,
+    /// A topic counts as deleted only if a majority of upstream's nodes lacks it.
+    pub evidence: Evidence,
     /// The upstream names of the topics that the plan lists.
     listed: BTreeSet<TopicName>,
     topics: BTreeMap<TopicName, Discovered>,
@@ -121,6 +124,7 @@ impl Discovery {
             listed: plan.topics.iter().map(|topic| topic.upstream.clone()).collect(),
             topics: BTreeMap::new(),
             present_count: 0,
+            evidence: Evidence::default(),
             refused: Vec::new(),
             due: now.mono,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
@@ -225,10 +229,14 @@ impl Discovery {
                 topic.absent_since = None;
                 false
             } else if is_complete {
-                let grace_end = *topic.absent_since.get_or_insert(now.mono) + self.plan.reset_grace;
-                let is_deleted = topic.is_deleted || now.mono >= grace_end;
-                self.due = if is_deleted { self.due } else { self.due.min(grace_end) };
-                is_deleted
+                let since = *topic.absent_since.get_or_insert(now.mono);
+                let grace = self.plan.reset_grace;
+                let has_lasted = now.mono >= since + grace;
+                if !topic.is_deleted && !has_lasted {
+                    self.due = self.due.min(since + grace);
+                }
+                topic.is_deleted
+                    || (has_lasted && self.evidence.confirms_absence(upstream, 0, since, grace))
             } else {
                 continue;
             };
@@ -267,6 +275,11 @@ impl Discovery {
     /// When the latest complete pass began.
     pub fn listed_at(&self) -> Option<UnixMicros> {
         self.listed_at
+    }
+
+    /// Whether a pattern matches this topic, and the latest pass has not shown it.
+    pub fn has_overlooked(&self, upstream: &TopicName) -> bool {
+        !self.listing.shows(upstream) && self.listing.selection.matching(upstream).is_some()
     }
 
     pub fn has_empty_streams(&self) -> bool {

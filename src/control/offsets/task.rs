@@ -72,6 +72,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provision::
             source.ending.wait(IDLE_CHECK).await;
             continue;
         }
+        upstream.set_outage(control.clusters.missing_majority(upstream.key()));
         // The round may open a session before it returns.
         sync.needs_logout.set(true);
         let round = sync.rounds.run(&scope, || control.clock.now());

@@ -59,6 +59,7 @@ use crate::config::selection::Selection;
 use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
+use crate::ingest::evidence::Evidence;
 use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
@@ -419,6 +420,31 @@ impl Provisioner {
     pub(crate) fn has_unfound_partitions(&self, upstream: &TopicName, count: u32) -> bool {
         let mut copies = copies_of(&self.topics, upstream);
         copies.any(|topic| !topic.is_held && topic.added.len() < count as usize)
+    }
+
+    /// Takes the latest comparison of upstream's nodes.
+    pub(crate) fn set_evidence(&mut self, evidence: Evidence) {
+        self.discovery.iter_mut().for_each(|discovery| discovery.evidence = evidence.clone());
+        self.rounds.evidence = evidence;
+    }
+
+    /// The last time at which a majority of upstream's nodes had no partition for this mirror that
+    /// has not been found.
+    pub(crate) fn majority_covered_at(
+        &self,
+        is_left_out: impl Fn(&TopicName) -> bool,
+    ) -> Option<Millis> {
+        let majority = self.rounds.evidence.majority()?;
+        let mut covered_at = majority.as_of?;
+        for (name, topic) in majority.topics.iter().filter(|(name, _)| !is_left_out(name)) {
+            let is_unlisted = self.discovery.as_ref().is_some_and(|it| it.has_overlooked(name));
+            let copies = copies_of(&self.topics, name).filter(|copy| !copy.is_held);
+            let found = if is_unlisted { Some(0) } else { copies.map(|it| it.added.len()).min() };
+            if let Some(unfound) = found.and_then(|count| topic.partitions.get(count)) {
+                covered_at = covered_at.min(unfound.absent_at?);
+            }
+        }
+        Some(covered_at)
     }
 
     /// When the latest listing began, once each of its topics has feeds or a finding.

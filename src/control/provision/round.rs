@@ -15,6 +15,7 @@ use crate::config::{MirrorPlan, OnDestinationLost, OnMissingUpstream, Partitions
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{Reply, ServerError, TopicInfo};
+use crate::ingest::evidence::Evidence;
 use crate::shard::event::{CallError, ConnFailure, Failure};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_reversed;
@@ -31,6 +32,8 @@ pub(super) struct ProvisionRounds {
     /// The topic options that the destination supports, once queried.
     pub catalogue: Option<BTreeSet<String>>,
     logged_options: BTreeSet<String>,
+    /// What a majority of upstream's nodes has shown.
+    pub evidence: Evidence,
     pub outputs: Vec<Output>,
     pub records: ControlRecords,
     pub typos: TopicTypos,
@@ -52,6 +55,7 @@ impl ProvisionRounds {
             links,
             catalogue: None,
             logged_options: BTreeSet::new(),
+            evidence: Evidence::default(),
             outputs: Vec::new(),
             records,
             typos: TopicTypos::default(),
@@ -233,13 +237,14 @@ impl ProvisionRounds {
             self.records.handle_missing(&topic.name, now.wall);
             self.share_start(&topic.name);
         }
+        let is_absent = self.evidence.date_absence(&topic.name.upstream, 0, now.mono).is_some();
         match self.plan.on_missing_upstream {
             // A discovered topic is missing only because somebody has deleted it.
             _ if topic.is_discovered => self.retry(now, topic, reason::UPSTREAM_DELETED, detail),
             OnMissingUpstream::Create if is_new && !created => {
                 topic.go(ProvisionStep::CreateUpstreamStream, now.mono);
             }
-            OnMissingUpstream::Fail if is_new => {
+            OnMissingUpstream::Fail if is_new && is_absent => {
                 self.typos.handle_missing(&topic.name.upstream);
                 topic.end(reason::MISSING_UPSTREAM, detail, now);
             }

@@ -32,6 +32,7 @@ use crate::control::saved::SavedSource;
 use crate::control::{Control, FeedHome, control_file, held_topics, topic_watch};
 use crate::coordination::{Record, Unit};
 use crate::iggy_wire::management::Answer;
+use crate::ingest::evidence::Evidence;
 use crate::shard::driver::files;
 use crate::shard::driver::link::Link;
 use crate::shard::driver::notify::{Latch, Notify};
@@ -79,6 +80,8 @@ pub(crate) struct MirrorTask {
     policies: Policies,
     /// When the latest listing began whose topics status shows.
     listed_at: Cell<Option<UnixMicros>>,
+    /// See [`Provisioner::majority_covered_at`]. It waits until status shows the new feeds.
+    majority_covered_at: Cell<Option<Millis>>,
     pub(in crate::control) partition_search: RefCell<PartitionSearch>,
     /// The number of long polls that the shards were last allowed at each cluster.
     pub(in crate::control) long_poll_places: Cell<Option<usize>>,
@@ -121,6 +124,7 @@ impl MirrorTask {
             feeds: RefCell::default(),
             shared: None,
             listed_at: Cell::new(None),
+            majority_covered_at: Cell::new(None),
             partition_search: RefCell::default(),
             long_poll_places: Cell::new(None),
             renewed_at: Cell::new(None),
@@ -436,6 +440,18 @@ impl MirrorTask {
             }
         }
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
+        let evidence = control.clusters.evidence(&self.plan.from.key);
+        machine.set_evidence(evidence.clone());
+        if !matches!(evidence, Evidence::OneNode) {
+            let covered_at = machine.majority_covered_at(|topic| self.is_held(Some(topic)));
+            let has_all = covered_at == evidence.majority().and_then(|majority| majority.as_of);
+            unstarted.is_partial |= !(has_all && evidence.is_current());
+            if feeds.are_reported() {
+                self.majority_covered_at.set(covered_at);
+            }
+            let at = self.majority_covered_at.get().map(|at| now.wall_time_of(at));
+            status.add_discovery_time(&self.plan.key, at);
+        }
         (unstarted.awaited_topics, unstarted.retired_partitions) =
             (machine.awaited_topic_count(), feeds.retired_count());
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
@@ -530,6 +546,7 @@ pub(crate) async fn run(
     machine.rest(now, source.paused.get());
     machine.hold(now, &source.held.borrow().0);
     *machine.sharing() = source.shared.is_some().then(Sharing::default);
+    machine.set_evidence(control.clusters.evidence(&source.plan.from.key));
     source.machine.replace(Some(machine));
     topic_watch::announce_pace(&control, &source);
     monoio::spawn(offsets::task::run(control.clone(), source.clone()));
@@ -550,12 +567,35 @@ pub(crate) async fn run(
             source.ending.within(Duration::ZERO, clusters[1].link().connect_early()).await;
         }
     };
-    source.ending.within(REPLY_GRACE, future::join4(provision, measure, watch, log_in)).await;
+    let count = count_upstream_nodes(&control, &source, &clusters[0]);
+    source
+        .ending
+        .within(REPLY_GRACE, future::join5(count, provision, measure, watch, log_in))
+        .await;
     source.needs_logout.set(clusters.iter().any(AdminClient::needs_logout));
     for cluster in &clusters {
         cluster.close().await;
     }
     source.needs_logout.set(false);
+}
+
+/// Finds out whether upstream has several nodes. The feeds ask too, but a node that shows no topic
+/// leads to no feed. Only the first attempt dials, so that it precedes the provisioner's requests.
+async fn count_upstream_nodes(control: &Control, source: &MirrorTask, upstream: &AdminClient) {
+    let mut may_dial = control.group.is_none() && !source.is_held(None);
+    while !source.ending.is_set() {
+        if (std::mem::take(&mut may_dial) || upstream.link().is_connected())
+            && let Ok(nodes) = upstream.nodes().await
+        {
+            if nodes.are_several() && !source.ending.is_set() {
+                control.clusters.handle_several_nodes(upstream.key());
+                source.update(|it| it.set_evidence(control.clusters.evidence(upstream.key())));
+                control.changed();
+            }
+            return;
+        }
+        source.ending.wait(source.plan.retry_interval).await;
+    }
 }
 
 /// The end of something that the provisioner has asked for.
@@ -683,7 +723,10 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
 /// Waits, for at most [`LOGOUT_GRACE`], until the tasks of a drained daemon have logged out.
 pub(crate) async fn await_logouts(control: &Control) {
     let deadline = control.clock.now().mono + LOGOUT_GRACE;
-    let is_pending = || control.mirrors.borrow().iter().any(|source| source.has_sessions());
+    let is_pending = || {
+        control.clusters.have_tasks()
+            || control.mirrors.borrow().iter().any(|source| source.has_sessions())
+    };
     while is_pending() && control.clock.now().mono < deadline {
         monoio::time::sleep(Duration::from_millis(1)).await;
     }

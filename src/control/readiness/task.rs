@@ -69,6 +69,9 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>
     while !source.ending.is_set() {
         let began = control.clock.now().mono;
         if is_allowed() && (is_standby(options) || source.has_empty_streams()) {
+            for cluster in [&up, &down] {
+                cluster.set_outage(control.clusters.missing_majority(cluster.key()));
+            }
             let others = other_mirrors(&control, &source);
             let names =
                 Names::new(&plan.topics, &options.selection).without(&source.cut_over_topics());

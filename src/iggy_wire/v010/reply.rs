@@ -166,12 +166,17 @@ pub(crate) fn catalogue(body: &[u8]) -> Result<Vec<OptionInfo>, WireError> {
 }
 
 pub(crate) fn stream(body: &[u8]) -> Result<StreamInfo, WireError> {
-    read_stream(&mut Reader::new(body))
+    resource(&mut Reader::new(body)).map(stream_of)
 }
 
 pub(crate) fn streams(body: &[u8]) -> Result<Vec<StreamInfo>, WireError> {
+    Ok(stream_heads(body)?.into_iter().map(stream_of).collect())
+}
+
+/// The list of streams with their counters. `partitions_count` is a stream's number of topics.
+pub(crate) fn stream_heads(body: &[u8]) -> Result<Vec<TopicInfo>, WireError> {
     let mut rest = Reader::new(body);
-    std::iter::from_fn(|| (!rest.rest().is_empty()).then(|| read_stream(&mut rest))).collect()
+    std::iter::from_fn(|| (!rest.rest().is_empty()).then(|| resource(&mut rest))).collect()
 }
 
 pub(crate) fn topic(body: &[u8]) -> Result<TopicInfo, WireError> {
@@ -187,9 +192,8 @@ pub(crate) fn topics(body: &[u8]) -> Result<Vec<TopicInfo>, WireError> {
     })
 }
 
-fn read_stream(rest: &mut Reader<'_>) -> Result<StreamInfo, WireError> {
-    let TopicInfo { name, created_at, partitions_count: topics, .. } = resource(rest)?;
-    Ok(StreamInfo { name, created_at, topics })
+fn stream_of(head: TopicInfo) -> StreamInfo {
+    StreamInfo { name: head.name, created_at: head.created_at, topics: head.partitions_count }
 }
 
 /// The head that streams and topics share. Expiry, size cap and compression are options here.

@@ -1,5 +1,7 @@
 //! What a routed mirror and its worker send to each other: one request at a time, and its answer.
 
+use std::sync::Arc;
+
 use crate::batch::TopicName;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Polled, Reply, Request, ServerError};
@@ -14,6 +16,8 @@ pub(crate) enum LinkRequest {
     Poll(Call, u32),
     /// Finds the first message of a partition that was appended at or after this time.
     FirstSince(TopicName, u32, UnixMicros),
+    /// Moves to the first of these nodes, and tries them in order from now on. It has no answer.
+    Prefer(Vec<Arc<str>>),
     /// Ends the session, without an answer. The next request opens a new one.
     Close,
 }

@@ -43,6 +43,7 @@ use crate::fanout::stamp;
 use crate::fanout::writer::SourceMessage;
 use crate::iggy_wire::MessageView;
 use crate::iggy_wire::assemble::LeftOut;
+use crate::ingest::evidence::Evidence;
 use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
@@ -76,6 +77,8 @@ pub(crate) struct RoutedMirror {
     stage: RequestStage,
     /// The worker may have a session.
     has_session: bool,
+    /// The order of the nodes that the worker has not been told yet.
+    unsent_dial_order: Option<Vec<Arc<str>>>,
     starts: Starts,
     /// Follows the last message that was appended.
     position: MirrorPosition,
@@ -109,6 +112,7 @@ impl RoutedMirror {
             routes: None,
             stage: RequestStage::Idle,
             has_session: false,
+            unsent_dial_order: None,
             starts: Starts::Saved,
             has_moved: false,
             sealed: VecDeque::new(),
@@ -139,6 +143,9 @@ impl RoutedMirror {
     }
 
     fn send(&mut self, cx: &mut SourceCtx<'_>, step: UpstreamRequest) {
+        if let Some(nodes) = self.unsent_dial_order.take() {
+            cx.request(Action::Worker(WorkerRequest::Link(Box::new(LinkRequest::Prefer(nodes)))));
+        }
         let request = self.upstream.request(step, &self.position);
         cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
         (self.stage, self.has_session) = (RequestStage::Requested(step, cx.now.mono), true);
@@ -196,7 +203,7 @@ impl Source for RoutedMirror {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         self.drop_input();
-        self.upstream = UpstreamSession::new(self.plan.clone(), &mut self.position);
+        self.upstream.restart(&mut self.position);
         let routes = self.plan.topics.iter().map(|topic| match self.plan.keeps_topics {
             true => cx.batch.bind_to_named_destination(&topic.downstream, None),
             false => cx.batch.bind_tableless_route(),
@@ -343,7 +350,16 @@ impl Source for RoutedMirror {
         self.drop_input();
         self.sealed.clear();
         (self.position, self.has_moved) = (self.acked.clone(), false);
-        self.upstream = UpstreamSession::new(self.plan.clone(), &mut self.position);
+        self.upstream.restart(&mut self.position);
+    }
+
+    fn upstream_cluster(&self) -> Option<&str> {
+        Some(&self.plan.from.key)
+    }
+
+    fn handle_evidence(&mut self, evidence: Evidence, nodes: Vec<Arc<str>>) {
+        self.upstream.evidence = evidence;
+        self.unsent_dial_order = Some(nodes);
     }
 
     fn lag_as_of(&self) -> Option<Millis> {

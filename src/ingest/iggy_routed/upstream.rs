@@ -15,6 +15,7 @@ use crate::config::{
 };
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PartitionInfo, Polled, Record, Reply, Request, TopicInfo, Verify};
+use crate::ingest::evidence::{AgreedTopic, Evidence};
 use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
@@ -103,6 +104,8 @@ pub(super) struct UpstreamSession {
     topics: Vec<UpstreamTopic>,
     /// Whether the cluster has several nodes, so that the one that answers may lag.
     may_lag: Option<bool>,
+    /// What a majority of those nodes has shown. It outlasts the session.
+    pub evidence: Evidence,
     polls: u64,
     /// A position was found in another topic, so upstream is a copy of the one that was read.
     has_followed: bool,
@@ -113,7 +116,30 @@ impl UpstreamSession {
         let places = plan.topics.iter().map(|topic| position.place(&topic.upstream));
         let topics =
             places.map(|place| UpstreamTopic { place, ..UpstreamTopic::default() }).collect();
-        UpstreamSession { plan, topics, may_lag: None, polls: 0, has_followed: false }
+        UpstreamSession {
+            plan,
+            topics,
+            may_lag: None,
+            evidence: Evidence::Pending,
+            polls: 0,
+            has_followed: false,
+        }
+    }
+
+    pub fn restart(&mut self, position: &mut MirrorPosition) {
+        let evidence = std::mem::take(&mut self.evidence);
+        *self = UpstreamSession { evidence, ..UpstreamSession::new(self.plan.clone(), position) };
+    }
+
+    fn evidence(&self) -> &Evidence {
+        if self.may_lag == Some(false) { &Evidence::OneNode } else { &self.evidence }
+    }
+
+    fn handle_node_count(&mut self, cx: &mut SourceCtx<'_>, count: usize) {
+        self.may_lag = Some(count > 1);
+        if count > 1 {
+            cx.request(Action::CompareNodes(self.plan.from.key.clone()));
+        }
     }
 
     pub fn place(&self, topic: usize) -> usize {
@@ -194,15 +220,24 @@ impl UpstreamSession {
     /// The offsets from `position` to the ends, and the time up to which they count every message.
     pub fn lag(&self, position: &MirrorPosition) -> Option<(u64, Millis)> {
         let (mut lag, mut as_of) = (0_u64, Millis::NEVER);
-        for topic in &self.topics {
+        let evidence = self.evidence();
+        for (index, topic) in self.topics.iter().enumerate() {
+            let name = self.name(index);
+            let created_at = position.topics[topic.place].created_at?;
             topic.partitions.first()?;
+            // The node that is read may not have learned of a further partition.
+            evidence.date_absence(name, topic.partitions.len() as u32, as_of)?;
             for (id, partition) in (0..).zip(&topic.partitions) {
                 let (end, at) = partition.end?;
-                lag = lag.saturating_add(end.saturating_sub(position.cursor(topic.place, id).next));
-                as_of = as_of.min(at);
+                let cursor = position.cursor(topic.place, id);
+                let awaits_start = matches!(cursor.basis, Basis::Since(_));
+                let end =
+                    if awaits_start { end } else { end.max(evidence.end(name, created_at, id)) };
+                lag = lag.saturating_add(end.saturating_sub(cursor.next));
+                as_of = as_of.min(evidence.date_end(name, created_at, at)?);
             }
         }
-        Some((lag, as_of))
+        (lag > 0 || evidence.is_current()).then_some((lag, as_of))
     }
 
     /// The first topic or partition that is waited for.
@@ -240,12 +275,12 @@ impl UpstreamSession {
             }
             (Follow(topic), answer) => return self.handle_followed(cx, position, topic, answer),
             (Roster, LinkAnswer::Reply(Reply::Cluster(nodes))) if !nodes.is_empty() => {
-                self.may_lag = Some(nodes.len() > 1);
+                self.handle_node_count(cx, nodes.len());
             }
             (Roster, LinkAnswer::Refused(error)) if error.is_passing() => {
                 return Err(SourceError::Retry(reason::UPSTREAM_UNREACHABLE, error.to_string()));
             }
-            (Roster, _) => self.may_lag = Some(self.plan.from.addresses.len() > 1),
+            (Roster, _) => self.handle_node_count(cx, self.plan.from.addresses.len()),
             // The stream may exist. After any other refusal the topic is refused too.
             (CreateStream(topic), _) => {
                 self.topics[topic].creation = Some(CreateTopic(topic));
@@ -394,8 +429,9 @@ impl UpstreamSession {
             return Ok(effect);
         }
         let is_older = |info: &TopicInfo| Some(info.created_at) < saved.created_at;
+        let is_absent = self.evidence().date_absence(&name, 0, cx.now.mono).is_some();
         let absence = match info {
-            None if self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
+            None if is_absent && self.plan.on_missing_upstream == OnMissingUpstream::Fail => {
                 let detail = format!("upstream topic {name} does not exist");
                 return Err(SourceError::BadMessage(reason::ROUTED_MISSING_UPSTREAM, detail));
             }
@@ -403,6 +439,12 @@ impl UpstreamSession {
             Some(info) if info.partitions.is_empty() => Some("has no partition"),
             Some(info) if is_older(info) && self.may_lag == Some(true) => {
                 Some("is older than the one that was read; the node may lag")
+            }
+            Some(info)
+                if Some(info.created_at) == saved.created_at
+                    && self.has_missed_partitions(index, info) =>
+            {
+                return Ok(AnswerEffect::None);
             }
             Some(_) => None,
         };
@@ -448,6 +490,13 @@ impl UpstreamSession {
         Ok(effect)
     }
 
+    /// Whether `info` lacks a partition that is being read, and that a majority may still have.
+    fn has_missed_partitions(&self, index: usize, info: &TopicInfo) -> bool {
+        let count = info.partitions.len();
+        count < self.topics[index].partitions.len()
+            && self.evidence().date_absence(self.name(index), count as u32, Millis::NEVER).is_none()
+    }
+
     fn handle_polled(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -491,7 +540,7 @@ impl UpstreamSession {
             return Ok(AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes }));
         }
         let is_gap = matches!(outcome, PollOutcome::Expired(_));
-        let Some(moved) = self.apply_policy(cx, (topic, id), cursor, outcome)? else {
+        let Some(moved) = self.apply_policy(cx, (topic, id), position, outcome)? else {
             return Ok(AnswerEffect::None);
         };
         if is_gap {
@@ -506,9 +555,10 @@ impl UpstreamSession {
         &mut self,
         cx: &mut SourceCtx<'_>,
         (topic, id): (usize, u32),
-        cursor: PartitionCursor,
+        position: &MirrorPosition,
         outcome: PollOutcome,
     ) -> Result<Option<PartitionCursor>, SourceError> {
+        let cursor = position.cursor(self.place(topic), id);
         let next = cursor.next;
         let lost = match outcome {
             PollOutcome::Records(_)
@@ -542,8 +592,16 @@ impl UpstreamSession {
                 return Err(SourceError::Retry(reason::UPSTREAM_PROTOCOL, detail));
             }
             PollOutcome::Short => {
-                let waited = cx.now.mono.since(self.wait(cx.now.mono, topic, id));
-                if waited < self.plan.reset_grace || self.may_lag == Some(true) {
+                let since = self.wait(cx.now.mono, topic, id);
+                let grace = self.plan.reset_grace;
+                let created_at = position.topics[self.place(topic)].created_at.unwrap_or(0);
+                let is_short = |agreed: &AgreedTopic| agreed.ends_below(created_at, id, next);
+                let is_conclusive = self.may_lag != Some(true)
+                    || self
+                        .evidence
+                        .settled_topic(self.name(topic), since, grace)
+                        .is_some_and(is_short);
+                if cx.now.mono.since(since) < grace || !is_conclusive {
                     return Ok(None);
                 }
                 format!("the log no longer reaches offset {next}")

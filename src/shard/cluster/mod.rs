@@ -5,9 +5,15 @@
 //! `node_conns` holds the connections to it, and `quarantine` remembers addresses that lead to
 //! another cluster.
 
+pub(crate) mod comparison;
+pub(crate) mod identity;
+pub(crate) mod inventory;
 pub(crate) mod leader_cache;
 pub(crate) mod node_conns;
 pub(crate) mod nodes;
 pub(crate) mod quarantine;
 pub(crate) mod quorum;
+mod read_choice;
 pub(crate) mod rotation;
+pub(crate) mod survey;
+pub(crate) mod view;

@@ -62,10 +62,7 @@ impl Nodes {
     /// Combines the configured addresses with the roster that the server at `place` returned. If
     /// the roster is empty, every configured address counts as a node.
     pub fn new(configured: &[String], roster: &[Node], place: &Place) -> Nodes {
-        let mut nodes = Nodes::default();
-        for address in configured {
-            nodes.configured.extend(unless_known(&nodes.configured, address.as_str().into()));
-        }
+        let mut nodes = Nodes::without_roster(configured);
         for address in roster.iter().filter_map(|node| address_of(node, place)) {
             match unless_known(&nodes.advertised, address.clone()) {
                 Some(new) => nodes.advertised.push(new),
@@ -74,6 +71,48 @@ impl Nodes {
         }
         nodes.count = if roster.is_empty() { nodes.configured.len() } else { roster.len() };
         nodes
+    }
+
+    /// Takes every configured address for a node.
+    pub(crate) fn without_roster(configured: &[String]) -> Nodes {
+        let mut nodes = Nodes::default();
+        for address in configured {
+            nodes.configured.extend(unless_known(&nodes.configured, address.as_str().into()));
+        }
+        nodes.count = nodes.configured.len();
+        nodes
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Whether there are enough configured addresses for every node to have one.
+    pub(crate) fn are_all_configured(&self) -> bool {
+        self.configured.len() >= self.count
+    }
+
+    /// Picks the answers that may be counted together, which are those from one set of [`Voters`].
+    /// Also returns how many distinct nodes have certainly given them.
+    pub(crate) fn distinct<'a>(
+        &self,
+        answers: impl Iterator<Item = &'a Place> + Clone,
+    ) -> (Vec<Place>, usize) {
+        let mut best = (Vec::new(), usize::from(answers.clone().next().is_some()));
+        for Voters { addresses, .. } in self.voters() {
+            let mut places: Vec<Place> = Vec::new();
+            for address in addresses {
+                let is_new = |place: &Place| places.iter().all(|known| known.peer != place.peer);
+                let place = answers.clone().find(|place| place.is(&address) && is_new(place));
+                places.extend(place.cloned());
+            }
+            // On a tie the advertised addresses win, because each of them is a node of its own.
+            let heard = self.told_apart(&places);
+            if heard >= best.1 {
+                best = (places, heard);
+            }
+        }
+        best
     }
 
     /// Whether there is more than one node, so that a follower's replies may lag.
@@ -95,7 +134,7 @@ impl Nodes {
         let configured = Voters { addresses: self.configured.clone(), is_advertised: false };
         let advertised = Voters { addresses: self.advertised.clone(), is_advertised: true };
         let mut all = Vec::new();
-        if self.configured.len() >= self.count {
+        if self.are_all_configured() {
             all.push(configured);
         }
         if self.advertised.len() >= self.majority() {

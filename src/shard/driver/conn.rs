@@ -101,8 +101,7 @@ impl Dial {
     /// Creates the protocol state machine, whose first output opens a socket.
     pub(super) fn new_client(&self, session_cache: SessionCache) -> Client {
         let conn = self.conn;
-        let timed_out = self.resolver.timed_out.borrow();
-        let addresses = timed_out.in_dial_order(Instant::now(), &self.cluster.addresses);
+        let addresses = self.resolver.addresses_to_dial(&self.cluster);
         let cluster = Arc::new(ClusterPlan { addresses, ..ClusterPlan::clone(&self.cluster) });
         let node = self.node.clone();
         let entropy = Box::new(|bytes: &mut [u8]| {

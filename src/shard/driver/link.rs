@@ -29,6 +29,7 @@ use crate::iggy_wire::management::{Answer, Call, offset_route};
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::TcpRoundTrip;
 use crate::shard::client::{MAX_IN_FLIGHT, SessionCache};
+use crate::shard::cluster::identity::have_same_nodes;
 use crate::shard::cluster::nodes::{address_of, next_after};
 use crate::shard::event::{CallError, ConnFailure, Failure, Place};
 use crate::status::bottleneck::LONG_PATH;
@@ -99,6 +100,11 @@ impl Link {
         self.shared.call(call).await
     }
 
+    /// Sets the order in which this thread tries the cluster's nodes, and moves to the first one.
+    pub(crate) fn prefer(&self, nodes: Vec<Arc<str>>) {
+        self.shared.resolver.set_dial_order(&self.shared.cluster.key, nodes);
+    }
+
     /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
         self.shared.close().await;
@@ -142,6 +148,8 @@ struct LinkState {
     roster: Vec<Node>,
     /// A leader that the cluster named and that could not be reached.
     unreachable: Option<Arc<str>>,
+    /// The cluster's node in use, as the link has last followed it.
+    followed: Option<Arc<str>>,
     dials: u64,
     failed_dials: u64,
     /// Why the latest dial has failed, if it has.
@@ -222,6 +230,7 @@ impl SharedLink {
             Call::Plain(Request::Streams | Request::Topics { .. })
             | Call::FirstSince { .. }
             | Call::StreamIds
+            | Call::StreamTotals
             | Call::TopicIds { .. }
             | Call::Users => MESSAGE_LIMIT,
             _ => REPLY_LIMIT,
@@ -417,6 +426,7 @@ impl SharedLink {
     /// dial failed shares that failure, so that a silent node costs all callers one timeout.
     async fn connect(&self, failed_dials: u64) -> Result<Rc<Session>, CallError> {
         let _turn = self.dial_turn.acquire().await;
+        self.follow_node_in_use();
         if let Some(session) = self.usable_session() {
             return Ok(session);
         }
@@ -435,6 +445,19 @@ impl SharedLink {
             state.unreachable = std::mem::replace(&mut state.node, self.home.clone());
         }
         dialled
+    }
+
+    /// Leaves the current node if a comparison of the nodes has chosen another one since the
+    /// previous call. The requests in flight still get their replies.
+    fn follow_node_in_use(&self) {
+        let in_use = self.resolver.preferred_node(&self.cluster.key);
+        let Some(node) = in_use.filter(|_| self.home.is_none()) else { return };
+        let state = &mut *self.state.borrow_mut();
+        let is_there = state.place.as_ref().is_some_and(|place| place.is(&node));
+        if state.followed.replace(node.clone()) != Some(node) && !is_there {
+            state.node = None;
+            state.session.take().inspect(|session| session.close_when_idle());
+        }
     }
 
     async fn dial(&self) -> Result<Rc<Session>, CallError> {
@@ -459,7 +482,7 @@ impl SharedLink {
             return Ok(());
         };
         let roster = ask_roster(session).await?;
-        if are_same(&roster, &self.state.borrow().roster) {
+        if have_same_nodes(&roster, &self.state.borrow().roster) {
             return Ok(());
         }
         self.close().await;
@@ -491,17 +514,6 @@ pub(crate) fn refusal<T>(result: &Result<T, CallError>) -> Option<ServerError> {
         Err(CallError::Failed(Failure::Refused(code))) => Some(ServerError { code: *code }),
         _ => None,
     }
-}
-
-/// Whether two rosters name the same nodes, in whatever roles.
-fn are_same(left: &[Node], right: &[Node]) -> bool {
-    let names = |roster: &[Node]| {
-        let names = roster.iter().map(|node| (node.name.clone(), node.ip.clone(), node.tcp_port));
-        let mut names: Vec<_> = names.collect();
-        names.sort_unstable();
-        names
-    };
-    names(left) == names(right)
 }
 
 /// The address to try after a follower: the leader, or the next configured address.
@@ -542,8 +554,11 @@ mod tests {
     fn a_cluster_is_known_by_the_nodes_it_names() {
         let ours = [node(1, false), node(2, true)];
         let moved = [node(2, false), node(1, true)];
-        assert!(are_same(&ours, &moved), "roles move");
-        assert!(!are_same(&ours, &ours[..1]) && !are_same(&ours, &[node(1, false), node(3, true)]));
+        assert!(have_same_nodes(&ours, &moved), "roles move");
+        assert!(
+            !have_same_nodes(&ours, &ours[..1])
+                && !have_same_nodes(&ours, &[node(1, false), node(3, true)])
+        );
     }
 
     #[test]

@@ -18,7 +18,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, TrySendError};
 
@@ -28,8 +28,8 @@ use self::timed_out::TimedOutAddresses;
 use super::access::{Access, Loaded};
 use super::meter::TrafficQueue;
 use super::wake::listen;
-use crate::config::ClusterPlan;
 use crate::config::access::AccessPlan;
+use crate::config::{ClusterPlan, same_address};
 use crate::shard::client::pacer::PacedLoginOutcome;
 use crate::shard::mailbox::mailbox;
 
@@ -122,6 +122,8 @@ pub struct Resolver {
     signal: Signal,
     waiting: RefCell<Vec<Waker>>,
     pub(super) timed_out: RefCell<TimedOutAddresses>,
+    /// For each cluster of several nodes, those that are known to answer, the best one first.
+    dial_orders: RefCell<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
 }
 
 impl Resolver {
@@ -130,7 +132,13 @@ impl Resolver {
         let thread = thread.0.map_err(io::Error::other)?;
         let (sender, inbox, heard) = mailbox(1)?;
         let (signal, waiting) = (Signal(sender), RefCell::default());
-        let resolver = Rc::new(Resolver { thread, signal, waiting, timed_out: RefCell::default() });
+        let resolver = Rc::new(Resolver {
+            thread,
+            signal,
+            waiting,
+            timed_out: RefCell::default(),
+            dial_orders: RefCell::default(),
+        });
         let weak = Rc::downgrade(&resolver);
         monoio::spawn(listen(heard, inbox, move |()| {
             let wake = |it: Rc<Resolver>| it.waiting.take().into_iter().for_each(Waker::wake);
@@ -142,6 +150,24 @@ impl Resolver {
     /// A handle for the resolver of another thread.
     pub(crate) fn thread(&self) -> ResolverThread {
         ResolverThread(Ok(self.thread.clone()))
+    }
+
+    /// Sets the nodes that this thread's connections try before the configured addresses.
+    pub(crate) fn set_dial_order(&self, cluster: &Arc<str>, nodes: Vec<Arc<str>>) {
+        self.dial_orders.borrow_mut().insert(cluster.clone(), nodes);
+    }
+
+    /// The first node of [`Resolver::set_dial_order`].
+    pub(super) fn preferred_node(&self, cluster: &str) -> Option<Arc<str>> {
+        self.dial_orders.borrow().get(cluster)?.first().cloned()
+    }
+
+    /// The addresses that a connection to any node of the cluster tries, in order.
+    pub(super) fn addresses_to_dial(&self, cluster: &ClusterPlan) -> Vec<String> {
+        let known = self.dial_orders.borrow().get(&cluster.key).cloned().unwrap_or_default();
+        let mut others = self.timed_out.borrow().in_dial_order(Instant::now(), &cluster.addresses);
+        others.retain(|address| !known.iter().any(|node| same_address(node, address)));
+        known.iter().map(ToString::to_string).chain(others).collect()
     }
 
     pub(crate) fn traffic(&self) -> &TrafficQueue {

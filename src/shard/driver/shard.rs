@@ -112,8 +112,9 @@ impl Decider for Pipeline {
         status.routed = self.routed_status_reports(now);
         status.offsets.maps = self.feeds.offset_maps();
         status.stop_causes = self.feeds.stop_causes();
-        status.lag_times = self.feeds.lag_times(now);
-        status.copy_verdicts = self.feeds.copy_verdicts(now);
+        status.lag_times = self.lag_times(now);
+        status.copy_verdicts = self.copy_verdicts(now);
+        status.clusters_awaiting_views = self.clusters().awaiting_views();
         status.ends_seen_at = self.ends_seen_at(now);
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }
@@ -373,6 +374,10 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                     self.pg_conns.remove(conn);
                 }
                 Input::Remove(..) | Input::Release(_) => removes = true,
+                Input::ClusterView(cluster, view) => {
+                    let order = view.as_deref().map(|(view, _)| view.dial_order());
+                    self.resolver.set_dial_order(cluster, order.unwrap_or_default());
+                }
                 _ => {}
             }
         }

@@ -74,6 +74,11 @@ impl UpstreamAbsence {
         self.missing = None;
     }
 
+    /// Since when lookups have not shown the partition.
+    pub fn since(&self) -> Option<Millis> {
+        self.missing.map(|period| period.since)
+    }
+
     /// Whether upstream has lacked the partition for `reset_grace`.
     pub fn has_lasted(&self, now: Millis) -> bool {
         self.is_topic_deleted

@@ -212,7 +212,7 @@ impl Feed {
         let is_settled = !self.has_resumed() && self.stage != FeedStage::Resuming;
         let end = self.parts.upstream.highest_known_end();
         let CopyState { history, checkpoint, .. } = self.parts.copy();
-        if is_settled && history.absence.has_lasted(ctx.now.mono) {
+        if is_settled && history.is_deleted(ctx) {
             history.close_account_of_absent_log(checkpoint, ctx, end);
         }
         history.report_purge_without_anchor(checkpoint, ctx);
@@ -689,7 +689,8 @@ impl Feed {
         }
         // Right after a gap the reader has no previous message by which a poll could show that the
         // log is unchanged. The feed then resumes, which compares the last copied messages.
-        let needs_comparison = is_fault
+        let may_change_node = ctx.conns.clusters.view(&self.parts.config.plan.from.key).is_some();
+        let needs_comparison = (is_fault || may_change_node)
             && self.parts.checkpoint.state_entry().last.is_some()
             && self.parts.upstream.reader.last_read().is_none();
         // Records that wait for a lookup must not keep the oversize permit during an outage.

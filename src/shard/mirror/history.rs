@@ -1,10 +1,9 @@
 //! Decides whether the upstream partition is still the log that was copied, and applies
 //! `on_history_changed` when it is not.
 //!
-//! Upstream is read at a configured address, which may be a follower. A follower shows only
-//! committed messages, so a different message always means another history. A short log or an older
-//! topic may only mean that the follower lags. In a cluster the feed therefore waits and reports
-//! what it sees. After `reset_grace` it also tells the operator what else that may mean.
+//! Every node shows only committed messages, so a different message always means another history.
+//! A short log or an older topic may only mean that the node lags. In a cluster the feed therefore
+//! waits, and reports what it sees, until a majority of the nodes shows the same.
 //!
 //! However a log ends, [`UpstreamHistory::close_account`] records its uncopied messages before the
 //! policy applies. The policy decides only what happens next.
@@ -20,9 +19,11 @@ use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, TopicInfo};
+use crate::ingest::evidence::{AgreedTopic, Evidence};
 use crate::ingest::history::is_from_deleted_topic;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
+use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
 use crate::status::reason::{self, Reason};
@@ -52,6 +53,7 @@ pub(crate) enum LogEnding {
 pub(crate) struct UpstreamHistory {
     plan: Arc<MirrorPlan>,
     pub topic: TopicName,
+    partition_id: u32,
     /// The connection over which the feed reads upstream.
     pub conn: ConnId,
     /// Set if the next resume must start a new copy.
@@ -80,6 +82,7 @@ impl UpstreamHistory {
         UpstreamHistory {
             plan: spec.plan.clone(),
             topic: spec.plan.topics[spec.topic].upstream.clone(),
+            partition_id: spec.partition,
             conn,
             new_copy_cause: None,
             fixed_start: None,
@@ -243,6 +246,47 @@ impl UpstreamHistory {
         ctx.conns.nodes(self.conn).is_none_or(Nodes::are_several)
     }
 
+    fn evidence<'a>(&self, clusters: &'a KnownClusters) -> &'a Evidence {
+        clusters.evidence(&self.plan.from.key)
+    }
+
+    /// The partition's end offset at a majority of the nodes, or 0 if that is not known.
+    pub fn majority_end(&self, clusters: &KnownClusters) -> u64 {
+        self.evidence(clusters).end(&self.topic, self.topic_created_at, self.partition_id)
+    }
+
+    /// See [`Evidence::date_end`].
+    pub fn date_end(&self, clusters: &KnownClusters, seen_at: Option<Millis>) -> Option<Millis> {
+        self.evidence(clusters).date_end(&self.topic, self.topic_created_at, seen_at?)
+    }
+
+    /// The time up to which upstream has had no such partition, and so no new message.
+    pub fn absent_at(&self, clusters: &KnownClusters) -> Option<Millis> {
+        let at = self.absence.confirmed_at()?;
+        self.evidence(clusters).date_absence(&self.topic, self.partition_id, at)
+    }
+
+    /// Whether the partition counts as deleted.
+    pub fn is_deleted(&self, ctx: &Ctx<'_>) -> bool {
+        let is_confirmed = |since| {
+            let evidence = self.evidence(&ctx.conns.clusters);
+            evidence.confirms_absence(&self.topic, self.partition_id, since, self.plan.reset_grace)
+        };
+        self.absence.has_lasted(ctx.now.mono)
+            && (self.absence.is_topic_deleted || self.absence.since().is_some_and(is_confirmed))
+    }
+
+    /// Whether the log really ends below `offset`, as the feed's node has shown `since` that time.
+    pub fn is_short_log_conclusive(&self, ctx: &Ctx<'_>, since: Millis, offset: u64) -> bool {
+        let is_short =
+            |it: &AgreedTopic| it.ends_below(self.topic_created_at, self.partition_id, offset);
+        !self.may_be_lagging_follower(ctx) || self.settled_topic(ctx, since).is_some_and(is_short)
+    }
+
+    fn settled_topic<'a>(&self, ctx: &'a Ctx<'_>, since: Millis) -> Option<&'a AgreedTopic> {
+        self.evidence(&ctx.conns.clusters).settled_topic(&self.topic, since, self.plan.reset_grace)
+    }
+
     /// Checks the topic's creation time from a lookup, and returns it if it differs from the saved
     /// one. The feed waits while a node that may lag shows an older topic.
     pub fn check_topic_creation_time(
@@ -261,7 +305,9 @@ impl UpstreamHistory {
         }
         let saved = checkpoint.state_entry().upstream_created_at;
         let known = saved.max(self.topic_created_at);
-        if seen >= known || !self.may_be_lagging_follower(ctx) {
+        let agreed = self.older_topic_seen_since.and_then(|since| self.settled_topic(ctx, since));
+        let is_agreed = agreed.is_some_and(|topic| topic.created_at == seen);
+        if seen >= known || is_agreed || !self.may_be_lagging_follower(ctx) {
             self.topic_created_at = seen;
             self.older_topic_seen_since = None;
             return Continue((seen != saved).then_some(seen));

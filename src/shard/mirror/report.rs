@@ -5,6 +5,7 @@ use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::parts::{FeedConfig, MirrorFeedComponents};
 use crate::batch::{FeedId, SourceKey};
+use crate::shard::pipeline::clusters::KnownClusters;
 use crate::shard::pipeline::conns::Conns;
 use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
 use crate::statefile::control::StopCause;
@@ -27,13 +28,13 @@ pub(crate) struct FeedReport<'a> {
 
 impl<'a> FeedReport<'a> {
     /// Returns what a failover would lose of this partition, if its lag does not show that.
-    pub fn copy_verdict(self, now: Now) -> Option<(FeedId, CopyVerdict)> {
+    pub fn copy_verdict(self, now: Now, clusters: &KnownClusters) -> Option<(FeedId, CopyVerdict)> {
         let MirrorFeedComponents { config, upstream, checkpoint, .. } = self.parts;
         if self.is_copy_in_doubt {
             return Some((config.id, CopyVerdict::InDoubt));
         }
-        let absent_at = upstream.history.absence.confirmed_at();
-        match absent_at.filter(|_| self.known_end() == Some(checkpoint.position())) {
+        let absent_at = upstream.history.absent_at(clusters);
+        match absent_at.filter(|_| self.known_end(clusters) == Some(checkpoint.position())) {
             Some(at) => Some((config.id, CopyVerdict::CompleteAt(now.wall_time_of(at)))),
             None if checkpoint.entry_with_position().is_some() => None,
             None => Some((config.id, CopyVerdict::NotBegun)),
@@ -42,11 +43,13 @@ impl<'a> FeedReport<'a> {
 
     /// The end offset that status shows. The backlog of a log that has ended is lag only until it
     /// is recorded as a gap. The lag of another log is unknown, because it has no position yet.
-    fn known_end(self) -> Option<u64> {
+    fn known_end(self, clusters: &KnownClusters) -> Option<u64> {
         let MirrorFeedComponents { upstream, checkpoint, .. } = self.parts;
-        let (reader, history, end) =
-            (&upstream.reader, &upstream.history, upstream.highest_known_end());
-        let is_absent = history.absence.confirmed_at().is_some();
+        let reader = &upstream.reader;
+        let history = &upstream.history;
+        let majority_end = history.majority_end(clusters);
+        let end = upstream.highest_known_end().max(majority_end);
+        let is_absent = history.absent_at(clusters).is_some();
         let has_other_log = !self.is_copying && history.has_other_log(checkpoint);
         let gap = checkpoint.deleted_backlog().filter(|_| !self.is_copying);
         if history.absence.is_topic_deleted && checkpoint.entry_with_position().is_none() {
@@ -59,16 +62,20 @@ impl<'a> FeedReport<'a> {
         } else if is_absent {
             Some(end.max(checkpoint.position()))
         } else {
-            reader.knows_end().then(|| reader.reported_end())
+            reader.knows_end().then(|| reader.reported_end().max(majority_end))
         }
     }
 
     /// Returns the feed's source, and the time at which its lag was last confirmed: the lag
     /// includes every message that upstream had then.
-    pub fn source_and_lag_confirmed_at(self) -> (&'a SourceKey, Option<Millis>) {
+    pub fn source_and_lag_confirmed_at(
+        self,
+        clusters: &KnownClusters,
+    ) -> (&'a SourceKey, Option<Millis>) {
         let MirrorFeedComponents { config, upstream, .. } = self.parts;
-        let ended_at = self.cut_over_at().or(upstream.history.absence.confirmed_at());
-        (&config.plan.key, ended_at.or(upstream.reader.end_confirmed_at()))
+        let ended_at = self.cut_over_at().or(upstream.history.absent_at(clusters));
+        let polled_at = upstream.history.date_end(clusters, upstream.reader.end_confirmed_at());
+        (&config.plan.key, ended_at.or(polled_at))
     }
 
     /// Returns the last time at which upstream had no message beyond the feed's end offset. This
@@ -77,12 +84,14 @@ impl<'a> FeedReport<'a> {
     pub fn end_seen_at(
         self,
         watched_at: impl Fn(&SourceKey) -> Option<Millis>,
+        clusters: &KnownClusters,
     ) -> Option<(FeedId, Millis)> {
         let (config, reader) = (&self.parts.config, &self.parts.upstream.reader);
         let is_following = self.is_copying
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
         let seen_at = reader.end_seen_at(watched_at(&config.plan.key)).filter(|_| is_following);
+        let seen_at = self.parts.upstream.history.date_end(clusters, seen_at);
         Some((config.id, self.cut_over_at().or(seen_at)?))
     }
 
@@ -111,7 +120,7 @@ impl<'a> FeedReport<'a> {
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
         let (entry, position) = (checkpoint.state_entry(), checkpoint.position());
-        let known_end = self.known_end();
+        let known_end = self.known_end(&conns.clusters);
         let end = known_end.unwrap_or(0);
         let lag_messages = end.saturating_sub(position);
         let awaited_memory = self.poller.awaited_memory_name();

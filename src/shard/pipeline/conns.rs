@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::clusters::KnownClusters;
 use super::lookups::SharedTopicLookups;
 use super::paths::{PacedPaths, PathId};
 use super::waiter;
@@ -26,6 +27,7 @@ use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
+use crate::shard::cluster::view::ClusterView;
 use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
 use crate::time::{Millis, Now};
@@ -161,6 +163,7 @@ pub struct Conns {
     unreachable_primary_cause: BTreeMap<Ticket, ConnFailure>,
     /// The ticket of the reply that is being delivered to a feed.
     ticket_being_delivered: Option<Ticket>,
+    pub(crate) clusters: KnownClusters,
     pub(crate) paced_paths: PacedPaths,
     pub(crate) topic_lookups: SharedTopicLookups,
     /// Whether the driver performs [`Output::Call`], which has no form in the released interface.
@@ -444,7 +447,9 @@ impl Conns {
         let slot = &mut self.slots[conn.0 as usize];
         slot.roster = match (roster, &slot.place) {
             (Some(nodes), Some(place)) => {
-                RosterState::Known(Nodes::new(&slot.cluster.addresses, nodes, place))
+                let nodes = Nodes::new(&slot.cluster.addresses, nodes, place);
+                self.clusters.handle_roster(&slot.cluster.key, nodes.are_several());
+                RosterState::Known(nodes)
             }
             _ => RosterState::Unasked,
         };
@@ -470,6 +475,34 @@ impl Conns {
         };
         self.roster(conn, roster.as_deref().ok());
         roster.map(drop)
+    }
+
+    /// Moves the slots that may lead to any node of a cluster to the node that `view` has in use.
+    pub(super) fn follow_view(
+        &mut self,
+        cluster: &Arc<str>,
+        view: &ClusterView,
+        out: &mut Vec<Output>,
+    ) {
+        let used_before = self.clusters.view(cluster).and_then(|view| view.in_use.as_ref());
+        let has_new_node = view.in_use.is_some() && view.in_use.as_ref() != used_before;
+        for (index, slot) in self.slots.iter_mut().enumerate() {
+            if slot.cluster.key != *cluster || slot.node.is_some() {
+                continue;
+            }
+            let polls_there = slot.side == Side::Upstream && !slot.capabilities.polls_primaries;
+            match (&slot.state, &slot.place) {
+                (SlotState::Up { .. }, Some(place)) if view.should_leave(place, polls_there) => {
+                    // Nothing has failed, so the next dial need not wait for a back-off.
+                    slot.state = SlotState::Closing { proven: true };
+                    out.push(Output::Close { conn: conn_id_of_index(index) });
+                }
+                (SlotState::Down { .. }, _) if has_new_node => {
+                    slot.state = SlotState::Down { dial_at: Millis(0) }
+                }
+                _ => {}
+            }
+        }
     }
 
     /// The nodes of the cluster, once the server has reported them.

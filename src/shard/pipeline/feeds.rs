@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use super::clusters::KnownClusters;
 use super::context::Ctx;
 use super::gap_reporter::GapReporter;
 use crate::batch::{FeedId, SourceKey};
@@ -14,7 +15,7 @@ use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::report::FeedReport;
 use crate::shard::routed::RoutedFeed;
-use crate::shard::snapshot::{CopyVerdict, FeedMaps, LagTimes, StopCauses};
+use crate::shard::snapshot::{FeedMaps, LagTimes, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::routed::RoutedState;
 use crate::status::losses::LedgerChange;
@@ -227,10 +228,6 @@ impl Feeds {
         self.reports().filter_map(FeedReport::stop_cause).collect()
     }
 
-    pub fn copy_verdicts(&self, now: Now) -> BTreeMap<FeedId, CopyVerdict> {
-        self.reports().filter_map(|feed| feed.copy_verdict(now)).collect()
-    }
-
     /// The reports of the mirror feeds that status shows.
     pub fn reports(&self) -> impl Iterator<Item = FeedReport<'_>> {
         self.mirrors().filter(|feed| !feed.is_retired()).map(Feed::report)
@@ -240,13 +237,13 @@ impl Feeds {
         self.reports().filter_map(FeedReport::offset_map).collect()
     }
 
-    pub fn lag_times(&self, now: Now) -> LagTimes {
+    pub fn lag_times(&self, now: Now, clusters: &KnownClusters) -> LagTimes {
         let routed = self
             .routed_ids()
             .filter_map(|id| self.routed(id))
             .map(RoutedFeed::source_key_and_lag_time);
         let mut times = LagTimes::default();
-        let mirrors = self.reports().map(FeedReport::source_and_lag_confirmed_at);
+        let mirrors = self.reports().map(|feed| feed.source_and_lag_confirmed_at(clusters));
         for (source, at) in mirrors.chain(routed) {
             times.add(source.clone(), at.map(|at| now.wall_time_of(at).0));
         }

@@ -11,6 +11,7 @@
 
 pub mod budget;
 pub(crate) mod buffer_wait;
+pub(crate) mod clusters;
 pub mod conns;
 pub(crate) mod context;
 mod fair_queue;
@@ -29,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::budget::Budget;
+use self::clusters::KnownClusters;
 use self::conns::Conns;
 use self::feeds::{AnyFeed, Feeds, ScheduledFeed};
 use self::leaving::PendingRemovals;
@@ -54,12 +56,14 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
+use crate::shard::cluster::view::ClusterView;
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
 use crate::shard::mirror::idling::watch::{IdleMonitorCtx, IdleTopicMonitors, reserve_use_for};
 use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
+use crate::shard::snapshot::{CopyVerdict, LagTimes};
 use crate::status::bottleneck::Bottleneck;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -122,6 +126,7 @@ impl Pipeline {
         let mut pipeline = Pipeline::new(config);
         pipeline.conns.paced_paths = PacedPaths::with_pacing(shards);
         pipeline.conns.can_send_calls = true;
+        pipeline.conns.clusters = KnownClusters::expecting_views();
         pipeline
     }
 
@@ -189,8 +194,21 @@ impl Pipeline {
     /// Returns when upstream was last seen to end at the end offset of each mirror feed.
     pub(crate) fn ends_seen_at(&self, now: Now) -> HashMap<FeedId, UnixMicros> {
         let watched_at = |source: &SourceKey| self.idle_topic_watches.watched_at(source);
-        let seen = self.feeds.reports().filter_map(|feed| feed.end_seen_at(watched_at));
+        let seen =
+            self.feeds.reports().filter_map(|feed| feed.end_seen_at(watched_at, self.clusters()));
         seen.map(|(id, at)| (id, now.wall_time_of(at))).collect()
+    }
+
+    pub(crate) fn lag_times(&self, now: Now) -> LagTimes {
+        self.feeds.lag_times(now, self.clusters())
+    }
+
+    pub(crate) fn copy_verdicts(&self, now: Now) -> BTreeMap<FeedId, CopyVerdict> {
+        self.feeds.reports().filter_map(|feed| feed.copy_verdict(now, self.clusters())).collect()
+    }
+
+    pub(crate) fn clusters(&self) -> &KnownClusters {
+        &self.conns.clusters
     }
 
     /// Returns the status of every routed feed.
@@ -291,6 +309,9 @@ impl Pipeline {
             Input::Idle(key, event) => self.with_idle_topic_watches(now, out, |watches, cx| {
                 watches.handle_event(cx, key, event)
             }),
+            Input::ClusterView(cluster, view) => {
+                self.handle_view(now, &cluster, view.map(|it| *it), out)
+            }
             Input::Grant(grant) => self.conns.paced_paths.handle_grant(&grant.0, grant.1),
             Input::Pause { source, paused } => self.set_paused(source, paused),
             Input::Restart { source } => self.restart_source(now, &source, out),
@@ -304,6 +325,24 @@ impl Pipeline {
                 self.draining = true;
                 self.ready_feeds.extend(self.feeds.ids());
             }
+        }
+    }
+
+    fn handle_view(
+        &mut self,
+        now: Now,
+        cluster: &Arc<str>,
+        view: Option<(ClusterView, Now)>,
+        out: &mut Vec<Output>,
+    ) {
+        let view = view.map(|(mut view, sent_at)| {
+            view.convert_clock(sent_at, now);
+            self.conns.follow_view(cluster, &view, out);
+            view
+        });
+        self.conns.clusters.set_view(cluster, view);
+        for id in self.feeds.routed_ids().collect::<Vec<_>>() {
+            self.with_routed(now, id, out, |feed, ctx| feed.handle_cluster_view(ctx));
         }
     }
 

@@ -228,6 +228,14 @@ impl RoutedFeed {
         self.runner.delivery.handle_reply(ctx, conn, token, reply);
     }
 
+    /// Tells a source that reads an Iggy cluster what is known of its nodes.
+    pub fn handle_cluster_view(&mut self, ctx: &Ctx<'_>) {
+        let source = &mut self.runner.source;
+        if let Some(view) = source.upstream_cluster().and_then(|key| ctx.conns.clusters.view(key)) {
+            source.handle_evidence(view.evidence.clone(), view.dial_order());
+        }
+    }
+
     pub fn handle_node_identity_reply(
         &mut self,
         ctx: &mut Ctx<'_>,

@@ -441,6 +441,7 @@ impl SourceRunner {
                 delivery.barrier.record_progress(ctx.now.mono);
                 self.restart_backoff.reset();
             }
+            Action::CompareNodes(cluster) => ctx.conns.clusters.handle_roster(&cluster, true),
             Action::NewEpoch => {
                 self.report_checkpointed_messages();
                 self.delivery.begin_epoch(ctx);

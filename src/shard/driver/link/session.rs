@@ -31,6 +31,7 @@ pub(super) struct Session {
     /// The link has accepted the peer, and nothing has begun to end the connection.
     is_usable: Cell<bool>,
     had_oversize_reply: Cell<bool>,
+    closes_when_idle: Cell<bool>,
     last_ticket: Cell<u64>,
     /// What TCP had measured at the latest large reply.
     latest_round_trip: Cell<Option<TcpRoundTrip>>,
@@ -67,6 +68,7 @@ impl Session {
             phase: watch::Sender::new(SessionPhase::Dialling),
             is_usable: Cell::new(false),
             had_oversize_reply: Cell::new(false),
+            closes_when_idle: Cell::new(false),
             last_ticket: Cell::new(0),
             latest_round_trip: Cell::default(),
             in_flight: RefCell::default(),
@@ -144,6 +146,15 @@ impl Session {
         .await
     }
 
+    /// Closes the connection as soon as no request is in flight.
+    pub fn close_when_idle(&self) {
+        self.is_usable.set(false);
+        self.closes_when_idle.set(true);
+        if self.in_flight.borrow().is_empty() {
+            self.close();
+        }
+    }
+
     fn close(&self) {
         self.is_usable.set(false);
         self.conn.close();
@@ -217,6 +228,9 @@ impl Session {
         if let Some(request) = self.in_flight.borrow_mut().remove(&ticket) {
             // The caller may have given up.
             let _ = request.caller.send(result);
+        }
+        if self.closes_when_idle.get() {
+            self.close_when_idle();
         }
     }
 }

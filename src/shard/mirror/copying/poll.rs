@@ -692,7 +692,8 @@ impl FeedPoller {
             self.gap_detector.set_unexplained_jump(Some(end));
             return Continue(());
         }
-        if is_lasting && !parts.upstream.history.may_be_lagging_follower(ctx) {
+        let cursor = parts.upstream.reader.cursor();
+        if is_lasting && parts.upstream.history.is_short_log_conclusive(ctx, since, cursor) {
             parts.upstream.history.handle_lost_messages(&mut parts.checkpoint, ctx, detail)?;
             return Break(FeedTransition::ResumeAgain);
         }

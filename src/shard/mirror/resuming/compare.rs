@@ -394,7 +394,8 @@ impl LogTailComparison {
             self.upstream_end_offset
         );
         let (reason, detail) = history.describe_lagging_node(ctx, since, detail);
-        if history.is_short_within_grace(ctx.now.mono) || history.may_be_lagging_follower(ctx) {
+        let is_conclusive = history.is_short_log_conclusive(ctx, since, self.upstream_end_offset);
+        if history.is_short_within_grace(ctx.now.mono) || !is_conclusive {
             return report_and_recheck(reason, detail);
         }
         // If the comparison has only assumed a hole, it is repeated without the hole, and

@@ -1,0 +1,134 @@
+//! What is known of a cluster of several nodes: whom to read from, whom to send to, and whether a
+//! majority agrees.
+//!
+//! A [`ClusterSurvey`](super::survey::ClusterSurvey) keeps the view. In the daemon, the control
+//! thread sends a copy to every shard after each comparison of the nodes. A single server has none.
+
+use std::sync::Arc;
+
+use super::comparison::NodeDeviation;
+use crate::ingest::evidence::Evidence;
+use crate::shard::event::Place;
+use crate::time::{Millis, Now, UnixMicros};
+
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterView {
+    /// How many nodes the cluster has. `nodes` lacks those that have no usable address.
+    pub node_count: usize,
+    pub nodes: Vec<NodeView>,
+    /// The node that is read from, and that a new connection tries first.
+    pub in_use: Option<Arc<str>>,
+    /// The node that a majority names as the leader of the metadata, unless it is silent.
+    pub leader: Option<Arc<str>>,
+    pub quorum: Quorum,
+    pub evidence: Evidence,
+}
+
+/// Whether a majority of the nodes has answered in the latest comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Quorum {
+    /// The first comparison has not ended.
+    Unknown,
+    Reached,
+    /// Too many nodes are silent.
+    Lost,
+    /// No majority has ever answered, and the configured addresses cannot give one, as behind a
+    /// load balancer. All figures rest on the node in use.
+    OutOfReach,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct NodeView {
+    pub address: Arc<str>,
+    /// The server that answered last at this address.
+    pub place: Option<Place>,
+    pub answered_at: Option<UnixMicros>,
+    pub health: NodeHealth,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeHealth {
+    Current,
+    Behind(Arc<NodeDeviation>),
+    /// The node gives no usable answer, for this reason.
+    Silent(String),
+    /// The address is advertised, but its server is not known to belong to this cluster.
+    Foreign(&'static str),
+}
+
+impl NodeView {
+    pub fn answers(&self) -> bool {
+        matches!(self.health, NodeHealth::Current | NodeHealth::Behind(_))
+    }
+
+    pub fn is_at(&self, place: &Place) -> bool {
+        place.is(&self.address) || self.place.as_ref().is_some_and(|own| own.peer == place.peer)
+    }
+
+    /// What is wrong with the node, as a clause that begins with its address.
+    pub fn describe_trouble(&self) -> Option<String> {
+        let address = &self.address;
+        match &self.health {
+            NodeHealth::Current => None,
+            NodeHealth::Behind(deviation) => Some(format!("{address} {}", deviation.describe()?)),
+            NodeHealth::Silent(why) => Some(format!("{address} is silent ({why})")),
+            NodeHealth::Foreign(why) => Some(format!("{address} {why}")),
+        }
+    }
+}
+
+impl ClusterView {
+    /// The view before the first comparison has ended.
+    pub fn unknown() -> ClusterView {
+        ClusterView {
+            node_count: 0,
+            nodes: Vec::new(),
+            in_use: None,
+            leader: None,
+            quorum: Quorum::Unknown,
+            evidence: Evidence::Pending,
+        }
+    }
+
+    pub fn node_in_use(&self) -> Option<&NodeView> {
+        self.nodes.iter().find(|node| self.in_use.as_ref() == Some(&node.address))
+    }
+
+    /// The nodes that answer and belong to the cluster, the best one first. A new connection tries
+    /// them before the configured addresses.
+    pub fn dial_order(&self) -> Vec<Arc<str>> {
+        let mut nodes: Vec<&NodeView> = self.nodes.iter().filter(|node| node.answers()).collect();
+        nodes.sort_by_key(|node| {
+            (self.in_use.as_ref() != Some(&node.address), node.health != NodeHealth::Current)
+        });
+        nodes.into_iter().map(|node| node.address.clone()).collect()
+    }
+
+    /// Whether a connection to `place` is to be closed, so that its next dial reaches the node in
+    /// use. One that does not poll there may carry sends, whose outcome a close would leave
+    /// unknown. It therefore stays as long as its node's lookups can be believed.
+    pub fn should_leave(&self, place: &Place, polls_there: bool) -> bool {
+        let is_outdated = |node: &NodeView| matches!(&node.health, NodeHealth::Behind(it) if it.has_old_metadata());
+        self.node_in_use().is_some_and(|node| !node.is_at(place))
+            && (polls_there || self.nodes.iter().any(|it| it.is_at(place) && is_outdated(it)))
+    }
+
+    /// Says that too few nodes answer, and names the others.
+    pub fn describe_missing_majority(&self) -> String {
+        let count = self.node_count;
+        let head = format!("fewer than {} of its {count} nodes answer", count / 2 + 1);
+        let silent = self.nodes.iter().filter(|node| !node.answers());
+        let clauses = silent.filter_map(NodeView::describe_trouble);
+        std::iter::once(head).chain(clauses).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Converts the view to this thread's clock, which shows `now`. The clock of the thread that
+    /// has made the view showed `sent_at` a moment ago.
+    pub fn convert_clock(&mut self, sent_at: Now, now: Now) {
+        if let Evidence::Majority(majority) = &mut self.evidence {
+            let age = majority.as_of.map(|at| sent_at.mono.0.saturating_sub(at.0));
+            let sent_at = now.mono_time_of(sent_at.wall);
+            majority.as_of = age.and_then(|age| sent_at.0.checked_sub(age)).map(Millis);
+        }
+    }
+}
