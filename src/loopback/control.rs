@@ -280,6 +280,21 @@ impl Control {
         act(self.core().nodes())
     }
 
+    /// Cuts a node off from its peers, but not from its clients. It goes on answering from the
+    /// state that it has now, names the leader and the primaries that it knows now, and acks no
+    /// write. On 0.10 it refuses requests to partitions after 8 s.
+    ///
+    /// Its roles pass to the first of the other nodes, if those are still a majority. All other
+    /// methods read and change the state of that majority.
+    pub fn cut_off(&self, node: usize) {
+        self.core().cut_off(node, unix_micros());
+    }
+
+    /// Ends [`Control::cut_off`]. The node catches up at once, and does not get its roles back.
+    pub fn rejoin(&self, node: usize) {
+        self.core().rejoin(node);
+    }
+
     /// Creates a user, or replaces its password and grants. A grant is a permission's name with
     /// its scope: `manage_streams`, `manage_topics orders` or `read_topic orders/eu`.
     pub fn set_user(

@@ -20,6 +20,7 @@ pub use super::inbound::Inbound;
 use super::log::Log;
 use super::messages::{LateSend, Target, corrupt_reply};
 use super::nodes::Nodes;
+use super::replicas::Replica;
 use super::session::{Connection, Session};
 use super::v0_10::{self, Context, Read};
 use super::version::ServerVersion;
@@ -99,6 +100,8 @@ pub struct Core {
     pub(super) settings: Settings,
     pub(super) nodes: Nodes,
     pub(super) streams: Slots<Stream>,
+    /// By node. A node without an entry follows the cluster.
+    pub(super) replicas: BTreeMap<usize, Replica>,
     pub(super) tokens: Slots<(String, u64)>,
     /// By user id. A user without an entry may do everything.
     pub(super) grants: HashMap<u32, Grants>,
@@ -158,6 +161,7 @@ impl Core {
             nodes: Nodes::single(settings.ip.clone(), settings.port),
             settings,
             streams: Slots::default(),
+            replicas: BTreeMap::new(),
             tokens,
             grants: HashMap::new(),
             commit: 0,
@@ -252,7 +256,19 @@ impl Core {
     }
 
     /// Handles one request and returns its effects.
-    pub fn handle(&mut self, connection: u64, mut inbound: Inbound, now: u64) -> Vec<Effect> {
+    pub fn handle(&mut self, connection: u64, inbound: Inbound, now: u64) -> Vec<Effect> {
+        match self.nodes.count() {
+            1 => self.handle_request(connection, inbound, now),
+            _ => self.handle_at_node(connection, inbound, now),
+        }
+    }
+
+    pub(super) fn handle_request(
+        &mut self,
+        connection: u64,
+        mut inbound: Inbound,
+        now: u64,
+    ) -> Vec<Effect> {
         let (head, is_0_10) = (inbound.head, self.speaks_0_10());
         let context = if is_0_10 { inbound.context } else { Context::default() };
         let call = Call { connection, head, context, now };
@@ -351,6 +367,9 @@ impl Core {
     ) -> Vec<Effect> {
         if let Some(refusal) = self.unauthorized(call, &action, target.ok()) {
             return self.deliver(call, refusal, subject);
+        }
+        if let Some(answer) = self.uncommitted_write(call, target.ok()) {
+            return self.deliver(call, answer, subject);
         }
         let mut rejected = None;
         match self.faults.take(Stage::Request, subject, |_| true) {

@@ -313,6 +313,12 @@ impl Log {
         self.records.get(first).map_or(self.next, |record| record.base)
     }
 
+    /// How many messages were appended after `timestamp`.
+    pub(super) fn appended_after(&self, timestamp: u64) -> u64 {
+        let later = self.records.iter().rev().take_while(|record| record.timestamp > timestamp);
+        later.map(|record| u64::from(record.count)).sum()
+    }
+
     /// First offset still there; [`Log::next`] when empty.
     pub fn earliest(&self) -> u64 {
         self.records.front().map_or(self.next, |record| record.base)

@@ -241,7 +241,7 @@ impl Core {
             return Ok(polled(RESYNC, 0, Found::default()));
         };
         let starting = call.now < self.starting_until;
-        let lag = self.nodes.lag(self.node_of(call.connection));
+        let lag = self.hidden_from_poll(call, target);
         let partition = self.partition_mut(target).ok_or(PARTITION_NOT_FOUND)?;
         if starting {
             return Ok(polled(target.partition, 0, Found::default()));

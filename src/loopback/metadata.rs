@@ -162,7 +162,7 @@ impl Core {
         let id = topics.insert(name.clone(), topic).ok_or(TOPIC_EXISTS)?;
         let stream = self.streams.find(&stream_id).ok_or(STREAM_NOT_FOUND)?;
         if self.speaks_0_10() {
-            let reply = self.topic_reply(stream, id, self.node_of(call.connection));
+            let reply = self.topic_reply(stream, id);
             return Ok([result(0), reply].concat().into());
         }
         let topic = self.topic(stream, id).ok_or(TOPIC_NOT_FOUND)?;

@@ -7,8 +7,8 @@
 //!                 └────────── Control ──────────┘   named faults, direct writes, restart, pause
 //! ```
 //!
-//! All data is in memory, behind one lock. A cluster of several nodes is simulated as several views
-//! of the same log ([`Nodes`]). The core does no I/O, and gets the time as an argument. The broker
+//! All data is in memory, behind one lock. The nodes of a cluster ([`Nodes`]) share it until one is
+//! cut off, and gets a copy. The core does no I/O, and gets the time as an argument. The broker
 //! contains no client logic and writes nothing to disk. To simulate a crash, a test says how much
 //! data the restart loses ([`Restart`]). It speaks the protocol of one [`ServerVersion`] at a time.
 
@@ -33,6 +33,7 @@ mod options;
 mod outbox;
 mod producer;
 mod query;
+mod replicas;
 mod server;
 mod session;
 #[cfg(test)]

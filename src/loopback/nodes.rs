@@ -1,10 +1,10 @@
-//! Simulates the nodes of a cluster as several views of one set of metadata and one log.
+//! The nodes of a simulated cluster, with their addresses and roles.
 //!
 //! Each connection belongs to one node. One node is the *primary* of all partitions, and accepts
 //! sends and offset writes. One node is the *leader*, and accepts changes of metadata. The other
 //! nodes refuse these requests with error 58 (not accepted). Any node serves reads, but a node that
 //! is not the primary hides the last `lag` messages of each partition, as a lagging replica would.
-//! Data loss from the crash of a node is not simulated.
+//! A node that is cut off keeps a frozen copy of the roles.
 //!
 //! On server 0.10, each partition may have its own primary, which also serves its polls. The other
 //! nodes refuse with error 89.
@@ -12,6 +12,11 @@
 use std::collections::BTreeMap;
 
 use iggy_binary_protocol::responses::system::{ClusterMetadataResponse, ClusterNodeResponse};
+
+use super::log::Log;
+
+/// A node of 0.10 serves its partitions for so many microseconds after it last heard of a quorum.
+const CONTACT_TIMEOUT: u64 = 8_000_000;
 
 /// "Not accepted": this node is not the one that decides.
 pub(super) const NOT_ACCEPTED: u32 = 58;
@@ -27,6 +32,8 @@ pub struct Nodes {
     view: u32,
     leader: usize,
     routes: bool,
+    /// In the copy of a node that is cut off, the time of the cut.
+    frozen_at: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -34,6 +41,8 @@ struct Node {
     ip: String,
     port: u16,
     lag: u64,
+    /// How many microseconds after its primary the node shows a message.
+    commit_delay: u64,
     /// Whether the node does not know any topic yet.
     unaware: bool,
     names: Option<usize>,
@@ -50,6 +59,7 @@ impl Nodes {
             view: 1,
             leader: 0,
             routes: true,
+            frozen_at: None,
         }
     }
 
@@ -104,6 +114,52 @@ impl Nodes {
         self.nodes[node].lag = messages;
     }
 
+    /// Sets how many microseconds late a node learns of commits, unless it is the primary.
+    #[cfg(test)]
+    pub(crate) fn set_commit_delay(&mut self, node: usize, micros: u64) {
+        self.nodes[node].commit_delay = micros;
+    }
+
+    /// The leader of the metadata.
+    #[cfg(test)]
+    pub(crate) fn leader(&self) -> usize {
+        self.leader
+    }
+
+    /// Gives the roles of all other nodes to the first of `healthy`. If these are no majority, the
+    /// partitions have no primary.
+    pub(crate) fn elect_among(&mut self, healthy: &[usize]) {
+        if healthy.len() <= self.count() / 2 {
+            return self.set_primary(None);
+        }
+        let successor = healthy[0];
+        let roles = [&mut self.leader, self.primary.get_or_insert(successor)];
+        for holder in roles.into_iter().chain(self.moved.values_mut()) {
+            if !healthy.contains(holder) {
+                *holder = successor;
+            }
+        }
+        self.view += 1;
+    }
+
+    /// The roles as a node keeps them that is cut off at `now`.
+    pub(super) fn frozen_at(&self, now: u64) -> Nodes {
+        Nodes { frozen_at: Some(now), ..self.clone() }
+    }
+
+    pub(super) fn is_frozen(&self) -> bool {
+        self.frozen_at.is_some()
+    }
+
+    /// Whether a node of 0.10 with these roles has noticed that it is cut off.
+    pub(super) fn has_lost_contact(&self, now: u64) -> bool {
+        self.frozen_at.is_some_and(|at| now >= at + CONTACT_TIMEOUT)
+    }
+
+    pub(super) fn is_any_primary(&self, node: usize) -> bool {
+        self.is_primary(node) || self.moved.values().any(|primary| *primary == node)
+    }
+
     /// Sets whether a node reports every topic as missing.
     pub fn set_unaware(&mut self, node: usize, unaware: bool) {
         self.nodes[node].unaware = unaware;
@@ -135,9 +191,14 @@ impl Nodes {
         self.leader == node
     }
 
-    /// Messages that a node does not show.
-    pub(super) fn lag(&self, node: usize) -> u64 {
-        if self.is_primary(node) { 0 } else { self.nodes[node].lag }
+    /// How many messages at the end of a partition's log lie beyond the node's commit point.
+    pub(super) fn hidden_messages(&self, partition: u32, node: usize, log: &Log, now: u64) -> u64 {
+        let lag = self.lag_of(partition, node);
+        let delay = self.nodes[node].commit_delay;
+        if delay == 0 || self.primary_of(partition) == Some(node) {
+            return lag;
+        }
+        lag.max(log.appended_after(now.saturating_sub(delay)))
     }
 
     /// The primary as a node sees it.
@@ -257,6 +318,22 @@ mod tests {
         assert_eq!(polled(&peers[0].poll(0, 0, 10)).map(|seen| seen.len()), Ok(6));
         control.nodes(|nodes| nodes.set_primary(Some(1)));
         assert_eq!(polled(&peers[1].poll(0, 0, 10)).map(|seen| seen.len()), Ok(6));
+    }
+
+    #[test]
+    fn a_node_that_is_cut_off_answers_from_its_own_state_and_acks_nothing() {
+        let (servers, control, mut peers) = cluster(3);
+        peers[0].send(0, 1, 2);
+        control.cut_off(0);
+        assert_eq!(confirmed(&peers[1].send(0, 3, 1)), 2);
+        let body = CreateStreamRequest { name: name("new"), options: WireOptions::empty() };
+        peers[0].write(Operation::CreateStream, 0, 70, &body.to_bytes());
+        assert_eq!(polled(&peers[0].poll(0, 0, 10)), Ok(vec![0, 1]), "the next reply");
+        assert_eq!(route(&mut peers[0], 71), Ok(servers[0].address().port()));
+        assert_eq!(route(&mut peers[2], 71), Ok(servers[1].address().port()));
+        control.rejoin(0);
+        assert_eq!(polled(&peers[0].poll(0, 0, 10)), Ok(vec![0, 1, 2]));
+        assert_eq!(peers[0].send(0, 4, 1).status, 58);
     }
 
     #[test]

@@ -102,8 +102,7 @@ impl Core {
         let (_, _, stream) = self.streams.entry(&request.stream_id)?;
         let (id, name, topic) = stream.topics.entry(&request.topic_id)?;
         let head = topic.head(id, name, self.settings.flavour, self.settings.segment_bytes);
-        let lag = self.nodes.lag(self.node_of(call.connection));
-        Some(GetTopicResponse { topic: head, partitions: topic.rows(lag) }.to_bytes())
+        Some(GetTopicResponse { topic: head, partitions: topic.rows(0) }.to_bytes())
     }
 
     fn topic_rows(&self, request: &GetTopicsRequest) -> GetTopicsResponse {

@@ -138,7 +138,7 @@ impl Core {
             codes::GET_TOPIC_CODE => {
                 let ids = self.find_topic(&identifier(&mut body)?, &identifier(&mut body)?).ok();
                 let ids = ids.filter(|_| !self.nodes.is_unaware(node));
-                ids.map(|(stream, topic)| self.topic_reply(stream, topic, node))
+                ids.map(|(stream, topic)| self.topic_reply(stream, topic))
             }
             ROUTE => {
                 let (stream, topic) = (identifier(&mut body)?, identifier(&mut body)?);

@@ -15,7 +15,6 @@ use iggy_binary_protocol::{WireEncode, WireName, WireOptions};
 use super::request::Context;
 use crate::loopback::catalog::{Partition, Stream, Topic};
 use crate::loopback::core::Core;
-use crate::loopback::log::Log;
 use crate::loopback::nodes::{Nodes, replica_id};
 use crate::loopback::options::{describe_0_10, unknown_option};
 
@@ -63,17 +62,16 @@ impl Core {
         out.freeze()
     }
 
-    /// A topic and its partitions as `node` sees them; empty if there is none.
-    pub(in crate::loopback) fn topic_reply(&self, stream: u32, id: u32, node: usize) -> Bytes {
+    /// A topic and its partitions; empty if there is none.
+    pub(in crate::loopback) fn topic_reply(&self, stream: u32, id: u32) -> Bytes {
         let name = self.streams.get(stream).and_then(|stream| stream.topics.name(id));
         let Some((name, topic)) = name.zip(self.topic(stream, id)) else { return Bytes::new() };
         let mut out = BytesMut::new();
         self.put_topic_head(&mut out, id, name, topic);
-        let (factor, no_copy) = (topic.options.replication_factor(), Log::default());
+        let factor = topic.options.replication_factor();
         for (id, partition) in (0..).zip(&topic.partitions) {
             let members = self.nodes.members(id, factor);
-            let log = if members.contains(&node) { &partition.log } else { &no_copy };
-            let log = log.without_last(self.nodes.lag_of(id, node));
+            let log = &partition.log;
             let row = PartitionResponse {
                 id,
                 created_at: partition.created_at,

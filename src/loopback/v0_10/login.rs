@@ -91,7 +91,7 @@ impl Core {
         clients.len()
     }
 
-    pub(super) fn expire_leases(&mut self, now: u64) {
+    pub(in crate::loopback) fn expire_leases(&mut self, now: u64) {
         for client in self.v0_10.sessions.expired(self.v0_10.behaviour.lease, now) {
             self.close_session(client);
         }

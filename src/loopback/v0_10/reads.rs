@@ -14,7 +14,7 @@
 use bytes::Bytes;
 
 use super::layout::{self, POLL_HEAD, SectionHead};
-use super::parked::Reading;
+use super::parked::{Key, Reading};
 use super::request::{Context, Part, Read};
 use super::{FETCH, SESSION_GONE, TOO_MANY_PARKED, micros};
 use crate::loopback::answer::{Answer, Call, INVALID_COMMAND, UNAUTHENTICATED, local_status};
@@ -120,24 +120,29 @@ impl Core {
     /// Answers the parked reads that are ready.
     pub(super) fn answer_parked(&mut self, now: u64, effects: &mut Vec<(u64, Effect)>) {
         while let Some(key) = self.v0_10.parked.next_due(now) {
-            let Some(reading) = self.v0_10.parked.find(key) else { continue };
-            let open = self.v0_10.sessions.is_open(reading.client);
-            let sections = self.evaluate(reading, now);
-            if open && sections.is_none() {
-                continue;
-            }
-            let Some(mut reading) = self.v0_10.parked.remove(key) else { continue };
-            reading.call.now = now;
-            let sections = sections.filter(|_| open);
-            let served = sections.iter().flatten().filter(|section| section.head.count > 0);
-            let served = served.map(|it| Target { partition: it.head.partition, ..reading.topic });
-            let target = self.most_faulty(&reading.call, served.chain(reading.targets()));
-            let answer = match sections {
-                Some(sections) => self.reply(&reading, sections),
-                None => local_status(SESSION_GONE),
-            };
-            self.deliver_later(&reading.call, Op::Poll, target, answer, effects);
+            let (connection, _) = key;
+            self.with_replica_of(connection, |core| core.answer_if_ready(key, now, effects));
         }
+    }
+
+    fn answer_if_ready(&mut self, key: Key, now: u64, effects: &mut Vec<(u64, Effect)>) {
+        let Some(reading) = self.v0_10.parked.find(key) else { return };
+        let open = self.v0_10.sessions.is_open(reading.client);
+        let sections = self.evaluate(reading, now);
+        if open && sections.is_none() {
+            return;
+        }
+        let Some(mut reading) = self.v0_10.parked.remove(key) else { return };
+        reading.call.now = now;
+        let sections = sections.filter(|_| open);
+        let served = sections.iter().flatten().filter(|section| section.head.count > 0);
+        let served = served.map(|it| Target { partition: it.head.partition, ..reading.topic });
+        let target = self.most_faulty(&reading.call, served.chain(reading.targets()));
+        let answer = match sections {
+            Some(sections) => self.reply(&reading, sections),
+            None => local_status(SESSION_GONE),
+        };
+        self.deliver_later(&reading.call, Op::Poll, target, answer, effects);
     }
 
     /// The first of these partitions that a fault is set for, or else the first.

@@ -252,6 +252,9 @@ impl Core {
         context: Context,
     ) -> Result<(&Topic, &Partition), u32> {
         let (topic, partition) = self.locate(target)?;
+        if self.nodes.has_lost_contact(call.now) {
+            return Err(NOT_ACCEPTED);
+        }
         let primary = self.nodes.primary_of(target.partition).ok_or(NOT_ACCEPTED)?;
         if primary != self.node_of(call.connection) {
             return Err(NOT_PRIMARY);
