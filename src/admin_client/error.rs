@@ -23,9 +23,12 @@ pub(crate) enum AdminErrorCause {
     /// The request was sent, but it was refused or got no usable reply.
     #[error("{0}")]
     Failed(Failure),
-    /// The cluster as a whole cannot be used, for example because too few nodes answer.
+    /// The cluster as a whole cannot be used, for this reason.
     #[error("{0}")]
     Unavailable(String),
+    /// Too few nodes answer, or they have no leader.
+    #[error("{0}")]
+    NoMajority(String),
     /// The cluster cannot be used until the user is given `grant`.
     #[error("{detail}")]
     MissingGrant { grant: String, detail: String },
@@ -43,6 +46,10 @@ impl AdminError {
     pub fn unavailable(cluster: &Arc<str>, why: impl Display) -> AdminError {
         let cause = AdminErrorCause::Unavailable(why.to_string());
         AdminError { cluster: cluster.clone(), cause }
+    }
+
+    pub fn no_majority(cluster: &Arc<str>, why: String) -> AdminError {
+        AdminError { cluster: cluster.clone(), cause: AdminErrorCause::NoMajority(why) }
     }
 
     pub fn missing_grant(cluster: &Arc<str>, grant: &str, detail: &str) -> AdminError {

@@ -8,35 +8,38 @@
 //! Looking up many topics on a distant cluster therefore takes a few round trips, instead of one
 //! for each topic.
 
-mod authority;
 mod error;
 pub(crate) mod inspect;
+mod majority;
 mod partition;
 mod poll_window;
+mod replica;
 mod similar_topics;
 mod surveyor;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::sync::OnceCell;
 
-use self::authority::AuthoritySearch;
 pub(crate) use self::error::{AdminError, AdminErrorCause};
+use self::majority::MajorityCheck;
+pub(crate) use self::majority::SoleNode;
 pub(crate) use self::partition::PartitionClient;
 use self::poll_window::PollWindow;
+use self::replica::{ReplicaSearch, WantedLog};
 pub(crate) use self::similar_topics::{MAX_SUGGESTIONS, similar_topics, topic_suggestion};
 pub(crate) use self::surveyor::Surveyor;
 use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call, Consumer, GroupInfo};
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
+use crate::ingest::evidence::TopicScope;
 pub(crate) use crate::shard::client::MAX_IN_FLIGHT;
 use crate::shard::cluster::nodes::Nodes;
 pub(crate) use crate::shard::driver::link::MAX_CALLERS;
@@ -88,6 +91,14 @@ pub(crate) trait ClusterAdmin {
         None
     }
 
+    /// Waits until the node that will answer is known to agree with a majority of its cluster.
+    async fn await_majority(&self) -> Result<(), AdminError> {
+        Ok(())
+    }
+
+    /// Has the nodes compared afresh before the next request.
+    fn expire_view(&self) {}
+
     /// Calls `attempt` until it succeeds, fails with an error that a retry would not cure, or has
     /// used up its retries. A busy server is retried after each of `BUSY_PAUSES`, and a missing
     /// reply up to `resends` times.
@@ -99,14 +110,24 @@ pub(crate) trait ClusterAdmin {
         let mut resend_pauses = std::iter::repeat_n(RESEND_PAUSE, self.resends());
         loop {
             self.outage().map_or(Ok(()), Err)?;
-            let error = match attempt().await {
-                Ok(answer) => return Ok(answer),
-                Err(cause) => AdminError::new(self.key(), cause),
+            let error = match self.await_majority().await {
+                Ok(()) => match attempt().await {
+                    Ok(answer) => return Ok(answer),
+                    Err(cause) => AdminError::new(self.key(), cause),
+                },
+                // The comparison has made its own retries.
+                Err(error) if matches!(error.cause, AdminErrorCause::NoMajority(_)) => {
+                    return Err(error);
+                }
+                Err(error) => error,
             };
             let pause = match error.refusal() {
                 _ if !error.is_unavailable() => None,
                 Some(_) => busy_pauses.next(),
-                None => resend_pauses.next(),
+                None => {
+                    self.expire_view();
+                    resend_pauses.next()
+                }
             };
             self.sleep(pause.ok_or(error)?).await;
         }
@@ -164,15 +185,12 @@ pub(crate) struct AdminClient {
     plan: Arc<ClusterPlan>,
     resolver: Rc<Resolver>,
     resends: usize,
-    /// The main connection, which goes to one of the configured addresses. Only those addresses are
-    /// trusted to say which topic a name refers to.
+    /// The main connection, which goes to the node in use or else to a configured address.
     link: Rc<SharedLink>,
     other_links: RefCell<BTreeMap<LinkId, Rc<SharedLink>>>,
     nodes: OnceCell<Nodes>,
-    /// The nodes that could not be reached while searching for a partition's end, each with the
-    /// error. Later searches skip them, to avoid waiting for the same timeout again. The list is
-    /// cleared when a search fails.
-    unreachable_nodes: RefCell<BTreeMap<Arc<str>, String>>,
+    /// Only a command's client compares the nodes. In the daemon, the control thread does that.
+    majority: Option<MajorityCheck>,
     poll_window: PollWindow,
     outage: RefCell<Option<String>>,
 }
@@ -180,7 +198,7 @@ pub(crate) struct AdminClient {
 /// Identifies one of a client's connections.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LinkId {
-    /// The node's address, or `None` for a connection to any of the configured addresses.
+    /// The node's address, or `None` for a connection that follows the main one.
     node: Option<Arc<str>>,
     /// The index among the connections to this node. Large polls are spread over several
     /// connections, and all other requests use connection 0.
@@ -198,16 +216,22 @@ impl AdminClient {
             link: SharedLink::new(plan.clone(), resolver.clone(), None),
             other_links: RefCell::default(),
             nodes: OnceCell::new(),
-            unreachable_nodes: RefCell::default(),
+            majority: None,
             poll_window: PollWindow::new(),
             outage: RefCell::default(),
         }
     }
 
     /// Creates a client that retries a request which got no reply, so that a subcommand survives a
-    /// short outage.
-    pub fn for_command(plan: &Arc<ClusterPlan>, resolver: &Rc<Resolver>) -> AdminClient {
-        AdminClient { resends: COMMAND_RESENDS, ..AdminClient::new(plan, resolver) }
+    /// short outage. The nodes of a cluster are compared by the topics in `scope`, and requests
+    /// fail while the majority is lost.
+    pub fn for_command(
+        plan: &Arc<ClusterPlan>,
+        resolver: &Rc<Resolver>,
+        scope: TopicScope,
+    ) -> AdminClient {
+        let majority = Some(MajorityCheck::new(scope));
+        AdminClient { resends: COMMAND_RESENDS, majority, ..AdminClient::new(plan, resolver) }
     }
 
     /// Creates a client that asks only this node.
@@ -221,7 +245,7 @@ impl AdminClient {
         self.outage.replace(why);
     }
 
-    /// The main connection, which goes to one of the configured addresses.
+    /// The main connection, which goes to the node in use or else to a configured address.
     pub fn link(&self) -> &Rc<SharedLink> {
         &self.link
     }
@@ -235,17 +259,21 @@ impl AdminClient {
     /// Returns the cluster's nodes, which are requested once and then cached. If the server refuses
     /// permanently to list them, the configured addresses are taken as the nodes.
     pub async fn nodes(&self) -> Result<&Nodes, AdminError> {
-        let read = async || {
-            let roster = match self.ask(Request::ClusterMetadata).await {
-                Ok(Reply::Cluster(roster)) => roster,
-                Ok(_) => return Err(AdminError::unexpected_reply(self.key())),
-                Err(error) if error.is_unavailable() => return Err(error),
-                Err(_) => Vec::new(),
-            };
-            let place = self.link.place().expect("a link that has answered has a peer");
-            Ok(Nodes::new(&self.plan.addresses, &roster, &place))
+        match self.nodes.get() {
+            Some(nodes) => Ok(nodes),
+            None => self.remember_nodes(self.ask(Request::ClusterMetadata).await),
+        }
+    }
+
+    fn remember_nodes(&self, reply: Result<Reply, AdminError>) -> Result<&Nodes, AdminError> {
+        let roster = match reply {
+            Ok(Reply::Cluster(roster)) => roster,
+            Ok(_) => return Err(AdminError::unexpected_reply(self.key())),
+            Err(error) if error.is_unavailable() => return Err(error),
+            Err(_) => Vec::new(),
         };
-        self.nodes.get_or_try_init(read).await
+        let place = self.link.place().expect("a link that has answered has a peer");
+        Ok(self.nodes.get_or_init(|| Nodes::new(&self.plan.addresses, &roster, &place)))
     }
 
     /// Returns a client for one partition, at a node that has the partition's true end offset and
@@ -267,17 +295,42 @@ impl AdminClient {
         partition: u32,
         created_at: u64,
     ) -> Result<PartitionClient<'_>, AdminError> {
-        let nodes = self.nodes().await?;
-        let mut node = None;
-        if nodes.are_several() {
-            let search = AuthoritySearch { client: self, nodes, topic, partition, created_at };
-            node = Some(search.run().await?);
-        }
-        Ok(PartitionClient::new(self, node, topic, partition))
+        let wanted = WantedLog::Agreed;
+        self.find_replica(ReplicaSearch { client: self, topic, partition, created_at, wanted })
+            .await
     }
 
-    /// Returns a client for one partition at one of the configured addresses. That node may be a
-    /// lagging replica, whose end offset is behind the true one.
+    /// Like [`AdminClient::partition_created_at`], for a caller that sends whatever the partition
+    /// lacks. Too low an end would cause duplicates, so the longest log counts, and a sole node is
+    /// believed only if it is the primary.
+    pub async fn partition_to_continue(
+        &self,
+        topic: &TopicName,
+        partition: u32,
+        created_at: u64,
+    ) -> Result<PartitionClient<'_>, AdminError> {
+        let wanted = WantedLog::Longest;
+        self.find_replica(ReplicaSearch { client: self, topic, partition, created_at, wanted })
+            .await
+    }
+
+    async fn find_replica(
+        &self,
+        search: ReplicaSearch<'_>,
+    ) -> Result<PartitionClient<'_>, AdminError> {
+        let attempt = async || match self.view() {
+            Some(view) => Box::pin(search.run(&view)).await,
+            None => Ok(None),
+        };
+        let node = self.repeat(attempt).await?;
+        if let Some(view) = self.view().filter(|_| node.is_none()) {
+            return Err(self.too_few_nodes(&view));
+        }
+        Ok(PartitionClient::new(self, node, search.topic, search.partition))
+    }
+
+    /// Returns a client for one partition at the main connection's node. That node may be a
+    /// follower, whose end offset is a moment behind the true one.
     pub fn partition_at_any_node(&self, topic: &TopicName, partition: u32) -> PartitionClient<'_> {
         PartitionClient::new(self, None, topic, partition)
     }
@@ -310,6 +363,9 @@ impl ClusterAdmin for AdminClient {
     }
 
     async fn close(&self) {
+        if let Some(check) = &self.majority {
+            check.close().await;
+        }
         let links = self.other_links.take().into_values().chain([self.link.clone()]);
         side_by_side(links, async |link| link.close().await).await;
     }
@@ -320,6 +376,15 @@ impl ClusterAdmin for AdminClient {
 
     fn resends(&self) -> usize {
         self.resends
+    }
+
+    async fn await_majority(&self) -> Result<(), AdminError> {
+        let Some(check) = &self.majority else { return Ok(()) };
+        check.admit(self).await
+    }
+
+    fn expire_view(&self) {
+        self.majority.iter().for_each(MajorityCheck::expire);
     }
 
     fn outage(&self) -> Option<AdminError> {
@@ -366,7 +431,7 @@ pub(crate) async fn each_side_by_side<I, T>(
     items: impl IntoIterator<Item = I>,
     work: impl AsyncFn(I) -> Result<T, AdminError>,
 ) -> Vec<Result<T, AdminError>> {
-    let outage = std::cell::OnceCell::<AdminError>::new();
+    let outage = OnceCell::<AdminError>::new();
     side_by_side(items, async |item| {
         if let Some(error) = outage.get() {
             return Err(error.clone());

@@ -1,9 +1,13 @@
 //! Reads and writes the messages of one partition for the control thread and the subcommands. All
-//! requests go to the node that `AdminClient` has chosen for the partition.
+//! requests go to the node that `AdminClient` has chosen for the partition, for as long as that
+//! node answers and follows its cluster.
 #![allow(clippy::disallowed_methods, reason = "polls are timed, and no shard makes them")]
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use super::replica::is_usable_for;
 use super::{AdminClient, AdminError, ClusterAdmin, LinkId};
 use crate::batch::TopicName;
 use crate::iggy_wire::management::{Answer, Call};
@@ -12,7 +16,7 @@ use crate::iggy_wire::{
 };
 use crate::ingest::history::{end_of_empty_reply, end_of_last_poll};
 use crate::pacing::Delivery;
-use crate::shard::driver::link::refusal;
+use crate::shard::driver::link::{SharedLink, refusal};
 use crate::shard::event::CallError;
 use crate::shard::pipeline::budget::OVERSIZE_PERMIT_BYTES;
 use crate::time::UnixMicros;
@@ -27,7 +31,7 @@ const BEYOND_EVERY_END: u64 = 1 << 62;
 
 pub(crate) struct PartitionClient<'a> {
     client: &'a AdminClient,
-    /// The node to which requests are sent, or `None` for any of the configured addresses.
+    /// The node to which requests are sent, or `None` for that of the main connection.
     node: Option<Arc<str>>,
     topic: TopicName,
     partition: u32,
@@ -55,6 +59,11 @@ impl<'a> PartitionClient<'a> {
     /// The key that the partition's cluster has in the configuration.
     pub fn cluster(&self) -> &Arc<str> {
         self.client.key()
+    }
+
+    /// Whether other nodes have the partition too.
+    pub fn is_replicated(&self) -> bool {
+        self.node.is_some()
     }
 
     /// How many bytes of messages one poll should ask for, given the measured bandwidth and round
@@ -152,8 +161,7 @@ impl<'a> PartitionClient<'a> {
     pub async fn first_since(&self, time: UnixMicros) -> Result<Option<u64>, AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
         let call = Call::FirstSince { stream, topic, partition: self.partition, time };
-        let link = self.client.link_by_id(&self.first_lane());
-        match self.client.repeat(async || link.call(&call).await).await? {
+        match self.client.repeat(async || self.link().call(&call).await).await? {
             Answer::Offset(offset) => Ok(offset),
             _ => Err(AdminError::unexpected_reply(self.cluster())),
         }
@@ -163,9 +171,9 @@ impl<'a> PartitionClient<'a> {
     pub async fn message_since(&self, time: UnixMicros) -> Result<Option<Record>, AdminError> {
         let TopicName { stream, topic } = self.topic.clone();
         let call = Call::PollSince { stream, topic, partition: self.partition, time, count: 1 };
-        let link = self.client.link_by_id(&self.first_lane());
         let limit = u32::try_from(OVERSIZE_PERMIT_BYTES).unwrap_or(u32::MAX);
-        let answer = self.client.repeat(async || link.call_within(&call, limit).await).await?;
+        let answer =
+            self.client.repeat(async || self.link().call_within(&call, limit).await).await?;
         let records = self.records(&self.polled(answer.into_reply())?)?;
         Ok(records.into_iter().find(|record| record.appended_at() >= time))
     }
@@ -177,8 +185,9 @@ impl<'a> PartitionClient<'a> {
         let TopicName { stream, topic } = self.topic.clone();
         let to = SendTo::Partition(self.partition);
         let call = Call::Plain(Request::Send { stream, topic, to, record });
-        let link = self.client.link_by_id(&self.first_lane());
+        let attempts = Cell::new(0);
         let attempt = async || {
+            let link = self.link_for_send(attempts.replace(attempts.get() + 1));
             let answer = link.call(&call).await;
             match refusal(&answer) {
                 Some(ServerError { code: ServerError::NOT_ACCEPTED }) => answer.map(Ok),
@@ -192,8 +201,28 @@ impl<'a> PartitionClient<'a> {
         }
     }
 
+    /// Only the primary accepts a send, and not every server names it. The attempts therefore go to
+    /// the usable nodes in turn, beginning with the chosen one.
+    fn link_for_send(&self, attempt: usize) -> Rc<SharedLink> {
+        let mut nodes = self.usable_nodes();
+        nodes.sort_by_key(|node| self.node.as_ref() != Some(node));
+        let node = nodes.into_iter().cycle().nth(attempt);
+        self.client.link_by_id(&LinkId { node, lane: 0 })
+    }
+
+    fn link(&self) -> Rc<SharedLink> {
+        self.client.link_by_id(&self.first_lane())
+    }
+
     fn first_lane(&self) -> LinkId {
-        LinkId { node: self.node.clone(), lane: 0 }
+        let node = self.node.clone().filter(|node| self.usable_nodes().contains(node));
+        LinkId { node, lane: 0 }
+    }
+
+    fn usable_nodes(&self) -> Vec<Arc<str>> {
+        let Some(view) = self.client.view() else { return Vec::new() };
+        let usable = view.nodes.iter().filter(|node| is_usable_for(node, &self.topic));
+        usable.map(|node| node.address.clone()).collect()
     }
 
     async fn attempt_poll(

@@ -12,11 +12,12 @@ use futures_util::stream::FuturesUnordered;
 use monoio::task::JoinHandle;
 
 use super::inspect::inspect;
-use super::{AdminClient, ClusterAdmin, side_by_side};
+use super::{AdminClient, side_by_side};
 use crate::config::ClusterPlan;
 use crate::shard::cluster::inventory::Inspection;
 use crate::shard::cluster::survey::{ClusterSurvey, InspectionResult};
 use crate::shard::driver::clock::Clock;
+use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::Resolver;
 
 /// The rounds show whether a node answers, so a ping only has to keep address translators from
@@ -68,6 +69,11 @@ impl Surveyor {
         false
     }
 
+    /// The connection to each node that has been asked.
+    pub fn links(&self) -> impl Iterator<Item = (&Arc<str>, &Rc<SharedLink>)> {
+        self.clients.iter().map(|(address, client)| (address, client.link()))
+    }
+
     fn has_lost_connection(&self) -> bool {
         let answering = self.survey.view().nodes.iter().filter(|node| node.answers());
         let mut clients = answering.filter_map(|node| self.clients.get(&node.address));
@@ -94,7 +100,7 @@ impl Surveyor {
     pub async fn close(&self) {
         side_by_side(self.clients.values(), async |client| {
             client.set_outage(Some("the survey has ended".into()));
-            client.close().await;
+            client.link().close().await;
         })
         .await;
     }

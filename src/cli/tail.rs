@@ -13,7 +13,7 @@ use clap::{Args, value_parser};
 use serde::Serialize;
 
 use super::{Exit, report, verify};
-use crate::ops::catalog::{TopicListing, load_cluster};
+use crate::ops::catalog::{TopicListing, load_cluster, scope_of_stream, scope_of_topic};
 use crate::ops::clusters::with_cluster;
 use crate::ops::exit::CommandError;
 use crate::ops::message_output::{self, MessageContent};
@@ -101,7 +101,8 @@ impl TopicsArgs {
 
     fn perform(&self) -> Result<Exit, CommandError> {
         let (config, plan) = load_cluster(&self.config, self.cluster.as_deref())?;
-        let listing = with_cluster(&config, &plan, async |cluster| {
+        let scope = scope_of_stream(self.stream.as_deref());
+        let listing = with_cluster(&config, &plan, scope, async |cluster| {
             TopicListing::read(cluster, self.stream.as_deref()).await
         });
         let listing = listing.map_err(|error| (Exit::Peer, error.to_string()))??;
@@ -145,7 +146,7 @@ impl TailArgs {
             out: BufWriter::new(io::stdout().lock()),
             error: None,
         };
-        let exit = with_cluster(&config, &plan, async |cluster| {
+        let exit = with_cluster(&config, &plan, scope_of_topic(topic), async |cluster| {
             request.perform(cluster, &mut printer).await
         });
         if let Some(error) = printer.error.filter(|error| error.kind() != io::ErrorKind::BrokenPipe)

@@ -6,6 +6,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
+use super::remote::{DaemonFlags, SourceHandle};
 use super::{Exit, report};
 use crate::config::value;
 use crate::ops::verify::outcome::{self, Verified};
@@ -70,6 +71,10 @@ pub(super) fn run(args: &VerifyArgs) -> Exit {
         source: args.source.as_deref(),
         topic: args.topic.as_deref(),
         scope: VerifyScope { start, share: args.sample.unwrap_or(1.0) },
+        daemon_status: &|source| {
+            let daemon = SourceHandle::connect(source, &args.config, &DaemonFlags::default());
+            daemon.ok()?.status().ok()
+        },
     };
     let sources = match verify_all(&config, &request, || progress_bar(args.json)) {
         Ok(sources) => sources,

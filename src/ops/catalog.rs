@@ -13,9 +13,11 @@ use super::exit::{CommandError, CommandFailure, Exit};
 use super::text;
 use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
+use crate::config::selection::{Include, NamePattern, Rename, Selection, TopicPattern};
 use crate::config::{ClusterPlan, Config, direction, nearest};
 use crate::fanout::admission::LONGEST_NAME;
 use crate::iggy_wire::{Reply, Request, TopicInfo};
+use crate::ingest::evidence::TopicScope;
 use crate::status::advice::escape_unprintable;
 
 /// Reads the configuration at `path`, with the credentials of the chosen cluster only.
@@ -71,20 +73,39 @@ pub(crate) fn request_failure(error: &AdminError, grant: &str) -> CommandFailure
     }
 }
 
-/// Looks up the topic that is written as `STREAM/TOPIC`. Both names may contain slashes themselves,
-/// so every slash is tried as the separator.
+/// The topics that `STREAM/TOPIC` can mean. Both names may contain slashes themselves, so every
+/// slash may be the separator.
+pub(crate) fn scope_of_topic(written: &str) -> TopicScope {
+    let splits = written.match_indices('/').map(|(at, _)| (&written[..at], &written[at + 1..]));
+    let valid = splits.filter(|(stream, topic)| is_valid_name(stream) && is_valid_name(topic));
+    let names = valid.map(|(stream, topic)| TopicName::new(stream, topic)).collect();
+    TopicScope { names, selections: Vec::new() }
+}
+
+/// The topics of one stream, or of all.
+pub(crate) fn scope_of_stream(stream: Option<&str>) -> TopicScope {
+    let stream = NamePattern::new(stream.filter(|name| is_valid_name(name)).unwrap_or("*"));
+    let pattern = TopicPattern { stream, topic: NamePattern::new("*") };
+    let unchanged = || Rename::Prefix(String::new());
+    let patterns = vec![Include { pattern, stream: unchanged(), topic: unchanged() }];
+    let selection = Selection { patterns, ..Selection::default() };
+    TopicScope { names: BTreeSet::new(), selections: vec![selection] }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    (1..=LONGEST_NAME).contains(&name.len())
+}
+
+/// Looks up the topic that is written as `STREAM/TOPIC`.
 pub(crate) async fn find_topic(
     cluster: &AdminClient,
     written: &str,
 ) -> Result<(TopicName, TopicInfo), CommandFailure> {
     let mut found = Vec::new();
-    for (at, _) in written.match_indices('/') {
-        let name = TopicName::new(&written[..at], &written[at + 1..]);
-        if [&name.stream, &name.topic].iter().all(|part| (1..=LONGEST_NAME).contains(&part.len())) {
-            let info = cluster.topic(&name).await;
-            let info = info.map_err(|error| request_failure(&error, "read_topic"))?;
-            found.extend(info.map(|info| (name, info)));
-        }
+    let failed = |error: AdminError| request_failure(&error, "read_topic");
+    for name in scope_of_topic(written).names {
+        let info = cluster.topic(&name).await.map_err(failed)?;
+        found.extend(info.map(|info| (name, info)));
     }
     let key = cluster.key();
     if found.len() > 1 {
@@ -95,6 +116,7 @@ pub(crate) async fn find_topic(
     if let Some(topic) = found.pop() {
         return Ok(topic);
     }
+    cluster.require_majority().map_err(failed)?;
     let advice = match suggest_topic(cluster, written).await {
         Some(name) => format!("did you mean {name:?}?"),
         None => format!("write STREAM/TOPIC, as `tidegate topics {key}` lists them"),
@@ -120,7 +142,7 @@ async fn suggest_topic(cluster: &AdminClient, written: &str) -> Option<String> {
 /// other failure is left to that listing, which needs fewer grants than this lookup.
 async fn find_stream(cluster: &AdminClient, name: &str) -> Result<Arc<str>, CommandFailure> {
     let stream: Arc<str> = name.into();
-    if (1..=LONGEST_NAME).contains(&name.len()) {
+    if is_valid_name(name) {
         match cluster.ask(Request::Stream { stream: stream.clone() }).await {
             Ok(Reply::Stream(None)) => {}
             Err(error) if error.is_not_found() => {}

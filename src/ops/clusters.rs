@@ -4,8 +4,11 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin};
+use serde_json::Value;
+
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, SoleNode};
 use crate::config::{ClusterPlan, Config, MirrorPlan};
+use crate::ingest::evidence::TopicScope;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtime, Runtimes};
 pub(crate) use crate::status::cluster_names::ClusterNames;
@@ -17,14 +20,56 @@ pub(crate) struct MirrorClusters {
 }
 
 impl MirrorClusters {
-    pub fn new(source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
-        let up = AdminClient::for_command(&source.from, resolver);
-        MirrorClusters { up, down: AdminClient::for_command(&source.to, resolver) }
+    pub fn new(config: &Config, source: &MirrorPlan, resolver: &Rc<Resolver>) -> MirrorClusters {
+        let selection = &config.mirror_options(&source.key).selection;
+        let originals = TopicScope {
+            names: source.topics.iter().map(|topic| topic.upstream.clone()).collect(),
+            selections: vec![selection.clone()],
+        };
+        let copies = TopicScope {
+            names: source.topics.iter().map(|topic| topic.downstream.clone()).collect(),
+            selections: vec![selection.reversed()],
+        };
+        MirrorClusters {
+            up: AdminClient::for_command(&source.from, resolver, originals),
+            down: AdminClient::for_command(&source.to, resolver, copies),
+        }
+    }
+
+    /// The nodes that have answered in place of a majority.
+    pub fn sole_nodes(&self) -> Vec<SoleNode> {
+        self.up.sole_node().into_iter().chain(self.down.sole_node()).collect()
+    }
+
+    /// Fails unless upstream's answers count for the whole cluster.
+    ///
+    /// If only one node answers, a command cannot tell whether the others are down or have never
+    /// been in reach. A running daemon can, so the source's `status` is requested then.
+    pub fn confirm_upstream(
+        &self,
+        status: impl FnOnce() -> Option<Value>,
+    ) -> Result<(), AdminError> {
+        if self.up.sole_node().is_some()
+            && status().is_some_and(|it| has_had_majority(&it, self.up.key()))
+        {
+            self.up.expect_majority();
+        }
+        self.up.require_majority()?;
+        self.up.require_leader()
     }
 
     pub async fn close(&self) {
         monoio::join!(self.up.close(), self.down.close());
     }
+}
+
+/// Whether the daemon of this source reaches a majority of `upstream`, or has lost it. The members
+/// of a group report only the source's reason.
+fn has_had_majority(source: &Value, upstream: &str) -> bool {
+    let mut clusters = source["clusters"].as_array().into_iter().flatten();
+    let cluster = clusters.find(|cluster| cluster["key"] == upstream);
+    let majority = cluster.and_then(|cluster| cluster["majority"].as_str());
+    matches!(majority, Some("answers" | "lost")) || source["reason"] == "upstream_no_majority"
 }
 
 /// The clusters of a mirror for a command that blocks between its requests. The connections are
@@ -38,7 +83,8 @@ pub(crate) struct MirrorConnections {
 impl MirrorConnections {
     pub fn new(config: &Config, source: &MirrorPlan) -> Result<MirrorConnections, AdminError> {
         let (runtime, resolver) = start_runtime(config, &source.from)?;
-        Ok(MirrorConnections { runtime, clusters: Some(MirrorClusters::new(source, &resolver)) })
+        let clusters = Some(MirrorClusters::new(config, source, &resolver));
+        Ok(MirrorConnections { runtime, clusters })
     }
 
     /// Runs `work` on this thread. The connections are served only meanwhile.
@@ -65,15 +111,16 @@ pub(crate) fn with_clusters<T>(
     MirrorConnections::new(config, source)?.run(work)
 }
 
-/// The same for one cluster.
+/// The same for one cluster, of which the command reads the topics in `scope`.
 pub(crate) fn with_cluster<T>(
     config: &Config,
     plan: &Arc<ClusterPlan>,
+    scope: TopicScope,
     work: impl AsyncFnOnce(&AdminClient) -> T,
 ) -> Result<T, AdminError> {
     let (mut runtime, resolver) = start_runtime(config, plan)?;
     Ok(runtime.block_on(async move {
-        let cluster = AdminClient::for_command(plan, &resolver);
+        let cluster = AdminClient::for_command(plan, &resolver, scope);
         let done = work(&cluster).await;
         cluster.close().await;
         done

@@ -36,7 +36,7 @@ use super::state::shared_source::EtcdSource;
 use super::tail::export::ExportCommand;
 use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{readiness, text};
-use crate::admin_client::AdminError;
+use crate::admin_client::{AdminError, ClusterAdmin};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::offsets::Rules;
 use crate::control::readiness::Names;
@@ -51,6 +51,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause between two inventories, and between two progress lines.
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// A copy whose saved positions have not moved for this long stands still.
+const STANDSTILL: Duration = Duration::from_secs(5);
 
 /// Which mirror to end. The fields are the flags of `tidegate cutover`.
 pub(crate) struct CutoverRequest<'a> {
@@ -124,7 +126,8 @@ pub(crate) fn cut_over(
     if let Err((_, why)) = cutover.find_stops() {
         cutover.summary.warnings.push(format!("the list of stops may be incomplete: {why}"));
     }
-    Ok(CutoverSummary { failure, ..cutover.summary })
+    let sole_nodes = cutover.connections.run(async |both| both.sole_nodes());
+    Ok(CutoverSummary { failure, sole_nodes, ..cutover.summary })
 }
 
 struct Cutover<'a> {
@@ -149,7 +152,8 @@ impl Cutover<'_> {
             let what = if self.args.topic.is_empty() { "the source" } else { "each topic" };
             self.summary.warnings.push(format!("{what} was cut over before"));
             self.take_inventory()?;
-            self.summary.obstacles.clear();
+            let unread = std::mem::take(&mut self.summary.obstacles).into_values();
+            self.summary.warnings.extend(unread.map(|(_, why)| why));
             return self.finish();
         }
         if !self.args.dry_run {
@@ -163,6 +167,9 @@ impl Cutover<'_> {
         if self.summary.is_refused() {
             // Without upstream, this is the operator's basis for --force.
             return if first.is_none() { self.check(None) } else { Ok(()) };
+        }
+        if first.is_none() {
+            self.drain_remaining_nodes()?;
         }
         let is_whole = self.args.topic.is_empty();
         let was_paused = is_whole && self.mirror.is_paused()?;
@@ -280,11 +287,14 @@ impl Cutover<'_> {
         let control = files.control(&self.source.key);
         self.deleted =
             saved.keys().filter(|it| control.retired_at(&it.upstream).is_some()).cloned().collect();
-        let (config, source) = (self.config, self.source);
-        match self
-            .connections
-            .run(async |both| UpstreamInventory::read(config, source, both, &saved).await)
-        {
+        let Cutover { config, source, .. } = *self;
+        let mirror = &self.mirror;
+        let inventory = self.connections.run(async |both| {
+            both.up.expire_view();
+            let inventory = UpstreamInventory::read(config, source, both, &saved).await;
+            both.confirm_upstream(|| mirror.status().ok().flatten()).and(inventory)
+        });
+        match inventory {
             Ok(inventory) => {
                 self.deleted.extend(inventory.deleted.iter().cloned());
                 self.deleted.retain(|topic| !inventory.topics.contains(topic));
@@ -307,15 +317,45 @@ impl Cutover<'_> {
         }
     }
 
+    fn read_remaining_nodes(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
+        let (_, saved) = self.read_state()?;
+        let Cutover { config, source, .. } = *self;
+        Ok(self.connections.run(async |both| {
+            UpstreamInventory::read_remaining_nodes(config, source, both, &saved).await
+        }))
+    }
+
+    /// Lets the mirror copy what a minority of upstream's nodes still has. Those nodes may not serve
+    /// the daemon, so the wait ends when the copy stands still.
+    fn drain_remaining_nodes(&mut self) -> Result<(), CommandFailure> {
+        let timeout = self.args.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let started = Instant::now();
+        let mut copied = 0;
+        let mut moved_at = started;
+        while let Some(now) = self.read_remaining_nodes()? {
+            if now.sum_of_positions() > copied {
+                copied = now.sum_of_positions();
+                moved_at = Instant::now();
+            }
+            let is_late = started.elapsed() >= timeout || moved_at.elapsed() >= STANDSTILL;
+            if is_late || now.behind(&now).next().is_none() || self.blocker(&now)?.is_some() {
+                break;
+            }
+            std::thread::sleep(INVENTORY_INTERVAL);
+        }
+        Ok(())
+    }
+
     /// Waits until the copy has everything of the first inventory, and returns that inventory.
     fn wait(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
-        let CutoverRequest { quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
+        let CutoverRequest { mut quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
         let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
         let Some(first) = self.take_inventory()? else { return Ok(None) };
         let (options, topics) = (self.config.mirror_options(&self.source.key), &self.topics);
         let kept = &self.args.keep_group;
         self.connections.run(async |both| mistyped::groups(both, &options, topics, kept).await)?;
         let (started, mut reported) = (Instant::now(), Duration::ZERO);
+        let mut leader = first.leader.clone();
         loop {
             std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
                 // An inventory that began shortly before the period ends would delay the decisive
@@ -325,6 +365,11 @@ impl Cutover<'_> {
             });
             let elapsed = started.elapsed();
             let Some(now) = self.take_inventory()? else { return Ok(None) };
+            if now.leader != leader && elapsed < timeout {
+                // No producer can write during an election, so the silence so far proves nothing.
+                quiet_period = started.elapsed() + self.args.quiet_period;
+                leader.clone_from(&now.leader);
+            }
             let (behind, blocker) = (now.behind(&first).count(), self.blocker(&now)?);
             let is_over = behind == 0 || blocker.is_some() || elapsed >= timeout;
             let has_grown = !now.growth_since(&first).is_empty();
@@ -428,8 +473,20 @@ impl Cutover<'_> {
         }
         match self.take_inventory()? {
             Some(last) => self.assess(first, &last),
-            None => Ok(()),
+            None => self.add_remaining_nodes(),
         }
+    }
+
+    /// Records what is missing of the messages that a minority of upstream's nodes still shows.
+    fn add_remaining_nodes(&mut self) -> Result<(), CommandFailure> {
+        let Some(remaining) = self.read_remaining_nodes()? else { return Ok(()) };
+        Missing::add_lower_bounds(&mut self.summary.missing, &remaining);
+        let from = &self.source.from.key;
+        self.summary.warnings.push(format!(
+            "the listed loss is a lower bound, because {from} may have more than its remaining \
+             nodes show"
+        ));
+        Ok(())
     }
 
     /// Records what the daemon and the state files still know of an upstream that is gone.
@@ -450,6 +507,7 @@ impl Cutover<'_> {
             self.summary.upstream_seen_at = seen_at;
         }
         self.find_stops()?;
+        self.add_remaining_nodes()?;
         self.summary.stops.add_replaced_logs(&mut self.summary.missing, &entries);
         self.recall_left_out(shown, &entries);
         self.summary.warnings.push(match &self.summary.upstream_seen_at {

@@ -74,7 +74,8 @@ impl DeadLetterRequest<'_> {
             route_mapping::fetch(routed).map_err(|finding| (Exit::Peer, finding.text()))?;
             target.plan = Some(routed.delivery.clone());
         }
-        let done = with_cluster(config, &target.cluster, async |cluster| {
+        let scope = catalog::scope_of_topic(&target.topic.to_string());
+        let done = with_cluster(config, &target.cluster, scope, async |cluster| {
             self.ask(cluster, &target, self.topic.is_some()).await
         });
         done.map_err(peer)?

@@ -67,18 +67,25 @@ pub(crate) trait TailOutput {
 
 impl TailRequest<'_> {
     /// Returns [`Exit::Findings`] if a range that ends at `to_offset` could not be read completely.
+    ///
+    /// Without a majority it prints what the remaining nodes have, which may be the last copy.
     pub async fn perform(
         &self,
         cluster: &AdminClient,
         output: &mut impl TailOutput,
     ) -> Result<Exit, CommandFailure> {
+        let failed = |error: AdminError| request_failure(&error, "read_topic");
+        cluster.accept_minority(true);
         let (topic, info) = find_topic(cluster, self.topic).await?;
+        if let Some(node) = cluster.sole_node() {
+            complain(&format!("warning: {}", node.text()));
+        }
         let count = info.partitions_count;
         if let Some(partition) = self.partition.filter(|partition| *partition >= count) {
+            cluster.require_majority().map_err(failed)?;
             let has = format!("it has {count}, which are numbered from 0");
             return Err((Exit::Usage, format!("{topic} has no partition {partition}; {has}")));
         }
-        let failed = |error: AdminError| request_failure(&error, "read_topic");
         let (cursors, printed, has_restarted) = Default::default();
         let mut reader =
             TopicReader { request: self, cluster, topic, info, cursors, printed, has_restarted };
@@ -88,6 +95,9 @@ impl TailRequest<'_> {
         }
         if self.follow {
             return reader.follow(output).await;
+        }
+        if !reader.has_printed_whole_range() {
+            cluster.require_majority().map_err(failed)?;
         }
         Ok(reader.conclude())
     }
@@ -200,6 +210,11 @@ impl<'a> TopicReader<'a> {
         }
     }
 
+    fn has_printed_whole_range(&self) -> bool {
+        let Some(last) = self.request.to_offset else { return false };
+        self.cursors.iter().all(|cursor| cursor.end > last && !cursor.has_missed_messages)
+    }
+
     /// Says why nothing was printed, or which of the requested offsets do not exist.
     fn conclude(&self) -> Exit {
         let (cluster, topic) = (self.cluster.key(), &self.topic);
@@ -212,14 +227,10 @@ impl<'a> TopicReader<'a> {
             complain(&format!("{topic}{} on {cluster} has {which}", partition.unwrap_or_default()));
         }
         let Some(last) = self.request.to_offset else { return Exit::Ok };
-        let mut is_complete = true;
-        for cursor in &self.cursors {
-            if cursor.end <= last {
-                cursor.warn(&format!("offsets {} to {last} do not exist", cursor.end));
-            }
-            is_complete &= cursor.end > last && !cursor.has_missed_messages;
+        for cursor in self.cursors.iter().filter(|cursor| cursor.end <= last) {
+            cursor.warn(&format!("offsets {} to {last} do not exist", cursor.end));
         }
-        if is_complete { Exit::Ok } else { Exit::Findings }
+        if self.has_printed_whole_range() { Exit::Ok } else { Exit::Findings }
     }
 
     /// Prints new messages until the output is closed. It outlasts an outage of the cluster.
@@ -232,9 +243,13 @@ impl<'a> TopicReader<'a> {
                 Ok(false) => Ok(ControlFlow::Break(TailEnd::TopicDeleted)),
                 Err(error) => Err(error),
             };
-            match printed {
+            let caught_up = match printed {
                 Ok(ControlFlow::Break(end)) => return self.exit_for(end),
-                Ok(ControlFlow::Continue(())) => is_in_outage = false,
+                Ok(ControlFlow::Continue(())) => self.cluster.require_majority(),
+                Err(error) => Err(error),
+            };
+            match caught_up {
+                Ok(()) => is_in_outage = false,
                 Err(error) if error.is_unavailable() => {
                     if !std::mem::replace(&mut is_in_outage, true) {
                         complain(&format!("warning: {error}; waiting until it answers again"));
@@ -248,8 +263,18 @@ impl<'a> TopicReader<'a> {
 
     /// Returns `None` if the topic was deleted, even if another has its name by now.
     async fn look_up_same_topic(&self) -> Result<Option<TopicInfo>, AdminError> {
-        let info = self.cluster.topic(&self.topic).await?;
-        Ok(info.filter(|info| info.created_at == self.info.created_at))
+        let look_up = async || -> Result<Option<TopicInfo>, AdminError> {
+            let info = self.cluster.topic(&self.topic).await?;
+            Ok(info.filter(|info| info.created_at == self.info.created_at))
+        };
+        let mut info = look_up().await?;
+        if info.is_none() && self.cluster.view().is_some() {
+            // The node may have lost its data since the nodes were compared.
+            self.cluster.expire_view();
+            info = look_up().await?;
+            self.cluster.require_majority()?;
+        }
+        Ok(info)
     }
 
     /// Learns of new messages and new partitions. Returns false if the topic no longer exists.

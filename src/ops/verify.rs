@@ -13,6 +13,7 @@ mod spans;
 use std::collections::BTreeSet;
 
 use indicatif::ProgressBar;
+use serde_json::Value;
 
 pub(crate) use self::compare::MessageTally;
 use self::outcome::{Verified, VerifyOutcome};
@@ -39,6 +40,8 @@ pub(crate) struct VerifyRequest<'a> {
     /// An upstream topic as `STREAM/TOPIC`, or `None` for every topic.
     pub topic: Option<&'a str>,
     pub scope: VerifyScope,
+    /// Returns a source's object in the status of its daemon, if one answers.
+    pub daemon_status: &'a dyn Fn(&str) -> Option<Value>,
 }
 
 /// Compares the mirrors, one after the other. Fails if the request selects nothing.
@@ -59,12 +62,17 @@ pub(crate) fn verify_all(
         let lines: String = skipped.iter().map(|it| format!("\n{}", it.text())).collect();
         return Err(format!("the configuration has no mirror that can be verified{lines}"));
     }
-    let VerifyRequest { topic, scope, .. } = *request;
+    let VerifyRequest { topic, scope, daemon_status, .. } = *request;
     let bar = new_bar();
     let each = |source: &MirrorPlan| match MirrorConnections::new(config, source) {
         Ok(mut connections) => connections.run(async |clusters| {
-            verify_source(&SourceVerifier { config, source, clusters, scope, bar: &bar }, topic)
-                .await
+            let reader = SourceVerifier { config, source, clusters, scope, bar: &bar };
+            let mut verified = verify_source(&reader, topic).await?;
+            let confirmed = clusters.confirm_upstream(|| daemon_status(&source.key));
+            if let Some(error) = confirmed.err().filter(|_| verified.exit() != Exit::Peer) {
+                verified.problems.push((Exit::Peer, error.to_string()));
+            }
+            Some(Verified { sole_nodes: clusters.sole_nodes(), ..verified })
         }),
         Err(error) => Some(Verified::refused(&source.key, Exit::Peer, error.to_string())),
     };
@@ -186,7 +194,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
         (Exit::Usage, format!("cluster {from} has no topic {name}; correct its name in include"))
     }));
     let clusters = ClusterNames::of(source);
-    Some(Verified { source: source.key.clone(), clusters, outcomes, problems, refused_messages })
+    let source = source.key.clone();
+    Some(Verified { source, clusters, outcomes, problems, refused_messages, sole_nodes: vec![] })
 }
 
 pub(crate) fn refusal_text(refusal: &topics::Refusal) -> String {
@@ -203,8 +212,13 @@ pub(crate) async fn compare(
 ) -> Verified {
     let reader = SourceVerifier { config, source, clusters, scope, bar: &ProgressBar::hidden() };
     let outcomes = compare_topics(&reader, &source.topics, saved).await;
-    let (source, clusters) = (source.key.clone(), ClusterNames::of(source));
-    Verified { source, clusters, outcomes, problems: Vec::new(), refused_messages: 0 }
+    Verified {
+        source: source.key.clone(),
+        clusters: ClusterNames::of(source),
+        outcomes,
+        sole_nodes: clusters.sole_nodes(),
+        ..Verified::default()
+    }
 }
 
 async fn compare_topics(

@@ -58,8 +58,9 @@ impl SourceHandle {
 }
 
 impl RunningSource for SourceHandle {
-    /// The source's object in `/status`. An idle mirror also polls at once, unless it has done so
-    /// since the handle was made, so that a cutover does not wait for `idle_interval`.
+    /// The source's object in `/status`, to which the daemon's `clusters` are added. An idle mirror
+    /// also polls at once, unless it has done so since the handle was made, so that a cutover does
+    /// not wait for `idle_interval`.
     fn status(&self) -> Result<Value, CommandFailure> {
         let status = self.client.renewing_status(self.opened_at.elapsed(), None);
         let (report, body) = status.map_err(failure)?;
@@ -67,7 +68,9 @@ impl RunningSource for SourceHandle {
         let mut status: Value = serde_json::from_slice(&body).unwrap_or_default();
         let sources = status.get_mut("sources").and_then(Value::as_array_mut);
         let own = sources.into_iter().flatten().find(|source| source["key"] == self.key);
-        Ok(own.map(Value::take).unwrap_or_default())
+        let Some(mut own) = own.map(Value::take) else { return Ok(Value::Null) };
+        own["clusters"] = status["clusters"].take();
+        Ok(own)
     }
 
     /// Whether the daemon has the source, and it is neither paused nor stopped. A start is

@@ -14,6 +14,7 @@ pub(crate) mod dry_run;
 mod files;
 mod gateway;
 mod inventory;
+mod nodes;
 mod rights;
 mod routed;
 mod second_copies;
@@ -175,7 +176,7 @@ async fn ask(config: &Config, saved: SavedPositions) -> io::Result<(Vec<Selected
     for mirror in &config.mirrors {
         selected.push(if has_patterns(config, mirror) {
             let resolver = Resolver::new(ResolverThread::for_clusters(&config.access)?)?;
-            let clusters = MirrorClusters::new(mirror, &resolver);
+            let clusters = MirrorClusters::new(config, mirror, &resolver);
             let selected = Selected::ask(config, mirror, &clusters).await;
             clusters.close().await;
             selected

@@ -3,6 +3,7 @@
 //! copy has caught up.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::mistyped;
 use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
@@ -36,6 +37,8 @@ pub(super) struct UpstreamInventory {
     /// The topics of a pattern that have saved positions, and that upstream has deleted.
     pub deleted: Vec<TopicPlan>,
     pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
+    /// The node that leads upstream, if it has several.
+    pub leader: Option<Arc<str>>,
 }
 
 impl UpstreamInventory {
@@ -70,7 +73,29 @@ impl UpstreamInventory {
             Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
         });
         let partitions = partitions.await?.into_iter().collect();
-        Ok(UpstreamInventory { topics, refused: found.refused, unmatched, deleted, partitions })
+        let refused = found.refused;
+        let leader = up.view().and_then(|view| view.leader.clone());
+        Ok(UpstreamInventory { topics, refused, unmatched, deleted, partitions, leader })
+    }
+
+    /// Reads the nodes that still answer although upstream as a whole cannot be read, if any do.
+    pub async fn read_remaining_nodes(
+        config: &Config,
+        source: &MirrorPlan,
+        clusters: &MirrorClusters,
+        saved: &SavedEntries,
+    ) -> Option<UpstreamInventory> {
+        let up = &clusters.up;
+        up.require_majority().and_then(|()| up.require_leader()).err()?;
+        up.accept_minority(true);
+        let inventory = UpstreamInventory::read(config, source, clusters, saved).await;
+        up.accept_minority(false);
+        inventory.ok()
+    }
+
+    /// A number that grows while the mirror copies.
+    pub fn sum_of_positions(&self) -> u64 {
+        self.partitions.values().filter_map(|it| it.position).fold(0, u64::saturating_add)
     }
 
     /// One line for each partition that is new or longer.

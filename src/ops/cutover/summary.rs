@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::CommandFailure;
 use super::inventory::UpstreamInventory;
+use crate::admin_client::SoleNode;
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::offsets::Report;
@@ -88,6 +89,17 @@ impl Missing {
         missing.filter(|it| it.to.is_none() || it.from < it.to).collect()
     }
 
+    /// Adds what some of upstream's nodes show. They may lag, so no known range gets shorter.
+    pub(super) fn add_lower_bounds(all: &mut Vec<Missing>, remaining: &UpstreamInventory) {
+        let key = |it: &Missing| (it.topic.clone(), it.partition);
+        let shown = Missing::of_inventory(remaining).into_iter();
+        let mut shown: BTreeMap<_, _> = shown.map(|it| (key(&it), it)).collect();
+        for known in all.iter_mut() {
+            known.to = known.to.max(shown.remove(&key(known)).and_then(|it| it.to));
+        }
+        all.extend(shown.into_values());
+    }
+
     /// What a forced cutover loses by leaving these messages on `cluster`, unless there are none.
     pub(super) fn loss(&self, cluster: &str, now: UnixMicros) -> Option<Loss> {
         let cause = format!("a forced cutover did not copy {}", self.text(cluster));
@@ -166,6 +178,7 @@ pub(crate) struct CutoverSummary {
     pub failover_loss: Option<LossReport>,
     /// What cannot be known, and what the operator should do next.
     pub warnings: Vec<String>,
+    pub sole_nodes: Vec<SoleNode>,
     pub tails: Option<Verified>,
     pub(super) offsets: Option<LastOffsetSync>,
     /// Its obstacles and warnings follow those above.
@@ -195,7 +208,8 @@ impl CutoverSummary {
     fn all_warnings(&self) -> Vec<String> {
         let shared = self.readiness.warnings.iter().map(|it| it.detail.clone());
         let in_use = self.offsets.iter().flat_map(|offsets| offsets.warnings(&self.from));
-        self.warnings.iter().cloned().chain(in_use).chain(shared).collect()
+        let sole_nodes = self.sole_nodes.iter().map(SoleNode::text);
+        self.warnings.iter().cloned().chain(sole_nodes).chain(in_use).chain(shared).collect()
     }
 
     pub fn exit(&self) -> Exit {
@@ -368,6 +382,7 @@ impl CutoverSummary {
             "missing": Vec::from_iter(missing),
             "left_out": self.left_out,
             "upstream_seen_at": self.upstream_seen_at,
+            "sole_nodes": self.sole_nodes,
             "failover_loss_seconds": loss.failover_loss_seconds,
             "failover_loss_messages": loss.failover_loss_messages,
             "warnings": self.all_warnings(),

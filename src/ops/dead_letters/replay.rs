@@ -153,7 +153,8 @@ impl LetterReplay<'_> {
         let Some(info) = info.filter(|it| partition < it.partitions_count) else {
             return Ok(false);
         };
-        let log = self.cluster.partition(&topic, partition, &info).await.map_err(peer)?;
+        let log = self.cluster.partition_to_continue(&topic, partition, info.created_at);
+        let log = log.await.map_err(peer)?.with_sizes_of(&info);
         let (mut from, end) = (sending.end, log.log_end().await.map_err(peer)?);
         // The source may have sent one of the messages again, so each of them must be there.
         let others = sending.others.iter().flat_map(|other| &other.letters);

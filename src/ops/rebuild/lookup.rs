@@ -182,7 +182,10 @@ pub(crate) fn ends(
         let infos: BTreeMap<_, _> = infos.await?.into_iter().collect();
         try_side_by_side(of, async |(name, partition)| {
             let log = match &infos[name] {
-                Some(info) => down.partition(name, *partition, info).await?,
+                Some(info) => down
+                    .partition_to_continue(name, *partition, info.created_at)
+                    .await?
+                    .with_sizes_of(info),
                 None => down.partition_at_any_node(name, *partition),
             };
             stored_end(&log).await
@@ -328,9 +331,10 @@ async fn search_partition(
     }
     let counted =
         Counted { upstream: messages(up, partition), destination: messages(down, partition) };
+    let copies = clusters.down.partition_to_continue(&topic.downstream, partition, down.created_at);
     let logs = PartitionLogs {
-        up: clusters.up.partition_at_any_node(&topic.upstream, partition).with_sizes_of(up),
-        down: clusters.down.partition(&topic.downstream, partition, down).await?,
+        up: clusters.up.partition(&topic.upstream, partition, up).await?,
+        down: copies.await?.with_sizes_of(down),
         pair,
     };
     let own = wanted.saved.iter().find(|saved| it.identity.is_of(saved));

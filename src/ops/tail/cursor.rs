@@ -128,6 +128,9 @@ impl<'a> PartitionCursor<'a> {
         if is_refilled {
             // The end may have been read before the purge.
             end = self.log.reported_end().await?;
+        } else if self.log.is_replicated() && self.has_seen_messages() && self.is_at_end() {
+            // This node may trail the previous one. A purge shows with the next message instead.
+            end = end.max(self.end);
         }
         let (has_restarted, mut start) = (is_refilled || end < self.end, self.unread.start);
         if has_restarted {

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::compare::MessageTally;
 use super::difference::MessageDifference;
+use crate::admin_client::SoleNode;
 use crate::batch::{Gap, Repeat, SourceKey, TopicName};
 use crate::config::TopicPlan;
 use crate::ops::clusters::ClusterNames;
@@ -159,6 +160,7 @@ pub(crate) struct Verified {
     pub problems: Vec<(Exit, String)>,
     /// The messages of the matching topics that the mirror refuses to copy.
     pub refused_messages: u64,
+    pub sole_nodes: Vec<SoleNode>,
 }
 
 /// A difference comes first, because it is certain whatever else could not be read.
@@ -266,6 +268,7 @@ impl Verified {
 
     pub fn text(&self) -> String {
         let mut lines = self.details();
+        lines.extend(self.sole_nodes.iter().map(|node| format!("warning: {}", node.text())));
         lines.extend((!self.outcomes.is_empty()).then(|| self.summary()));
         let line = |line: &String| format!("{}: {}", self.source, line.replace('\n', "\\n"));
         lines.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -279,6 +282,7 @@ impl Verified {
             "complete": !is_skipped && self.is_complete(),
             "messages": self.tally(),
             "problems": self.problems.iter().map(|(_, why)| why).collect::<Vec<_>>(),
+            "sole_nodes": self.sole_nodes,
             "partitions": self.outcomes.iter().map(VerifyOutcome::json).collect::<Vec<_>>(),
         })
     }

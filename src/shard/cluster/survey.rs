@@ -167,6 +167,22 @@ impl ClusterSurvey {
         self.view.quorum == Quorum::Reached && answers.is_sorted_by(|a, b| a.topics == b.topics)
     }
 
+    /// Whether a majority has answered in the latest round, and has named no leader or a silent one.
+    pub fn is_electing(&self) -> bool {
+        let is_silent = |address: Arc<str>| {
+            self.view.nodes.iter().any(|it| !it.answers() && same_address(&it.address, &address))
+        };
+        let lacks_leader = |(inventory, place): (&NodeInventory, &Place)| {
+            let leader = inventory.leader().and_then(|leader| self.roster.locate(leader, place));
+            !inventory.roster.is_empty() && (self.steady.is_none() || leader.is_some_and(is_silent))
+        };
+        let mut answers =
+            self.nodes.iter().filter_map(|it| it.previous.as_deref().zip(it.view.place.as_ref()));
+        self.view.quorum == Quorum::Reached
+            && self.view.leader.is_none()
+            && answers.any(lacks_leader)
+    }
+
     /// Sets the topics that are compared from the next round on.
     pub fn set_scope(&mut self, scope: TopicScope) {
         if *self.scope != scope {

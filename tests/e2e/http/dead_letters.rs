@@ -1,7 +1,7 @@
 //! `tidegate dead-letters` beside a daemon that receives webhooks.
 
 use serde_json::{Value, json};
-use tidegate::loopback::{Fault, Scope, Times};
+use tidegate::loopback::{Fault, Scope, Server, ServerOptions, Times};
 
 use super::Rig;
 
@@ -183,4 +183,23 @@ fn a_replay_keeps_the_order_of_a_key_whose_letters_lie_in_several_partitions() {
         replay(&rig, "replay", [0, 0]);
         assert_eq!(rig.payloads("plugs"), numbers);
     }
+}
+
+#[test]
+fn a_replay_finds_a_primary_that_no_node_names() {
+    let mut servers = Server::start_cluster(ServerOptions::default(), 3).unwrap();
+    let first = servers.remove(0);
+    let rig = Rig { broker: first.control(), _server: first, ..Rig::new("") };
+    rig.configure(&[("hooks", "/events", &keys("old", &["other"]))]);
+    let daemon = rig.start();
+    post(&rig, "late", 0);
+    daemon.stop();
+    rig.broker.cut_off(0);
+    rig.broker.nodes(|nodes| {
+        nodes.set_routes(false);
+        nodes.set_primary(Some(2));
+    });
+    rig.configure(&[("hooks", "/events", &keys("new", &["new"]))]);
+    replay(&rig, "replay", [1, 0]);
+    assert_eq!(rig.payloads("new"), [r#"{"data":0}"#]);
 }

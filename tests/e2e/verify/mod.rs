@@ -4,6 +4,7 @@ mod cutover;
 mod distance;
 mod failback;
 mod group;
+mod majority;
 mod readiness;
 mod recovery;
 mod rig;

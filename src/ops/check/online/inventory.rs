@@ -24,8 +24,10 @@ use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::grants::{Grants, Query, Right};
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, ServerError, TopicInfo, Verify, record};
+use crate::ingest::evidence::TopicScope;
 use crate::ingest::history::{end_of_log_read, end_of_reply, fingerprint};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
+use crate::ops::finding::Finding;
 use crate::shard::cluster::nodes::address_of;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::event::{CallError, ConnFailure, Failure};
@@ -67,6 +69,8 @@ pub(super) struct ClusterAnswers {
     pub addresses: Vec<(String, Option<ConnFailure>)>,
     /// Names and addresses of its nodes.
     pub nodes: BTreeSet<(String, String, u16)>,
+    /// What the comparison of its nodes has found.
+    pub node_findings: Vec<Finding>,
     /// Creation times of its streams.
     pub streams: BTreeMap<String, u64>,
     /// The topic options that the cluster supports; `None` if it does not report them.
@@ -264,15 +268,26 @@ async fn ask_cluster(
         }
         answers.addresses.push((address.clone(), error));
     }
-    if let Some(client) = usable {
-        answers.round_trip = client.link().round_trip().unwrap_or_default();
-        if let Err(error) = answers.fill(&client, questions).await {
-            answers.broken_off = Some(error.failure().map_or(error.cause.to_string(), words));
-        } else if has_tls {
-            answers.addresses.extend(untrusted_nodes(&client, &cluster).await);
-        }
+    let Some(mut client) = usable else { return answers };
+    answers.round_trip = client.link().round_trip().unwrap_or_default();
+    if client.nodes().await.is_ok_and(|nodes| nodes.are_several()) {
         client.close().await;
+        // This avoids a second wait for an address that has just failed.
+        let reached = client.link().place().map(|place| place.address);
+        resolver.set_dial_order(&cluster.key, Vec::from_iter(reached));
+        let scope = TopicScope { names: questions.topics.clone(), selections: Vec::new() };
+        client = AdminClient::for_command(&cluster, &resolver, scope);
     }
+    match answers.fill(&client, questions).await {
+        Ok(()) if has_tls => answers.addresses.extend(untrusted_nodes(&client, &cluster).await),
+        // A lost majority is among the findings about the nodes.
+        Err(error) if client.require_majority().is_ok() => {
+            answers.broken_off = Some(error.failure().map_or(error.cause.to_string(), words));
+        }
+        _ => {}
+    }
+    answers.node_findings = super::nodes::findings(&client, &cluster);
+    client.close().await;
     answers
 }
 

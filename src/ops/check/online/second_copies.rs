@@ -92,7 +92,7 @@ async fn planned_copies(
     source: &MirrorPlan,
 ) -> Option<Vec<OtherCopy>> {
     let resolver = Resolver::new(ResolverThread::for_clusters(&config.access).ok()?).ok()?;
-    let clusters = MirrorClusters::new(other, &resolver);
+    let clusters = MirrorClusters::new(config, other, &resolver);
     let found = topics::discover(config, other, &clusters).await;
     let topics = found.map(|found| found.plan.topics).unwrap_or_default();
     let copies = side_by_side(topics, async |topic| {

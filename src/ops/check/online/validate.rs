@@ -53,6 +53,7 @@ pub(super) fn clusters(inventory: &Inventory) -> Vec<Finding> {
                 Some(error) => findings.push(unusable(&subject, answers, error)),
             }
         }
+        findings.extend_from_slice(&answers.node_findings);
         if let Some(why) = &answers.broken_off {
             let seen = format!("accepted the login, then failed: {why}");
             let expected = "a reply to every request";

@@ -1,0 +1,261 @@
+//! Makes the requests of a command rest on a majority of a cluster's nodes.
+//!
+//! A node that has lost its peers goes on answering. Before a request is sent, the nodes must
+//! therefore have been compared within the last few seconds, and the client's main link follows the
+//! node that the comparison has chosen. A single server is only asked for its roster, once.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::sync::Mutex;
+
+use super::{AdminClient, AdminError, ClusterAdmin, LinkId, Surveyor};
+use crate::iggy_wire::Request;
+use crate::iggy_wire::management::{Answer, Call};
+use crate::ingest::evidence::TopicScope;
+use crate::shard::cluster::view::{ClusterView, NodeView, Quorum};
+use crate::shard::driver::clock::Clock;
+use crate::time::Millis;
+
+/// For how long a comparison is relied on.
+const VIEW_LIFETIME: Duration = Duration::from_secs(2);
+/// The longest wait for an election, unless `request_timeout` is shorter.
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+/// How long a routine comparison waits for a majority that the previous one has lacked too.
+const BRIEF_WAIT: Duration = Duration::from_millis(100);
+
+/// What a command knows of its cluster's nodes.
+pub(super) struct MajorityCheck {
+    scope: TopicScope,
+    clock: Clock,
+    /// Locked by the one caller that compares the nodes for all.
+    surveyor: Mutex<Option<Surveyor>>,
+    layout: RefCell<ClusterLayout>,
+    comparisons: Cell<u64>,
+    /// `None` if the next comparison must not build on the previous one.
+    compared_at: Cell<Option<Millis>>,
+    accepts_minority: Cell<bool>,
+    expects_majority: Cell<bool>,
+}
+
+enum ClusterLayout {
+    /// With the reason, if the roster has been requested.
+    Unknown(Option<AdminError>),
+    SingleServer,
+    Several {
+        view: Rc<ClusterView>,
+        is_electing: bool,
+    },
+}
+
+/// The node on which a command's figures rest, because no majority of its cluster is in reach.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct SoleNode {
+    cluster: String,
+    node: String,
+}
+
+impl SoleNode {
+    pub fn text(&self) -> String {
+        let SoleNode { cluster, node } = self;
+        format!(
+            "the figures for {cluster} rest on the node at {node}, because no majority of its \
+             nodes can be reached from here; the others may have more"
+        )
+    }
+}
+
+impl MajorityCheck {
+    pub fn new(scope: TopicScope) -> MajorityCheck {
+        MajorityCheck {
+            scope,
+            clock: Clock::start(),
+            surveyor: Mutex::new(None),
+            layout: RefCell::new(ClusterLayout::Unknown(None)),
+            comparisons: Cell::new(0),
+            compared_at: Cell::new(None),
+            accepts_minority: Cell::new(false),
+            expects_majority: Cell::new(false),
+        }
+    }
+
+    /// Returns when a request may be sent. The nodes are compared first if that is due.
+    pub async fn admit(&self, client: &AdminClient) -> Result<(), AdminError> {
+        if self.is_due() {
+            // The comparison is rare, and would enlarge the future of every request.
+            Box::pin(self.compare_once_for_all(client)).await;
+        }
+        if let ClusterLayout::Unknown(Some(error)) = &*self.layout.borrow() {
+            return Err(error.clone());
+        }
+        let has_node = client.view().is_some_and(|view| view.in_use.is_some());
+        if has_node && self.accepts_minority.get() { Ok(()) } else { client.require_majority() }
+    }
+
+    pub fn expire(&self) {
+        self.compared_at.set(None);
+    }
+
+    pub async fn close(&self) {
+        if let Some(surveyor) = self.surveyor.lock().await.take() {
+            surveyor.close().await;
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        let is_old = |at| self.clock.now().mono.since(at) >= VIEW_LIFETIME;
+        match *self.layout.borrow() {
+            ClusterLayout::Unknown(_) => true,
+            ClusterLayout::SingleServer => false,
+            ClusterLayout::Several { .. } => self.compared_at.get().is_none_or(is_old),
+        }
+    }
+
+    /// Callers that arrive during a comparison share its result, so that a silent cluster costs
+    /// them one timeout together.
+    async fn compare_once_for_all(&self, client: &AdminClient) {
+        let comparisons = self.comparisons.get();
+        let mut surveyor = self.surveyor.lock().await;
+        if self.comparisons.get() == comparisons {
+            let layout = self.find_layout(client, &mut surveyor).await;
+            self.layout.replace(layout);
+            self.comparisons.set(comparisons + 1);
+        }
+    }
+
+    async fn find_layout(
+        &self,
+        client: &AdminClient,
+        surveyor: &mut Option<Surveyor>,
+    ) -> ClusterLayout {
+        if surveyor.is_none() {
+            match client.has_several_nodes().await {
+                Ok(false) => return ClusterLayout::SingleServer,
+                Err(error) if client.plan.addresses.len() == 1 => {
+                    return ClusterLayout::Unknown(Some(error));
+                }
+                // A node that has lost its data may refuse a login that the others accept.
+                Ok(true) | Err(_) => {}
+            }
+        }
+        let new = || Surveyor::new(&client.plan, &client.resolver, self.clock);
+        let surveyor = surveyor.get_or_insert_with(new);
+        surveyor.survey.set_scope(self.scope.clone());
+        if self.compared_at.get().is_none() {
+            self.compare_afresh(surveyor, client.plan.request_timeout.min(ELECTION_WAIT)).await;
+        } else if surveyor.survey.view().quorum == Quorum::Reached {
+            self.run_round(surveyor, Millis::NEVER).await;
+        } else {
+            self.run_round(surveyor, self.clock.now().mono + BRIEF_WAIT).await;
+        }
+        self.compared_at.set(Some(self.clock.now().mono));
+        if surveyor.survey.is_single_server() {
+            return ClusterLayout::SingleServer;
+        }
+        client.share_links_of(surveyor);
+        let view = Rc::new(surveyor.survey.view().clone());
+        ClusterLayout::Several { view, is_electing: surveyor.survey.is_electing() }
+    }
+
+    /// Waits for an election to end, because the nodes may hold messages that they show only then.
+    /// If their answers differ, it takes a second round to tell which of them is behind.
+    async fn compare_afresh(&self, surveyor: &mut Surveyor, election_wait: Duration) {
+        let deadline = self.clock.now().mono + election_wait;
+        self.run_round(surveyor, Millis::NEVER).await;
+        while surveyor.survey.is_electing() && self.clock.now().mono < deadline {
+            self.run_round(surveyor, Millis::NEVER).await;
+        }
+        let survey = &surveyor.survey;
+        if !survey.is_unanimous() && survey.view().quorum != Quorum::OutOfReach {
+            self.run_round(surveyor, Millis::NEVER).await;
+        }
+    }
+
+    /// A round that has not ended by the deadline is continued by the next call.
+    async fn run_round(&self, surveyor: &mut Surveyor, deadline: Millis) {
+        surveyor.survey.hurry();
+        while !surveyor.step(BRIEF_WAIT).await && self.clock.now().mono < deadline {}
+    }
+}
+
+impl AdminClient {
+    /// The latest comparison of the nodes. A single server has none.
+    pub fn view(&self) -> Option<Rc<ClusterView>> {
+        match &*self.majority.as_ref()?.layout.borrow() {
+            ClusterLayout::Several { view, .. } => Some(view.clone()),
+            _ => None,
+        }
+    }
+
+    /// Sets whether the remaining nodes are asked when the majority is lost. A caller that allows
+    /// it must call [`AdminClient::require_majority`] before it claims that there is nothing more.
+    pub fn accept_minority(&self, is_accepted: bool) {
+        self.majority.iter().for_each(|check| check.accepts_minority.set(is_accepted));
+    }
+
+    /// Records that this configuration has reached a majority before, so that nodes which do not
+    /// answer are down and not merely out of reach.
+    pub fn expect_majority(&self) {
+        self.majority.iter().for_each(|check| check.expects_majority.set(true));
+    }
+
+    /// Fails if the latest comparison has found the majority lost.
+    pub fn require_majority(&self) -> Result<(), AdminError> {
+        let Some(view) = self.view() else { return Ok(()) };
+        if view.quorum == Quorum::Reached || self.sole_node().is_some() {
+            return Ok(());
+        }
+        Err(self.too_few_nodes(&view))
+    }
+
+    /// Fails if the latest comparison has found a majority without a leader.
+    pub fn require_leader(&self) -> Result<(), AdminError> {
+        let layout = self.majority.as_ref().map(|check| check.layout.borrow());
+        let Some(ClusterLayout::Several { view, is_electing: true }) = layout.as_deref() else {
+            return Ok(());
+        };
+        let why = "its nodes name no leader that answers, so try again after the election";
+        Err(AdminError::no_majority(self.key(), with_silent_nodes(why.to_owned(), view)))
+    }
+
+    pub fn sole_node(&self) -> Option<SoleNode> {
+        let is_expected = self.majority.as_ref()?.expects_majority.get();
+        let view = self.view().filter(|view| view.quorum == Quorum::OutOfReach && !is_expected)?;
+        Some(SoleNode { cluster: self.key().to_string(), node: view.in_use.as_ref()?.to_string() })
+    }
+
+    pub(super) fn too_few_nodes(&self, view: &ClusterView) -> AdminError {
+        let count = view.node_count;
+        let mut why =
+            format!("too few nodes answer: a majority needs {} of {count}", count / 2 + 1);
+        if self.sole_node().is_some() {
+            why.push_str(", so name every node in addresses");
+        }
+        AdminError::no_majority(self.key(), with_silent_nodes(why, view))
+    }
+
+    /// Asks for the roster without retries, which the waiting request makes.
+    async fn has_several_nodes(&self) -> Result<bool, AdminError> {
+        let answer = self.attempt(&Call::Plain(Request::ClusterMetadata)).await;
+        let answer = answer.map_err(|cause| AdminError::new(self.key(), cause));
+        Ok(self.remember_nodes(answer.map(Answer::into_reply))?.are_several())
+    }
+
+    /// Reads the partitions over the survey's connections, which saves a login at each node.
+    fn share_links_of(&self, surveyor: &Surveyor) {
+        let mut links = self.other_links.borrow_mut();
+        for (node, link) in surveyor.links() {
+            let id = LinkId { node: Some(Arc::clone(node)), lane: 0 };
+            links.entry(id).or_insert_with(|| link.clone());
+        }
+    }
+}
+
+fn with_silent_nodes(head: String, view: &ClusterView) -> String {
+    let silent = view.nodes.iter().filter(|node| !node.answers());
+    let clauses = silent.filter_map(NodeView::describe_trouble);
+    std::iter::once(head).chain(clauses).collect::<Vec<_>>().join("; ")
+}
