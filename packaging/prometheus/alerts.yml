@@ -49,6 +49,20 @@ groups:
           summary: Shard {{ $labels.shard }} of {{ $labels.instance }} cannot save its state
           description: Free or repair the disk of state_dir. The daemon retries by itself.
 
+      # Without a majority the sources are Degraded, which has its own alert.
+      - alert: TidegateClusterNodeUnhealthy
+        expr: |
+          sum without (state) (tidegate_cluster_nodes{state=~"silent|behind"}) > 0
+          and tidegate_cluster_majority == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} has been silent or behind for 15 minutes
+          description: >-
+            A majority still answers, but the loss of another node may stop the sources.
+            `tidegate status` names the node. Start it, or repair the network to it.
+
   - name: tidegate-group
     rules:
       - alert: TidegateLeaseLost

@@ -702,3 +702,24 @@ tests:
         eval_time: 28h
         exp_samples:
           - { labels: '{cluster="surging"}', value: 1 }
+
+  - name: a node stays silent, is restarted, or is hidden by a load balancer
+    interval: 1m
+    input_series:
+      - series: 'tidegate_cluster_nodes{job="tidegate", instance="a", cluster="broken", state="silent"}'
+        values: 1x20
+      - series: 'tidegate_cluster_majority{job="tidegate", instance="a", cluster="broken"}'
+        values: 1x20
+      - series: 'tidegate_cluster_nodes{job="tidegate", instance="a", cluster="restarted", state="silent"}'
+        values: 1x5 0x14
+      - series: 'tidegate_cluster_majority{job="tidegate", instance="a", cluster="restarted"}'
+        values: 1x20
+      - series: 'tidegate_cluster_nodes{job="tidegate", instance="a", cluster="balanced", state="silent"}'
+        values: 3x20
+    alert_rule_test:
+      - { eval_time: 14m, alertname: TidegateClusterNodeUnhealthy, exp_alerts: [] }
+    promql_expr_test:
+      - expr: sum by (cluster) (ALERTS{alertname="TidegateClusterNodeUnhealthy", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{cluster="broken"}', value: 1 }

@@ -16,7 +16,7 @@ use super::overview::{
 };
 use super::snapshots::BlockedSince;
 use super::traffic::{ClusterTrafficReport, TrafficRates};
-use crate::batch::SourceKey;
+use crate::batch::{FeedId, SourceKey};
 use crate::shard::snapshot::{
     FeedSnapshot, LagTimes, RoutedSnapshot, ShardSnapshot, ShardStatus, SourceFinding,
 };
@@ -148,16 +148,10 @@ impl Aggregator {
             let unstarted = all_unstarted.iter().filter(|(key, _)| *key == source.info.key);
             let latest = unstarted.map(|(_, it)| *it).max_by_key(|(at, _)| *at);
             source.unstarted = latest.unwrap_or_default().1;
-            let is_complete = has_all_topics(source, 0);
-            source.lag_as_of = all_lag_times.of(&source.info.key).filter(|_| is_complete);
-            let lags = source.feeds.iter().map(|it| all_lags.get(&it.snapshot.id).copied());
-            source.feed_lags = lags.map(Option::unwrap_or_default).collect();
-            let mut feeds = source.feeds.iter().zip(&source.feed_lags);
-            source.unstarted.is_partial |=
-                feeds.any(|(it, lag)| !it.snapshot.knows_end && lag.age.is_none());
-            let parts: Vec<_> =
-                source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
-            source.lag = LagFigures::total(&parts, is_complete && !source.unstarted.is_partial);
+            let upstream = clusters.iter().find(|cluster| cluster.key == source.info.from);
+            let nodes = upstream.and_then(|cluster| cluster.nodes.as_ref());
+            source.lacks_majority = nodes.is_some_and(|nodes| nodes.majority.is_missing());
+            derive_lags(source, &all_lag_times, &all_lags);
             source.failover_loss = failover_loss(source, &all_losses);
         }
         let (info, group) = (self.info.clone(), self.group.clone());
@@ -173,14 +167,20 @@ impl Aggregator {
         });
     }
 
-    /// The first status carries the traffic of the whole daemon.
+    /// The first status carries the traffic of the whole daemon, and the nodes of its clusters.
     fn cluster_reports(
         &mut self,
         now: Now,
         statuses: &mut [ShardStatus],
     ) -> Vec<ClusterTrafficReport> {
-        let traffic = statuses.first_mut().map(|first| std::mem::take(&mut first.traffic));
-        self.traffic.reports(now.mono, traffic.unwrap_or_default(), &self.info.gateway_clusters)
+        let Some(first) = statuses.first_mut() else { return Vec::new() };
+        let mut traffic = std::mem::take(&mut first.traffic);
+        for key in first.nodes.keys() {
+            traffic.entry(key.clone()).or_default();
+        }
+        let mut reports = self.traffic.reports(now.mono, traffic, &self.info.gateway_clusters);
+        reports.iter_mut().for_each(|report| report.nodes = first.nodes.remove(&report.key));
+        reports
     }
 
     pub(super) fn set_group(&mut self, group: Arc<GroupStatus>) {
@@ -352,6 +352,7 @@ impl SourceList {
             lag: LagFigures::default(),
             feed_lags: Vec::new(),
             failover_loss: None,
+            lacks_majority: false,
             bottleneck: None,
             full_link: None,
             unstarted: UnstartedLag::default(),
@@ -367,6 +368,24 @@ impl SourceList {
         let place = known.unwrap_or_else(|| self.add(ConfiguredSource::new(key.clone())));
         &mut self.list[place]
     }
+}
+
+/// Sets the lag of each feed and of the whole source.
+fn derive_lags(
+    source: &mut SourceOverview,
+    times: &LagTimes,
+    by_feed: &HashMap<FeedId, LagFigures>,
+) {
+    let is_complete = has_all_topics(source, 0);
+    source.lag_as_of = times.of(&source.info.key).filter(|_| is_complete);
+    let is_supported = |lag: &LagFigures| !source.lacks_majority || *lag != LagFigures::CAUGHT_UP;
+    let lags = source.feeds.iter().map(|it| by_feed.get(&it.snapshot.id).copied());
+    source.feed_lags = lags.map(|lag| lag.filter(is_supported).unwrap_or_default()).collect();
+    let mut feeds = source.feeds.iter().zip(&source.feed_lags);
+    source.unstarted.is_partial |=
+        feeds.any(|(it, lag)| !it.snapshot.knows_end && lag.age.is_none());
+    let parts: Vec<_> = source.feed_lags.iter().copied().chain(source.unstarted.figures).collect();
+    source.lag = LagFigures::total(&parts, is_complete && source.counts_everything());
 }
 
 /// Whether all topics of a mirror have feeds, apart from `excused` ones. Otherwise its lag leaves a
@@ -576,7 +595,7 @@ mod tests {
         let mut aggregator = TestAggregator::new(info(1, &["orders"]));
         let mut totals = Vec::new();
         let mut returned = running("orders", 0, 120);
-        returned.id = crate::batch::FeedId(99);
+        returned.id = FeedId(99);
         for (second, feeds) in
             [(1, vec![running("orders", 0, 100)]), (2, Vec::new()), (3, vec![returned])]
         {

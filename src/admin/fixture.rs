@@ -12,12 +12,13 @@ use crate::shard::snapshot::{
     CaptureSnapshot, DestinationSnapshot, FeedSnapshot, LsnGap, ProducerCounters, Rejection,
     ShardSnapshot, SourceFinding, StreamCounters, Watch,
 };
+use crate::status::nodes::{ClusterNodes, Majority, NodeState, NodeStatus};
 use crate::status::{Condition, Status};
 use crate::time::{Millis, Now, UnixMicros};
 
 pub(crate) const START: u64 = 1_750_000_000_000_000;
 
-pub(super) fn at(seconds: u64) -> Now {
+pub(crate) fn at(seconds: u64) -> Now {
     Now { mono: Millis(seconds * 1_000), wall: UnixMicros(START + seconds * 1_000_000) }
 }
 
@@ -61,7 +62,7 @@ pub(crate) fn condition(status: Status, reason: &'static str, since_seconds: u64
     Condition { status, reason, detail, advice, since: START + since_seconds * 1_000_000 }
 }
 
-pub(super) fn feed(source: &str, partition: u32, condition: Condition) -> FeedSnapshot {
+pub(crate) fn feed(source: &str, partition: u32, condition: Condition) -> FeedSnapshot {
     FeedSnapshot {
         id: FeedId(partition),
         source: source.into(),
@@ -213,6 +214,18 @@ pub(crate) fn shard(number: u16, turns: u64, feeds: Vec<FeedSnapshot>) -> ShardS
         feeds,
         captures: Vec::new(),
     }
+}
+
+pub(super) fn cluster_nodes(majority: Majority) -> ClusterNodes {
+    let node = NodeStatus {
+        address: "10.0.0.1:8090".into(),
+        state: NodeState::Current,
+        is_used: true,
+        is_leader: false,
+        answered_at: Some(at(0).wall.to_string()),
+        detail: String::new(),
+    };
+    ClusterNodes { majority, node_count: 3, nodes: vec![node] }
 }
 
 pub(super) fn finding(source: &str, topic: Option<&str>, reason: &'static str) -> SourceFinding {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use regex::Regex;
 
 use super::derive::Aggregator;
-use super::fixture::{at, capture, condition, info_of, running, shard};
+use super::fixture::{at, capture, cluster_nodes, condition, info_of, running, shard};
 use super::{DaemonFacts, Exposition, ProcessUsage, TextFormat};
 use crate::config::TableName;
 use crate::manual;
@@ -16,6 +16,7 @@ use crate::shard::snapshot::ShardStatus;
 use crate::status::Status;
 use crate::status::files::FileStatus;
 use crate::status::lag::LagFigures;
+use crate::status::nodes::Majority;
 use crate::status::offsets::OffsetFigures;
 use crate::status::snapshots::{SnapshotStage, SnapshotStatus};
 
@@ -27,6 +28,7 @@ fn full_scrape() -> String {
     snapshot.captures.push(capture("shop", condition(Status::Degraded, "circuit_open", 3)));
     let mut status = ShardStatus::from(snapshot);
     status.traffic.insert("east".into(), Default::default());
+    status.nodes.insert("east".into(), cluster_nodes(Majority::Answers));
     let mut view = Aggregator::new(daemon).derive(at(6), vec![status], Vec::new());
     view.group = Some(Arc::default());
 

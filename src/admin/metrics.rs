@@ -103,6 +103,7 @@ impl Collector for Exposition {
         super::topic_lag::encode(&self.view, &mut out)?;
         super::bottleneck::encode(&self.view, &mut out)?;
         super::traffic::encode(&self.view.clusters, &mut out)?;
+        super::nodes::encode(&self.view.clusters, &mut out)?;
         encode_routed(&self.view, self.now, &mut out)?;
         super::runtime::encode_metrics(&self.view, &mut out)?;
         super::offsets::encode(&self.view, &mut out)?;

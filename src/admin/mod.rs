@@ -27,6 +27,7 @@ mod losses;
 pub(crate) mod member_report;
 mod metric_writer;
 mod metrics;
+mod nodes;
 mod offsets;
 pub(crate) mod overview;
 mod process;

@@ -247,6 +247,8 @@ pub(crate) struct SourceOverview {
     pub feed_lags: Vec<LagFigures>,
     /// What a failover to a mirror's destination would lose, if that is known.
     pub failover_loss: Option<FailoverLoss>,
+    /// Too few of upstream's nodes answer, so no feed knows that it has caught up.
+    pub lacks_majority: bool,
     pub bottleneck: Option<Bottleneck>,
     /// Set if the bottleneck is a link.
     pub full_link: Option<FullLink>,
@@ -303,7 +305,12 @@ impl SourceOverview {
         let sum = sum.or(self.routed.as_ref().and_then(|feed| feed.snapshot.status.lag_messages));
         // Patterns may match nothing, or only deleted topics.
         let sum = sum.or(self.lag_as_of.filter(|_| self.info.is_mirror()).map(|_| 0));
-        sum.filter(|sum| *sum > 0 || !self.unstarted.is_partial)
+        sum.filter(|sum| *sum > 0 || self.counts_everything())
+    }
+
+    /// Whether upstream is known to have no messages beyond those that the lag counts.
+    pub fn counts_everything(&self) -> bool {
+        !(self.unstarted.is_partial || self.unstarted.is_unconfirmed || self.lacks_majority)
     }
 }
 

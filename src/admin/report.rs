@@ -353,7 +353,7 @@ pub(super) fn source_report_with(
         feeds_by_status,
         findings: source.findings.iter().map(|it| finding_report(it, advisor)).collect(),
         history: source.history.iter().map(ChangeReport::from).collect(),
-        feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), advisor)).collect(),
+        feeds: feeds.map(|(at, it)| feed_report(it, lag_at(at), source)).collect(),
         capture: source
             .routed
             .as_ref()
@@ -392,11 +392,11 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
     }
 }
 
-fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedStatusReport {
+fn feed_report(feed: &FeedView, lag: LagReport, source: &SourceOverview) -> FeedStatusReport {
     let shown = &feed.snapshot;
     let older = shown.gaps.len().saturating_sub(GAPS_SHOWN);
     let older_repeats = shown.repeats.len().saturating_sub(GAPS_SHOWN);
-    let advice = advisor.advise(shown.condition.advice, &shown.names());
+    let advice = source.info.advisor.advise(shown.condition.advice, &shown.names());
     FeedStatusReport {
         upstream: (&shown.upstream).into(),
         downstream: (&shown.downstream).into(),
@@ -407,7 +407,7 @@ fn feed_report(feed: &FeedView, lag: LagReport, advisor: &Advisor) -> FeedStatus
         position: shown.position,
         durable_position: shown.durable_position,
         delta: shown.delta,
-        lag_messages: feed.lag_messages(),
+        lag_messages: feed.lag_messages().filter(|lag| *lag > 0 || !source.lacks_majority),
         lag,
         messages: shown.counters.messages,
         bytes: shown.counters.bytes,

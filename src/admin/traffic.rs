@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::ledger::RateWindow;
 use super::metric_writer::MetricWriter;
+use crate::status::nodes::ClusterNodes;
 use crate::status::traffic::{ClusterTraffic, TrafficByCluster};
 use crate::time::Millis;
 
@@ -25,6 +26,9 @@ pub(crate) struct ClusterTrafficReport {
     /// has sent it, so a direct connection would seem to save whatever waits in its socket.
     #[serde(skip_serializing_if = "Option::is_none")]
     compression: Option<CompressionReport>,
+    /// Only for a cluster of several nodes.
+    #[serde(flatten)]
+    pub nodes: Option<ClusterNodes>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -70,6 +74,7 @@ impl TrafficRates {
                     .bytes_per_second,
                 uncompressed_bytes: traffic.uncompressed,
                 compression: CompressionReport::of(traffic).filter(|_| has_gateway),
+                nodes: None,
             });
         }
         reports

@@ -18,7 +18,7 @@ use crate::status::reason::{NAMED, SECTIONS, VARIANTS};
 use crate::status::template::AdviceTemplate;
 
 const MIRROR_CODE: &str = "shard/mirror control/provision \
-    control/discovery control/offsets control/bandwidth.rs control/foreign_nodes.rs";
+    control/discovery control/offsets control/bandwidth.rs control/node_findings.rs";
 /// Reasons that the code of all kinds gives only to mirrors, to routed sources, or to every source.
 const MIRRORS: &str = "CUT_OVER CUTTING_OVER TOPIC_CUT_OVER";
 const ROUTED: &str = "CHECKPOINT_UNREADABLE NO_DESTINATION DESTINATION_REFUSED NOT_DURABLE \

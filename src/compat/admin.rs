@@ -268,6 +268,7 @@ impl From<&View> for Overview {
                 unstarted: Default::default(),
                 feed_lags: Default::default(),
                 failover_loss: None,
+                lacks_majority: false,
                 bottleneck: None,
                 full_link: None,
                 totals,

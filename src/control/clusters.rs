@@ -54,6 +54,11 @@ impl Clusters {
         Some(self.watches.borrow().get(cluster)?.view.borrow().clone())
     }
 
+    pub fn views(&self) -> BTreeMap<Arc<str>, ClusterView> {
+        let watches = self.watches.borrow();
+        watches.iter().map(|(key, watch)| (key.clone(), watch.view.borrow().clone())).collect()
+    }
+
     pub fn evidence(&self, cluster: &str) -> Evidence {
         self.view(cluster).map(|view| view.evidence).unwrap_or_default()
     }

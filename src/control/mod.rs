@@ -20,7 +20,6 @@ mod commands;
 pub(crate) mod control_file;
 pub(crate) mod cut_over;
 pub(crate) mod discovery;
-mod foreign_nodes;
 pub(crate) mod group;
 mod hedged_link;
 pub(crate) mod held_topics;
@@ -28,6 +27,8 @@ pub(crate) mod import;
 pub(crate) mod losses;
 pub(crate) mod machine;
 pub(crate) mod mirror_feeds;
+mod node_findings;
+mod node_status;
 pub(crate) mod offsets;
 pub(crate) mod oversize_permit;
 mod partition_search;
@@ -62,6 +63,7 @@ use self::commands::AdminCommands;
 use self::discovery::Destinations;
 use self::group::{GroupTask, PublishGroup};
 use self::losses::LocalLedgers;
+use self::node_findings::NodeFindings;
 use self::oversize_permit::OversizePermit;
 use self::paths::PathControllers;
 use self::publisher::{MIN_PUBLISH_INTERVAL, Publisher};
@@ -207,6 +209,7 @@ pub(crate) fn run(
             shards,
             group,
             clusters: Clusters::default(),
+            node_findings: RefCell::default(),
             mirrors: RefCell::default(),
             destinations: RefCell::new(Destinations::new(config, files)),
             routed: RefCell::default(),
@@ -283,6 +286,7 @@ struct Control {
     /// `None` without `[coordination]`.
     group: Option<GroupTask>,
     clusters: Clusters,
+    node_findings: RefCell<NodeFindings>,
     mirrors: RefCell<Vec<Rc<provision::task::MirrorTask>>>,
     destinations: RefCell<Destinations>,
     routed: RefCell<BTreeMap<SourceKey, RoutedSource>>,
@@ -390,7 +394,8 @@ impl Control {
         findings.extend(self.group.iter().flat_map(|group| group.publish(self)));
         findings.extend(self.commands.pause_findings(&statuses, now));
         findings.extend(self.security.borrow().of_reported(&statuses));
-        self.publisher.borrow_mut().publish(statuses, findings, now);
+        node_status::add(self, &mut statuses, &mut findings, now);
+        self.publisher.borrow_mut().publish(statuses, findings);
         self.group.iter().for_each(|group| group.send_report(self));
     }
 

@@ -3,9 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::foreign_nodes::ForeignNodes;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
-use crate::time::Now;
 
 /// Time between two publications while a shard fails to report. It is longer than the time between
 /// a shard's reports, each round of which counts as a change.
@@ -22,7 +20,6 @@ pub(crate) type Publish = Box<dyn FnMut(Vec<ShardStatus>, Vec<SourceFinding>)>;
 
 pub(super) struct Publisher {
     publish: Publish,
-    foreign_nodes: ForeignNodes,
     published_at: Option<Instant>,
     paused_until: Option<Instant>,
     has_changes: bool,
@@ -30,14 +27,7 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub fn new(publish: Publish) -> Publisher {
-        let foreign_nodes = ForeignNodes::default();
-        Publisher {
-            publish,
-            foreign_nodes,
-            published_at: None,
-            paused_until: None,
-            has_changes: false,
-        }
+        Publisher { publish, published_at: None, paused_until: None, has_changes: false }
     }
 
     pub fn mark_changed(&mut self) {
@@ -65,13 +55,7 @@ impl Publisher {
         self.paused_until = self.published_at.map(|at| now + pause(at));
     }
 
-    pub fn publish(
-        &mut self,
-        mut shards: Vec<ShardStatus>,
-        mut findings: Vec<SourceFinding>,
-        now: Now,
-    ) {
-        findings.extend(self.foreign_nodes.update(&shards, now));
+    pub fn publish(&mut self, mut shards: Vec<ShardStatus>, mut findings: Vec<SourceFinding>) {
         super::cut_over::show_alone(&mut shards, &mut findings);
         (self.publish)(shards, findings);
     }

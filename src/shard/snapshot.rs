@@ -26,6 +26,7 @@ use crate::status::bottleneck::Bottleneck;
 use crate::status::failover::FailoverLoss;
 use crate::status::lag::{LagFigures, UnstartedLag};
 use crate::status::losses::LossLedger;
+use crate::status::nodes::ClusterNodes;
 use crate::status::offsets::OffsetFigures;
 use crate::status::outcomes::Outcomes;
 use crate::status::problem::Problem;
@@ -68,6 +69,8 @@ pub(crate) struct ShardStatus {
     pub traffic: TrafficByCluster,
     /// The unacknowledged losses of every source, which are added in the same way.
     pub ledgers: BTreeMap<SourceKey, LossLedger>,
+    /// The clusters that have several nodes, by key. They are added in the same way.
+    pub nodes: BTreeMap<Arc<str>, ClusterNodes>,
 }
 
 impl ShardStatus {
@@ -88,6 +91,7 @@ impl ShardStatus {
             bottlenecks: Vec::new(),
             traffic: TrafficByCluster::new(),
             ledgers: BTreeMap::new(),
+            nodes: BTreeMap::new(),
         }
     }
 

@@ -30,6 +30,9 @@ pub(crate) struct UnstartedLag {
     pub figures: Option<LagFigures>,
     /// Some partition counts neither here nor as a feed, so a zero lag is unknown.
     pub is_partial: bool,
+    /// No majority of upstream's nodes confirms that all partitions are counted. A zero lag is
+    /// unknown then too, but the loss in a failover is still bounded by the last confirmation.
+    pub is_unconfirmed: bool,
     /// The listed topics that upstream does not have yet. A failover would lose nothing of them.
     pub awaited_topics: usize,
     /// The partitions of deleted topics, whose feeds status leaves out.

@@ -13,6 +13,7 @@ pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod losses;
 pub(crate) mod member_report;
+pub(crate) mod nodes;
 pub(crate) mod offsets;
 pub(crate) mod outcomes;
 pub(crate) mod problem;

@@ -40,6 +40,7 @@ reasons! {
          retries",
         "start <from>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>",
+        if Standby "if other nodes of <from> still run, list them in addresses and <reload>",
         if Standby "if <from> will not return soon, see which messages a failover to <to> would \
          lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
     /// The destination cluster does not answer.
@@ -48,6 +49,11 @@ reasons! {
         if ToGateway "start the gateway at <to-gateway> if it has stopped; the daemon retries",
         "start <to>, or repair the network to it; the daemon retries",
         "if its address is wrong, correct it and <reload>";
+    /// Too few of the destination's [nodes](status.md#nodes) answer; `detail` names the others.
+    DESTINATION_NO_MAJORITY = Degraded "destination_no_majority",
+        "no majority of the nodes of <to> answers, and it needs one to store messages" =>
+        "start the silent nodes of <to>, or repair the network to them; the daemon retries",
+        "if their addresses have changed, list every node in addresses, and <reload>";
     /// Only one end of the connection uses TLS, or a node's certificate does not match `ca_file` or
     /// `domain` of [the cluster's `tls` table](config.md#tls). Behind a
     /// [gateway](gateway.md#tls), either hop may have failed.
@@ -268,13 +274,34 @@ reasons! {
         "wait if <from> is still starting; the daemon retries",
         "if the topic has never existed, create it on <from>",
         "if the name is wrong, correct it in [sources.<source>] and <reload>";
-    /// On an upstream with several nodes, the partition is missing or shorter than before, and this
-    /// has lasted longer than `reset_grace`.
+    /// Too few of upstream's [nodes](status.md#nodes) answer; `detail` names the others. The mirror
+    /// still copies what it can read.
+    UPSTREAM_NO_MAJORITY = Degraded "upstream_no_majority",
+        "no majority of the nodes of <from> answers, so it may have messages that the daemon \
+         cannot see" =>
+        "start the silent nodes of <from>, or repair the network to them; the daemon retries",
+        "if their addresses have changed, list every node in addresses, and <reload>",
+        if Standby "if they are down and will not return soon, see which messages a failover to \
+         <to> would lose: run `tidegate cutover --config <config> --source <source> --dry-run`";
+    /// The configured and advertised addresses do not reach a majority of upstream's nodes, as
+    /// behind a load balancer. All figures rest on the node in use.
+    UPSTREAM_ONE_NODE = Running "upstream_one_node",
+        "the daemon cannot compare the nodes of <from>, so it would not notice if the one that it \
+         reads fell behind" =>
+        "list every node of <from> in addresses, and <reload>",
+        if FromGateway "give the gateway at <from-gateway> a --to for every node, and restart it";
+    /// For longer than `reset_grace`, the node in use has lacked a partition or some of its copied
+    /// messages, and no majority confirms that loss. Once one does, `on_history_changed` applies.
+    /// The reason also appears if every answering node is behind, and the lag has not fallen for
+    /// 15 s.
     UPSTREAM_BEHIND = Degraded "upstream_behind",
-        "a node of <from> lacks the partition, or has fewer messages in it than before" =>
-        "wait if that node lags behind its cluster; the daemon retries",
-        "list a current node first in addresses, and <reload>",
-        "if the topic was purged or restored, append its messages to the old copy: set \
+        "a node of <from> lacks the partition, or has fewer messages in it than before, and no \
+         majority of the nodes confirms that" =>
+        "wait if that node lags behind its cluster; the daemon moves to a current node when it \
+         reaches one",
+        "start the silent nodes of <from>, list every node in addresses, and <reload>",
+        "if you know that the topic was purged or restored, and no majority can be reached, \
+         append its messages to the old copy: set \
          `on_nonempty_destination = \"append\"` in [sources.<source>] and <reload>, then \
          <pause>run `tidegate state reset --config <config> --source <source> --topic <topic> \
          --partition <partition>`<resume>";

@@ -97,6 +97,7 @@ function draw() {
   update(find("#shards .rows"), views.shards(status));
   find("#clusters").hidden = !status.clusters;
   update(find("#clusters .rows"), status.clusters && views.clusters(status.clusters));
+  update(find("#clusters .nodes"), views.nodes(status));
   drawGroup(status);
   find("#source").hidden = !source;
   if (!source) return;

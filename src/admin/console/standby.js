@@ -65,7 +65,8 @@ function failoverLoss(source) {
   const gaps = gap_messages > 0 && `; gaps have already skipped ${counted(gap_messages, "message")}`;
   if (typeof seconds === "number" && !doubt) {
     const note = [`${count(lag_messages ?? 0)} seen on `, name(source.from), ", plus an estimate of its writes since then"];
-    return figure(`About ${counted(messages, "message")}, ${atMost(seconds)}`, [note, gaps]);
+    const hasOneNode = source.findings.some(({ reason }) => reason === "upstream_one_node");
+    return figure(`About ${counted(messages, "message")}, ${atMost(seconds)}`, [note, hasOneNode && "; this rests on one node", gaps]);
   }
   const isBehind = lag_messages > 0;
   const note = doubt

@@ -14,10 +14,17 @@ const MAX_FINDINGS = 25;
 const MAX_MEMBERS = 100;
 const MAX_RANGES = 12;
 const BRIEF_BACKLOG_SECONDS = 2;
-/** For a text that another member has written to etcd. */
+/** For a text from a server, or one that another member has written to etcd. */
 const MAX_TEXT_LENGTH = 200;
 const OUTCOMES = { lost: "bad", unmatched: "idle" };
 const STAGES = { done: "good", blocked: "warn" };
+const NODE_STATES = { current: "good", silent: "bad" };
+const MAJORITIES = {
+  answers: ["good", "A majority answers"],
+  lost: ["bad", "No majority answers"],
+  out_of_reach: ["warn", "A majority is out of reach"],
+  unknown: ["idle", "Not compared yet"],
+};
 const BREAKERS = { closed: "closed", half_open: "half open", open: "open" };
 
 /** A time that may be unknown, or may not apply. */
@@ -290,6 +297,24 @@ export function clusters(all) {
     ["Receiving", "number", (cluster) => `${bytes(cluster.received_bytes_per_second)}/s`],
     ...(all.some((cluster) => cluster.compression) ? gains : []),
   ], all);
+}
+
+/** A section for each cluster that has several nodes. */
+export function nodes({ clusters: all = [], daemon: { now } }) {
+  const role = (node) => [node.is_leader && "leader", node.is_used && "used"].filter(Boolean).join(", ");
+  const ago = (time) => `${duration((Date.parse(now) - Date.parse(time)) / 1000)} ago`;
+  const columns = [
+    ["Node", "", (node) => brief(node.address)],
+    ["State", "", (node) => badge(NODE_STATES[node.state] ?? "warn", node.state)],
+    ["Role", "", (node) => role(node) || muted("–")],
+    ["Answered", "number", (node) => (node.answered_at ? ago(node.answered_at) : muted("never"))],
+    ["Note", "prose", (node) => brief(node.detail)],
+  ];
+  return all.filter((cluster) => cluster.nodes?.length > 0).map((cluster) => html("section", {},
+    html("h3", {}, `The ${cluster.node_count} nodes of `, name(cluster.key)),
+    badge(...MAJORITIES[cluster.majority]),
+    html("div", { class: "rows", tabindex: 0, role: "group", "aria-label": `Nodes of ${cluster.key}` },
+      table(columns, cluster.nodes))));
 }
 
 export function shards(status) {

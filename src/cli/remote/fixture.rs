@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::model::Report;
 
 /// The daemon's time, so many seconds before the report.
-fn ago(seconds: u64) -> String {
+pub fn ago(seconds: u64) -> String {
     let at = 3599 - seconds;
     format!("2026-01-01T00:{:02}:{:02}.000000Z", at / 60, at % 60)
 }

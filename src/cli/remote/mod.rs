@@ -15,6 +15,7 @@ mod group;
 mod handle;
 mod lag;
 mod model;
+mod nodes;
 mod owners;
 mod problems;
 mod reload;

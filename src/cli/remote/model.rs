@@ -52,7 +52,7 @@ pub(super) struct Report {
     pub group: Option<Group>,
 }
 
-/// The bytes that the daemon has exchanged with one cluster.
+/// The bytes that the daemon has exchanged with one cluster, and its nodes if it has several.
 #[derive(Debug, Deserialize)]
 pub(super) struct ClusterTraffic {
     pub key: Text,
@@ -62,6 +62,23 @@ pub(super) struct ClusterTraffic {
     pub received_bytes_per_second: f64,
     /// Set for a cluster behind a gateway.
     pub compression: Option<Compression>,
+    #[serde(default)]
+    pub majority: Text,
+    #[serde(default)]
+    pub node_count: usize,
+    #[serde(default)]
+    pub nodes: Vec<Node>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Node {
+    pub address: Text,
+    pub state: Text,
+    pub is_used: bool,
+    pub is_leader: bool,
+    pub answered_at: Option<Text>,
+    pub detail: Text,
 }
 
 /// What a gateway has gained since the daemon started.

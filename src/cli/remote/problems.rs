@@ -17,9 +17,11 @@ const FINDINGS_PER_REASON: usize = 3;
 /// Older losses of a source are only counted.
 const LOSSES_SHOWN: usize = 10;
 /// These concern a whole server, so every topic and task that uses it reports them.
-const OUTAGES: [Reason; 6] = [
+const OUTAGES: [Reason; 8] = [
     reason::UPSTREAM_UNREACHABLE,
     reason::DESTINATION_UNREACHABLE,
+    reason::UPSTREAM_NO_MAJORITY,
+    reason::DESTINATION_NO_MAJORITY,
     reason::CLUSTER_TLS_FAILED,
     reason::LOGIN_REFUSED,
     reason::UNTESTED_SERVER,
@@ -198,7 +200,7 @@ fn is_outage(condition: &Condition) -> bool {
     OUTAGES.into_iter().any(|reason| has_reason(condition, reason))
 }
 
-/// Whether the source cannot use one of its servers at all.
+/// Whether the source cannot use one of its servers or clusters.
 pub(super) fn has_outage(source: &Source) -> bool {
     is_outage(&source.condition)
         || source.findings.iter().any(|finding| is_outage(&finding.condition))

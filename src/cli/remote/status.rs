@@ -9,13 +9,13 @@ use super::client::DaemonClient;
 use super::model::{Condition, Report, Source, Units};
 use super::tables::{self, TextTable};
 use super::target::TargetArgs;
-use super::{Error, problems, snapshots, wait};
+use super::{Error, nodes, problems, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
 use crate::status::failover::LossReport;
 use crate::status::readiness::kind;
-use crate::status::reason::CUT_OVER;
+use crate::status::reason::{CUT_OVER, UPSTREAM_ONE_NODE};
 
 /// The partitions, destinations or snapshots that are printed.
 const MAX_DETAILS: usize = 50;
@@ -109,6 +109,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
     let losses: Vec<_> = sources.iter().filter_map(failover_loss).collect();
     blocks.extend((!losses.is_empty()).then(|| losses.join("\n")));
     blocks.extend(block(tables::traffic(status)));
+    blocks.extend(nodes::blocks(status));
     let group = status.group.iter().flat_map(|it| [it.members(), it.owners(only)]);
     blocks.extend(group.filter_map(block));
     let problems = problems::shard_problems(status).chain(problems::of_all(status, sources));
@@ -149,7 +150,11 @@ fn failover_loss(source: &Source) -> Option<String> {
         failover_loss_seconds: source.totals.failover_loss_seconds?,
         failover_loss_messages: source.totals.failover_loss_messages,
     };
-    (is_here && is_standby).then(|| format!("{}: {}", source.key, loss.text()))
+    let mut line = format!("{}: {}", source.key, loss.text());
+    if source.findings.iter().any(|it| *it.condition.reason == *UPSTREAM_ONE_NODE.code) {
+        line += &format!("; this rests on one node of {}", source.from);
+    }
+    (is_here && is_standby).then_some(line)
 }
 
 /// Names the destinations of a routed source that can lose acked messages in a crash.

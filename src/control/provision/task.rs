@@ -445,7 +445,7 @@ impl MirrorTask {
         if !matches!(evidence, Evidence::OneNode) {
             let covered_at = machine.majority_covered_at(|topic| self.is_held(Some(topic)));
             let has_all = covered_at == evidence.majority().and_then(|majority| majority.as_of);
-            unstarted.is_partial |= !(has_all && evidence.is_current());
+            unstarted.is_unconfirmed = !(has_all && evidence.is_current());
             if feeds.are_reported() {
                 self.majority_covered_at.set(covered_at);
             }

@@ -20,6 +20,16 @@ variants! {
         "the TLS handshake with the broker fails" =>
         "correct the broker's certificate or the files in tls; the daemon retries",
         "correct broker_url, and <reload>";
+    /// [`UPSTREAM_UNREACHABLE`] while the cluster is healthy, which is no reason for a failover.
+    NODE_UNREACHABLE = UPSTREAM_UNREACHABLE,
+        "the daemon cannot reach a node of <from>, but a majority answered when last asked" =>
+        "no action is needed if this ends soon; the daemon moves to a node that answers",
+        "if this persists, check that node and the network to it";
+    /// [`UPSTREAM_BEHIND`] while the majority has the messages, so that no reset is called for.
+    BEST_NODE_BEHIND = UPSTREAM_BEHIND,
+        "every node of <from> that answers lacks something that the cluster has" =>
+        "no action is needed while the nodes catch up, as after a restart; the daemon retries",
+        "if this persists, start the silent nodes of <from>, and check the logs of the others";
     /// [`ROWS_MISSED`] of a table that is polled by a random UUID, which no delay puts in order.
     RANDOM_CURSOR = ROWS_MISSED,
         "the tracking column holds random UUIDs, so most new rows fall behind the cursor" =>
@@ -101,10 +111,13 @@ variants! {
         "copy all messages of the partition, which may repeat some: set `on_history_changed = \
          \"restart\"` in [sources.<source>] and <reload>";
     ROUTED_UPSTREAM_BEHIND = UPSTREAM_BEHIND,
-        "a node of <from> lacks the partition, or has fewer messages in it than before" =>
-        "wait if that node lags behind its cluster; the daemon retries",
-        "list a current node first in addresses, and <reload>",
-        "if the topic was purged, copy all topics again, which repeats messages: <pause>run \
+        "a node of <from> lacks the partition, or has fewer messages in it than before, and no \
+         majority of the nodes confirms that" =>
+        "wait if that node lags behind its cluster; the daemon moves to a current node when it \
+         reaches one",
+        "start the silent nodes of <from>, list every node in addresses, and <reload>",
+        "if you know that the topic was purged, and no majority can be reached, copy all topics \
+         again, which repeats messages: <pause>run \
          `tidegate state reset --config <config> --source <source>`<resume>";
     ROUTED_MISSING_UPSTREAM = MISSING_UPSTREAM,
         "<from> lacks a topic that the source reads" =>

@@ -21,6 +21,7 @@ mod lag;
 mod large_messages;
 mod limits;
 mod losses;
+mod node_status;
 mod nodes;
 mod offsets;
 mod outage;

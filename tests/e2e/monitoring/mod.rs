@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use self::promql::{Scanner, Selector};
 use crate::support::stage::{Stage, limit};
 use crate::support::{
-    Config, Daemon, Gateway, Home, Port, Postgres, Writer, eventually, unique_topic,
+    Config, Daemon, Gateway, Home, Loopbacks, Port, Postgres, Writer, eventually, unique_topic,
 };
 
 const RULES: &str = "prometheus/alerts.yml";
@@ -259,12 +259,17 @@ fn a_daemon_exports_every_name_in_the_alerts_and_the_dashboard() {
     let (home, closed) = (Home::new(), Port::hold());
     let member = start_member(&home, &closed);
     let gateway = Gateway::to(&[closed.address().to_string()]);
+    let Some(brokers) = Loopbacks::with_nodes("the metrics of nodes", 3) else { return };
+    let reader_home = Home::new();
+    let config = Config::between(brokers.down.address(), brokers.up.address()).pattern("*", "*");
+    let cluster_reader = Daemon::start(&reader_home, &config);
     let (mut exported, begun) = (Exported::new(), Instant::now());
     exported.add(&gateway.get("/metrics").1);
     let scrape = eventually(limit() * 2, "every name", || {
         let (_, scrape) = daemon.get("/metrics").ok()?;
         exported.add(&scrape);
         exported.add(&member.get("/metrics").ok()?.1);
+        exported.add(&cluster_reader.get("/metrics").ok()?.1);
         let missing = BTreeSet::from_iter(queries.iter().flat_map(|it| exported.missing(it)));
         assert!(missing.is_empty() || begun.elapsed() < limit(), "{missing:?} not in\n{scrape}");
         missing.is_empty().then_some(scrape)
