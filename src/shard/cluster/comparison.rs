@@ -178,3 +178,18 @@ pub(super) fn is_ahead_somewhere(node: &NodeInventory, other: &NodeInventory) ->
         same.is_some_and(|same| topic.ends.iter().zip(&same.ends).any(|(own, other)| own > other))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::committed_end;
+
+    #[test]
+    fn an_end_needs_a_majority_of_the_replicas_and_not_of_the_nodes() {
+        assert_eq!(committed_end(vec![90, 120, 100], 3, 0), Some(100));
+        assert_eq!(committed_end(vec![120, 100], 3, 1), Some(120));
+        assert_eq!(committed_end(vec![0, 0, 7], 1, 0), Some(7));
+        assert_eq!(committed_end(vec![0, 0, 90, 100, 120], 3, 0), Some(100));
+        assert_eq!(committed_end(vec![0, 90, 100], 3, 2), Some(100));
+        assert_eq!(committed_end(vec![0, 0, 90], 3, 2), None);
+    }
+}

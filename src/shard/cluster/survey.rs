@@ -490,3 +490,6 @@ fn date_new_partitions(agreed: &mut AgreedTopics, earlier: Option<&MajorityTopic
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
