@@ -226,11 +226,7 @@ pub(crate) fn run(
             failed: RefCell::default(),
             wake: Notify::default(),
         });
-        let receiver = control.clone();
-        monoio::spawn(listen(signal, inbox, move |(shard, message)| {
-            receiver.handle_message(shard, message);
-            true
-        }));
+        hear_shards(control.clone(), inbox, signal);
         options.stop.into_iter().for_each(|waker| stop_on(control.clone(), waker));
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
@@ -252,6 +248,13 @@ pub(crate) fn run(
         workers.stop();
         Ok((ended, control.shards.statuses()))
     })
+}
+
+fn hear_shards(control: Rc<Control>, inbox: Inbox<(u16, ShardMessage)>, signal: UnixStream) {
+    monoio::spawn(listen(signal, inbox, move |(shard, message)| {
+        control.handle_message(shard, message);
+        true
+    }));
 }
 
 fn remove_spills(dir: &StateDir) {

@@ -192,6 +192,12 @@ impl Config {
         self.with(SOURCE, key, value.into())
     }
 
+    /// Leaves a key of the source out.
+    pub fn without_source_key(mut self, key: &str) -> Config {
+        self.keys[SOURCE].retain(|(known, _)| known != key);
+        self
+    }
+
     /// One more source between the same clusters, with the other one's keys.
     pub fn second_source(mut self, key: &str, topic: &TopicName) -> Config {
         self.more.push_str(&format!(

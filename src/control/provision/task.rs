@@ -440,18 +440,7 @@ impl MirrorTask {
             }
         }
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
-        let evidence = control.clusters.evidence(&self.plan.from.key);
-        machine.set_evidence(evidence.clone());
-        if !matches!(evidence, Evidence::OneNode) {
-            let covered_at = machine.majority_covered_at(|topic| self.is_held(Some(topic)));
-            let has_all = covered_at == evidence.majority().and_then(|majority| majority.as_of);
-            unstarted.is_unconfirmed = !(has_all && evidence.is_current());
-            if feeds.are_reported() {
-                self.majority_covered_at.set(covered_at);
-            }
-            let at = self.majority_covered_at.get().map(|at| now.wall_time_of(at));
-            status.add_discovery_time(&self.plan.key, at);
-        }
+        unstarted.is_unconfirmed = !self.check_against_majority(control, machine, &feeds, status);
         (unstarted.awaited_topics, unstarted.retired_partitions) =
             (machine.awaited_topic_count(), feeds.retired_count());
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
@@ -488,6 +477,29 @@ impl MirrorTask {
             self.listed_at.set(latest.or(self.listed_at.get()));
             status.add_discovery_time(&self.plan.key, self.listed_at.get());
         }
+    }
+
+    /// Dates the report by the partitions that a majority of upstream's nodes has, and that the node
+    /// in use may not show. Returns whether the mirror is known to have found them all.
+    fn check_against_majority(
+        &self,
+        control: &Control,
+        machine: &mut Provisioner,
+        feeds: &MirrorFeeds,
+        status: &mut ShardStatus,
+    ) -> bool {
+        let evidence = control.clusters.evidence(&self.plan.from.key);
+        machine.set_evidence(evidence.clone());
+        if let Evidence::OneNode = evidence {
+            return true;
+        }
+        let covered_at = machine.majority_covered_at(|topic| self.is_held(Some(topic)));
+        if feeds.are_reported() {
+            self.majority_covered_at.set(covered_at);
+        }
+        let at = self.majority_covered_at.get().map(|at| control.clock.now().wall_time_of(at));
+        status.add_discovery_time(&self.plan.key, at);
+        evidence.majority().is_some_and(|it| it.is_current && it.as_of == covered_at)
     }
 
     fn save_records(&self, control: &Control, machine: &mut Provisioner) {

@@ -440,12 +440,6 @@ impl UpstreamSession {
             Some(info) if is_older(info) && self.may_lag == Some(true) => {
                 Some("is older than the one that was read; the node may lag")
             }
-            Some(info)
-                if Some(info.created_at) == saved.created_at
-                    && self.has_missed_partitions(index, info) =>
-            {
-                return Ok(AnswerEffect::None);
-            }
             Some(_) => None,
         };
         self.topics[index].absence = absence.map(|why| format!("upstream topic {name} {why}"));
@@ -474,8 +468,25 @@ impl UpstreamSession {
             }
             (saved.created_at, effect) = (Some(info.created_at), AnswerEffect::Moved);
         }
-        let (topic, count) = (&mut self.topics[index], info.partitions.len());
+        self.adopt_partitions(cx, index, info).map(|()| effect)
+    }
+
+    /// Gives each partition of a lookup a reader, and drops the readers of removed partitions.
+    fn adopt_partitions(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        index: usize,
+        info: &TopicInfo,
+    ) -> Result<(), SourceError> {
+        let name = self.name(index).clone();
+        let count = info.partitions.len();
+        let is_agreed = self.evidence().date_absence(&name, count as u32, cx.now.mono).is_some();
+        let topic = &mut self.topics[index];
         if count < topic.partitions.len() {
+            if !is_agreed {
+                // This node may not have learned of the latest partitions yet.
+                return Ok(());
+            }
             let text = format!("{name} has {count} partitions left; unread messages are lost");
             report(cx, ("partition_removed", 1), text);
         }
@@ -487,14 +498,7 @@ impl UpstreamSession {
             let detail = format!("more than {MAX_PARTITIONS} partitions; split the source");
             return Err(SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail));
         }
-        Ok(effect)
-    }
-
-    /// Whether `info` lacks a partition that is being read, and that a majority may still have.
-    fn has_missed_partitions(&self, index: usize, info: &TopicInfo) -> bool {
-        let count = info.partitions.len();
-        count < self.topics[index].partitions.len()
-            && self.evidence().date_absence(self.name(index), count as u32, Millis::NEVER).is_none()
+        Ok(())
     }
 
     fn handle_polled(

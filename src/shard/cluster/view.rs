@@ -108,7 +108,10 @@ impl ClusterView {
     /// use. One that does not poll there may carry sends, whose outcome a close would leave
     /// unknown. It therefore stays as long as its node's lookups can be believed.
     pub fn should_leave(&self, place: &Place, polls_there: bool) -> bool {
-        let is_outdated = |node: &NodeView| matches!(&node.health, NodeHealth::Behind(it) if it.has_old_metadata());
+        let is_outdated = |node: &NodeView| match &node.health {
+            NodeHealth::Behind(deviation) => deviation.has_old_metadata(),
+            _ => false,
+        };
         self.node_in_use().is_some_and(|node| !node.is_at(place))
             && (polls_there || self.nodes.iter().any(|it| it.is_at(place) && is_outdated(it)))
     }

@@ -21,6 +21,7 @@ mod lag;
 mod large_messages;
 mod limits;
 mod losses;
+mod majority;
 mod node_status;
 mod nodes;
 mod offsets;
