@@ -20,7 +20,7 @@ use crate::shard::event::Input;
 const TICK: Duration = Duration::from_millis(250);
 /// No figure rests on the comparison of a cluster that is only written to, so its idle nodes are
 /// compared this many times less often.
-const DESTINATION_SLOWDOWN: u32 = 10;
+const DESTINATION_SLOWDOWN: u32 = 15;
 
 /// The clusters that are known to have several nodes, by key.
 #[derive(Default)]

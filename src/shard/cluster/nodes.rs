@@ -103,7 +103,8 @@ impl Nodes {
             let mut places: Vec<Place> = Vec::new();
             for address in addresses {
                 let is_new = |place: &Place| places.iter().all(|known| known.peer != place.peer);
-                let place = answers.clone().find(|place| place.is(&address) && is_new(place));
+                let there = answers.clone().filter(|place| place.is(&address) && is_new(place));
+                let place = there.min_by_key(|place| !same_address(&place.address, &address));
                 places.extend(place.cloned());
             }
             // On a tie the advertised addresses win, because each of them is a node of its own.

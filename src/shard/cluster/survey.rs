@@ -251,10 +251,12 @@ impl ClusterSurvey {
         let is_resting = is_unreached
             && self.view.quorum != Quorum::Lost
             && node.asked.is_some_and(|(_, at)| now.since(at) < UNREACHED_PAUSE);
-        let is_wanted =
-            node.is_configured || self.has_lacked_majority || !self.roster.are_all_configured();
+        // A seed may be a name that leads to any node, so its node is asked at its own address too.
+        let is_wanted = node.is_configured
+            || !self.roster.are_all_configured()
+            || (self.has_lacked_majority && !self.is_duplicate(node));
         let is_free = !node.is_in_flight && !node.was_asked_in(self.round_number);
-        is_wanted && is_free && !is_resting && !self.is_duplicate(node)
+        is_wanted && is_free && !is_resting && !node.is_alias
     }
 
     /// Whether the node behind this address is asked at another one.

@@ -5,6 +5,8 @@ use crate::shard::cluster::inventory::ShownTopic;
 use crate::time::UnixMicros;
 
 const ADVERTISED: [&str; 3] = ["10.0.0.0:1", "10.0.0.1:1", "10.0.0.2:1"];
+/// A host name that may lead to any node. In these tests it leads to the first.
+const NAME_OF_ALL: &str = "iggy:1";
 const CREATED_AT: u64 = 77;
 
 fn topic() -> TopicName {
@@ -61,7 +63,8 @@ impl Rig {
                 return self.survey.view().clone();
             }
             for Inspection { address, .. } in inspections {
-                let place = Place { address: address.clone(), peer: address.clone() };
+                let peer = if &*address == NAME_OF_ALL { ADVERTISED[0] } else { &address };
+                let place = Place { address: address.clone(), peer: peer.into() };
                 let result = answer_at(&address).map(|it| (place, it)).ok_or("refused".into());
                 self.survey.handle_result(now, &address, result);
             }
@@ -146,6 +149,12 @@ fn a_load_balancer_has_no_vote_of_its_own() {
     assert_eq!(view.quorum, Quorum::OutOfReach);
     let view = Rig::new(&["lb:1"]).round_with(|_| answer(0, 5));
     assert_eq!(view.quorum, Quorum::Reached);
+    assert_eq!(view.dial_order(), ADVERTISED.map(Arc::from));
+}
+
+#[test]
+fn a_name_of_all_nodes_does_not_stand_for_one_of_them() {
+    let view = Rig::new(&[NAME_OF_ALL]).round_with(|_| answer(0, 5));
     assert_eq!(view.dial_order(), ADVERTISED.map(Arc::from));
 }
 
