@@ -125,6 +125,11 @@ impl Ensure {
         self.step == EnsureStep::Stream
     }
 
+    /// Whether the last request looks up a topic that has just been created.
+    pub(crate) fn confirms_creation(&self) -> bool {
+        self.step == EnsureStep::LookAgain
+    }
+
     /// Whether the latest [`Outcome::Failed`] was for lack of a grant.
     pub(crate) fn was_denied(&self) -> bool {
         self.was_denied

@@ -36,6 +36,7 @@ use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
 pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
+pub(crate) use self::topics::FOLLOWER_PATIENCE;
 use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
 use super::admission::{Disposition, Reason, disposition};
 use super::destinations::{DestId, Destinations};
@@ -281,6 +282,11 @@ impl Producer {
     /// The queue of the partition that is being polled to check for lost messages, if any.
     pub(crate) fn queue_under_tail_check(&self) -> Option<QueueId> {
         self.acked_tails.tail_under_check()?.queue
+    }
+
+    /// Tells the creation of topics whether the destination has several nodes.
+    pub(crate) fn set_has_followers(&mut self, has_followers: bool) {
+        self.topic_lookups.has_followers = has_followers;
     }
 
     /// Keeps a check for lost messages from taking a lagging follower for a loss.

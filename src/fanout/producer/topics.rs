@@ -14,10 +14,10 @@ use crate::config::{DeliveryPlan, RequireDurable};
 use crate::fanout::Failure;
 use crate::fanout::breaker::Permit;
 use crate::fanout::destinations::{DestId, Destinations};
-use crate::fanout::ensure::{Outcome, TopicFacts, TopicSpec, topic_options_with};
+use crate::fanout::ensure::{Ensure, Outcome, TopicFacts, TopicSpec, topic_options_with};
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::verdict::{Circumstances, Evidence, judge};
-use crate::iggy_wire::Reply;
+use crate::iggy_wire::{Reply, ServerError};
 use crate::time::Millis;
 
 /// The pause before a failed lookup is retried doubles at most this often.
@@ -25,6 +25,10 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 16;
 /// The longest delay before a lookup is retried, if it failed for a reason such as a lost
 /// connection that says nothing about the topic.
 const MAX_TRANSIENT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The shortest delay before a request is repeated that a follower could not serve.
+const MIN_REPEAT_DELAY: Duration = Duration::from_millis(20);
+/// How long a follower may lack a new topic before that counts as a failure.
+pub(crate) const FOLLOWER_PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) struct TopicLookups {
@@ -42,6 +46,8 @@ pub(super) struct TopicLookups {
     /// disappears, no crash can be the cause.
     pub seen_since_disconnect: BTreeSet<DestId>,
     pub periodic_refresh: TopicRefresh,
+    /// Whether the destination is known to have several nodes.
+    pub has_followers: bool,
 }
 
 #[derive(Debug, Default)]
@@ -49,6 +55,33 @@ struct PendingLookup {
     retry_not_before: Millis,
     failures: u32,
     is_outstanding: bool,
+    /// Since when the current step has been repeated for the sake of a follower.
+    repeated_since: Option<Millis>,
+}
+
+impl PendingLookup {
+    /// Schedules the same request again if its node is gone, is not the leader, or does not show a
+    /// new topic yet. None of these is a fault of the topic. Returns whether it has done so.
+    fn repeat_for_follower(
+        &mut self,
+        now: Millis,
+        ensure: &Ensure,
+        reply: &Result<Reply, Failure>,
+    ) -> bool {
+        let since = self.repeated_since.take().unwrap_or(now);
+        let waited = now.since(since);
+        let repeats = match reply {
+            Err(Failure::Refused(ServerError::NOT_ACCEPTED) | Failure::Lost) => true,
+            Ok(Reply::Topic(None)) => ensure.confirms_creation() && waited < FOLLOWER_PATIENCE,
+            _ => false,
+        };
+        if repeats {
+            self.repeated_since = Some(since);
+            self.retry_not_before =
+                now + (waited / 4).clamp(MIN_REPEAT_DELAY, MAX_TRANSIENT_RETRY_DELAY);
+        }
+        repeats
+    }
 }
 
 /// The parts of the producer that a lookup affects.
@@ -73,6 +106,7 @@ impl TopicLookups {
             unchecked_creation_times: uncompared_topics,
             seen_since_disconnect: BTreeSet::new(),
             periodic_refresh: refresh,
+            has_followers: false,
         }
     }
 
@@ -178,11 +212,14 @@ impl TopicLookups {
             self.periodic_refresh.handle_reply(cx, dest, reply);
             return false;
         }
-        match self.pending_lookups.get_mut(&dest) {
-            Some(lookup) if lookup.is_outstanding => lookup.is_outstanding = false,
-            _ => return false,
-        }
+        let lookup = self.pending_lookups.get_mut(&dest).filter(|lookup| lookup.is_outstanding);
+        let Some(lookup) = lookup else { return false };
+        lookup.is_outstanding = false;
         let entry = cx.destinations.at_mut(dest);
+        if self.has_followers && lookup.repeat_for_follower(cx.now, &entry.ensure, &reply) {
+            entry.breaker.handle_failure(cx.now, false);
+            return false;
+        }
         let outcome = entry.ensure.answer(cx.now, &self.topic_spec(&entry.topic), reply);
         // Only failures are reported to the circuit breaker, because a successful lookup does not
         // show that the topic accepts messages.

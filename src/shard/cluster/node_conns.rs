@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::rotation::Dialer;
+use super::dialer::Dialer;
 use crate::shard::event::{ConnFailure, ConnId};
 use crate::shard::pipeline::conns::DOWNSTREAM_CONNECTIONS;
 use crate::shard::pipeline::context::Ctx;

@@ -31,6 +31,8 @@ pub struct Nodes {
     shared: Vec<Arc<str>>,
     /// How many nodes there are.
     count: usize,
+    /// The advertised address of the node that the roster names as the leader.
+    leader: Option<Arc<str>>,
 }
 
 /// The addresses that a quorum read queries.
@@ -70,6 +72,8 @@ impl Nodes {
             }
         }
         nodes.count = if roster.is_empty() { nodes.configured.len() } else { roster.len() };
+        let leader = roster.iter().find(|node| node.leader && node.healthy);
+        nodes.leader = leader.and_then(|node| nodes.locate(node, place));
         nodes
     }
 
@@ -81,6 +85,10 @@ impl Nodes {
         }
         nodes.count = nodes.configured.len();
         nodes
+    }
+
+    pub(crate) fn leader(&self) -> Option<&Arc<str>> {
+        self.leader.as_ref()
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -244,16 +252,6 @@ impl Nodes {
              of {count}{few}{silent}"
         )
     }
-}
-
-/// The index of the first item after `last` that `accept` takes, wrapping around once.
-pub(crate) fn next_after<T>(
-    all: &[T],
-    last: Option<usize>,
-    accept: impl Fn(&T) -> bool,
-) -> Option<usize> {
-    let from = last.map_or(0, |last| last + 1);
-    (from..from + all.len()).map(|index| index % all.len()).find(|index| accept(&all[*index]))
 }
 
 /// Returns the address unless it is already in `known`.

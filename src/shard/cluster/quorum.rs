@@ -10,7 +10,7 @@
 //!
 //! An advertised address may lead to another cluster, so a node counts only if its topic has the
 //! expected creation time. Nodes show only committed messages, so the highest end among a majority
-//! is the true end.
+//! is the true end, unless a restart of all nodes has cost the majority its tail.
 
 use super::nodes::{Heard, Nodes};
 use crate::batch::TopicName;
@@ -149,6 +149,24 @@ pub fn highest(shown: &[Shown]) -> Option<&Shown> {
     shown.iter().reduce(|a, b| if b.end > a.end { b } else { a })
 }
 
+/// The node with the highest end, apart from those that keep refusing sends and that a majority can
+/// do without. A follower accepts only messages that continue its own log, so a primary that can
+/// commit has the same end as a majority.
+pub(crate) fn decisive(
+    nodes: &Nodes,
+    home: Option<&Place>,
+    mut shown: Vec<Shown>,
+    keeps_refusing: impl Fn(&Place) -> bool,
+) -> Option<Shown> {
+    loop {
+        let top = highest(&shown)?.clone();
+        shown.retain(|other| *other != top);
+        if !keeps_refusing(&top.place) || heard(nodes, home, &shown).nodes < nodes.majority() {
+            return Some(top);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -221,6 +239,20 @@ mod tests {
         assert!(matches!(&other, Err(Silence::Mute(why)) if why.contains("partition 2 answered")));
         let refused = asked(&[Ok(topic(7)), Err(Failure::Refused(3007))]);
         assert!(matches!(&refused, Err(Silence::Mute(why)) if why.contains("3007")), "{refused:?}");
+    }
+
+    #[test]
+    fn only_a_minority_that_refuses_sends_is_outvoted() {
+        let nodes = Nodes::without_roster(&["a:1", "b:1", "c:1"].map(str::to_owned));
+        let home = shown("c:1", "c:1", 0).place;
+        let end = |ends: &[u64], refuses: bool| {
+            let all = ["a:1", "b:1"].iter().zip(ends).map(|(at, end)| shown(at, at, *end));
+            decisive(&nodes, Some(&home), all.collect(), |_| refuses).unwrap().end
+        };
+        assert_eq!(end(&[9, 6], true), 6);
+        assert_eq!(end(&[9, 6], false), 9, "the others may lag");
+        assert_eq!(end(&[9, 9], true), 9, "a majority has the messages");
+        assert_eq!(end(&[9], true), 9, "the silent node may have them");
     }
 
     #[test]

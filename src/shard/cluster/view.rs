@@ -116,6 +116,26 @@ impl ClusterView {
             && (polls_there || self.nodes.iter().any(|it| it.is_at(place) && is_outdated(it)))
     }
 
+    /// Whether the server at `address` answers, and belongs to the cluster.
+    pub fn recognizes(&self, address: &str) -> bool {
+        self.node_last_seen_at(address).is_some_and(NodeView::answers)
+    }
+
+    /// Whether a majority goes on without the node at `address`, which has fallen silent or no
+    /// longer follows the leader. A write to that node would probably time out.
+    pub fn has_lost(&self, address: &str) -> bool {
+        let is_lost = |node: &NodeView| match &node.health {
+            NodeHealth::Silent(_) => true,
+            NodeHealth::Behind(deviation) => deviation.has_old_metadata(),
+            NodeHealth::Current | NodeHealth::Foreign(_) => false,
+        };
+        self.quorum == Quorum::Reached && self.node_last_seen_at(address).is_some_and(is_lost)
+    }
+
+    fn node_last_seen_at(&self, address: &str) -> Option<&NodeView> {
+        self.nodes.iter().find(|node| node.place.as_ref().is_some_and(|place| place.is(address)))
+    }
+
     /// Says that too few nodes answer, and names the others.
     pub fn describe_missing_majority(&self) -> String {
         let count = self.node_count;

@@ -3,10 +3,10 @@
 //! login and few round trips. If far more reads wait for a distant cluster, they overflow to *spare
 //! links* to the same node, so that their number does not multiply the distance.
 //!
-//! A follower refuses changes with code 58. The next request then goes to the leader in the roster,
-//! or to the next configured address if the leader is unreachable. A leader that is not configured
-//! must report the same nodes. Otherwise it belongs to another cluster, and requests would act on
-//! the wrong one.
+//! A follower refuses changes with code 58. The link then moves to the node that
+//! [`send_choice`](crate::shard::cluster::send_choice) names, and repeats the change there. It also
+//! leaves a node at which a change times out. A node that is not configured must report the same
+//! nodes. Otherwise it belongs to another cluster, and requests would act on the wrong one.
 
 mod session;
 
@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::session::Session;
+use super::clock::Clock;
 use super::resolve::Resolver;
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::decode::MOST_NODES;
@@ -30,9 +31,11 @@ use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::TcpRoundTrip;
 use crate::shard::client::{MAX_IN_FLIGHT, SessionCache};
 use crate::shard::cluster::identity::have_same_nodes;
-use crate::shard::cluster::nodes::{address_of, next_after};
+use crate::shard::cluster::nodes::{Nodes, address_of};
+use crate::shard::cluster::send_choice::{NodeWalk, WriteHints, WriteKind};
 use crate::shard::event::{CallError, ConnFailure, Failure, Place};
 use crate::status::bottleneck::LONG_PATH;
+use crate::time::Millis;
 
 /// Reads overflow to the next link when a link has this many callers. Fewer are not worth a new
 /// connection, because its login takes two round trips.
@@ -40,6 +43,10 @@ const CALLERS_PER_LINK: usize = 2 * MAX_IN_FLIGHT;
 const MAX_SPARE_LINKS: usize = 7;
 /// The number of callers that a link and its spares can keep busy.
 pub(crate) const MAX_CALLERS: usize = (1 + MAX_SPARE_LINKS) * CALLERS_PER_LINK;
+/// How often a refused change is repeated at another node before its caller sees the refusal.
+const MAX_REPEATS: u32 = 4;
+/// While no node accepts changes, the link tries all of them at most this often.
+const LAP_INTERVAL: Duration = Duration::from_secs(1);
 /// The reply limit of a lookup. A topic with a thousand partitions and every option takes a tenth
 /// of it.
 const REPLY_LIMIT: u32 = 1 << 20;
@@ -135,6 +142,7 @@ pub(crate) struct SharedLink {
     /// How often the link has looked for the leader.
     leader_searches: Cell<u64>,
     idle_ping: Cell<Duration>,
+    clock: Clock,
 }
 
 #[derive(Default)]
@@ -144,10 +152,10 @@ struct LinkState {
     place: Option<Place>,
     /// The node to dial; `None`: whichever configured address answers first.
     node: Option<Arc<str>>,
-    /// The roster of the node that named the leader.
+    /// The latest roster of a node that belongs to the cluster.
     roster: Vec<Node>,
-    /// A leader that the cluster named and that could not be reached.
-    unreachable: Option<Arc<str>>,
+    hints: WriteHints,
+    walk: NodeWalk,
     /// The cluster's node in use, as the link has last followed it.
     followed: Option<Arc<str>>,
     dials: u64,
@@ -157,6 +165,19 @@ struct LinkState {
     /// Links to specific nodes, by address. On 0.9, for example, they store offsets at other nodes.
     attached: BTreeMap<Arc<str>, Rc<SharedLink>>,
     spares: Vec<Rc<SharedLink>>,
+}
+
+impl LinkState {
+    /// Chooses another node for the next dial, and returns whether there is one.
+    fn choose_next_node(&mut self, now: Millis, configured: &[String]) -> bool {
+        let Some(place) = &self.place else { return false };
+        self.hints.handle_roster(Nodes::new(configured, &self.roster, place), place);
+        let mut nodes = self.hints.rank(now, None, WriteKind::Metadata);
+        nodes.retain(|node| !place.is(&node.address));
+        let Some(next) = self.walk.next_node(now, &place.address, nodes) else { return false };
+        self.node = Some(next);
+        true
+    }
 }
 
 impl SharedLink {
@@ -177,6 +198,7 @@ impl SharedLink {
             dial_turn: Semaphore::new(1),
             change_turn: Semaphore::new(1),
             leader_searches: Cell::new(0),
+            clock: Clock::start(),
             idle_ping: Cell::new(super::conn::IDLE_PING),
         })
     }
@@ -291,6 +313,7 @@ impl SharedLink {
                 _change_turn = self.change_turn.acquire().await.ok();
             }
         }
+        let mut repeats = 0;
         loop {
             let permit = self.permit().await;
             let session = self.connect(failed_dials).await?;
@@ -303,7 +326,18 @@ impl SharedLink {
             }
             // After a store, another connection would not be a member of the group.
             if refusal(&answer).is_some_and(ServerError::is_not_accepted) && !is_store {
-                self.go_elsewhere(&session, searches).await;
+                self.leave_follower(&session, searches).await;
+                // Another caller may be moving the link.
+                drop(self.permit().await);
+                let is_portable = !call.is_read() && !matches!(call, Call::LeaveGroup { .. });
+                if is_portable && !session.is_usable() && repeats < MAX_REPEATS {
+                    repeats += 1;
+                    continue;
+                }
+            } else if !call.is_read() {
+                self.handle_write_result(&session, &answer);
+            } else if let Ok(Answer::Plain(Reply::Cluster(roster))) = &answer {
+                self.state.borrow_mut().roster.clone_from(roster);
             }
             return answer;
         }
@@ -370,7 +404,7 @@ impl SharedLink {
     /// Leaves a follower, so that the next connection goes to another node if there is one.
     /// `searches` is the number of searches before the refused request, so that one search serves
     /// all the requests that were in flight together.
-    async fn go_elsewhere(&self, session: &Session, searches: u64) {
+    async fn leave_follower(&self, session: &Session, searches: u64) {
         if self.home.is_some() || self.leader_searches.get() != searches {
             return;
         }
@@ -382,17 +416,41 @@ impl SharedLink {
             return;
         }
         let roster = ask_roster(session).await.unwrap_or_default();
-        {
+        let now = self.clock.now().mono;
+        let has_next_node = {
             let state = &mut *self.state.borrow_mut();
-            let Some(place) = &state.place else { return };
-            let unreachable = state.unreachable.as_deref();
-            let Some(next) = elsewhere(&self.cluster.addresses, &roster, place, unreachable) else {
-                return;
-            };
-            state.node = Some(next);
             state.roster = roster;
+            // An election may have ended since the last lap, and the caller may not try again soon.
+            if state.walk.refused_for(now) >= LAP_INTERVAL && !state.walk.is_in_first_lap() {
+                state.walk = NodeWalk::default();
+            }
+            state.walk.handle_refusal(now) && state.choose_next_node(now, &self.cluster.addresses)
+        };
+        if has_next_node {
+            self.close().await;
         }
-        self.close().await;
+    }
+
+    /// Leaves a node that could not commit a write, because it may have lost its peers. The other
+    /// requests in flight still get their replies.
+    fn handle_write_result(&self, session: &Session, answer: &Result<Answer, CallError>) {
+        let state = &mut *self.state.borrow_mut();
+        let is_current = state.session.as_deref().is_some_and(|own| std::ptr::eq(own, session));
+        let Some(place) = state.place.clone().filter(|_| is_current && self.home.is_none()) else {
+            return;
+        };
+        let is_unanswered = matches!(answer, Err(CallError::Failed(Failure::TimedOut)))
+            || refusal(answer).is_some_and(ServerError::is_unknown_outcome);
+        if !is_unanswered {
+            state.walk = NodeWalk::default();
+            return;
+        }
+        let now = self.clock.now().mono;
+        state.hints.handle_silence(now, place);
+        if state.choose_next_node(now, &self.cluster.addresses) {
+            state.session = None;
+            session.close_when_idle();
+        }
     }
 
     async fn hang_up(&self) {
@@ -442,7 +500,9 @@ impl SharedLink {
         state.dial_error = dialled.as_ref().err().cloned();
         if dialled.is_err() {
             state.failed_dials += 1;
-            state.unreachable = std::mem::replace(&mut state.node, self.home.clone());
+            if let Some(node) = std::mem::replace(&mut state.node, self.home.clone()) {
+                state.hints.handle_failed_dial(self.clock.now().mono, &node);
+            }
         }
         dialled
     }
@@ -516,26 +576,6 @@ pub(crate) fn refusal<T>(result: &Result<T, CallError>) -> Option<ServerError> {
     }
 }
 
-/// The address to try after a follower: the leader, or the next configured address.
-fn elsewhere(
-    configured: &[String],
-    roster: &[Node],
-    place: &Place,
-    unreachable: Option<&str>,
-) -> Option<Arc<str>> {
-    let leader = roster.iter().find(|node| node.leader && node.healthy);
-    let leader = leader.and_then(|node| address_of(node, place));
-    let is_new = |address: &Arc<str>| {
-        !place.is(address) && unreachable.is_none_or(|known| !same_address(known, address))
-    };
-    if let Some(leader) = leader.filter(is_new) {
-        return Some(leader);
-    }
-    let here = configured.iter().position(|address| place.is(address));
-    let next = next_after(configured, here, |address| !place.is(address))?;
-    Some(configured[next].as_str().into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -559,24 +599,5 @@ mod tests {
             !have_same_nodes(&ours, &ours[..1])
                 && !have_same_nodes(&ours, &[node(1, false), node(3, true)])
         );
-    }
-
-    #[test]
-    fn a_change_goes_to_the_leader_or_to_the_next_address() {
-        let place = |address: &str| Place { address: address.into(), peer: address.into() };
-        let configured = ["a:1".to_owned(), "b:1".to_owned(), "c:1".to_owned()];
-        let roster = [node(1, false), node(2, true)];
-        let at = |from: &str, roster: &[Node], unreachable: Option<&str>| {
-            elsewhere(&configured, roster, &place(from), unreachable)
-        };
-        assert_eq!(at("a:1", &roster, None).as_deref(), Some("10.0.0.1:2"));
-        assert_eq!(at("a:1", &roster, Some("10.0.0.1:2")).as_deref(), Some("b:1"));
-        assert_eq!(at("c:1", &[], None).as_deref(), Some("a:1"));
-        assert_eq!(at("10.0.0.1:2", &roster, None).as_deref(), Some("a:1"), "it says it leads");
-        let alone = ["a:1".to_owned()];
-        assert_eq!(elsewhere(&alone, &[node(1, true)], &place("a:1"), None).as_deref(), {
-            Some("10.0.0.1:1")
-        });
-        assert_eq!(elsewhere(&alone, &[], &place("a:1"), None), None);
     }
 }

@@ -17,8 +17,8 @@ use crate::commit::policy::Backoff;
 use crate::config::ClusterPlan;
 use crate::fanout::dispatch::Writer;
 use crate::fanout::send_limit::{Resets, SMALL_SEND};
+use crate::shard::cluster::dialer::Dialer;
 use crate::shard::cluster::nodes::Nodes;
-use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, FeedSpec, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::conns::Conns;
@@ -147,20 +147,25 @@ impl Destination {
             let source = source.clone();
             ctx.outputs.push(Output::ToControl(ShardMessage::Note { source, unusual, text }));
         }
-        self.leader.handle_accepted();
+        self.leader.handle_ack(ctx);
     }
 
     /// Forgets earlier refusals and ends an outage, because the feed has nothing left to send.
     pub fn handle_caught_up(&mut self) {
-        self.leader.handle_accepted();
+        self.leader.forget_refusals();
         self.end_outage();
     }
 
-    /// Records that the node refused a send because it is not the partition's primary. Once it has
-    /// refused for too long, an outage begins, and the result says where to try next.
-    pub fn handle_not_accepted(&mut self, ctx: &Ctx<'_>) -> Option<FeedTransition> {
-        let transition = self.leader.handle_refusal(ctx);
-        self.is_in_outage |= transition.is_some();
+    /// Records that the node refused a send because it is not the partition's primary. The result
+    /// says where to try next. An outage begins once all nodes have refused.
+    pub fn handle_not_accepted(
+        &mut self,
+        ctx: &Ctx<'_>,
+        is_balanced: bool,
+    ) -> Option<FeedTransition> {
+        let has_tried_all = !self.leader.is_in_first_lap();
+        let transition = self.leader.handle_refusal(ctx, is_balanced);
+        self.is_in_outage |= has_tried_all && transition.is_some();
         transition
     }
 
@@ -178,6 +183,9 @@ impl Destination {
     pub fn abandon_send(&mut self, ctx: &mut Ctx<'_>, is_unanswered: bool) {
         self.unknown_outcome_batch = self.writer.outstanding();
         self.was_send_left_unanswered = is_unanswered;
+        if is_unanswered {
+            ctx.conns.handle_unanswered_write(self.conn(), ctx.now.mono);
+        }
         self.writer.lost();
         self.close(ctx);
     }
@@ -212,13 +220,11 @@ impl Destination {
             self.awaits_disconnect_cause && is_small && matches!(cause, ConnFailure::Lost(_));
     }
 
-    /// Handles the end of the connection. After a fault the feed returns to a configured address.
+    /// Handles the end of the connection, after which the feed may move to another node.
     /// Returns a status detail if the size of the latest send is the likely cause.
     pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) -> Option<String> {
         let detail = self.count_reset(ctx, cause);
-        if cause.is_unintended_close() {
-            self.leader.use_configured_address(ctx);
-        }
+        self.leader.handle_conn_down(ctx, cause);
         detail
     }
 

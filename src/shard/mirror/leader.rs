@@ -12,11 +12,12 @@ use super::checkpoint::MirrorCheckpoint;
 use super::parts::{FeedTransition, Flow};
 use crate::batch::TopicName;
 use crate::iggy_wire::TopicInfo;
+use crate::shard::cluster::dialer::Dialer;
 use crate::shard::cluster::nodes::MOST_HOPS;
 use crate::shard::cluster::quarantine::NodeQuarantine;
 use crate::shard::cluster::quorum;
-use crate::shard::cluster::rotation::{Dialer, Rotation};
-use crate::shard::event::ConnId;
+use crate::shard::cluster::send_choice::{Candidate, NodeWalk, WriteKind};
+use crate::shard::event::{ConnFailure, ConnId, Place};
 use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
 use crate::status::reason;
@@ -25,7 +26,13 @@ pub(crate) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
     dialer: Dialer,
     conn: ConnId,
-    refusal_node_rotation: Rotation,
+    walk: NodeWalk,
+    /// The search for a node that can name the partition's primary.
+    primary_query_walk: NodeWalk,
+    /// The nodes that have refused a send since the latest ack.
+    refusing_nodes: Vec<Place>,
+    /// Whether the current connection has acked a send.
+    has_acked_here: bool,
     /// Redirects that were followed since the latest resume finished.
     redirects_followed: u32,
     /// Whether the feed holds temporary connections to other nodes, to ask them for the partition's
@@ -43,7 +50,10 @@ impl DestinationLeader {
             quarantine: NodeQuarantine::default(),
             conn: dialer.assign(ctx, None),
             dialer,
-            refusal_node_rotation: Rotation::default(),
+            walk: NodeWalk::default(),
+            primary_query_walk: NodeWalk::default(),
+            refusing_nodes: Vec::new(),
+            has_acked_here: false,
             redirects_followed: 0,
             holds_other_node_conns: false,
             must_use_configured_address: false,
@@ -61,6 +71,11 @@ impl DestinationLeader {
 
     pub fn can_reach(&self, ctx: &Ctx<'_>, node: &Arc<str>) -> bool {
         self.dialer.can_reach(ctx, &self.quarantine, node)
+    }
+
+    /// The nodes that the feed can try for a write, the best one first.
+    pub fn candidates(&self, ctx: &Ctx<'_>, kind: WriteKind) -> Vec<Candidate> {
+        self.dialer.candidates(ctx, &self.quarantine, kind)
     }
 
     /// Checks that the current node's view of the topic can be trusted.
@@ -106,10 +121,11 @@ impl DestinationLeader {
     }
 
     pub fn end_resume(&mut self) {
+        self.primary_query_walk = NodeWalk::default();
         self.redirects_followed = 0;
     }
 
-    pub fn use_configured_address(&mut self, ctx: &mut Ctx<'_>) {
+    fn use_configured_address(&mut self, ctx: &mut Ctx<'_>) {
         if ctx.conns.slot(self.conn).node().is_some() {
             self.use_node(ctx, None);
         }
@@ -118,6 +134,7 @@ impl DestinationLeader {
     pub fn use_node(&mut self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) {
         ctx.conns.release_slot(self.dialer.feed, self.conn, ctx.outputs);
         self.conn = self.dialer.assign(ctx, node);
+        self.has_acked_here = false;
     }
 
     /// Claims the current connection for this feed, which has a large backlog and needs a TCP
@@ -172,23 +189,90 @@ impl DestinationLeader {
     }
 
     pub fn is_refusing(&self) -> bool {
-        self.refusal_node_rotation.is_refused()
+        self.walk.is_refused()
     }
 
-    /// Forgets earlier refusals, because a send was acked or nothing is left to send.
-    pub fn handle_accepted(&mut self) {
-        self.refusal_node_rotation = Rotation::default();
+    /// Whether some node has not been tried yet, so that refusals are no sign of a fault.
+    pub fn is_in_first_lap(&self) -> bool {
+        self.walk.is_in_first_lap()
     }
 
-    /// Records that the node has refused a send. Once it has refused for too long, returns the move
-    /// to the next node.
-    pub fn handle_refusal(&mut self, ctx: &Ctx<'_>) -> Option<FeedTransition> {
-        self.refusal_node_rotation.handle_refusal(ctx.now.mono).then(|| {
-            let can_reach = |node: &_| self.dialer.can_reach(ctx, &self.quarantine, node);
-            let next = self.refusal_node_rotation.next_node(ctx, self.conn, can_reach);
-            next.inspect(|_| self.redirects_followed = 0)
-                .map_or(FeedTransition::Recheck, FeedTransition::MoveToNode)
-        })
+    /// Whether the node at `place` has refused a send, and none has accepted one for `settle`.
+    pub fn keeps_refusing(&self, ctx: &Ctx<'_>, place: &Place) -> bool {
+        self.walk.refused_for(ctx.now.mono) >= self.dialer.cluster.settle.among(true)
+            && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
+    }
+
+    pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
+        if !std::mem::replace(&mut self.has_acked_here, true) || self.is_refusing() {
+            ctx.conns.handle_accepted_write(self.conn, WriteKind::Send);
+            self.forget_refusals();
+        }
+    }
+
+    pub fn forget_refusals(&mut self) {
+        self.walk = NodeWalk::default();
+        self.refusing_nodes.clear();
+    }
+
+    /// Records that the node has refused a send, and returns the move to the next node if that is
+    /// due. A balanced feed is slow to leave a node that has acked, which may lead other partitions.
+    pub fn handle_refusal(&mut self, ctx: &Ctx<'_>, is_balanced: bool) -> Option<FeedTransition> {
+        let slot = ctx.conns.slot(self.conn);
+        let new_node = slot.place().filter(|place| !self.refusing_nodes.contains(place));
+        self.refusing_nodes.extend(new_node.cloned());
+        if is_balanced && self.has_acked_here {
+            self.walk.slow_down();
+        }
+        if !self.walk.handle_refusal(ctx.now.mono) {
+            return None;
+        }
+        self.redirects_followed = 0;
+        let next = self.walk.next_node(ctx.now.mono, slot.address(), self.other_nodes(ctx));
+        Some(next.map_or(FeedTransition::Recheck, FeedTransition::MoveToNode))
+    }
+
+    /// Handles a node that knows no primary of the partition. If that lasts, the feed asks the next
+    /// one, because a node that has lost its peers never learns the result of an election.
+    pub fn handle_no_primary(&mut self, ctx: &Ctx<'_>) -> FeedTransition {
+        let here = ctx.conns.slot(self.conn).address();
+        let others = self.other_nodes(ctx);
+        let walk = &mut self.primary_query_walk;
+        walk.slow_down();
+        if walk.handle_refusal(ctx.now.mono)
+            && let Some(next) = walk.next_node(ctx.now.mono, here, others)
+        {
+            return FeedTransition::MoveToNode(next);
+        }
+        let detail = "the destination partition has no primary at the moment (58)";
+        FeedTransition::ReportAndRecheck(reason::NOT_ACCEPTED, detail.into())
+    }
+
+    /// Handles the end of the connection. The feed leaves a doubted node for one that is not.
+    /// After any other fault, it takes the first node that answers.
+    pub fn handle_conn_down(&mut self, ctx: &mut Ctx<'_>, cause: &ConnFailure) {
+        self.has_acked_here = false;
+        if let Some(node) = self.replace_doubted_node(ctx) {
+            self.use_node(ctx, Some(&node));
+        } else if cause.is_unintended_close() {
+            self.use_configured_address(ctx);
+        }
+    }
+
+    fn replace_doubted_node(&mut self, ctx: &Ctx<'_>) -> Option<Arc<str>> {
+        let can_verify_nodes = self.trusted_topic_created_at.is_some();
+        if !can_verify_nodes || !ctx.conns.is_doubted(self.conn, ctx.now.mono) {
+            return None;
+        }
+        let mut nodes = self.other_nodes(ctx);
+        nodes.retain(|node| !node.is_doubted);
+        self.walk.next_node(ctx.now.mono, ctx.conns.slot(self.conn).address(), nodes)
+    }
+
+    fn other_nodes(&self, ctx: &Ctx<'_>) -> Vec<Candidate> {
+        let mut nodes = self.candidates(ctx, WriteKind::Send);
+        nodes.retain(|node| !ctx.conns.slot(self.conn).is_at(&node.address));
+        nodes
     }
 
     /// Returns a temporary connection to another node. It lasts until

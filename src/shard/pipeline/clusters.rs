@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::ingest::evidence::Evidence;
+use crate::shard::cluster::send_choice::{Candidate, WriteHints, WriteKind};
 use crate::shard::cluster::view::ClusterView;
+use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(crate) struct KnownClusters {
@@ -13,6 +15,7 @@ pub(crate) struct KnownClusters {
     /// The clusters whose latest roster had several nodes, by key.
     with_several_nodes: BTreeSet<Arc<str>>,
     views: BTreeMap<Arc<str>, ClusterView>,
+    write_hints: BTreeMap<Arc<str>, WriteHints>,
 }
 
 impl KnownClusters {
@@ -37,6 +40,22 @@ impl KnownClusters {
 
     pub fn view(&self, cluster: &str) -> Option<&ClusterView> {
         self.views.get(cluster)
+    }
+
+    pub(super) fn write_hints(&mut self, cluster: &Arc<str>) -> &mut WriteHints {
+        self.write_hints.entry(cluster.clone()).or_default()
+    }
+
+    /// See [`WriteHints::rank`].
+    pub fn rank_for_write(&self, cluster: &str, now: Millis, kind: WriteKind) -> Vec<Candidate> {
+        let hints = self.write_hints.get(cluster);
+        hints.map(|hints| hints.rank(now, self.view(cluster), kind)).unwrap_or_default()
+    }
+
+    /// See [`WriteHints::is_doubted`].
+    pub fn is_doubted(&self, cluster: &str, now: Millis, address: &str) -> bool {
+        let hints = self.write_hints.get(cluster);
+        hints.is_some_and(|hints| hints.is_doubted(now, self.view(cluster), address))
     }
 
     /// The clusters that have several nodes and no view yet.

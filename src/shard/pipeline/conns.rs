@@ -27,6 +27,7 @@ use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{Node, Reply, Request, ServerError};
 use crate::pacing::{Delivery, Direction, PathKey, TcpRoundTrip};
 use crate::shard::cluster::nodes::Nodes;
+use crate::shard::cluster::send_choice::WriteKind;
 use crate::shard::cluster::view::ClusterView;
 use crate::shard::event::{ConnError, ConnFailure, ConnId, Failure, Output, Place, Ticket};
 use crate::shard::wait::Capabilities;
@@ -449,6 +450,11 @@ impl Conns {
             (Some(nodes), Some(place)) => {
                 let nodes = Nodes::new(&slot.cluster.addresses, nodes, place);
                 self.clusters.handle_roster(&slot.cluster.key, nodes.are_several());
+                if slot.guest().is_none() {
+                    self.clusters
+                        .write_hints(&slot.cluster.key)
+                        .handle_roster(nodes.clone(), place);
+                }
                 RosterState::Known(nodes)
             }
             _ => RosterState::Unasked,
@@ -484,6 +490,7 @@ impl Conns {
         view: &ClusterView,
         out: &mut Vec<Output>,
     ) {
+        self.leave_lost_nodes(cluster, view, out);
         let used_before = self.clusters.view(cluster).and_then(|view| view.in_use.as_ref());
         let has_new_node = view.in_use.is_some() && view.in_use.as_ref() != used_before;
         for (index, slot) in self.slots.iter_mut().enumerate() {
@@ -503,6 +510,39 @@ impl Conns {
                 _ => {}
             }
         }
+    }
+
+    /// Closes the slots that send to a node which the cluster has lost since the previous view.
+    /// Their feeds then move without waiting for a timeout. They may return if no other node leads.
+    fn leave_lost_nodes(&mut self, cluster: &str, view: &ClusterView, out: &mut Vec<Output>) {
+        for conn in (0..self.slots.len()).map(conn_id_of_index) {
+            let slot = self.slot(conn);
+            let is_lost = |view: &ClusterView| view.has_lost(slot.address());
+            let sends_there = slot.side == Side::Downstream && *slot.cluster.key == *cluster;
+            if sends_there && is_lost(view) && !self.clusters.view(cluster).is_some_and(is_lost) {
+                self.close_slot(conn, out);
+            }
+        }
+    }
+
+    /// Tells the shard's other feeds that the node of `conn` accepts such writes.
+    pub(crate) fn handle_accepted_write(&mut self, conn: ConnId, kind: WriteKind) {
+        if let Slot { cluster, place: Some(place), .. } = &self.slots[conn.0 as usize] {
+            self.clusters.write_hints(&cluster.key).handle_accepted(kind, place);
+        }
+    }
+
+    /// Makes all feeds of the shard doubt the node of `conn`.
+    pub(crate) fn handle_unanswered_write(&mut self, conn: ConnId, now: Millis) {
+        if let Slot { cluster, place: Some(place), .. } = &self.slots[conn.0 as usize] {
+            self.clusters.write_hints(&cluster.key).handle_silence(now, place.clone());
+        }
+    }
+
+    /// Whether the node of `conn` may have lost its peers.
+    pub(crate) fn is_doubted(&self, conn: ConnId, now: Millis) -> bool {
+        let slot = self.slot(conn);
+        self.clusters.is_doubted(&slot.cluster.key, now, slot.address())
     }
 
     /// The nodes of the cluster, once the server has reported them.
@@ -617,6 +657,10 @@ impl Conns {
     ) {
         let slot = &mut self.slots[conn.0 as usize];
         let closed_by_us = !cause.is_unintended_close();
+        let has_dial_failed = !closed_by_us && matches!(slot.state, SlotState::Dialling);
+        if let Some(node) = slot.node.as_ref().filter(|_| has_dial_failed) {
+            self.clusters.write_hints(&slot.cluster.key).handle_failed_dial(now, node);
+        }
         let proven = matches!(
             slot.state,
             SlotState::Up { proven: true } | SlotState::Closing { proven: true }

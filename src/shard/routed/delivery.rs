@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::routes::FailedWrite;
 use super::sender::{self, RequestSender};
 use super::{offsets, tails};
 use crate::commit::barrier::Barrier;
@@ -11,7 +12,7 @@ use crate::config::DeliveryPlan;
 use crate::fanout::producer::exactly_once::{ExactlyOnce, ReadBackOffsets};
 use crate::fanout::producer::{Notice, Producer, Token};
 use crate::iggy_wire::Reply;
-use crate::shard::cluster::rotation::Dialer;
+use crate::shard::cluster::dialer::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure, Output};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::context::Ctx;
@@ -153,6 +154,10 @@ impl FeedDelivery {
         self.cluster_connection_error().or(self.sender.unreachable_primary_error())
     }
 
+    pub fn failed_write(&self) -> Option<&FailedWrite> {
+        self.sender.routes.failed_write.as_ref()
+    }
+
     /// The time at which the next request is due. A request that is overdue sets no timer while it
     /// waits for a connection or for pacing, because those events give the feed a turn.
     pub fn next_request_due_at(&self, now: Millis) -> Option<Millis> {
@@ -219,7 +224,7 @@ impl FeedDelivery {
         }
         self.producer.outcomes.set_time(ctx.now.wall);
         let before = self.producer.acked_so_far();
-        let reply = reply.map_err(sender::to_producer_failure);
+        let reply = reply.map_err(|failure| self.sender.to_producer_failure(ctx, token, failure));
         self.producer.answer(ctx.now.mono, token, reply, ctx.rng);
         let (messages, bytes) = self.producer.acked_so_far();
         self.state.counters.messages += messages - before.0;
@@ -241,7 +246,7 @@ impl FeedDelivery {
         conn: ConnId,
         reply: Result<Reply, Failure>,
     ) {
-        let Some(node) = self.sender.leaders.handle_probe(ctx, conn, reply) else { return };
+        let Some(node) = self.sender.routes.handle_probe(ctx, conn, reply) else { return };
         self.count_error(format!("{} {}", node.address, node.why));
         self.log(ctx, true, format!("{} is left alone for a while: it {}", node.address, node.why));
     }
@@ -254,14 +259,20 @@ impl FeedDelivery {
         if !closed_by_us {
             self.count_stalling_error(cause.to_string());
         }
-        self.sender.handle_conn_down(ctx, conn, (!closed_by_us).then_some(cause));
+        self.sender.handle_conn_down(
+            ctx,
+            &mut self.producer,
+            conn,
+            (!closed_by_us).then_some(cause),
+        );
         if self.cluster_connection_error().is_some_and(ConnFailure::is_dial_failure) {
             self.producer.handle_outage();
         }
     }
 
     /// Drops the batch under construction and every batch that is not acked.
-    pub fn discard_unacked_batches(&mut self, ctx: &Ctx<'_>) {
+    pub fn discard_unacked_batches(&mut self, ctx: &mut Ctx<'_>) {
+        self.sender.return_waiting_requests(ctx, &mut self.producer);
         let last = self.producer.close(ctx.now.mono);
         self.producer.abandon(ctx.now.mono, last);
         self.barrier.discard_unacked();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::routes::FailedWrite;
 use crate::commit::barrier::Barrier;
 use crate::commit::policy::CommitPolicy;
 use crate::config::DeliveryPlan;
@@ -11,6 +12,9 @@ use crate::shard::event::ConnFailure;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
+
+/// A healthy cluster has accepted a write within this time, even if all its nodes had to be tried.
+const LEADER_SEARCH_TIME: Duration = Duration::from_secs(2);
 
 /// A view of everything that can stall a feed, from which its condition is derived.
 pub(super) struct RoutedHealth<'a> {
@@ -24,6 +28,7 @@ pub(super) struct RoutedHealth<'a> {
     /// The time since which no connection to the destination has been up.
     pub destination_down_since: Option<Millis>,
     pub connection_error: Option<&'a ConnFailure>,
+    pub failed_write: Option<&'a FailedWrite>,
     /// The reason why `exactly_once` may have repeated messages recently, if any.
     pub possible_repeats_reason: Option<&'a str>,
     pub last_error: &'a str,
@@ -83,6 +88,10 @@ impl RoutedHealth<'_> {
             }
             return Some((self.destination_down_since.unwrap_or(since), reason, cause.to_string()));
         }
+        let failed_write = self.failed_write.filter(|failed| is_waiting && failed.at >= since);
+        let not_accepted = |failed: &FailedWrite| {
+            (since, reason::NOT_ACCEPTED, format!("{}; waiting for {topic}", failed.detail))
+        };
         if let Some(error) = self.producer.troubles(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };
             let is_named = !(error.topic.stream.is_empty() && error.topic.topic.is_empty());
@@ -95,9 +104,18 @@ impl RoutedHealth<'_> {
                 {
                     reason::UNAUTHORIZED
                 }
+                // Nobody could create the topic by hand either.
+                hold_reason
+                    if hold_reason == reason::WAITING_DESTINATION && failed_write.is_some() =>
+                {
+                    return failed_write.map(not_accepted);
+                }
                 hold_reason => hold_reason,
             };
             return Some((since, reason, detail));
+        }
+        if let Some(failed) = failed_write {
+            return (now.since(since) > LEADER_SEARCH_TIME).then(|| not_accepted(failed));
         }
         let detail = if failures >= self.plan.commit_failure_threshold {
             let error = self.last_error;

@@ -8,11 +8,14 @@
 //! ```
 //! This file holds the life cycle. [`runner`] connects the source to the [`delivery`], which sends
 //! through the [`sender`]; [`memory`] bounds the buffers, and [`health`] derives the status.
+//! In a cluster of several nodes, [`routes`] keeps the node that each request goes to.
 
 mod delivery;
 mod health;
 mod memory;
 mod offsets;
+mod probes;
+mod routes;
 mod runner;
 mod sender;
 mod sizing;
@@ -26,7 +29,7 @@ use self::delivery::FeedDelivery;
 use self::health::RoutedHealth;
 use self::runner::SourceRunner;
 use super::admin_command::{Abandon, Refused, SnapshotOrder};
-use super::cluster::rotation::Dialer;
+use super::cluster::dialer::Dialer;
 use super::event::{ConnFailure, ConnId, Failure, SaveError};
 use super::pipeline::context::Ctx;
 use super::snapshot::RoutedSnapshot;
@@ -383,6 +386,7 @@ impl RoutedFeed {
             waiting_for_memory_since: starved_since,
             destination_down_since: delivery.destination_down_since(),
             connection_error: unreachable,
+            failed_write: delivery.failed_write(),
             possible_repeats_reason: delivery.possible_repeats_note(now.mono),
             last_error,
         };

@@ -1,6 +1,7 @@
 //! Holds a routed feed's connections to its destination cluster, and chooses the connection for
 //! each request.
 
+use super::routes::{NodeRoutes, RouteState, WriteTarget};
 use super::sizing::SendSizer;
 use crate::batch::FeedId;
 use crate::config::{DeliveryPlan, Settle};
@@ -11,9 +12,8 @@ use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::{Reply, Request, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
 use crate::pacing::PacedTransfer;
-use crate::shard::cluster::leader_cache::LeaderCache;
+use crate::shard::cluster::dialer::Dialer;
 use crate::shard::cluster::node_conns::{ConnChoice, NodeConns};
-use crate::shard::cluster::rotation::Dialer;
 use crate::shard::event::{ConnFailure, ConnId, Failure};
 use crate::shard::pipeline::conns::MAX_TOPIC_REPLY_BYTES;
 use crate::shard::pipeline::context::Ctx;
@@ -24,12 +24,22 @@ use crate::time::Millis;
 /// most this many queues are counted, so that the sends do not become too small.
 const MAX_QUEUES_SHARING_ALLOWANCE: usize = 16;
 
+/// A request that the producer has handed out, with the state of pacing at that time.
+struct DueRequest {
+    next: ProducerRequest,
+    allowed_bytes: u64,
+    is_path_full: bool,
+}
+
 /// Takes requests from the producer and sends each on a suitable connection.
 pub(super) struct RequestSender {
     feed: FeedId,
-    /// Connections to the configured addresses.
+    /// Connections to the first node that answers. They carry all requests to a single server.
     configured_node_conns: NodeConns,
-    pub leaders: LeaderCache,
+    pub routes: NodeRoutes,
+    /// The requests whose node is being dialled or probed. The producer counts them as outstanding,
+    /// which bounds their number.
+    waiting: Vec<DueRequest>,
     /// The time since which no connection to the destination cluster has been up.
     pub destination_down_since: Option<Millis>,
     /// Whether requests are due but pacing allows no more bytes in flight to this cluster. The
@@ -50,7 +60,8 @@ impl RequestSender {
         RequestSender {
             feed: dialer.feed,
             configured_node_conns: NodeConns::new(ctx, &dialer, None),
-            leaders: LeaderCache::new(dialer),
+            routes: NodeRoutes::new(dialer),
+            waiting: Vec::new(),
             destination_down_since: Some(ctx.now.mono),
             waits_for_pacing: false,
             cluster_connection_error: None,
@@ -90,7 +101,7 @@ impl RequestSender {
             return None;
         }
         self.unreachable_primary_error.take_if(|(held, _)| *held == token);
-        self.leaders.handle_reply(ctx, conn, token, reply)
+        self.routes.handle_reply(ctx, conn, token, reply)
     }
 
     /// Handles a connection that has ended. `fault` is the cause, or `None` if the daemon closed
@@ -98,26 +109,30 @@ impl RequestSender {
     pub fn handle_conn_down(
         &mut self,
         ctx: &mut Ctx<'_>,
+        producer: &mut Producer,
         conn: ConnId,
         fault: Option<&ConnFailure>,
     ) {
-        self.configured_node_conns.handle_down(ctx, &self.leaders.dialer, conn);
-        self.leaders.handle_conn_down(ctx, conn);
+        self.configured_node_conns.handle_down(ctx, &self.routes.dialer, conn);
+        self.routes.handle_conn_down(ctx, conn, fault);
+        // A send must not go to another node before `exactly_once` has read that node's log.
+        self.return_waiting_requests(ctx, producer);
         if let Some(cause) = fault {
             self.cluster_connection_error =
                 self.any_live_connection(ctx).is_none().then(|| cause.clone());
         }
     }
 
-    /// Verifies that newly found nodes belong to the destination cluster and, if `may_send`, sends
-    /// every request that is due.
+    /// Keeps track of the connections and, if `may_send`, sends every request that is due.
     pub fn send_due_requests(
         &mut self,
         ctx: &mut Ctx<'_>,
         producer: &mut Producer,
         may_send: bool,
     ) {
-        self.leaders.probe_nodes(ctx, |queue| producer.identity(queue));
+        if !may_send {
+            self.return_waiting_requests(ctx, producer);
+        }
         let Some(fallback) = self.any_live_connection(ctx) else {
             self.destination_down_since.get_or_insert(ctx.now.mono);
             return;
@@ -125,9 +140,14 @@ impl RequestSender {
         self.destination_down_since = None;
         self.cluster_connection_error = None;
         self.unreachable_primary_error.take_if(|_| producer.is_empty());
+        self.routes.follow_roster(ctx, fallback);
+        let may_have_several = self.routes.has_several_nodes.unwrap_or(true);
+        producer.set_has_followers(self.routes.has_several_nodes == Some(true));
         if let Some(exactly_once) = &mut producer.exactly_once {
-            exactly_once
-                .set_settle(self.settle_time.among(self.leaders.may_have_several(ctx, fallback)));
+            exactly_once.set_settle(self.settle_time.among(may_have_several));
+        }
+        for due in std::mem::take(&mut self.waiting) {
+            self.dispatch(ctx, producer, due, fallback);
         }
         let path = ctx.conns.slot(fallback).pacing_path;
         let is_path_full = ctx.conns.paced_paths.is_path_saturated(path);
@@ -147,34 +167,75 @@ impl RequestSender {
             }
             let Some(next) = producer.next(ctx.now.mono) else { return };
             if next.token == TAIL_CHECK_TOKEN {
-                producer.allow_for_followers(|| self.leaders.may_have_several(ctx, fallback));
+                producer.allow_for_followers(|| may_have_several);
             }
-            let mut transfer = None;
-            if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request)
-            {
-                self.send_sizer.record_send_start(ctx.now, queue, record.len(), is_path_full);
-                let bytes = (HEADER_LEN + record.len()) as u64;
-                transfer = Some(PacedTransfer { feed: self.feed, bytes, allowed_bytes: allowance });
-            }
-            let limit = self.max_reply_bytes(producer, &next);
-            let wanted = match next.suspect {
-                true => ConnChoice::Suspect,
-                false => ConnChoice::Plain { most: self.send_sizer.wanted_connection_count() },
-            };
-            let conn = self
-                .leader_cache_key(ctx, producer, &next)
-                .and_then(|token| self.leaders.pick(ctx, token, wanted))
-                .or_else(|| self.configured_node_conns.pick(ctx, &self.leaders.dialer, wanted));
-            let waiter = RequestOrigin {
-                feed: self.feed,
-                feed_attempt_number: 0,
-                purpose: RequestPurpose::from(next.token),
-            };
-            let conn = conn.unwrap_or(fallback);
-            let ticket = ctx.conns.send_request(conn, next.request, limit, waiter, ctx.outputs);
-            if let Some(transfer) = transfer {
-                ctx.conns.paced_paths.begin_request(path, ctx.now, ticket, transfer);
-            }
+            let due = DueRequest { next, allowed_bytes: allowance, is_path_full };
+            self.dispatch(ctx, producer, due, fallback);
+        }
+    }
+
+    /// Hands the requests that wait for their node back to the producer, which repeats them soon.
+    pub fn return_waiting_requests(&mut self, ctx: &mut Ctx<'_>, producer: &mut Producer) {
+        self.waiting.drain(..).for_each(|due| return_unsent(ctx, producer, due));
+    }
+
+    /// Sends a request to its node, or lets it wait for that node.
+    fn dispatch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        producer: &mut Producer,
+        due: DueRequest,
+        fallback: ConnId,
+    ) {
+        let next = &due.next;
+        let wanted = match next.suspect {
+            true => ConnChoice::Suspect,
+            false => ConnChoice::Plain { most: self.send_sizer.wanted_connection_count() },
+        };
+        if self.routes.has_several_nodes != Some(true) {
+            let conn = self.configured_node_conns.pick(ctx, &self.routes.dialer, wanted);
+            return self.send(ctx, producer, due, conn.unwrap_or(fallback));
+        }
+        let queue = queue_of(producer, next).map(QueueId::number);
+        let target = queue.map_or(WriteTarget::Metadata, WriteTarget::Queue);
+        let suits_any_node =
+            next.token == TAIL_CHECK_TOKEN || (queue.is_none() && !is_creation(next));
+        let conn = match self.routes.pick(ctx, target, wanted) {
+            RouteState::Open(conn) => conn,
+            RouteState::Dialling => return self.waiting.push(due),
+            _ if suits_any_node => fallback,
+            RouteState::Broken => return return_unsent(ctx, producer, due),
+            RouteState::Unproven(conn) => match producer.identity(queue) {
+                Some((topic, created_at)) => {
+                    self.routes.probe(ctx, conn, &topic, created_at);
+                    return self.waiting.push(due);
+                }
+                // No topic is known by which the node could be recognized. The first one is created
+                // without that check, and counts once a trusted node shows it.
+                None => conn,
+            },
+        };
+        if is_creation(next) {
+            self.routes.begin_creation(next.token);
+        }
+        self.send(ctx, producer, due, conn);
+    }
+
+    fn send(&mut self, ctx: &mut Ctx<'_>, producer: &Producer, due: DueRequest, conn: ConnId) {
+        let DueRequest { next, allowed_bytes, is_path_full } = due;
+        let mut transfer = None;
+        if let (Token::Send(queue), Request::Send { record, .. }) = (next.token, &next.request) {
+            self.send_sizer.record_send_start(ctx.now, queue, record.len(), is_path_full);
+            let bytes = (HEADER_LEN + record.len()) as u64;
+            transfer = Some(PacedTransfer { feed: self.feed, bytes, allowed_bytes });
+        }
+        let limit = self.max_reply_bytes(producer, &next);
+        let purpose = RequestPurpose::from(next.token);
+        let waiter = RequestOrigin { feed: self.feed, feed_attempt_number: 0, purpose };
+        let ticket = ctx.conns.send_request(conn, next.request, limit, waiter, ctx.outputs);
+        if let Some(transfer) = transfer {
+            let path = ctx.conns.slot(conn).pacing_path;
+            ctx.conns.paced_paths.begin_request(path, ctx.now, ticket, transfer);
         }
     }
 
@@ -191,37 +252,53 @@ impl RequestSender {
         }
     }
 
-    /// The token under which the leader for this request is cached, or `None` if the request must
-    /// go to a configured address. Topic lookups always do, because only those addresses are
-    /// trusted to tell a topic's identity.
-    fn leader_cache_key(
+    /// Converts the driver's failure into the producer's type. The primary of a new partition may
+    /// learn of the topic after the leader, and is then only not ready for the send.
+    pub fn to_producer_failure(
         &self,
         ctx: &Ctx<'_>,
-        producer: &Producer,
-        next: &ProducerRequest,
-    ) -> Option<Token> {
-        // A poll goes to the same node as the sends for its partition.
-        let polled = || {
-            read_back_queue_and_limit(producer, next)
-                .map_or(producer.queue_under_tail_check(), |(queue, _)| queue)
-        };
-        let token = if is_poll_request(next) { Token::Send(polled()?) } else { next.token };
-        let conns = self.leaders.conns(token)?;
-        let is_trusted = conns.all().all(|conn| self.leaders.trusts(ctx, conn));
-        let is_allowed = match (token, &next.request) {
-            (Token::Send(_), _) => is_trusted,
-            (_, Request::Topic { .. }) => false,
-            // A node's identity is verified by comparing the creation time of a known topic. Until
-            // a topic is known, the node must be used without that check.
-            _ => is_trusted || producer.identity(None).is_none(),
-        };
-        is_allowed.then_some(token)
+        token: Token,
+        failure: Failure,
+    ) -> SendFailure {
+        let may_be_early =
+            matches!(token, Token::Send(_)) && self.routes.has_new_topic(ctx.now.mono);
+        match failure {
+            Failure::Refused(code) if may_be_early && (ServerError { code }).needs_lookup() => {
+                SendFailure::Refused(ServerError::NOT_ACCEPTED)
+            }
+            Failure::Refused(code) => SendFailure::Refused(code),
+            Failure::TimedOut => SendFailure::TimedOut,
+            Failure::Lost => SendFailure::Lost,
+            Failure::TooLarge { size } => {
+                SendFailure::Malformed(format!("a reply of {size} bytes"))
+            }
+            Failure::Malformed(why) => SendFailure::Malformed(why),
+        }
     }
 
     fn any_live_connection(&self, ctx: &Ctx<'_>) -> Option<ConnId> {
-        let leaders = self.leaders.all().filter(|conn| self.leaders.trusts(ctx, *conn));
-        self.configured_node_conns.all().chain(leaders).find(|conn| ctx.conns.is_up(*conn))
+        self.configured_node_conns.any_up(ctx).or_else(|| self.routes.any_trusted_conn(ctx))
     }
+}
+
+/// Tells the producer that a request was certainly not executed.
+fn return_unsent(ctx: &mut Ctx<'_>, producer: &mut Producer, due: DueRequest) {
+    let refusal = SendFailure::Refused(ServerError::NOT_ACCEPTED);
+    producer.answer(ctx.now.mono, due.next.token, Err(refusal), ctx.rng);
+}
+
+/// The queue of the partition that a request sends to or polls.
+fn queue_of(producer: &Producer, next: &ProducerRequest) -> Option<QueueId> {
+    match next.token {
+        Token::Send(queue) => Some(queue),
+        Token::Ensure(_) if is_poll_request(next) => read_back_queue_and_limit(producer, next)
+            .map_or(producer.queue_under_tail_check(), |(queue, _)| queue),
+        Token::Ensure(_) => None,
+    }
+}
+
+fn is_creation(next: &ProducerRequest) -> bool {
+    matches!(next.request, Request::CreateStream { .. } | Request::CreateTopic { .. })
 }
 
 fn is_poll_request(next: &ProducerRequest) -> bool {
@@ -261,16 +338,5 @@ pub(super) fn counts_as_feed_error(
                 || error.is_unsupported())
         }
         (_, Err(_)) => true,
-    }
-}
-
-/// Converts the driver's failure into the producer's type.
-pub(super) fn to_producer_failure(failure: Failure) -> SendFailure {
-    match failure {
-        Failure::Refused(code) => SendFailure::Refused(code),
-        Failure::TimedOut => SendFailure::TimedOut,
-        Failure::Lost => SendFailure::Lost,
-        Failure::TooLarge { size } => SendFailure::Malformed(format!("a reply of {size} bytes")),
-        Failure::Malformed(why) => SendFailure::Malformed(why),
     }
 }

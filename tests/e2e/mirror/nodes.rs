@@ -1,6 +1,7 @@
 //! A destination of three nodes over TCP: elections, lagging followers, nodes that go away.
 
-use tidegate::loopback::Restart;
+use tidegate::batch::TopicName;
+use tidegate::loopback::{Fault, Restart, Scope, Times};
 
 use super::{Rig, each, limit, loopbacks, ready, source, text};
 use crate::support::{Loopbacks, Port, eventually, when};
@@ -16,19 +17,114 @@ struct Known {
     configured: usize,
 }
 
+impl Known {
+    fn all() -> Vec<Known> {
+        [true, false]
+            .map(|routes| [1, NODES].map(|configured| Known { routes, configured }))
+            .concat()
+    }
+
+    fn rig(self, brokers: &Loopbacks, partitions: u32) -> Rig {
+        let listed = &brokers.nodes[..self.configured];
+        let addresses: Vec<String> = listed.iter().map(|node| node.address().to_string()).collect();
+        brokers.down.nodes(|nodes| nodes.set_routes(self.routes));
+        Rig::new(&brokers.pair, partitions).with(|config| config.down_addresses(&addresses))
+    }
+}
+
+#[test]
+fn a_leader_that_has_lost_its_peers_is_left() {
+    for partitions in ["preserve", "balanced"] {
+        each(&Known::all(), |known| {
+            let Some(brokers) = Loopbacks::with_nodes("a leader without peers", NODES) else {
+                return;
+            };
+            let rig = known.rig(&brokers, 1).with(|it| it.source("partitions", partitions));
+            rig.write_all(0..100);
+            let mut daemon = rig.start();
+            rig.copied(&mut daemon);
+            brokers.down.cut_off(0);
+            rig.write_all(100..150);
+            rig.copied(&mut daemon);
+            daemon.stop();
+            if partitions == "preserve" {
+                rig.assert_exact();
+            }
+        });
+    }
+}
+
+#[test]
+fn a_topic_is_created_although_the_first_node_is_a_deposed_leader() {
+    each(&Known::all(), |known| {
+        let Some(brokers) = Loopbacks::with_nodes("a deposed leader", NODES) else { return };
+        let rig = known.rig(&brokers, 1);
+        brokers.down.cut_off(0);
+        rig.write_all(0..100);
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        daemon.stop();
+        rig.assert_exact();
+    });
+}
+
+#[test]
+fn a_tail_that_only_a_former_leader_has_is_sent_again() {
+    each(&Known::all(), |known| {
+        let Some(brokers) = Loopbacks::with_nodes("a former leader's tail", NODES) else { return };
+        let rig = known.rig(&brokers, 1);
+        rig.write_all(0..100);
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        daemon.stop();
+        // The first node keeps its log, and knows that it no longer leads.
+        brokers.down.nodes(|nodes| {
+            nodes.set_leader(1);
+            nodes.set_primary(Some(2));
+        });
+        brokers.down.cut_off(0);
+        brokers.down.lose_tail(&rig.topic.stream, &rig.topic.topic, 0, 30).expect("the topic");
+        rig.write_all(100..110);
+        let mut daemon = rig.start();
+        rig.copied(&mut daemon);
+        daemon.stop();
+        rig.assert_exact();
+    });
+}
+
+#[test]
+fn a_dead_letter_finds_the_leader_and_the_primary() {
+    each(&Known::all(), |known| {
+        let Some(brokers) = Loopbacks::with_nodes("a dead letter's nodes", NODES) else { return };
+        let table: toml::Table = "stream = 'ops'\ntopic = 'bad'".parse().expect("TOML");
+        let rig = known
+            .rig(&brokers, 1)
+            .with(|it| it.source("on_bad_record", "dead_letter").source("dead_letter", table));
+        brokers.down.nodes(|nodes| {
+            nodes.set_leader(2);
+            nodes.set_primary(Some(1));
+        });
+        let sends = Scope::sends().topic(&rig.topic.stream, &rig.topic.topic);
+        brokers.down.fault(
+            Fault::Reject { code: 4018, applied: false },
+            sends,
+            Times::UntilCleared,
+        );
+        rig.write_all(0..1);
+        let daemon = rig.start();
+        let letters = TopicName::new("ops", "bad");
+        eventually(limit(), "the dead letter", || when(rig.pair.down.end(&letters, 0) > 0));
+        daemon.stop();
+    });
+}
+
 #[test]
 fn a_cluster_that_elects_and_lags_gets_every_message_once() {
-    let cases = [true, false].map(|routes| [1, 3].map(|configured| Known { routes, configured }));
-    let cases: Vec<Known> = cases.into_iter().flatten().collect();
-    each(&cases, |known| {
+    each(&Known::all(), |known| {
         let test = "a_cluster_that_elects_and_lags_gets_every_message_once";
         let Some(brokers) = Loopbacks::with_nodes(test, NODES) else { return };
-        let addresses: Vec<String> =
-            brokers.nodes.iter().map(|node| node.address().to_string()).collect();
-        let rig = Rig::new(&brokers.pair, 2)
-            .with(|config| config.down_addresses(&addresses[..known.configured]));
+        let rig = known.rig(&brokers, 2);
         brokers.down.nodes(|nodes| {
-            nodes.set_routes(known.routes);
             // Three different ones: where the daemon comes first, the leader of the metadata,
             // which creates the topic, and the primary of the partitions.
             nodes.set_leader(2);

@@ -124,6 +124,65 @@ fn a_minority_says_nothing() {
     goes_on(&mut w, 100);
 }
 
+fn assert_is_copied_at_once(w: &mut World, messages: u64) {
+    let began = w.now;
+    w.until("copied", |w| {
+        let condition = w.feed(0).condition;
+        assert_ne!(condition.status, Status::Degraded, "{condition:?}");
+        copied(w, 0, messages)
+    });
+    assert!(w.now - began < 1000, "{} ms", w.now - began);
+}
+
+#[test]
+fn followers_that_learn_of_a_new_topic_late_raise_no_alarm() {
+    for partitions in [Partitions::Preserve, Partitions::Balanced] {
+        for configured in [&[0][..], &[1], &[0, 1, 2], &[1, 2, 0]] {
+            let mut w = cluster_world(MirrorPlan { partitions, ..plan_to(configured) }, NODES);
+            w.down.core.nodes().set_routes(false);
+            w.down.core.nodes().set_primary(Some(2));
+            (1..NODES).for_each(|node| w.down.core.nodes().set_unaware(node, true));
+            w.write(true, 0, 0, 10);
+            w.start(1);
+            w.run(SECOND / 2);
+            (1..NODES).for_each(|node| w.down.core.nodes().set_unaware(node, false));
+            assert_is_copied_at_once(&mut w, 10);
+            assert_eq!(w.feed(0).foreign_nodes, []);
+        }
+    }
+}
+
+#[test]
+fn a_cluster_without_a_primary_is_reported_with_the_node_that_refuses() {
+    let mut w = cluster_world(plan_to(&[0, 1, 2]), NODES);
+    w.down.core.nodes().set_routes(false);
+    w.down.core.nodes().set_primary(None);
+    w.write(true, 0, 0, 10);
+    w.start(1);
+    w.run(SECOND);
+    let condition = w.feed(0).condition;
+    assert_eq!(condition.reason, "not_accepted");
+    assert!(condition.detail.contains("10.0.0.1:1"), "{condition:?}");
+}
+
+#[test]
+fn a_deposed_primary_that_still_names_itself_is_left_after_one_timeout() {
+    let mut w = cluster_world(plan_to(&[0, 1, 2]), NODES);
+    copy(&mut w, 100);
+    let sends = Scope { op: Op::Send, ..Scope::any() };
+    w.down.core.faults().set(Fault::DropRequest, sends, Times::Next(1));
+    w.write(true, 0, 100, 5);
+    w.run(SECOND);
+    let nodes = w.down.core.nodes();
+    nodes.set_primary(Some(2));
+    nodes.set_named(0, Some(0));
+    nodes.set_lag(0, 20);
+    w.run(21 * SECOND);
+    assert!(copied(&w, 0, 105), "{:?}", w.feed(0));
+    w.assert_equal(1);
+    assert_eq!(w.feed(0).counters.resets, 0);
+}
+
 #[test]
 fn refused_sends_walk_to_the_node_that_takes_them() {
     for primary in [1, 2] {
@@ -132,13 +191,7 @@ fn refused_sends_walk_to_the_node_that_takes_them() {
         w.down.core.nodes().set_primary(Some(primary));
         w.write(true, 0, 0, 10);
         w.start(1);
-        w.until("refused", |w| w.feed(0).condition.reason == "not_accepted");
-        assert!(w.feed(0).condition.detail.contains("10.0.0.1:1"), "names the node");
-        let began = w.now;
-        w.until("copied", |w| copied(w, 0, 10));
-        let steps = primary as u64;
-        let took = w.now - began;
-        assert!((1500 * steps..3500 * steps).contains(&took), "{took} ms for {steps} steps");
+        assert_is_copied_at_once(&mut w, 10);
         w.run(SECOND);
         assert_eq!(w.feed(0).condition.status, Status::Running);
         w.assert_equal(1);

@@ -71,6 +71,80 @@ fn a_capture_finds_the_primary_and_the_leader_and_follows_them() {
     }
 }
 
+/// A capture with these further settings, which lists `configured` nodes from the last one
+/// backwards. The test itself reads at node 0.
+fn stage_on(brokers: &Loopbacks, configured: usize, settings: &str) -> Stage {
+    let source = format!("{settings}{BY_KIND}");
+    let mut stage = Stage::with_pair(Postgres::start(), EVENTS, &source, brokers.pair.clone());
+    let listed = brokers.nodes.iter().rev().take(configured).map(|node| node.address().to_string());
+    stage.address = listed.collect::<Vec<_>>().join(",");
+    stage.cluster = "request_timeout = '2s'\nsettle = '400ms'".into();
+    stage
+}
+
+#[test]
+fn a_new_topic_is_used_although_the_first_node_does_not_show_it() {
+    for configured in [1, 3] {
+        let Some(brokers) = Loopbacks::with_nodes("a follower first", 3) else { return };
+        let stage = stage_on(&brokers, configured, "");
+        brokers.down.nodes(|nodes| {
+            nodes.set_primary(Some(1));
+            nodes.set_unaware(2, true);
+        });
+        let mut daemon = stage.streaming();
+        for (id, kind) in ["a", "b"].into_iter().enumerate() {
+            stage.pg.sql(&format!("insert into events values ({id}, '{kind}')"));
+            stage.wait_for(&mut daemon, kind, 1);
+        }
+        daemon.stop();
+    }
+}
+
+#[test]
+fn a_capture_leaves_its_only_listed_node_when_that_stops_or_loses_its_peers() {
+    for (stops, exactly_once) in [(true, true), (false, true), (false, false)] {
+        let Some(brokers) = Loopbacks::with_nodes("a lost seed", 3) else { return };
+        let stage = stage_on(&brokers, 1, &format!("exactly_once = {exactly_once}"));
+        brokers.down.nodes(|nodes| {
+            nodes.set_leader(2);
+            nodes.set_primary(Some(2));
+        });
+        let mut daemon = stage.streaming();
+        stage.pg.sql("insert into events select generate_series(0, 19), 'old'");
+        stage.wait_for(&mut daemon, "old", 20);
+        daemon.says("is used from now on");
+        brokers.down.cut_off(2);
+        if stops {
+            brokers.nodes[2].stop();
+        }
+        stage.pg.sql("insert into events select generate_series(20, 39), 'old'");
+        stage.pg.sql("insert into events values (40, 'new')");
+        stage.wait_for(&mut daemon, "new", 1);
+        stage.wait_confirmed(&mut daemon);
+        daemon.stop();
+        let mut ids = row_ids(&stage.got("old"));
+        ids.sort_unstable();
+        if !exactly_once {
+            ids.dedup();
+        }
+        assert_eq!(ids, (0..40).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_capture_does_not_claim_to_run_while_no_node_accepts_its_rows() {
+    let Some(brokers) = Loopbacks::with_nodes("no primary", 3) else { return };
+    let stage = stage_on(&brokers, 3, "");
+    let mut daemon = stage.streaming();
+    brokers.down.nodes(|nodes| nodes.set_primary(None));
+    stage.pg.sql("insert into events values (1, 'a')");
+    stage.reason(&mut daemon, "not_accepted");
+    brokers.down.nodes(|nodes| nodes.set_primary(Some(2)));
+    stage.wait_for(&mut daemon, "a", 1);
+    stage.reason(&mut daemon, "");
+    daemon.stop();
+}
+
 /// An advertised address leads to another cluster that has topics of the same names.
 #[test]
 fn nothing_is_sent_to_a_node_of_another_cluster() {

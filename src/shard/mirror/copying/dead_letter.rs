@@ -19,7 +19,7 @@ use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::record::{Message, build_record, encode_header};
 use crate::iggy_wire::{MessageView, Relay, Reply, Request, SendTo, ServerError};
 use crate::ingest::iggy::RESERVE_LEAST;
-use crate::shard::cluster::nodes::{Nodes, next_after};
+use crate::shard::cluster::send_choice::{NodeWalk, WriteKind};
 use crate::shard::event::{ConnId, Failure};
 use crate::shard::mirror::parts::MirrorFeedComponents;
 use crate::shard::pipeline::conns::{MAX_TOPIC_REPLY_BYTES, Reach, topic_lookup_request};
@@ -78,8 +78,9 @@ pub(crate) struct DeadLetterWriter {
     conn_awaiting_reply: Option<ConnId>,
     /// Whether this attempt has already asked the server to create the dead-letter topic.
     has_requested_topic_creation: bool,
-    /// The node to use in place of the feed's own, with its index in [`Nodes::to_try`].
-    alternative_node: Option<(usize, Arc<str>)>,
+    /// The node to use in place of the feed's own.
+    alternative_node: Option<Arc<str>>,
+    walk: NodeWalk,
 }
 
 impl DeadLetterWriter {
@@ -91,6 +92,7 @@ impl DeadLetterWriter {
             conn_awaiting_reply: None,
             has_requested_topic_creation: false,
             alternative_node: None,
+            walk: NodeWalk::default(),
         }
     }
 
@@ -119,7 +121,7 @@ impl DeadLetterWriter {
                 LetterAttempts { offset: pending_skip.offset, ..LetterAttempts::default() };
         }
         let conn = match &self.alternative_node {
-            Some((_, node)) => parts.destination.leader.connect_to_other_node(ctx, node),
+            Some(node) => parts.destination.leader.connect_to_other_node(ctx, node),
             None => parts.destination.conn(),
         };
         match ctx.conns.reach(conn, ctx.now.mono) {
@@ -175,7 +177,7 @@ impl DeadLetterWriter {
                 return self.failure_with_detail(&error.to_string());
             }
             (_, _, Some(error)) if error.is_not_accepted() => {
-                return self.try_next_node(parts, ctx, &error.to_string());
+                return self.handle_not_accepted(parts, ctx, error);
             }
             (DeadLetterStep::IdentifyNode, Ok(Reply::Topic(Some(info))), _)
                 if info.created_at == parts.checkpoint.state_entry().downstream_created_at =>
@@ -190,7 +192,10 @@ impl DeadLetterWriter {
             // The user may be allowed to create topics, but no streams.
             (DeadLetterStep::CreateStream, Ok(_), _)
             | (DeadLetterStep::CreateStream, _, Some(_)) => DeadLetterStep::CreateTopic,
-            (DeadLetterStep::CreateTopic, Ok(_), _) => DeadLetterStep::Send,
+            (DeadLetterStep::CreateTopic, Ok(_), _) => {
+                self.walk = NodeWalk::default();
+                DeadLetterStep::Send
+            }
             (DeadLetterStep::CreateTopic, _, Some(error)) if error.is_exists() => {
                 DeadLetterStep::Send
             }
@@ -199,6 +204,7 @@ impl DeadLetterWriter {
             }
             (DeadLetterStep::Send, Ok(Reply::Sent { base_offset: Some(_) }), _) => {
                 self.current_attempts = LetterAttempts::default();
+                self.walk = NodeWalk::default();
                 return DeadLetterProgress::Stored;
             }
             (DeadLetterStep::Send, _, Some(error)) => {
@@ -207,7 +213,8 @@ impl DeadLetterWriter {
             (step, ..) => {
                 self.current_attempts.unanswered_sends += u32::from(step == DeadLetterStep::Send);
                 ctx.conns.close_slot(conn, ctx.outputs);
-                return self.failure_with_detail("no answer");
+                ctx.conns.handle_unanswered_write(conn, ctx.now.mono);
+                return self.try_next_node(parts, ctx, "no answer");
             }
         };
         self.step = next;
@@ -243,6 +250,22 @@ impl DeadLetterWriter {
         DeadLetterProgress::Pending
     }
 
+    /// Goes on at the next node. The attempt fails only when all nodes have refused it.
+    fn handle_not_accepted(
+        &mut self,
+        parts: &MirrorFeedComponents,
+        ctx: &Ctx<'_>,
+        error: ServerError,
+    ) -> DeadLetterProgress {
+        self.walk.handle_refusal(ctx.now.mono);
+        let failure = self.try_next_node(parts, ctx, &error.to_string());
+        if !self.walk.is_in_first_lap() || self.step == DeadLetterStep::IdentifyNode {
+            return failure;
+        }
+        self.abandon();
+        DeadLetterProgress::Pending
+    }
+
     /// Reports the attempt as failed, and chooses another node for the next one if the cluster has
     /// several.
     fn try_next_node(
@@ -251,11 +274,14 @@ impl DeadLetterWriter {
         ctx: &Ctx<'_>,
         why: &str,
     ) -> DeadLetterProgress {
-        let all = ctx.conns.nodes(parts.destination.conn()).map(Nodes::to_try).unwrap_or_default();
-        let last = self.alternative_node.take().map(|(index, _)| index);
-        let next = next_after(&all, last, |node| parts.destination.leader.can_reach(ctx, node));
-        self.alternative_node =
-            next.filter(|_| all.len() > 1).map(|index| (index, all[index].clone()));
+        let kind = match self.step {
+            DeadLetterStep::CreateStream | DeadLetterStep::CreateTopic => WriteKind::Metadata,
+            DeadLetterStep::Send | DeadLetterStep::IdentifyNode => WriteKind::Send,
+        };
+        let nodes = parts.destination.leader.candidates(ctx, kind);
+        let own_node = ctx.conns.slot(parts.destination.conn()).address();
+        let here = self.alternative_node.as_deref().unwrap_or(own_node);
+        self.alternative_node = self.walk.next_node(ctx.now.mono, here, nodes);
         self.failure_with_detail(why)
     }
 

@@ -323,9 +323,17 @@ fn handle_not_accepted(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> F
         return if blocks_others { Break(FeedTransition::BackOffForOutage) } else { Continue(()) };
     }
     let here = ctx.conns.slot(parts.destination.conn()).address();
-    parts.set_status(ctx, reason::NOT_ACCEPTED, format!("code 58, not accepted by {here}"));
-    if let Some(transition) = parts.destination.handle_not_accepted(ctx) {
-        return Break(transition);
+    let detail = format!("code 58, not accepted by {here}");
+    let is_balanced = parts.config.is_balanced();
+    // A refusal is no fault as long as another node may be the primary.
+    parts.set_status(ctx, reason::RESUMING, detail.clone());
+    let transition = parts.destination.handle_not_accepted(ctx, is_balanced);
+    if !parts.destination.leader.is_in_first_lap() {
+        parts.set_status(ctx, reason::NOT_ACCEPTED, detail);
     }
-    if parts.config.is_balanced() { Continue(()) } else { Break(FeedTransition::Recheck) }
+    match transition {
+        Some(transition) => Break(transition),
+        None if is_balanced => Continue(()),
+        None => Break(FeedTransition::Recheck),
+    }
 }

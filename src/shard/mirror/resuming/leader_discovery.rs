@@ -8,7 +8,9 @@
 //!
 //! Only the primary takes sends, and a follower's log may lag. Every node shows only committed
 //! messages, so the highest end among a majority of all nodes is the true end. A feed sends only
-//! to a node that shows this end, because it would mistake a lower one for a lost tail.
+//! to a node that shows this end, because it would mistake a lower one for a lost tail. The exception is
+//! a minority that refuses sends: after a restart of all nodes, a former primary can keep messages
+//! that the others have lost.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -69,7 +71,7 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
 }
 
 /// Handles the reply that names the partition's primary, and moves there if that node can be
-/// reached.
+/// reached. A doubted node is not believed if it names itself, because it may have been deposed.
 pub(crate) fn handle_primary(
     leader: &mut DestinationLeader,
     ctx: &mut Ctx<'_>,
@@ -78,7 +80,12 @@ pub(crate) fn handle_primary(
     let slot = ctx.conns.slot(leader.conn());
     let known = ctx.conns.nodes(leader.conn());
     match slot.place().and_then(|place| known.unwrap_or(&Nodes::default()).locate(node, place)) {
-        Some(address) if slot.is_at(&address) => Continue(LeaderSearch::Here(None)),
+        Some(address) if slot.is_at(&address) => {
+            match ctx.conns.is_doubted(leader.conn(), ctx.now.mono) {
+                true => query_other_nodes_for_end(leader),
+                false => Continue(LeaderSearch::Here(None)),
+            }
+        }
         Some(address) if leader.can_reach(ctx, &address) => {
             Break(leader.follow_redirect(ctx, address, "leads the partition"))
         }
@@ -186,6 +193,7 @@ impl QuorumRead {
             self.choose_voters(&parts.config, &mut parts.destination.leader, ctx)?;
         }
         let limit = parts.buffers.max_query_reply_bytes() / MAX_PARALLEL_NODE_QUERIES as u64;
+        let has_majority = self.has_majority_of_ends(ctx, parts.destination.conn());
         let mut free = MAX_PARALLEL_NODE_QUERIES
             - self.node_queries.iter().filter(|vote| vote.is_in_flight).count();
         for vote in
@@ -203,6 +211,10 @@ impl QuorumRead {
                         poll => parts.request_on_conn(ctx, vote.conn, poll, purpose, limit),
                     }
                 }
+                // A node that has lost its peers cannot finish a login.
+                Reach::Soon if has_majority && ctx.conns.is_doubted(vote.conn, ctx.now.mono) => {
+                    vote.answer = Some(Err(Silence::Mute("not logged in yet".into())));
+                }
                 Reach::Up | Reach::Soon => {}
                 Reach::Failed(why) => vote.answer = Some(Err(Silence::Mute(why))),
             }
@@ -210,10 +222,16 @@ impl QuorumRead {
         if self.node_queries.iter().any(|vote| vote.answer.is_none()) {
             return Continue(LeaderSearch::AwaitingVotes(self));
         }
-        match self.decide_by_majority(parts.destination.conn(), ctx)? {
+        match self.decide_by_majority(&parts.destination.leader, ctx)? {
             LeaderSearch::AwaitingVotes(read) => read.advance(parts, ctx),
             search => Continue(search),
         }
+    }
+
+    fn has_majority_of_ends(&self, ctx: &Ctx<'_>, conn: ConnId) -> bool {
+        let ends = self.node_queries.iter().filter(|vote| matches!(vote.answer, Some(Ok(_))));
+        let count = ends.count() + usize::from(self.counts_current_node);
+        ctx.conns.nodes(conn).is_some_and(|nodes| count >= nodes.majority())
     }
 
     /// Records one node's reply. The caller must then call [`QuorumRead::advance`].
@@ -242,7 +260,12 @@ impl QuorumRead {
 
     /// Evaluates the nodes' answers. Both an end offset and a missing topic need a majority, and a
     /// single node that has the topic disproves that it is missing.
-    fn decide_by_majority(mut self, conn: ConnId, ctx: &Ctx<'_>) -> Flow<LeaderSearch> {
+    fn decide_by_majority(
+        mut self,
+        leader: &DestinationLeader,
+        ctx: &Ctx<'_>,
+    ) -> Flow<LeaderSearch> {
+        let conn = leader.conn();
         let Some(nodes) = ctx.conns.nodes(conn) else {
             return Break(FeedTransition::ResumeAgain);
         };
@@ -263,7 +286,8 @@ impl QuorumRead {
         let current = ctx.conns.slot(conn).place().filter(|_| self.counts_current_node);
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
-            let here = || LeaderSearch::Here(quorum::highest(&counted).cloned());
+            let refuses = |place: &Place| leader.keeps_refusing(ctx, place);
+            let here = || LeaderSearch::Here(quorum::decisive(nodes, current, counted, refuses));
             return Continue(self.missing_topic_detail.map_or_else(here, LeaderSearch::Absent));
         }
         self.most_nodes_answering = self.most_nodes_answering.max(heard);

@@ -10,6 +10,7 @@ pub(super) mod end_check;
 pub(super) mod kept_copy;
 pub(super) mod leader_discovery;
 pub(super) mod locate;
+mod new_topic;
 pub(super) mod poison;
 pub(super) mod purge;
 pub(super) mod query_failure;

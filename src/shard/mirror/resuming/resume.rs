@@ -17,6 +17,7 @@ use super::compare::{ComparisonOutcome, LogTailComparison};
 use super::end_check::{DestinationEndCheck, ExpectedEnd};
 use super::leader_discovery::{self, LeaderSearch};
 use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
+use super::new_topic::{self, NewTopicWait};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::query_failure::{handle_failed_query, is_lookup, unexpected_reply};
@@ -87,6 +88,7 @@ pub(crate) struct Resume {
     messages_appended_after_loss: u64,
     /// Since when lookups have not found the destination topic.
     topic_missing_since: Option<Millis>,
+    new_topic: NewTopicWait,
     end_check: DestinationEndCheck,
     /// Whether the previous attempt found a difference between the two logs. The feed acts on a
     /// difference only if new connections show it again.
@@ -206,7 +208,11 @@ impl Resume {
             *early = Some(lookup);
             return Continue(());
         }
-        let (name, info) = (&parts.config.topic.downstream, lookup.info.as_deref());
+        let name = &parts.config.topic.downstream;
+        let info = lookup.info.as_deref();
+        if info.is_none() && !parts.destination.is_one_node(ctx) {
+            self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
+        }
         let leader = &mut parts.destination.leader;
         leader.check_node_shows_same_topic(ctx, &mut parts.checkpoint, name, info)?;
         let action = self.check_destination_topic(&mut parts.copy(), ctx, &lookup)?;
@@ -240,6 +246,9 @@ impl Resume {
         reply: Result<Reply, Failure>,
     ) -> Flow {
         use RequestPurpose::{Primary, Vote};
+        if matches!(purpose, Primary | Vote) && new_topic::is_miss(&reply) {
+            self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
+        }
         let leader = &mut parts.destination.leader;
         let action = match (purpose, &reply, &mut self.step) {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
@@ -250,8 +259,7 @@ impl Resume {
                 ResumeAction::Search(leader_discovery::handle_primary(leader, ctx, node)?)
             }
             (Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
-                let detail = "the destination partition has no primary at the moment (58)";
-                return report_and_recheck(reason::NOT_ACCEPTED, detail.into());
+                return Break(leader.handle_no_primary(ctx));
             }
             (Primary, &Err(Failure::Refused(code)), _)
                 if (ServerError { code }).is_unsupported() =>

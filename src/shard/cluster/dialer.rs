@@ -1,24 +1,15 @@
-//! Moves a feed to the next node of a cluster when the current node refuses writes because it is
-//! not the leader.
-//!
-//! Mirror feeds and routed feeds share these parts. [`Rotation`] chooses when and where to move,
-//! and [`Dialer`] obtains the connection slots.
+//! Obtains a feed's connections to the nodes of its destination cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::nodes::{Nodes, next_after};
 use super::quarantine::NodeQuarantine;
+use super::send_choice::{Candidate, WriteKind};
 use crate::batch::{FeedId, SourceKey};
 use crate::commit::policy::Backoff;
 use crate::config::ClusterPlan;
 use crate::shard::event::ConnId;
 use crate::shard::pipeline::conns::{ConnOptions, DOWNSTREAM_CONNECTIONS, Side};
 use crate::shard::pipeline::context::Ctx;
-use crate::time::Millis;
-
-/// How long a node may refuse writes before the next node is tried.
-const ROTATE_AFTER: Duration = Duration::from_secs(2);
 
 /// Obtains one feed's connection slots to the destination cluster.
 #[derive(Debug)]
@@ -56,48 +47,20 @@ impl Dialer {
             && ctx.conns.unreachable(self.options(Some(node)), ctx.now.mono).is_none()
     }
 
+    /// The nodes that the feed can reach for a write, the best one first.
+    pub fn candidates(
+        &self,
+        ctx: &Ctx<'_>,
+        quarantine: &NodeQuarantine,
+        kind: WriteKind,
+    ) -> Vec<Candidate> {
+        let mut nodes = ctx.conns.clusters.rank_for_write(&self.cluster.key, ctx.now.mono, kind);
+        nodes.retain(|node| self.can_reach(ctx, quarantine, &node.address));
+        nodes
+    }
+
     fn options<'a>(&'a self, node: Option<&'a Arc<str>>) -> ConnOptions<'a> {
         let Dialer { feed, source, cluster, .. } = self;
         ConnOptions { feed: *feed, source, side: Side::Downstream, cluster, node }
-    }
-}
-
-/// Tracks how long a node has been refusing writes, and which node to try next. Reset it to the
-/// default when a write is accepted.
-#[derive(Debug, Default)]
-pub(crate) struct Rotation {
-    /// The time of the first refusal at the current node.
-    refused_since: Option<Millis>,
-    /// The node that was tried last, as an index into [`Nodes::to_try`].
-    tried: Option<usize>,
-}
-
-impl Rotation {
-    pub fn is_refused(&self) -> bool {
-        self.refused_since.is_some()
-    }
-
-    /// Records a refusal. Returns true when it is time for the next node.
-    pub fn handle_refusal(&mut self, now: Millis) -> bool {
-        let is_due = now.since(*self.refused_since.get_or_insert(now)) >= ROTATE_AFTER;
-        if is_due {
-            self.refused_since = Some(now);
-        }
-        is_due
-    }
-
-    /// The next node that `can_reach` accepts, other than the one that `conn` leads to.
-    pub fn next_node(
-        &mut self,
-        ctx: &Ctx<'_>,
-        conn: ConnId,
-        can_reach: impl Fn(&Arc<str>) -> bool,
-    ) -> Option<Arc<str>> {
-        let all = ctx.conns.nodes(conn).map(Nodes::to_try)?;
-        let is_here = |node: &Arc<str>| ctx.conns.slot(conn).is_at(node);
-        let last = self.tried.or_else(|| all.iter().position(is_here));
-        let next = next_after(&all, last, |node| !is_here(node) && can_reach(node))?;
-        self.tried = Some(next);
-        Some(all[next].clone())
     }
 }
