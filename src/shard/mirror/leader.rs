@@ -216,7 +216,8 @@ impl DestinationLeader {
     }
 
     /// Records that the node has refused a send, and returns the move to the next node if that is
-    /// due. A balanced feed is slow to leave a node that has acked, which may lead other partitions.
+    /// due. A balanced feed is slow to leave a node that has acked, which may lead other
+    /// partitions.
     pub fn handle_refusal(&mut self, ctx: &Ctx<'_>, is_balanced: bool) -> Option<FeedTransition> {
         let slot = ctx.conns.slot(self.conn);
         let new_node = slot.place().filter(|place| !self.refusing_nodes.contains(place));

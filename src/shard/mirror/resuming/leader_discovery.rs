@@ -8,9 +8,9 @@
 //!
 //! Only the primary takes sends, and a follower's log may lag. Every node shows only committed
 //! messages, so the highest end among a majority of all nodes is the true end. A feed sends only
-//! to a node that shows this end, because it would mistake a lower one for a lost tail. The exception is
-//! a minority that refuses sends: after a restart of all nodes, a former primary can keep messages
-//! that the others have lost.
+//! to a node that shows this end, because it would mistake a lower one for a lost tail.
+//! The exception is a minority that refuses sends: after a restart of all nodes, a former primary
+//! can keep messages that the others have lost.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
