@@ -15,7 +15,8 @@ pub(super) fn encode(clusters: &[ClusterTrafficReport], out: &mut MetricWriter<'
             ([("cluster", key), ("state", label)], count as u64)
         })
     });
-    let help = "Nodes of a cluster that has several: current, behind, silent or foreign";
+    let help =
+        "Nodes of a cluster that has several: current, unconfirmed, behind, silent or foreign";
     out.gauge("tidegate_cluster_nodes", help, counts)?;
     let majorities = compared().filter_map(|(key, cluster)| match cluster.majority {
         Majority::Answers => Some(([("cluster", key)], 1_u64)),

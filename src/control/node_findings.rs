@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::batch::{SourceKey, TopicName};
 use crate::shard::cluster::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
-use crate::status::reason::{self, Reason};
+use crate::status::reason::{self, Reason, SESSION_REFUSALS};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now};
 
@@ -24,13 +24,6 @@ const MAX_FOREIGN_NODES: usize = 3;
 const BEHIND_GRACE: Duration = Duration::from_secs(15);
 /// A source with one of these reasons is not meant to copy.
 const HALTS: [Reason; 4] = [reason::PAUSED, reason::CUT_OVER, reason::DRAINING, reason::DRAINED];
-/// These reasons explain why no node of a cluster answers although it can be reached.
-const REFUSALS: [Reason; 4] = [
-    reason::LOGIN_REFUSED,
-    reason::CLUSTER_TLS_FAILED,
-    reason::UNTESTED_SERVER,
-    reason::UNKNOWN_PROTOCOL,
-];
 
 /// A reason and its detail.
 type NodeProblem = (Reason, String);
@@ -148,7 +141,7 @@ impl SourceReports<'_> {
     /// report of that outage says more.
     fn missing_majority(&self, view: Option<&ClusterView>, unreachable: Reason) -> Option<String> {
         let view = view.filter(|view| view.quorum == Quorum::Lost)?;
-        let has_outage = self.has_any(&[unreachable]) || self.has_any(&REFUSALS);
+        let has_outage = self.has_any(&[unreachable]) || self.has_any(&SESSION_REFUSALS);
         let is_explained = has_outage && !view.nodes.iter().any(NodeView::answers);
         (!is_explained).then(|| view.describe_missing_majority())
     }

@@ -67,8 +67,10 @@ fn cluster_nodes(view: &ClusterView) -> ClusterNodes {
 }
 
 fn node_status(view: &ClusterView, node: &NodeView) -> NodeStatus {
+    let has_majority = view.quorum == Quorum::Reached;
     let (state, detail) = match &node.health {
-        NodeHealth::Current => (NodeState::Current, String::new()),
+        NodeHealth::Current if has_majority => (NodeState::Current, String::new()),
+        NodeHealth::Current => (NodeState::Unconfirmed, String::new()),
         NodeHealth::Behind(how) => (NodeState::Behind, how.describe().unwrap_or_default()),
         NodeHealth::Silent(why) => (NodeState::Silent, why.clone()),
         NodeHealth::Foreign(why) => (NodeState::Foreign, (*why).to_owned()),

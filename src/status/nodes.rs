@@ -45,14 +45,21 @@ pub(crate) struct NodeStatus {
 #[serde(into = "&'static str")]
 pub(crate) enum NodeState {
     Current,
+    /// The node answers, but there is no majority to compare it with.
+    Unconfirmed,
     Behind,
     Silent,
     Foreign,
 }
 
 impl NodeState {
-    pub const ALL: [NodeState; 4] =
-        [NodeState::Current, NodeState::Behind, NodeState::Silent, NodeState::Foreign];
+    pub const ALL: [NodeState; 5] = [
+        NodeState::Current,
+        NodeState::Unconfirmed,
+        NodeState::Behind,
+        NodeState::Silent,
+        NodeState::Foreign,
+    ];
 }
 
 /// The label in status and metrics.
@@ -60,6 +67,7 @@ impl From<NodeState> for &'static str {
     fn from(state: NodeState) -> &'static str {
         match state {
             NodeState::Current => "current",
+            NodeState::Unconfirmed => "unconfirmed",
             NodeState::Behind => "behind",
             NodeState::Silent => "silent",
             NodeState::Foreign => "foreign",

@@ -787,6 +787,10 @@ reasons! {
 /// [`UPSTREAM_DELETED`] before all of a partition was copied.
 pub(crate) const DELETED_UNCOPIED: Reason = Reason { status: Status::Degraded, ..UPSTREAM_DELETED };
 
+/// The reasons for which a cluster that can be reached gives no session.
+pub(crate) const SESSION_REFUSALS: [Reason; 4] =
+    [LOGIN_REFUSED, CLUSTER_TLS_FAILED, UNTESTED_SERVER, UNKNOWN_PROTOCOL];
+
 /// The reason for a destination that holds messages, given the state that it reports.
 pub fn of_destination(word: &str) -> Reason {
     match word {

@@ -198,6 +198,13 @@ impl Config {
         self
     }
 
+    /// Gives the source a transform, which makes it a routed mirror.
+    pub fn routed(mut self) -> Config {
+        self.keys[SOURCE].retain(|(key, _)| key != "state_interval");
+        let transforms: toml::Table = "delete_fields.fields = ['a']".parse().expect("TOML");
+        self.source("transforms", transforms)
+    }
+
     /// One more source between the same clusters, with the other one's keys.
     pub fn second_source(mut self, key: &str, topic: &TopicName) -> Config {
         self.more.push_str(&format!(

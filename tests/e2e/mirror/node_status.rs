@@ -59,8 +59,7 @@ fn a_mirror_claims_to_have_caught_up_only_while_a_majority_answers() {
         let Some(mut brokers) = Loopbacks::with_nodes("a silent majority", 3) else { return };
         let mut rig = reading_rig(&mut brokers, 3);
         if is_routed {
-            let transforms: toml::Table = "delete_fields.fields = ['a']".parse().expect("TOML");
-            rig.set(|config| config.source("transforms", transforms));
+            rig.set(Config::routed);
         }
         let mut daemon = rig.start();
         await_nodes(&daemon, "answers", ["current"; 3]);
@@ -131,7 +130,7 @@ fn the_silent_nodes_of_a_destination_are_named() {
     await_nodes(&daemon, "answers", ["current"; 3]);
 
     brokers.nodes[1..].iter().for_each(|node| node.stop());
-    await_nodes(&daemon, "lost", ["current", "silent", "silent"]);
+    await_nodes(&daemon, "lost", ["unconfirmed", "silent", "silent"]);
     let finding = await_finding(&daemon, "destination_no_majority");
     assert!(nodes[1..].iter().all(|node| text(&finding["detail"]).contains(node)), "{finding}");
     assert!(run(&rig, "status", 1).contains("down: no majority of its 3 nodes answers"));
