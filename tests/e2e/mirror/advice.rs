@@ -262,6 +262,8 @@ fn advice_continues_after_the_purge_of_an_upstream_of_several_nodes() {
     let rig = rig(&brokers.pair, 1);
     copy(&rig, 20).stop();
     rig.pair.up.purge(&rig.topic);
+    // A majority would confirm the purge, and `on_history_changed` would apply.
+    brokers.nodes[1..].iter().for_each(|node| node.stop());
     let mut daemon = rig.start();
     let advice = Advice::of(&rig.source_reason(&mut daemon, "upstream_behind")).choose("purged");
     let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");

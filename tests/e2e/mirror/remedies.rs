@@ -306,16 +306,22 @@ fn a_destination_that_shows_its_topic_again_is_not_taken_for_lost() {
 fn the_copy_continues_when_a_lagging_node_has_caught_up() {
     let Some(mut brokers) = Loopbacks::of("a lagging node", Versions::default(), 3) else { return };
     std::mem::swap(&mut brokers.pair.up, &mut brokers.pair.down);
-    let rig = Rig::new(&brokers.pair, 1);
+    let addresses: Vec<_> = brokers.nodes.iter().map(|node| node.address().to_string()).collect();
+    let mut rig = Rig::new(&brokers.pair, 1);
+    rig.config = Config::between(addresses.join(","), brokers.up.address()).topic(&rig.topic);
     copy(&rig, 20).stop();
     brokers.down.nodes(|nodes| {
         nodes.set_primary(Some(1));
         nodes.set_lag(0, 10);
     });
+    // The daemon would move to any other node that answers.
+    brokers.nodes[1..].iter().for_each(|node| node.stop());
     let mut daemon = rig.start();
     first_remedy(&mut daemon, "upstream_behind", "wait if that node lags");
     brokers.down.nodes(|nodes| nodes.set_lag(0, 0));
     rig.write(0, 20..30);
+    rig.copied(&mut daemon);
+    brokers.nodes[1].start().expect("the node's port");
     assert_healed(&rig, daemon);
 }
 
