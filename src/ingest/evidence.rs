@@ -38,6 +38,9 @@ pub(crate) struct AgreedTopic {
     /// The node in use has kept messages that the majority lacks, as after a purge that it has
     /// missed. An offset that was read there cannot be compared with the majority's end.
     pub is_disputed: bool,
+    /// Whether a majority of the replicas has certainly answered, which on Iggy 0.10 may be kept by
+    /// only some of the nodes.
+    pub has_replica_majority: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +165,8 @@ impl AgreedTopic {
     /// Whether this is the topic that was created at that time, and the partition no longer reaches
     /// `offset`.
     pub fn ends_below(&self, created_at: u64, partition: u32, offset: u64) -> bool {
-        self.created_at == created_at && self.end(partition).is_some_and(|end| end < offset)
+        self.has_replica_majority
+            && self.created_at == created_at
+            && self.end(partition).is_some_and(|end| end < offset)
     }
 }

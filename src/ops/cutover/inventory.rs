@@ -3,7 +3,6 @@
 //! copy has caught up.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use super::mistyped;
 use crate::admin_client::{AdminError, ClusterAdmin, PartitionClient, try_side_by_side};
@@ -38,7 +37,7 @@ pub(super) struct UpstreamInventory {
     pub deleted: Vec<TopicPlan>,
     pub partitions: BTreeMap<(TopicName, u32), CopyProgress>,
     /// The node that leads upstream, if it has several.
-    pub leader: Option<Arc<str>>,
+    pub leader: Option<String>,
 }
 
 impl UpstreamInventory {
@@ -74,7 +73,7 @@ impl UpstreamInventory {
         });
         let partitions = partitions.await?.into_iter().collect();
         let refused = found.refused;
-        let leader = up.view().and_then(|view| view.leader.clone());
+        let leader = up.view().and_then(|view| view.leader_name.clone());
         Ok(UpstreamInventory { topics, refused, unmatched, deleted, partitions, leader })
     }
 

@@ -40,8 +40,12 @@ impl Votes<'_> {
             topic.and_then(|topic| topic.ends.get(partition).copied()).unwrap_or(0)
         };
         let replicas = model.replicas.unwrap_or(self.node_count).min(self.node_count);
-        let mut topic =
-            AgreedTopic { created_at: model.created_at, partitions: vec![], is_disputed: false };
+        let mut topic = AgreedTopic {
+            created_at: model.created_at,
+            partitions: vec![],
+            is_disputed: false,
+            has_replica_majority: 2 * self.silent_count < replicas,
+        };
         for partition in 0..model.ends.len() {
             let ends = self.inventories.iter().map(|node| end_at(node, partition));
             let end = committed_end(ends.collect(), replicas, self.silent_count);

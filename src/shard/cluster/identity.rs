@@ -39,6 +39,15 @@ impl ClusterIdentity {
         }
     }
 
+    /// Whether a server lists the same nodes, but there is nothing yet to recognize it by.
+    pub fn is_undecided(&self, inventory: &NodeInventory) -> bool {
+        let has_no_times =
+            self.creation_times.is_empty() || inventory.creation_times().next().is_none();
+        has_no_times
+            && !self.roster_has_configured_node
+            && have_same_nodes(&self.roster, &inventory.roster)
+    }
+
     /// Why a server with this answer cannot be taken for a node of the cluster, if so.
     pub fn objection(&self, inventory: &NodeInventory) -> Option<&'static str> {
         if !have_same_nodes(&self.roster, &inventory.roster) {

@@ -95,6 +95,11 @@ impl Nodes {
         self.count
     }
 
+    /// Whether the server at `place` is a node that advertises this address.
+    pub(crate) fn advertises(&self, place: &Place) -> bool {
+        self.advertised.iter().any(|address| place.is(address))
+    }
+
     /// Whether there are enough configured addresses for every node to have one.
     pub(crate) fn are_all_configured(&self) -> bool {
         self.configured.len() >= self.count

@@ -15,6 +15,9 @@ use super::inventory::NodeInventory;
 /// round proves nothing, because the nodes do not answer at the same instant.
 const ROUNDS_AHEAD: u32 = 3;
 
+/// The node in use is left once it has answered too late for so many rounds in a row.
+const MAX_MISSED_ROUNDS: u32 = 4;
+
 /// A node that has answered in this round.
 pub(super) struct Candidate<'a> {
     pub address: &'a Arc<str>,
@@ -28,6 +31,7 @@ pub(super) struct ReadChoice {
     chosen: Option<Arc<str>>,
     /// The leader that has been preferred already.
     tried_leader: Option<Arc<str>>,
+    missed_rounds: u32,
     rounds_ahead: BTreeMap<Arc<str>, u32>,
 }
 
@@ -36,7 +40,7 @@ impl ReadChoice {
         self.chosen.as_ref()
     }
 
-    /// Gives up the node in use, because it has failed. One that is only slow is kept.
+    /// Gives up the node in use.
     pub fn give_up(&mut self) {
         *self = ReadChoice::default();
     }
@@ -45,7 +49,9 @@ impl ReadChoice {
         let least = candidates.iter().map(|node| node.severity).min();
         let best = || candidates.iter().filter(|node| Some(node.severity) == least);
         let current = candidates.iter().find(|node| Some(node.address) == self.chosen());
-        if current.is_some_and(|node| Some(node.severity) != least) {
+        self.missed_rounds = if current.is_some() { 0 } else { self.missed_rounds + 1 };
+        let is_behind = current.is_some_and(|node| Some(node.severity) != least);
+        if is_behind || self.missed_rounds >= MAX_MISSED_ROUNDS {
             self.give_up();
         }
         let untried_leader = leader.filter(|_| self.tried_leader.as_ref() != leader);
@@ -60,6 +66,7 @@ impl ReadChoice {
         if let Some(next) = next {
             self.chosen = Some(next.address.clone());
             self.rounds_ahead.clear();
+            self.missed_rounds = 0;
         }
     }
 

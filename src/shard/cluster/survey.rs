@@ -169,18 +169,7 @@ impl ClusterSurvey {
 
     /// Whether a majority has answered in the latest round, and has named no leader or a silent one.
     pub fn is_electing(&self) -> bool {
-        let is_silent = |address: Arc<str>| {
-            self.view.nodes.iter().any(|it| !it.answers() && same_address(&it.address, &address))
-        };
-        let lacks_leader = |(inventory, place): (&NodeInventory, &Place)| {
-            let leader = inventory.leader().and_then(|leader| self.roster.locate(leader, place));
-            !inventory.roster.is_empty() && (self.steady.is_none() || leader.is_some_and(is_silent))
-        };
-        let mut answers =
-            self.nodes.iter().filter_map(|it| it.previous.as_deref().zip(it.view.place.as_ref()));
-        self.view.quorum == Quorum::Reached
-            && self.view.leader.is_none()
-            && answers.any(lacks_leader)
+        self.view.quorum == Quorum::Reached && self.view.leader_name.is_none()
     }
 
     /// Sets the topics that are compared from the next round on.
@@ -277,12 +266,17 @@ impl ClusterSurvey {
             Err(why) => return node.fail(NodeHealth::Silent(why)),
         };
         if node.is_configured {
-            self.identity.handle_configured(&inventory, &place);
-            let roster = Nodes::new(&self.configured, &inventory.roster, &place);
             // A node that was started without its peers must not shrink the majority to itself.
-            if roster.are_several() || self.view.quorum != Quorum::Reached {
-                self.roster = roster;
+            if inventory.roster.len() == 1 && self.view.evidence.majority().is_some() {
+                let why = "runs as a single server now; if that is intended, restart the daemon";
+                return node.fail(NodeHealth::Foreign(why));
             }
+            self.identity.handle_configured(&inventory, &place);
+            self.roster = Nodes::new(&self.configured, &inventory.roster, &place);
+        } else if self.identity.is_undecided(&inventory) {
+            node.view.answered_at = Some(now.wall);
+            let why = "it cannot be recognized until the cluster has a topic";
+            return node.fail(NodeHealth::Silent(why.into()));
         } else if let Some(why) = self.identity.objection(&inventory) {
             return node.fail(NodeHealth::Foreign(why));
         }
@@ -357,6 +351,7 @@ impl ClusterSurvey {
         self.judge_nodes(votes, fresh_leader, &mut agreed);
         self.remember_answers(votes, has_majority);
         self.is_active |= has_majority && leader_name.is_none();
+        self.view.leader_name.clone_from(&leader_name);
         self.choose_node(votes);
         let has_moved = self.view.in_use.as_ref() != self.choice.chosen();
         self.steady.take_if(|(name, _)| has_moved || leader_name.as_ref() != Some(name));
@@ -374,6 +369,10 @@ impl ClusterSurvey {
     /// address translation, its address stays unknown.
     fn elect(&mut self, votes: &[Vote]) -> Option<String> {
         self.view.leader = None;
+        if votes.iter().all(|vote| vote.inventory.roster.is_empty()) {
+            // Servers that refuse to list their nodes are taken to have one unnamed leader.
+            return Some(String::new());
+        }
         let named = || votes.iter().filter_map(|it| Some((it.inventory.leader()?, &it.place)));
         let (leader, place) = named().find(|(leader, _)| {
             named().filter(|(other, _)| other.name == leader.name).count() >= self.roster.majority()
@@ -383,6 +382,9 @@ impl ClusterSurvey {
             |it: &&SurveyedNode| it.view.place.as_ref().is_some_and(|it| it.is(&address));
         if let Some(node) = self.nodes.iter().filter(|node| !node.is_alias).find(is_there) {
             self.view.leader = Some(node.view.answers().then(|| node.view.address.clone())?);
+        } else if !address.is_empty() && votes.iter().all(|it| self.roster.advertises(&it.place)) {
+            // Each answering node is known to be another one.
+            return None;
         }
         Some(leader.name.clone())
     }

@@ -20,6 +20,8 @@ pub(crate) struct ClusterView {
     pub in_use: Option<Arc<str>>,
     /// The node that a majority names as the leader of the metadata, unless it is silent.
     pub leader: Option<Arc<str>>,
+    /// That leader's name, which is known even behind address translation.
+    pub leader_name: Option<String>,
     pub quorum: Quorum,
     pub evidence: Evidence,
 }
@@ -85,6 +87,7 @@ impl ClusterView {
             nodes: Vec::new(),
             in_use: None,
             leader: None,
+            leader_name: None,
             quorum: Quorum::Unknown,
             evidence: Evidence::Pending,
         }
@@ -94,14 +97,13 @@ impl ClusterView {
         self.nodes.iter().find(|node| self.in_use.as_ref() == Some(&node.address))
     }
 
-    /// The nodes that answer and belong to the cluster, the best one first. A new connection tries
-    /// them before the configured addresses.
+    /// The node in use, and then the others that are current. A new connection tries them before
+    /// the configured addresses.
     pub fn dial_order(&self) -> Vec<Arc<str>> {
-        let mut nodes: Vec<&NodeView> = self.nodes.iter().filter(|node| node.answers()).collect();
-        nodes.sort_by_key(|node| {
-            (self.in_use.as_ref() != Some(&node.address), node.health != NodeHealth::Current)
-        });
-        nodes.into_iter().map(|node| node.address.clone()).collect()
+        let current = self.nodes.iter().filter(|node| node.health == NodeHealth::Current);
+        let others =
+            current.map(|node| &node.address).filter(|it| self.in_use.as_ref() != Some(it));
+        self.in_use.iter().chain(others).cloned().collect()
     }
 
     /// Whether a connection to `place` is to be closed, so that its next dial reaches the node in

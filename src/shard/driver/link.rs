@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::session::Session;
 use super::clock::Clock;
-use super::resolve::Resolver;
+use super::resolve::{DialOrder, Resolver};
 use crate::config::{ClusterPlan, same_address};
 use crate::iggy_wire::decode::MOST_NODES;
 use crate::iggy_wire::grants::Query;
@@ -156,8 +156,8 @@ struct LinkState {
     roster: Vec<Node>,
     hints: WriteHints,
     walk: NodeWalk,
-    /// The cluster's node in use, as the link has last followed it.
-    followed: Option<Arc<str>>,
+    /// The order of the nodes that the link has last followed.
+    followed: Option<DialOrder>,
     dials: u64,
     failed_dials: u64,
     /// Why the latest dial has failed, if it has.
@@ -507,14 +507,19 @@ impl SharedLink {
         dialled
     }
 
-    /// Leaves the current node if a comparison of the nodes has chosen another one since the
-    /// previous call. The requests in flight still get their replies.
+    /// Moves to the node in use, at most once after each comparison of the nodes. A link that has
+    /// gone to the leader for a change stays while that node is current. The requests in flight
+    /// still get their replies.
     fn follow_node_in_use(&self) {
-        let in_use = self.resolver.preferred_node(&self.cluster.key);
-        let Some(node) = in_use.filter(|_| self.home.is_none()) else { return };
+        let order = self.resolver.dial_order(&self.cluster.key);
+        let Some(order) = order.filter(|it| self.home.is_none() && !it.is_empty()) else { return };
         let state = &mut *self.state.borrow_mut();
-        let is_there = state.place.as_ref().is_some_and(|place| place.is(&node));
-        if state.followed.replace(node.clone()) != Some(node) && !is_there {
+        if state.followed.replace(order.clone()).is_some_and(|known| Rc::ptr_eq(&known, &order)) {
+            return;
+        }
+        let is_there = |node: &Arc<str>| state.place.as_ref().is_some_and(|place| place.is(node));
+        let allowed = if state.node.is_some() { &order[..] } else { &order[..1] };
+        if !allowed.iter().any(is_there) {
             state.node = None;
             state.session.take().inspect(|session| session.close_when_idle());
         }

@@ -115,6 +115,9 @@ impl HeldTurn {
     }
 }
 
+/// The nodes of a cluster that are fit for use, the best one first.
+pub(super) type DialOrder = Rc<[Arc<str>]>;
+
 /// One thread's access to the resolver.
 pub struct Resolver {
     thread: Handle,
@@ -122,8 +125,8 @@ pub struct Resolver {
     signal: Signal,
     waiting: RefCell<Vec<Waker>>,
     pub(super) timed_out: RefCell<TimedOutAddresses>,
-    /// For each cluster of several nodes, those that are known to answer, the best one first.
-    dial_orders: RefCell<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
+    /// By the key of each cluster of several nodes.
+    dial_orders: RefCell<BTreeMap<Arc<str>, DialOrder>>,
 }
 
 impl Resolver {
@@ -154,17 +157,16 @@ impl Resolver {
 
     /// Sets the nodes that this thread's connections try before the configured addresses.
     pub(crate) fn set_dial_order(&self, cluster: &Arc<str>, nodes: Vec<Arc<str>>) {
-        self.dial_orders.borrow_mut().insert(cluster.clone(), nodes);
+        self.dial_orders.borrow_mut().insert(cluster.clone(), nodes.into());
     }
 
-    /// The first node of [`Resolver::set_dial_order`].
-    pub(super) fn preferred_node(&self, cluster: &str) -> Option<Arc<str>> {
-        self.dial_orders.borrow().get(cluster)?.first().cloned()
+    pub(super) fn dial_order(&self, cluster: &str) -> Option<DialOrder> {
+        self.dial_orders.borrow().get(cluster).cloned()
     }
 
     /// The addresses that a connection to any node of the cluster tries, in order.
     pub(super) fn addresses_to_dial(&self, cluster: &ClusterPlan) -> Vec<String> {
-        let known = self.dial_orders.borrow().get(&cluster.key).cloned().unwrap_or_default();
+        let known = self.dial_order(&cluster.key).unwrap_or_default();
         let mut others = self.timed_out.borrow().in_dial_order(Instant::now(), &cluster.addresses);
         others.retain(|address| !known.iter().any(|node| same_address(node, address)));
         known.iter().map(ToString::to_string).chain(others).collect()

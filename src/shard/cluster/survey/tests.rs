@@ -159,6 +159,25 @@ fn a_name_of_all_nodes_does_not_stand_for_one_of_them() {
 }
 
 #[test]
+fn a_seed_that_returns_without_its_peers_does_not_replace_them() {
+    let mut rig = Rig::new(&ADVERTISED[..1]);
+    rig.round([answer(1, 5), answer(1, 5), answer(1, 5)]);
+    let mut alone = answer(0, 0).expect("an answer");
+    alone.roster.truncate(1);
+    for _ in 0..3 {
+        let view = rig.round([Some(alone.clone()), answer(1, 9), answer(1, 9)]);
+        assert_eq!((view.quorum, end(&view)), (Quorum::Reached, 9));
+    }
+}
+
+#[test]
+fn a_leader_that_has_never_answered_means_an_election() {
+    let mut rig = Rig::new(&[NAME_OF_ALL, ADVERTISED[1], "dead:1"]);
+    rig.round_with(|address| answer(2, 5).filter(|_| address != "dead:1"));
+    assert!(rig.survey.is_electing());
+}
+
+#[test]
 fn another_site_with_the_same_private_addresses_is_never_used() {
     let view = Rig::new(&["lb:1"]).round_with(|address| {
         let mut inventory = answer(0, 5)?;
