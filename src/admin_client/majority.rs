@@ -217,7 +217,7 @@ impl AdminClient {
         let Some(ClusterLayout::Several { view, is_electing: true }) = layout.as_deref() else {
             return Ok(());
         };
-        let why = "its nodes name no leader that answers, so try again after the election";
+        let why = "its nodes name no leader that answers, as during an election";
         Err(AdminError::no_majority(self.key(), with_silent_nodes(why.to_owned(), view)))
     }
 

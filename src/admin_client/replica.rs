@@ -51,7 +51,10 @@ impl ReplicaSearch<'_> {
     }
 
     fn is_candidate(&self, node: &NodeView) -> bool {
-        let has_surplus = matches!(&node.health, NodeHealth::Behind(it) if it.surplus_topics.contains(self.topic));
+        let has_surplus = match &node.health {
+            NodeHealth::Behind(deviation) => deviation.surplus_topics.contains(self.topic),
+            _ => false,
+        };
         is_usable_for(node, self.topic) && (self.wanted == WantedLog::Longest || !has_surplus)
     }
 

@@ -12,6 +12,7 @@ use crate::ingest::evidence::TopicScope;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtime, Runtimes};
 pub(crate) use crate::status::cluster_names::ClusterNames;
+use crate::status::reason::UPSTREAM_NO_MAJORITY;
 
 /// Both clusters of a mirror.
 pub(crate) struct MirrorClusters {
@@ -69,7 +70,7 @@ fn has_had_majority(source: &Value, upstream: &str) -> bool {
     let mut clusters = source["clusters"].as_array().into_iter().flatten();
     let cluster = clusters.find(|cluster| cluster["key"] == upstream);
     let majority = cluster.and_then(|cluster| cluster["majority"].as_str());
-    matches!(majority, Some("answers" | "lost")) || source["reason"] == "upstream_no_majority"
+    matches!(majority, Some("answers" | "lost")) || source["reason"] == UPSTREAM_NO_MAJORITY.code
 }
 
 /// The clusters of a mirror for a command that blocks between its requests. The connections are

@@ -36,7 +36,7 @@ use super::state::shared_source::EtcdSource;
 use super::tail::export::ExportCommand;
 use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
 use super::{readiness, text};
-use crate::admin_client::{AdminError, ClusterAdmin};
+use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::offsets::Rules;
 use crate::control::readiness::Names;
@@ -308,7 +308,11 @@ impl Cutover<'_> {
                 Ok(Some(inventory))
             }
             Err(error) => {
-                let why = format!("{} cannot be read: {error}", source.from.key);
+                let mut why = format!("{} cannot be read: {error}", source.from.key);
+                // Healthy nodes refuse logins while they elect a leader.
+                if matches!(error.cause, AdminErrorCause::NoMajority(_)) && !self.args.force {
+                    why.push_str("; if a leader has just failed, try again after the election");
+                }
                 self.summary
                     .obstacles
                     .insert(CutoverObstacle::UpstreamUnreachable, (Exit::Peer, why));
@@ -325,8 +329,8 @@ impl Cutover<'_> {
         }))
     }
 
-    /// Lets the mirror copy what a minority of upstream's nodes still has. Those nodes may not serve
-    /// the daemon, so the wait ends when the copy stands still.
+    /// Lets the mirror copy what a minority of upstream's nodes still has. Those nodes may not
+    /// serve the daemon, so the wait ends when the copy stands still.
     fn drain_remaining_nodes(&mut self) -> Result<(), CommandFailure> {
         let timeout = self.args.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let started = Instant::now();

@@ -167,7 +167,7 @@ impl ClusterSurvey {
         self.view.quorum == Quorum::Reached && answers.is_sorted_by(|a, b| a.topics == b.topics)
     }
 
-    /// Whether a majority has answered in the latest round, and has named no leader or a silent one.
+    /// Whether a majority has answered in the latest round, and names no leader or a silent one.
     pub fn is_electing(&self) -> bool {
         self.view.quorum == Quorum::Reached && self.view.leader_name.is_none()
     }

@@ -34,7 +34,9 @@ impl ThreeNodes {
 
     /// All nodes are listed, and a daemon has copied the messages and stopped.
     fn copied(version: ServerVersion) -> Option<ThreeNodes> {
-        ThreeNodes::start(3, version).inspect(|up| drop(up.rig.mirror().stop()))
+        let up = ThreeNodes::start(3, version)?;
+        up.rig.mirror().stop();
+        Some(up)
     }
 
     fn node(&self, node: usize) -> &Control {
