@@ -457,8 +457,10 @@ impl SharedLink {
         if self.end_session().await != Some(ConnFailure::Closed)
             && self.session_cache.orphaned_session_count() > 0
         {
-            // A lost connection has left its session, which a new one binds and logs out.
-            self.open().end().await;
+            // A lost connection has left its session, which a new one binds and logs out. Any node
+            // can do that, and this link's own may be down.
+            let in_use = self.resolver.preferred_node(&self.cluster.key);
+            self.open(in_use).end().await;
         }
     }
 
@@ -472,8 +474,9 @@ impl SharedLink {
         Some(cause)
     }
 
-    fn open(&self) -> Rc<Session> {
-        let node = self.state.borrow().node.clone();
+    /// Begins to dial `node`, or else the link's own node.
+    fn open(&self, node: Option<Arc<str>>) -> Rc<Session> {
+        let node = node.or_else(|| self.state.borrow().node.clone());
         let (cluster, resolver) = (self.cluster.clone(), self.resolver.clone());
         let session = Session::open(cluster, node, resolver, self.session_cache.clone());
         session.set_idle_ping(self.idle_ping.get());
@@ -527,7 +530,7 @@ impl SharedLink {
 
     async fn dial(&self) -> Result<Rc<Session>, CallError> {
         self.end_session().await;
-        let session = self.open();
+        let session = self.open(None);
         self.state.borrow_mut().dials += 1;
         self.state.borrow_mut().session = Some(session.clone());
         let place = session.logged_in().await.map_err(CallError::Unreachable)?;
