@@ -197,9 +197,12 @@ impl DestinationLeader {
         self.walk.is_in_first_lap()
     }
 
-    /// Whether the node at `place` has refused a send, and none has accepted one for `settle`.
+    /// Whether the node at `place` has refused a send, and none has accepted one for `settle`. That
+    /// means nothing during an election, in which every node refuses.
     pub fn keeps_refusing(&self, ctx: &Ctx<'_>, place: &Place) -> bool {
-        self.walk.refused_for(ctx.now.mono) >= self.dialer.cluster.settle.among(true)
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+        view.is_none_or(|view| view.leader_name.is_some())
+            && self.walk.refused_for(ctx.now.mono) >= self.dialer.cluster.settle.among(true)
             && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
     }
 
