@@ -6,17 +6,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::Mutex;
 
-use super::{AdminClient, AdminError, ClusterAdmin, LinkId, Surveyor};
-use crate::iggy_wire::Request;
-use crate::iggy_wire::management::{Answer, Call};
+use super::{AdminClient, AdminError, Surveyor};
 use crate::ingest::evidence::TopicScope;
-use crate::shard::cluster::view::{ClusterView, NodeView, Quorum};
+use crate::shard::cluster::view::{ClusterView, Quorum};
 use crate::shard::driver::clock::Clock;
 use crate::time::Millis;
 
@@ -45,10 +43,7 @@ enum ClusterLayout {
     /// With the reason, if the roster has been requested.
     Unknown(Option<AdminError>),
     SingleServer,
-    Several {
-        view: Rc<ClusterView>,
-        is_electing: bool,
-    },
+    Several(Rc<ClusterView>),
 }
 
 /// The node on which a command's figures rest, because no majority of its cluster is in reach.
@@ -95,6 +90,27 @@ impl MajorityCheck {
         if has_node && self.accepts_minority.get() { Ok(()) } else { client.require_majority() }
     }
 
+    pub fn view(&self) -> Option<Rc<ClusterView>> {
+        match &*self.layout.borrow() {
+            ClusterLayout::Several(view) => Some(view.clone()),
+            _ => None,
+        }
+    }
+
+    pub fn accept_minority(&self, is_accepted: bool) {
+        self.accepts_minority.set(is_accepted);
+    }
+
+    pub fn expect_majority(&self) {
+        self.expects_majority.set(true);
+    }
+
+    pub fn sole_node(&self, cluster: &str) -> Option<SoleNode> {
+        let is_expected = self.expects_majority.get();
+        let view = self.view().filter(|view| view.quorum == Quorum::OutOfReach && !is_expected)?;
+        Some(SoleNode { cluster: cluster.to_owned(), node: view.in_use.as_ref()?.to_string() })
+    }
+
     pub fn expire(&self) {
         self.compared_at.set(None);
     }
@@ -110,7 +126,7 @@ impl MajorityCheck {
         match *self.layout.borrow() {
             ClusterLayout::Unknown(_) => true,
             ClusterLayout::SingleServer => false,
-            ClusterLayout::Several { .. } => self.compared_at.get().is_none_or(is_old),
+            ClusterLayout::Several(_) => self.compared_at.get().is_none_or(is_old),
         }
     }
 
@@ -156,8 +172,7 @@ impl MajorityCheck {
             return ClusterLayout::SingleServer;
         }
         client.share_links_of(surveyor);
-        let view = Rc::new(surveyor.survey.view().clone());
-        ClusterLayout::Several { view, is_electing: surveyor.survey.is_electing() }
+        ClusterLayout::Several(Rc::new(surveyor.survey.view().clone()))
     }
 
     /// Waits for an election to end, because the nodes may hold messages that they show only then.
@@ -165,7 +180,7 @@ impl MajorityCheck {
     async fn compare_afresh(&self, surveyor: &mut Surveyor, election_wait: Duration) {
         let deadline = self.clock.now().mono + election_wait;
         self.run_round(surveyor, Millis::NEVER).await;
-        while surveyor.survey.is_electing() && self.clock.now().mono < deadline {
+        while surveyor.survey.view().is_electing() && self.clock.now().mono < deadline {
             self.run_round(surveyor, Millis::NEVER).await;
         }
         let survey = &surveyor.survey;
@@ -179,83 +194,4 @@ impl MajorityCheck {
         surveyor.survey.hurry();
         while !surveyor.step(BRIEF_WAIT).await && self.clock.now().mono < deadline {}
     }
-}
-
-impl AdminClient {
-    /// The latest comparison of the nodes. A single server has none.
-    pub fn view(&self) -> Option<Rc<ClusterView>> {
-        match &*self.majority.as_ref()?.layout.borrow() {
-            ClusterLayout::Several { view, .. } => Some(view.clone()),
-            _ => None,
-        }
-    }
-
-    /// Sets whether the remaining nodes are asked when the majority is lost. A caller that allows
-    /// it must call [`AdminClient::require_majority`] before it claims that there is nothing more.
-    pub fn accept_minority(&self, is_accepted: bool) {
-        self.majority.iter().for_each(|check| check.accepts_minority.set(is_accepted));
-    }
-
-    /// Records that this configuration has reached a majority before, so that nodes which do not
-    /// answer are down and not merely out of reach.
-    pub fn expect_majority(&self) {
-        self.majority.iter().for_each(|check| check.expects_majority.set(true));
-    }
-
-    /// Fails if the latest comparison has found the majority lost.
-    pub fn require_majority(&self) -> Result<(), AdminError> {
-        let Some(view) = self.view() else { return Ok(()) };
-        if view.quorum == Quorum::Reached || self.sole_node().is_some() {
-            return Ok(());
-        }
-        Err(self.too_few_nodes(&view))
-    }
-
-    /// Fails if the latest comparison has found a majority without a leader.
-    pub fn require_leader(&self) -> Result<(), AdminError> {
-        let layout = self.majority.as_ref().map(|check| check.layout.borrow());
-        let Some(ClusterLayout::Several { view, is_electing: true }) = layout.as_deref() else {
-            return Ok(());
-        };
-        let why = "its nodes name no leader that answers, as during an election";
-        Err(AdminError::no_majority(self.key(), with_silent_nodes(why.to_owned(), view)))
-    }
-
-    pub fn sole_node(&self) -> Option<SoleNode> {
-        let is_expected = self.majority.as_ref()?.expects_majority.get();
-        let view = self.view().filter(|view| view.quorum == Quorum::OutOfReach && !is_expected)?;
-        Some(SoleNode { cluster: self.key().to_string(), node: view.in_use.as_ref()?.to_string() })
-    }
-
-    pub(super) fn too_few_nodes(&self, view: &ClusterView) -> AdminError {
-        let count = view.node_count;
-        let mut why =
-            format!("too few nodes answer: a majority needs {} of {count}", count / 2 + 1);
-        if self.sole_node().is_some() {
-            why.push_str(", so name every node in addresses");
-        }
-        AdminError::no_majority(self.key(), with_silent_nodes(why, view))
-    }
-
-    /// Asks for the roster without retries, which the waiting request makes.
-    async fn has_several_nodes(&self) -> Result<bool, AdminError> {
-        let answer = self.attempt(&Call::Plain(Request::ClusterMetadata)).await;
-        let answer = answer.map_err(|cause| AdminError::new(self.key(), cause));
-        Ok(self.remember_nodes(answer.map(Answer::into_reply))?.are_several())
-    }
-
-    /// Reads the partitions over the survey's connections, which saves a login at each node.
-    fn share_links_of(&self, surveyor: &Surveyor) {
-        let mut links = self.other_links.borrow_mut();
-        for (node, link) in surveyor.links() {
-            let id = LinkId { node: Some(Arc::clone(node)), lane: 0 };
-            links.entry(id).or_insert_with(|| link.clone());
-        }
-    }
-}
-
-fn with_silent_nodes(head: String, view: &ClusterView) -> String {
-    let silent = view.nodes.iter().filter(|node| !node.answers());
-    let clauses = silent.filter_map(NodeView::describe_trouble);
-    std::iter::once(head).chain(clauses).collect::<Vec<_>>().join("; ")
 }

@@ -42,6 +42,7 @@ use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
 use crate::ingest::evidence::TopicScope;
 pub(crate) use crate::shard::client::MAX_IN_FLIGHT;
 use crate::shard::cluster::nodes::Nodes;
+use crate::shard::cluster::view::{ClusterView, Quorum};
 pub(crate) use crate::shard::driver::link::MAX_CALLERS;
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::Resolver;
@@ -333,6 +334,71 @@ impl AdminClient {
     /// follower, whose end offset is a moment behind the true one.
     pub fn partition_at_any_node(&self, topic: &TopicName, partition: u32) -> PartitionClient<'_> {
         PartitionClient::new(self, None, topic, partition)
+    }
+
+    /// The latest comparison of the nodes. A single server has none.
+    pub fn view(&self) -> Option<Rc<ClusterView>> {
+        self.majority.as_ref()?.view()
+    }
+
+    /// Sets whether the remaining nodes are asked when the majority is lost. A caller that allows
+    /// it must call [`AdminClient::require_majority`] before it claims that there is nothing more.
+    pub fn accept_minority(&self, is_accepted: bool) {
+        self.majority.iter().for_each(|check| check.accept_minority(is_accepted));
+    }
+
+    /// Records that this configuration has reached a majority before, so that nodes which do not
+    /// answer are down and not merely out of reach.
+    pub fn expect_majority(&self) {
+        self.majority.iter().for_each(MajorityCheck::expect_majority);
+    }
+
+    /// Fails if the latest comparison has found the majority lost.
+    pub fn require_majority(&self) -> Result<(), AdminError> {
+        let Some(view) = self.view() else { return Ok(()) };
+        if view.quorum == Quorum::Reached || self.sole_node().is_some() {
+            return Ok(());
+        }
+        Err(self.too_few_nodes(&view))
+    }
+
+    /// Fails if the latest comparison has found a majority without a leader.
+    pub fn require_leader(&self) -> Result<(), AdminError> {
+        let Some(view) = self.view().filter(|view| view.is_electing()) else {
+            return Ok(());
+        };
+        let why = "its nodes name no leader that answers, as during an election";
+        Err(AdminError::no_majority(self.key(), view.with_silent_nodes(why.to_owned())))
+    }
+
+    pub fn sole_node(&self) -> Option<SoleNode> {
+        self.majority.as_ref()?.sole_node(self.key())
+    }
+
+    fn too_few_nodes(&self, view: &ClusterView) -> AdminError {
+        let count = view.node_count;
+        let mut why =
+            format!("too few nodes answer: a majority needs {} of {count}", count / 2 + 1);
+        if self.sole_node().is_some() {
+            why.push_str(", so name every node in addresses");
+        }
+        AdminError::no_majority(self.key(), view.with_silent_nodes(why))
+    }
+
+    /// Asks for the roster without retries, which the waiting request makes.
+    async fn has_several_nodes(&self) -> Result<bool, AdminError> {
+        let answer = self.attempt(&Call::Plain(Request::ClusterMetadata)).await;
+        let answer = answer.map_err(|cause| AdminError::new(self.key(), cause));
+        Ok(self.remember_nodes(answer.map(Answer::into_reply))?.are_several())
+    }
+
+    /// Reads the partitions over the survey's connections, which saves a login at each node.
+    fn share_links_of(&self, surveyor: &Surveyor) {
+        let mut links = self.other_links.borrow_mut();
+        for (node, link) in surveyor.links() {
+            let id = LinkId { node: Some(Arc::clone(node)), lane: 0 };
+            links.entry(id).or_insert_with(|| link.clone());
+        }
     }
 
     /// Returns the connection to this particular node, which never fails over to another address.

@@ -167,11 +167,6 @@ impl ClusterSurvey {
         self.view.quorum == Quorum::Reached && answers.is_sorted_by(|a, b| a.topics == b.topics)
     }
 
-    /// Whether a majority has answered in the latest round, and names no leader or a silent one.
-    pub fn is_electing(&self) -> bool {
-        self.view.quorum == Quorum::Reached && self.view.leader_name.is_none()
-    }
-
     /// Sets the topics that are compared from the next round on.
     pub fn set_scope(&mut self, scope: TopicScope) {
         if *self.scope != scope {

@@ -93,6 +93,11 @@ impl ClusterView {
         }
     }
 
+    /// Whether a majority answers, and names no leader or a silent one.
+    pub fn is_electing(&self) -> bool {
+        self.quorum == Quorum::Reached && self.leader_name.is_none()
+    }
+
     pub fn node_in_use(&self) -> Option<&NodeView> {
         self.nodes.iter().find(|node| self.in_use.as_ref() == Some(&node.address))
     }
@@ -141,7 +146,11 @@ impl ClusterView {
     /// Says that too few nodes answer, and names the others.
     pub fn describe_missing_majority(&self) -> String {
         let count = self.node_count;
-        let head = format!("fewer than {} of its {count} nodes answer", count / 2 + 1);
+        self.with_silent_nodes(format!("fewer than {} of its {count} nodes answer", count / 2 + 1))
+    }
+
+    /// Appends a clause for each node that does not answer.
+    pub fn with_silent_nodes(&self, head: String) -> String {
         let silent = self.nodes.iter().filter(|node| !node.answers());
         let clauses = silent.filter_map(NodeView::describe_trouble);
         std::iter::once(head).chain(clauses).collect::<Vec<_>>().join("; ")

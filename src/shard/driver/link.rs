@@ -459,7 +459,8 @@ impl SharedLink {
         {
             // A lost connection has left its session, which a new one binds and logs out. Any node
             // can do that, and this link's own may be down.
-            let in_use = self.resolver.preferred_node(&self.cluster.key);
+            let order = self.resolver.dial_order(&self.cluster.key);
+            let in_use = order.and_then(|nodes| nodes.first().cloned());
             self.open(in_use).end().await;
         }
     }

@@ -174,7 +174,7 @@ fn a_seed_that_returns_without_its_peers_does_not_replace_them() {
 fn a_leader_that_has_never_answered_means_an_election() {
     let mut rig = Rig::new(&[NAME_OF_ALL, ADVERTISED[1], "dead:1"]);
     rig.round_with(|address| answer(2, 5).filter(|_| address != "dead:1"));
-    assert!(rig.survey.is_electing());
+    assert!(rig.survey.view().is_electing());
 }
 
 #[test]
