@@ -1,3 +1,5 @@
+//! Rounds of a survey with scripted answers of three nodes.
+
 use super::*;
 use crate::batch::TopicName;
 use crate::iggy_wire::{Node, PartitionInfo, TopicInfo};
