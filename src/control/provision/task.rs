@@ -479,8 +479,8 @@ impl MirrorTask {
         }
     }
 
-    /// Dates the report by the partitions that a majority of upstream's nodes has, and that the node
-    /// in use may not show. Returns whether the mirror is known to have found them all.
+    /// Dates the report by the partitions that a majority of upstream's nodes has, and that the
+    /// node in use may not show. Returns whether the mirror is known to have found them all.
     fn check_against_majority(
         &self,
         control: &Control,
