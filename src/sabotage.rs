@@ -106,6 +106,24 @@ pub(crate) enum UnitSabotage {
     LaterTieSkipped,
     /// `exactly_once` saves the end of a partition, although the checkpoint covers less.
     LatestEndSaved,
+    /// The time at which one node has shown an end counts for the whole cluster.
+    OneNodeDatesEnd,
+    /// The failover bound leaves out partitions that only other nodes show.
+    UnfoundPartitionIgnored,
+    /// The node in use is kept for as long as it answers.
+    NodeNeverLeft,
+    /// Only the configured nodes are compared.
+    AdvertisedNodesUnused,
+    /// Followers are taken to show each commit at once.
+    CommitDelayIgnored,
+    /// Followers are taken to show the last commits of a leader that is silent.
+    ElectionIgnored,
+    /// A short log at one node counts as a purge.
+    MinorityConfirmsPurge,
+    /// A different message at any node counts as another history.
+    MinorityShowsFork,
+    /// A topic that one node lacks counts as deleted.
+    MinorityConfirmsDeletion,
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::Control;
 use crate::admin_client::Surveyor;
-use crate::config::{ClusterPlan, IdlePace};
+use crate::config::{ClusterPlan, IdlePace, MirrorOptions, MirrorPlan};
 use crate::ingest::evidence::{Evidence, TopicScope};
 use crate::shard::cluster::view::{ClusterView, Quorum};
 use crate::shard::event::Input;
@@ -156,30 +156,22 @@ fn publish(control: &Control, key: &Arc<str>, watch: &ClusterWatch, view: &Clust
 }
 
 /// What the running sources need of one cluster.
-struct ClusterUse {
+pub(crate) struct ClusterUse {
     /// `None` if no source uses the cluster.
-    plan: Option<Arc<ClusterPlan>>,
-    scope: TopicScope,
-    idle_pause: Duration,
+    pub plan: Option<Arc<ClusterPlan>>,
+    pub scope: TopicScope,
+    pub idle_pause: Duration,
 }
 
 impl ClusterUse {
+    pub fn unused() -> ClusterUse {
+        ClusterUse { plan: None, scope: TopicScope::default(), idle_pause: Duration::MAX }
+    }
+
     fn of(control: &Control, key: &Arc<str>) -> ClusterUse {
-        let mut usage =
-            ClusterUse { plan: None, scope: TopicScope::default(), idle_pause: Duration::MAX };
+        let mut usage = ClusterUse::unused();
         for mirror in control.mirrors.borrow().iter() {
-            let plan = &mirror.plan;
-            let pause = mirror.options.idle_pace.node_comparison();
-            if plan.from.key == *key {
-                usage.add_source(&plan.from, pause);
-                usage.scope.names.extend(plan.topics.iter().map(|it| it.upstream.clone()));
-                usage.scope.selections.push(mirror.options.selection.clone());
-            }
-            if plan.to.key == *key {
-                usage.add_source(&plan.to, pause * DESTINATION_SLOWDOWN);
-                usage.scope.names.extend(plan.topics.iter().map(|it| it.downstream.clone()));
-                usage.scope.selections.push(mirror.options.selection.reversed());
-            }
+            usage.add_mirror(key, &mirror.plan, &mirror.options);
         }
         let pause = IdlePace::default().node_comparison();
         for (source, routed) in control.routed.borrow().iter() {
@@ -193,6 +185,20 @@ impl ClusterUse {
             }
         }
         usage
+    }
+
+    pub fn add_mirror(&mut self, key: &Arc<str>, plan: &MirrorPlan, options: &MirrorOptions) {
+        let pause = options.idle_pace.node_comparison();
+        if plan.from.key == *key {
+            self.add_source(&plan.from, pause);
+            self.scope.names.extend(plan.topics.iter().map(|it| it.upstream.clone()));
+            self.scope.selections.push(options.selection.clone());
+        }
+        if plan.to.key == *key {
+            self.add_source(&plan.to, pause * DESTINATION_SLOWDOWN);
+            self.scope.names.extend(plan.topics.iter().map(|it| it.downstream.clone()));
+            self.scope.selections.push(options.selection.reversed());
+        }
     }
 
     fn add_source(&mut self, plan: &Arc<ClusterPlan>, idle_pause: Duration) {

@@ -13,9 +13,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "the control thread has a clock and owns files")]
 
-mod backlog;
+pub(crate) mod backlog;
 mod bandwidth;
-mod clusters;
+pub(crate) mod clusters;
 mod commands;
 pub(crate) mod control_file;
 pub(crate) mod cut_over;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::batch::TopicName;
 use crate::config::selection::{NamePattern, Selection};
+use crate::sabotage::UnitSabotage;
 use crate::time::Millis;
 
 /// The topics by which the nodes of a cluster are compared.
@@ -118,7 +119,7 @@ impl Evidence {
     }
 
     fn date(&self, name: &TopicName, seen_at: Millis) -> Option<Millis> {
-        if let Evidence::OneNode = self {
+        if matches!(self, Evidence::OneNode) || UnitSabotage::OneNodeDatesEnd.is_on() {
             return Some(seen_at);
         }
         let majority = self.majority().filter(|majority| majority.scope.contains(name))?;
@@ -134,7 +135,9 @@ impl Evidence {
         grace: Duration,
     ) -> bool {
         let is_absent = self.date_absence(name, partition, since).is_some();
-        matches!(self, Evidence::OneNode) || (is_absent && self.is_settled(since, grace))
+        matches!(self, Evidence::OneNode)
+            || (is_absent && self.is_settled(since, grace))
+            || UnitSabotage::MinorityConfirmsDeletion.is_on()
     }
 
     /// The majority's topic, if it can confirm a loss that one node has shown `since` that time.

@@ -24,6 +24,8 @@ pub enum Owner {
     Control(usize),
     /// The sync of consumer offsets.
     Offsets,
+    /// The comparison of the nodes of a cluster, by number.
+    Survey(usize),
 }
 
 /// A scheduled event.

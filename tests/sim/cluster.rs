@@ -144,7 +144,7 @@ impl Cluster {
     /// Requests of an administrator, on a connection of their own, answered at once.
     pub fn administer(&mut self, now: u64, requests: &[Request]) {
         let faults = std::mem::take(self.core.faults());
-        let node = self.core.nodes().primary().unwrap_or(0);
+        let node = self.core.nodes().leader();
         let transport = self.core.connect_to(node, "administrator".into());
         let version = self.core.server_version();
         let mut exchange = |frame: Outgoing| {

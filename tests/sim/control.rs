@@ -17,6 +17,7 @@ use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start, misplaced_topics, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
+use crate::shard::cluster::view::ClusterView;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
@@ -46,7 +47,7 @@ impl Asked {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Line {
+pub enum Line {
     Down,
     Dialling,
     Up,
@@ -64,8 +65,14 @@ struct Source {
     misplaced: BTreeSet<TopicName>,
     machine: Option<Provisioner>,
     lines: [Line; 2],
-    /// The last node refused to change anything: the next one is the leader.
+    /// The last node has refused a change or left a call unanswered: the next one is the leader.
     wants_leader: [bool; 2],
+    /// By side, the node that the latest view has in use.
+    nodes_in_use: [Option<Arc<str>>; 2],
+    /// By side, whether the connection was opened before that node was chosen.
+    is_outdated: [bool; 2],
+    /// The upstream partitions that have got a feed.
+    found: BTreeSet<(TopicName, u32)>,
     /// By side, the calls that wait for a connection.
     unsent: [Vec<Asked>; 2],
     /// Each with its side.
@@ -180,6 +187,9 @@ impl Control {
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
+                nodes_in_use: [None, None],
+                is_outdated: [false; 2],
+                found: BTreeSet::new(),
                 unsent: Default::default(),
                 in_flight: BTreeMap::new(),
                 last_ticket: 0,
@@ -289,6 +299,35 @@ impl Control {
         self.drained == self.shards
     }
 
+    /// Whether a mirror has a connection on which it can count upstream's nodes.
+    pub fn reaches_upstream(&self) -> bool {
+        self.sources.iter().any(|source| source.lines[Side::Upstream as usize] == Line::Up)
+    }
+
+    /// Takes a new view of the cluster on one side of the mirrors.
+    pub fn handle_view(&mut self, side: usize, view: &ClusterView) {
+        for source in &mut self.sources {
+            source.is_outdated[side] |= source.nodes_in_use[side] != view.in_use;
+            source.nodes_in_use[side].clone_from(&view.in_use);
+            if let Some(machine) = &mut source.machine
+                && side == Side::Upstream as usize
+            {
+                machine.set_evidence(view.evidence.clone());
+                source.wake = 0;
+            }
+        }
+    }
+
+    /// See [`Provisioner::majority_covered_at`].
+    pub fn majority_covered_at(&self) -> Option<Millis> {
+        self.sources[0].machine.as_ref()?.majority_covered_at(|_| false)
+    }
+
+    /// Whether the mirror has made a feed for this upstream partition.
+    pub fn has_found(&self, topic: &TopicName, partition: u32) -> bool {
+        self.sources[0].found.contains(&(topic.clone(), partition))
+    }
+
     /// A snapshot of a shard.
     pub fn handle_feeds(&mut self, world: &mut World, shard: &Pipeline) {
         let now = world.agenda.clock();
@@ -395,7 +434,9 @@ impl Control {
             }
             Input::Replied { ticket, result, .. } => {
                 let (side, asked) = source.in_flight.remove(&ticket).expect("a call");
-                source.wants_leader[side] |= matches!(result, Err(Failure::Refused(58)));
+                let has_peers = world.clusters[side].nodes.len() > 1;
+                source.wants_leader[side] |= matches!(result, Err(Failure::Refused(58)))
+                    || (has_peers && matches!(result, Err(Failure::TimedOut)));
                 source.handle_answer(world, asked, result.map_err(CallError::Failed), &feeds);
             }
             other => panic!("the control thread hears {other:?}"),
@@ -493,6 +534,7 @@ impl Control {
         let lasting = machine.lasting_events(feed.topic);
         let spec = machine.spec(feed, id, source.saved.generation);
         let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
+        source.found.insert((spec.plan.topics[spec.topic].upstream.clone(), spec.partition));
         let acks = source.saved_acks.clone().map(MirrorEvent::SavedAcks);
         for event in recalled.into_iter().chain(acks).chain(lasting) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
@@ -501,14 +543,14 @@ impl Control {
     }
 
     /// Sends the waiting calls, over a new connection if there is none. A connection that has to
-    /// make way for one to the leader is closed once its calls have ended.
+    /// make way for one to another node is closed once its calls have ended.
     fn send(&mut self, world: &mut World, wires: &mut Wires, index: usize) {
         let source = &mut self.sources[index];
         for side in 0..2 {
             let cluster: &ClusterPlan = [&source.plan.from, &source.plan.to][side];
             let to = (Owner::Control(index), ConnId(side as u32));
             match source.lines[side] {
-                Line::Up if source.wants_leader[side] => {
+                Line::Up if source.wants_leader[side] || source.is_outdated[side] => {
                     if source.in_flight.values().all(|(of, _)| *of != side) {
                         wires.close(world, to.0, to.1);
                     }
@@ -526,9 +568,10 @@ impl Control {
                     source.lines[side] = Line::Dialling;
                     let number = world.cluster(&cluster.key);
                     let wants_leader = std::mem::take(&mut source.wants_leader[side]);
-                    // The first node leads the metadata, whoever leads the partitions.
+                    source.is_outdated[side] = false;
+                    let leader = world.clusters[number].core.nodes().leader();
                     let leader =
-                        wants_leader.then(|| world.clusters[number].nodes[0].address.clone());
+                        wants_leader.then(|| world.clusters[number].nodes[leader].address.clone());
                     wires.connect(world, to, (number, cluster), leader.as_deref());
                 }
                 Line::Down | Line::Dialling => {}

@@ -53,6 +53,9 @@ impl Sim {
 
     /// Only a lost tail excuses anything. A log that keeps no message looks like retention.
     pub fn upstream_skips(&mut self) -> Option<Reach> {
+        if self.world.clusters[EAST].nodes.len() > 1 {
+            return None;
+        }
         let (line, topic) = self.any_line();
         let (place, partition) =
             ((&*topic.name.stream, &*topic.name.topic), self.lines[line].partition);

@@ -9,6 +9,7 @@ use crate::control::paths::PathControllers;
 use crate::iggy_wire::{Request, SendTo};
 use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
+use crate::shard::cluster::view::ClusterView;
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::event::{Failure, Input, Output};
 use crate::shard::mailbox::ShardMessage;
@@ -23,6 +24,8 @@ use crate::sim::memory::Memory;
 use crate::sim::policies::{self, Policies};
 use crate::sim::poll::Table;
 use crate::sim::removal::{Again, Remover};
+use crate::sim::scenario::EAST;
+use crate::sim::surveys::SurveyTask;
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
 
@@ -51,6 +54,8 @@ pub struct Daemon {
     pub control: Control,
     paths: PathControllers,
     pub wires: Wires,
+    /// By cluster, once a connection has shown several nodes.
+    pub surveys: BTreeMap<usize, SurveyTask>,
     /// For the sync of consumer offsets, which takes them.
     pub offset_events: Vec<Input>,
     /// What sources have sent to their workers. The model of each worker takes its own.
@@ -84,6 +89,7 @@ impl Daemon {
             control,
             paths: PathControllers::new(shards),
             wires: Wires::default(),
+            surveys: BTreeMap::new(),
             offset_events: Vec::new(),
             worker_requests: Vec::new(),
         }
@@ -121,7 +127,8 @@ impl Daemon {
             true => 0,
             false => shard.wake,
         });
-        shards.chain([self.control.wake()]).min().unwrap_or(u64::MAX)
+        let surveys = self.surveys.values().map(|survey| survey.wake);
+        shards.chain(surveys).chain([self.control.wake()]).min().unwrap_or(u64::MAX)
     }
 
     /// Handles a due event of the daemon.
@@ -139,6 +146,9 @@ impl Daemon {
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
             Due::News(Owner::Offsets, event) => self.offset_events.push(event),
+            Due::News(Owner::Survey(cluster), event) => {
+                self.surveys.get_mut(&cluster).expect("a survey").handle_event(event);
+            }
             Due::AddRouted(shard, source) => self.shards[usize::from(shard)].add_routed(source),
             Due::Conn(shard, event) => {
                 self.shards[usize::from(shard)].push(world, Input::Conn(event))
@@ -159,6 +169,7 @@ impl Daemon {
     /// Steps every part that has work, and returns the number of shards that ran.
     pub fn turn(&mut self, world: &mut World) -> u64 {
         let clock = world.agenda.clock();
+        self.compare_nodes(world);
         self.control.turn(world, &mut self.wires);
         let mut turns = 0;
         for number in 0..self.shards.len() {
@@ -184,6 +195,39 @@ impl Daemon {
             }
         }
         turns
+    }
+
+    /// Starts and continues the surveys, and publishes their views.
+    fn compare_nodes(&mut self, world: &mut World) {
+        for cluster in 0..world.clusters.len() {
+            if let Some(survey) = self.surveys.get_mut(&cluster) {
+                if survey.turn(world, &mut self.wires) {
+                    let view = survey.view().clone();
+                    self.publish(world, cluster, &view);
+                }
+            } else if self.has_seen_several_nodes(world, cluster) {
+                let survey = SurveyTask::new(world, &self.plan, cluster);
+                self.control.handle_view(cluster, survey.view());
+                self.surveys.insert(cluster, survey);
+            }
+        }
+    }
+
+    fn has_seen_several_nodes(&self, world: &World, cluster: usize) -> bool {
+        let key = &world.clusters[cluster].key;
+        let awaits_view = |shard: &Shard| shard.pipeline.clusters().awaiting_views().contains(key);
+        let is_counted = cluster == EAST && self.control.reaches_upstream();
+        world.clusters[cluster].nodes.len() > 1
+            && (is_counted || self.shards.iter().any(awaits_view))
+    }
+
+    fn publish(&mut self, world: &World, cluster: usize, view: &ClusterView) {
+        self.wires.dial_orders.insert(cluster, view.dial_order());
+        self.control.handle_view(cluster, view);
+        for shard in &self.shards {
+            let dated = Box::new((view.clone(), world.agenda.clock()));
+            shard.push(world, Input::ClusterView(world.clusters[cluster].key.clone(), Some(dated)));
+        }
     }
 
     /// Every mirror feed that runs.

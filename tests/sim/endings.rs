@@ -332,21 +332,7 @@ fn run(seed: u64) {
 
 #[test]
 fn logs_that_end_at_any_moment_are_neither_mixed_nor_lost_silently() {
-    if let Some(seed) = seeds::variable("SEED") {
-        return run(seed);
-    }
-    let count = seeds::variable("SEEDS").unwrap_or(300) as usize;
-    let outcomes = seeds::on_all_cores(count, |seed| {
-        let why = seeds::quietly(|| run(seed as u64)).err()?;
-        Some(format!("SEED={seed}: {}", seeds::first_words(&why, 300)))
-    });
-    let failed: Vec<_> = outcomes.into_iter().flatten().collect();
-    assert!(
-        failed.is_empty(),
-        "{} seeds failed:\n{}",
-        failed.len(),
-        failed[..failed.len().min(20)].join("\n")
-    );
+    seeds::run_trials(300, run);
 }
 
 /// These seeds have found a leak while append times stood still, a lag of 0 in a paused feed whose

@@ -215,6 +215,7 @@ impl Sim {
         if let Some(reach) = self.befall(fault) {
             self.note(fault, &reach, met);
         }
+        self.world.clusters[WEST].depose_failed_nodes();
     }
 
     /// Applies a fault and returns its scope; `None` if it has had no effect yet.
@@ -511,10 +512,8 @@ impl Sim {
                 count > 1 && cluster.routes
             }
             _ => {
-                let was_up = replace(&mut cluster.nodes[node].up, false);
-                if let Some(daemon) = &mut self.daemon {
-                    daemon.wires.cut(&mut self.world, WEST, Some(node));
-                }
+                let was_up = cluster.nodes[node].up;
+                self.hide_node(WEST, node);
                 was_up
             }
         }

@@ -359,7 +359,7 @@ fn what_the_copy_of_a_deleted_topic_loses_is_reported_once() {
 fn a_cluster_whose_copy_of_a_deleted_topic_stays_short_is_suspected_once() {
     for (way, reports) in [(Way::CrashWithoutLoss, 0), (Way::CrashReusesOffsets, 1)] {
         let mut scenario = Scenario::plain(Policy::Stop, false, String::new());
-        scenario.nodes = 3;
+        scenario.layouts[WEST].count = 3;
         let mut sim = start_scenario(0, scenario, false);
         sim.write(0, 20);
         sim.run_for(VERDICT);

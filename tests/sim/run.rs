@@ -9,6 +9,7 @@ use crate::shard::snapshot::FeedSnapshot;
 use crate::sim::agenda::Due;
 use crate::sim::births::Births;
 use crate::sim::capture::Captures;
+use crate::sim::claims::Claims;
 use crate::sim::coverage::{Coverage, Met, Reach, State};
 use crate::sim::crash::skips_offsets;
 use crate::sim::daemon::{Daemon, Shard};
@@ -16,6 +17,7 @@ use crate::sim::exactly_once;
 use crate::sim::faults::{self, Fault};
 use crate::sim::file::{self, Logs};
 use crate::sim::invariants;
+use crate::sim::nodes::has_node_faults;
 use crate::sim::offsets::{Consumers, Task};
 use crate::sim::oracle;
 use crate::sim::policies::Policies;
@@ -65,6 +67,7 @@ pub struct Sim {
     pub births: Option<Births>,
     pub captures: Captures,
     pub figures: Figures,
+    pub claims: Claims,
     pub crashes_often: bool,
     scenario: Scenario,
     generator: Option<Generator>,
@@ -85,7 +88,10 @@ pub fn run(seed: u64, is_told: bool) -> Figures {
 
 /// The same with consumer groups, whose offsets the daemon syncs.
 pub fn run_with_consumers(seed: u64, is_told: bool) {
-    play(Sim { consumers: Some(Consumers::new(seed)), ..Sim::new(seed, is_told) });
+    let mut sim = Sim { consumers: Some(Consumers::new(seed)), ..Sim::new(seed, is_told) };
+    // The model of the sync's connections stays with one node.
+    sim.scenario.has_node_faults = false;
+    play(sim);
 }
 
 fn play(mut sim: Sim) -> Figures {
@@ -124,6 +130,9 @@ impl Sim {
         let births = Births::of(seed).filter(|_| !scenario.is_tight);
         scenario.has_patterns = births.is_some();
         scenario.is_far = is_far(seed) && !scenario.is_tight;
+        if has_node_faults(seed) {
+            scenario.draw_nodes(seed);
+        }
         let mut clusters = scenario.clusters(&mut rng, seed);
         if seed % 9 == 4 {
             clusters[crate::sim::scenario::WEST].send_limit = 20_000;
@@ -144,6 +153,7 @@ impl Sim {
             births,
             captures,
             figures,
+            claims: Claims::default(),
             crashes_often: skips_offsets(seed),
             scenario,
             generator,
@@ -183,6 +193,7 @@ impl Sim {
         let tight = self.scenario.tight_part(shards, self.plan.routed.len());
         self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards, tight));
         self.consumers.iter_mut().for_each(|it| it.task = Task::new());
+        self.claims = Claims::default();
     }
 
     /// The process is gone at once.
@@ -207,6 +218,9 @@ impl Sim {
 
     fn act(&mut self) {
         self.change_topics();
+        if self.scenario.has_node_faults && self.rng.u8(0..8) == 0 {
+            self.strike_any_node();
+        }
         match self.rng.u8(0..100) {
             0..=14 => {
                 let fault = self.any_fault();
@@ -347,6 +361,7 @@ impl Sim {
         self.figures.digest = seen.iter().fold(0, |sum: u64, n| (sum ^ n).wrapping_mul(PRIME));
         self.world.story.look(daemon, self.world.agenda.clock());
         invariants::check(&self.world, daemon, &self.topics, &self.lines);
+        self.claims.check(&mut self.world, daemon, &self.topics, &self.lines);
         self.captures.check(&mut self.world);
         poll::check(&mut self.world);
         self.generator.iter_mut().for_each(|it| it.check(&mut self.world));

@@ -23,7 +23,32 @@ pub const WEST: usize = 1;
 
 /// Of every mirrored topic, on both sides.
 pub const STREAM: &str = "shop";
-const NODES: [&str; 3] = ["10.2.0.1:1", "10.2.0.2:1", "10.2.0.3:1"];
+/// The addresses of the nodes, by cluster.
+const NODES: [[&str; 5]; 2] = [
+    ["10.1.0.1:1", "10.1.0.2:1", "10.1.0.3:1", "10.1.0.4:1", "10.1.0.5:1"],
+    ["10.2.0.1:1", "10.2.0.2:1", "10.2.0.3:1", "10.2.0.4:1", "10.2.0.5:1"],
+];
+
+/// The nodes of one cluster.
+#[derive(Clone, Copy)]
+pub struct Layout {
+    pub count: usize,
+    /// Those that the configuration names.
+    named: &'static [usize],
+}
+
+impl Layout {
+    const SINGLE: Layout = Layout { count: 1, named: &[0] };
+
+    fn draw(rng: &mut fastrand::Rng, count: usize) -> Layout {
+        let choices: [&[usize]; 4] = match count {
+            1 => return Layout::SINGLE,
+            3 => [&[0], &[0, 1, 2], &[1, 2], &[2, 0, 1]],
+            _ => [&[0], &[3], &[2, 0, 1], &[4, 3, 2, 1, 0]],
+        };
+        Layout { count, named: choices[rng.usize(0..choices.len())] }
+    }
+}
 
 /// Whether the mirror of this seed reads ahead.
 pub fn is_far(seed: u64) -> bool {
@@ -54,9 +79,9 @@ pub struct Scenario {
     /// The mirror discovers its topics.
     pub has_patterns: bool,
     is_balanced: bool,
-    pub nodes: usize,
-    /// Those that the configuration names.
-    named: &'static [usize],
+    /// By cluster.
+    pub layouts: [Layout; 2],
+    pub has_node_faults: bool,
     state_interval: u64,
     /// Routed sources, as their part of the configuration.
     sources: String,
@@ -92,7 +117,6 @@ impl Scenario {
             _ => {}
         }
         let nodes = [1, 1, 3][rng.usize(0..3)];
-        let named: [&[usize]; 4] = [&[0], &[0, 1, 2], &[1, 2], &[2, 0, 1]];
         Scenario {
             topics,
             policy: [Policy::Stop, Policy::GoOn][rng.usize(0..2)],
@@ -100,8 +124,8 @@ impl Scenario {
             is_far: false,
             has_patterns: false,
             is_balanced: false,
-            nodes,
-            named: if nodes == 1 { &[0] } else { named[rng.usize(0..named.len())] },
+            layouts: [Layout::SINGLE, Layout::draw(rng, nodes)],
+            has_node_faults: false,
             state_interval: [0, 50, 500][rng.usize(0..3)],
             sources,
         }
@@ -116,11 +140,20 @@ impl Scenario {
             is_far: false,
             has_patterns: false,
             is_balanced,
-            nodes: 1,
-            named: &[0],
+            layouts: [Layout::SINGLE; 2],
+            has_node_faults: false,
             state_interval: 50,
             sources,
         }
+    }
+
+    /// Gives each cluster one, three or five nodes, which fail one by one.
+    pub fn draw_nodes(&mut self, seed: u64) {
+        let mut rng = fastrand::Rng::with_seed(seed.rotate_left(32));
+        let pairs = [[3, 1], [3, 1], [5, 1], [3, 3], [3, 5], [5, 3], [5, 5], [1, 3], [1, 5]];
+        let counts = pairs[rng.usize(0..pairs.len())];
+        self.layouts = counts.map(|count| Layout::draw(&mut rng, count));
+        self.has_node_faults = true;
     }
 
     /// What a shard may buffer where that is little: the shares, and one more for all of them.
@@ -132,8 +165,8 @@ impl Scenario {
 
     /// The clusters, with the topics upstream.
     pub fn clusters(&self, rng: &mut fastrand::Rng, seed: u64) -> Vec<Cluster> {
-        let mut east = Cluster::new("east", &["10.1.0.1:1"]);
-        let mut west = Cluster::new("west", &NODES[..self.nodes]);
+        let mut east = Cluster::new("east", &NODES[EAST][..self.layouts[EAST].count]);
+        let mut west = Cluster::new("west", &NODES[WEST][..self.layouts[WEST].count]);
         // The two lowest bits choose the releases. The regressions were found on 0.9.
         let bits = if REGRESSIONS.contains(&seed) { 0 } else { seed };
         for (cluster, bit) in [(&mut east, 1), (&mut west, 2)] {
@@ -169,8 +202,9 @@ impl Scenario {
 
     pub fn plan(&self, policy: Policy) -> Arc<Config> {
         let mut text = "[daemon]\nstate_dir = \"/state\"\n".to_owned();
-        let west: Vec<&str> = self.named.iter().map(|node| NODES[*node]).collect();
-        for (key, addresses) in [("east", &["10.1.0.1:1"][..]), ("west", &west)] {
+        for (key, side) in [("east", EAST), ("west", WEST)] {
+            let named = self.layouts[side].named.iter();
+            let addresses: Vec<&str> = named.map(|node| NODES[side][*node]).collect();
             let keys = "username = \"iggy\"\npassword = \"iggy\"\nrequest_timeout = \"2s\"";
             let _ = writeln!(
                 text,

@@ -104,6 +104,25 @@ pub fn run_those(is_wanted: impl Fn(u64) -> bool) {
     assert_eq!(failed.collect::<Vec<_>>(), []);
 }
 
+/// Runs a trial with the seed `SEED`, or with the first `SEEDS` or `count` ones.
+pub fn run_trials(count: u64, run: fn(u64)) {
+    if let Some(seed) = variable("SEED") {
+        return run(seed);
+    }
+    let count = variable("SEEDS").unwrap_or(count) as usize;
+    let outcomes = on_all_cores(count, |seed| {
+        let why = quietly(|| run(seed as u64)).err()?;
+        Some(format!("SEED={seed}: {}", first_words(&why, 300)))
+    });
+    let failed: Vec<_> = outcomes.into_iter().flatten().collect();
+    assert!(
+        failed.is_empty(),
+        "{} seeds failed:\n{}",
+        failed.len(),
+        failed[..failed.len().min(20)].join("\n")
+    );
+}
+
 /// Runs CI's seeds, or those that the environment names, and checks their coverage.
 pub fn run_all() {
     let first = variable("FIRST_SEED").unwrap_or(0);

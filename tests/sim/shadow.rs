@@ -72,6 +72,11 @@ impl Line {
         self.excuses.extend([reason::HISTORY_CHANGED.code, reason::DIVERGED.code]);
     }
 
+    /// Whether upstream still has the log that was first copied.
+    pub fn has_first_log(&self) -> bool {
+        !self.excuses.contains(reason::HISTORY_CHANGED.code)
+    }
+
     /// The number of the first message at or above an upstream offset.
     pub fn number_at(&self, offset: u64) -> u64 {
         let below = |hole: &Range<u64>| hole.end.min(offset).saturating_sub(hole.start);

@@ -82,6 +82,8 @@ pub struct Wires {
     links: BTreeMap<u64, Link>,
     session_caches: Vec<((Owner, usize), SessionCache)>,
     last: u64,
+    /// By cluster, the nodes that are dialled before the configured ones.
+    pub dial_orders: BTreeMap<usize, Vec<Arc<str>>>,
 }
 
 impl Wires {
@@ -104,7 +106,9 @@ impl Wires {
                 self.session_caches.push(((owner, cluster), SessionCache::default()));
                 self.session_caches[self.session_caches.len() - 1].1.clone()
             });
-        let (plan, mut rng) = (Arc::new(plan.clone()), world.rng.fork());
+        let addresses = self.addresses_to_dial(cluster, plan);
+        let plan = Arc::new(ClusterPlan { addresses, ..plan.clone() });
+        let mut rng = world.rng.fork();
         let entropy = Box::new(move |bytes: &mut [u8]| rng.fill(bytes));
         let node = wanted.map(Arc::from);
         let client = Client::new(ClientOptions {
@@ -119,6 +123,13 @@ impl Wires {
         let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
         self.links.insert(number, link);
         self.drive(world, number, |_, _| ());
+    }
+
+    fn addresses_to_dial(&self, cluster: usize, plan: &ClusterPlan) -> Vec<String> {
+        let known = self.dial_orders.get(&cluster).into_iter().flatten();
+        let known: Vec<String> = known.map(ToString::to_string).collect();
+        let others = plan.addresses.iter().filter(|address| !known.contains(address));
+        known.iter().chain(others).cloned().collect()
     }
 
     /// Closes a connection at the daemon's command.

@@ -63,7 +63,7 @@ struct TrackedFeed {
 
 /// The backlogs of one source.
 #[derive(Debug, Default)]
-pub(super) struct Backlogs {
+pub(crate) struct Backlogs {
     feeds: HashMap<FeedId, TrackedFeed>,
     /// The topics that have had a backlog, each with the time of its next lookup.
     topics: HashMap<TopicName, (Millis, Retention)>,

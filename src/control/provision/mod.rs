@@ -60,6 +60,7 @@ use crate::config::{MirrorOptions, MirrorPlan, OnDestinationLost, TopicPlan};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request};
 use crate::ingest::evidence::Evidence;
+use crate::sabotage::UnitSabotage;
 use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
@@ -440,7 +441,9 @@ impl Provisioner {
             let is_unlisted = self.discovery.as_ref().is_some_and(|it| it.has_overlooked(name));
             let copies = copies_of(&self.topics, name).filter(|copy| !copy.is_held);
             let found = if is_unlisted { Some(0) } else { copies.map(|it| it.added.len()).min() };
-            if let Some(unfound) = found.and_then(|count| topic.partitions.get(count)) {
+            if let Some(unfound) = found.and_then(|count| topic.partitions.get(count))
+                && !UnitSabotage::UnfoundPartitionIgnored.is_on()
+            {
                 covered_at = covered_at.min(unfound.absent_at?);
             }
         }

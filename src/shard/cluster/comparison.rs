@@ -14,6 +14,10 @@ use super::inventory::{NodeInventory, ShownTopic};
 use crate::batch::TopicName;
 use crate::ingest::evidence::{AgreedPartition, AgreedTopic};
 
+/// Iggy commits a message once half of its replicas have it, but never waits for more than these.
+/// That is a majority of three or five replicas, and less than one of four or seven.
+const MAX_COMMIT_QUORUM: usize = 3;
+
 pub(super) type AgreedTopics = BTreeMap<TopicName, AgreedTopic>;
 
 /// The answers of distinct nodes in one round.
@@ -73,8 +77,8 @@ impl Votes<'_> {
     }
 }
 
-/// The highest end that a majority of a partition's `replicas` can have reached, or `None` if the
-/// `silent` nodes could be such a majority. A node without a replica shows the end 0.
+/// The highest end that a quorum of a partition's `replicas` can have reached, or `None` if the
+/// `silent` nodes could be such a quorum. A node without a replica shows the end 0.
 fn committed_end(mut ends: Vec<u64>, replicas: usize, silent: usize) -> Option<u64> {
     ends.sort_unstable_by(|a, b| b.cmp(a));
     // With one or two replicas, every commit includes the one that answers the polls.
@@ -83,7 +87,8 @@ fn committed_end(mut ends: Vec<u64>, replicas: usize, silent: usize) -> Option<u
     }
     let answering_replicas = ends.iter().filter(|end| **end > 0).count();
     let silent_replicas = silent.min(replicas.saturating_sub(answering_replicas));
-    ends.get((replicas / 2).checked_sub(silent_replicas)?).copied()
+    let quorum = replicas.div_ceil(2).min(MAX_COMMIT_QUORUM);
+    ends.get((quorum - 1).checked_sub(silent_replicas)?).copied()
 }
 
 /// How one node differs from its cluster, beyond the delay of a healthy follower.
@@ -195,5 +200,11 @@ mod tests {
         assert_eq!(committed_end(vec![0, 0, 90, 100, 120], 3, 0), Some(100));
         assert_eq!(committed_end(vec![0, 90, 100], 3, 2), Some(100));
         assert_eq!(committed_end(vec![0, 0, 90], 3, 2), None);
+    }
+
+    #[test]
+    fn fewer_replicas_than_a_majority_commit_in_groups_of_four_or_seven() {
+        assert_eq!(committed_end(vec![5, 5, 9, 9], 4, 0), Some(9));
+        assert_eq!(committed_end(vec![5, 5, 5, 5, 9, 9, 9], 7, 0), Some(9));
     }
 }

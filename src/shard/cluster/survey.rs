@@ -16,11 +16,14 @@ use super::read_choice::{Candidate, ReadChoice};
 use super::view::{ClusterView, NodeHealth, NodeView, Quorum};
 use crate::config::same_address;
 use crate::ingest::evidence::{Evidence, MajorityTopics, TopicScope};
+use crate::sabotage::UnitSabotage;
 use crate::shard::event::Place;
 use crate::time::{Millis, Now};
 
 /// A healthy follower learns of a commit at most this late.
 pub(crate) const COMMIT_DELAY: Duration = Duration::from_millis(500);
+/// Followers go on naming a leader for this long after they last heard of its commits.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The least time between two rounds. It exceeds [`COMMIT_DELAY`], so that a healthy follower has
 /// everything that the previous round has found.
 const MIN_PAUSE: Duration = Duration::from_millis(750);
@@ -232,6 +235,9 @@ impl ClusterSurvey {
 
     fn is_due(&self, node: &SurveyedNode, now: Millis) -> bool {
         let is_unreached = !node.is_configured && node.view.answered_at.is_none();
+        if is_unreached && UnitSabotage::AdvertisedNodesUnused.is_on() {
+            return false;
+        }
         let is_resting = is_unreached
             && self.view.quorum != Quorum::Lost
             && node.asked.is_some_and(|(_, at)| now.since(at) < UNREACHED_PAUSE);
@@ -342,6 +348,8 @@ impl ClusterSurvey {
             silent_count: node_count.saturating_sub(heard).min(node_count / 2),
         };
         let mut agreed = counted.agreed_topics();
+        let is_leader_silent =
+            leader_name.is_none() || (self.view.leader.is_some() && counted.leader.is_none());
         let fresh_leader = leader_name.as_deref().filter(|_| round.asks_rosters);
         self.judge_nodes(votes, fresh_leader, &mut agreed);
         self.remember_answers(votes, has_majority);
@@ -353,7 +361,7 @@ impl ClusterSurvey {
         self.steady = self.steady.take().or(leader_name.map(|name| (name, round.began_at)));
         date_new_partitions(&mut agreed, self.view.evidence.majority());
         self.agreed = Arc::new(agreed);
-        self.update_evidence(round, heard);
+        self.update_evidence(round, heard, hidden_period(is_leader_silent));
         self.view.in_use = self.choice.chosen().cloned();
         self.view.node_count = node_count;
         let shown = self.nodes.iter().filter(|node| self.is_shown(node));
@@ -433,6 +441,8 @@ impl ClusterSurvey {
         let in_use = self.nodes.iter().find(|it| Some(&it.view.address) == self.choice.chosen());
         if in_use.is_none_or(|node| node.has_failed || node.is_alias) {
             self.choice.give_up();
+        } else if UnitSabotage::NodeNeverLeft.is_on() {
+            return;
         }
         let mut candidates = Vec::new();
         for Vote { index, inventory, .. } in votes {
@@ -443,12 +453,12 @@ impl ClusterSurvey {
         self.choice.update(&candidates, self.view.leader.as_ref());
     }
 
-    fn update_evidence(&mut self, round: &Round, heard: usize) {
+    fn update_evidence(&mut self, round: &Round, heard: usize, hidden_period: Duration) {
         let failed = self.nodes.iter().filter(|node| node.is_configured && node.has_failed);
         let could_reach_majority = heard + failed.count() >= self.roster.majority();
         let view = &mut self.view;
         if heard >= self.roster.majority() {
-            let delay = COMMIT_DELAY.as_millis() as u64;
+            let delay = hidden_period.as_millis() as u64;
             view.quorum = Quorum::Reached;
             view.evidence = Evidence::Majority(MajorityTopics {
                 as_of: round.began_at.0.checked_sub(delay).map(Millis),
@@ -473,6 +483,18 @@ impl ClusterSurvey {
     fn is_shown(&self, node: &SurveyedNode) -> bool {
         let is_known = node.is_configured || node.view.answered_at.is_some();
         (is_known || !self.roster.are_all_configured()) && !self.is_duplicate(node)
+    }
+}
+
+/// How old a commit can be that no answering node shows. The followers of a leader that has stopped
+/// learn of its last commits only when they elect another one.
+fn hidden_period(is_leader_silent: bool) -> Duration {
+    if is_leader_silent && !UnitSabotage::ElectionIgnored.is_on() {
+        ELECTION_TIMEOUT + COMMIT_DELAY
+    } else if UnitSabotage::CommitDelayIgnored.is_on() {
+        Duration::ZERO
+    } else {
+        COMMIT_DELAY
     }
 }
 

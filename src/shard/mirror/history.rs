@@ -1,9 +1,9 @@
 //! Decides whether the upstream partition is still the log that was copied, and applies
 //! `on_history_changed` when it is not.
 //!
-//! Every node shows only committed messages, so a different message always means another history.
-//! A short log or an older topic may only mean that the node lags. In a cluster the feed therefore
-//! waits, and reports what it sees, until a majority of the nodes shows the same.
+//! A short log or an older topic may only mean that the node lags, and a different message that it
+//! has missed a purge. In a cluster the feed therefore waits, and reports what it sees, until a
+//! majority of the nodes supports that node.
 //!
 //! However a log ends, [`UpstreamHistory::close_account`] records its uncopied messages before the
 //! policy applies. The policy decides only what happens next.
@@ -21,6 +21,7 @@ use crate::config::{MirrorPlan, OnHistoryChanged};
 use crate::iggy_wire::{MessageView, PartitionInfo, Polled, TopicInfo};
 use crate::ingest::evidence::{AgreedTopic, Evidence};
 use crate::ingest::history::is_from_deleted_topic;
+use crate::sabotage::UnitSabotage;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::clusters::KnownClusters;
@@ -205,9 +206,17 @@ impl UpstreamHistory {
     }
 
     /// Replaces the feed's `own` condition if it is only waiting for a topic that was deleted.
-    pub fn condition_if_topic_deleted(&self, own: Condition, lag: u64, now: Now) -> Condition {
+    pub fn condition_if_topic_deleted(
+        &self,
+        own: Condition,
+        lag: u64,
+        now: Now,
+        clusters: &KnownClusters,
+    ) -> Condition {
         let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
-        if !is_waiting || !self.absence.is_routine() {
+        // Without a majority, the node may be one that has returned with an empty disk.
+        let is_credible = self.absence.is_topic_deleted || self.evidence(clusters).is_current();
+        if !is_waiting || !is_credible || !self.absence.is_routine() {
             return own;
         }
         let detail = describe_deleted(&self.topic);
@@ -280,7 +289,27 @@ impl UpstreamHistory {
     pub fn is_short_log_conclusive(&self, ctx: &Ctx<'_>, since: Millis, offset: u64) -> bool {
         let is_short =
             |it: &AgreedTopic| it.ends_below(self.topic_created_at, self.partition_id, offset);
-        !self.may_be_lagging_follower(ctx) || self.settled_topic(ctx, since).is_some_and(is_short)
+        !self.may_be_lagging_follower(ctx)
+            || self.settled_topic(ctx, since).is_some_and(is_short)
+            || UnitSabotage::MinorityConfirmsPurge.is_on()
+    }
+
+    /// Makes the feed wait unless a majority supports the node that has shown the difference in
+    /// `detail`. Any other node may have kept a log that the cluster has replaced.
+    pub fn require_supported_node(&self, ctx: &Ctx<'_>, detail: &str) -> Flow {
+        let evidence = self.evidence(&ctx.conns.clusters);
+        if matches!(evidence, Evidence::OneNode) || UnitSabotage::MinorityShowsFork.is_on() {
+            return Continue(());
+        }
+        let slot = ctx.conns.slot(self.conn);
+        let in_use = ctx.conns.clusters.view(&self.plan.from.key).and_then(|it| it.node_in_use());
+        let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
+        let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed);
+        if evidence.is_current() && is_agreed && (is_in_use || slot.capabilities.polls_primaries) {
+            return Continue(());
+        }
+        let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail.to_owned());
+        retry_later(reason, detail)
     }
 
     fn settled_topic<'a>(&self, ctx: &'a Ctx<'_>, since: Millis) -> Option<&'a AgreedTopic> {
@@ -381,6 +410,9 @@ impl UpstreamHistory {
         ctx: &mut Ctx<'_>,
         detail: String,
     ) -> Flow {
+        if !UnitSabotage::MinorityConfirmsPurge.is_on() {
+            self.require_supported_node(ctx, &detail)?;
+        }
         let (name, known) = (&self.topic, checkpoint.state_entry().upstream_created_at);
         let detail = format!(
             "{detail}; upstream topic {name} is still the one created at {}: it lost \

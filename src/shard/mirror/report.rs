@@ -125,7 +125,8 @@ impl<'a> FeedReport<'a> {
         let lag_messages = end.saturating_sub(position);
         let awaited_memory = self.poller.awaited_memory_name();
         let own = health.current_condition(now, plan, awaited_memory, checkpoint.last_error());
-        let own = upstream.history.condition_if_topic_deleted(own, lag_messages, now);
+        let own =
+            upstream.history.condition_if_topic_deleted(own, lag_messages, now, &conns.clusters);
         let has_backlog = end > position || known_end.is_none();
         let is_throttled = has_backlog && upstream.throttle.has_delayed_recently(now.mono);
         let own = own.or_note(reason::THROTTLED, || {

@@ -112,7 +112,7 @@ pub struct Slot {
     /// The source that owns the slot. It is empty once that source has been removed.
     source: SourceKey,
     side: Side,
-    cluster: Arc<ClusterPlan>,
+    pub(crate) cluster: Arc<ClusterPlan>,
     node: Option<Arc<str>>,
     state: SlotState,
     backoff: Backoff,

@@ -259,7 +259,8 @@ impl QuorumRead {
     }
 
     /// Evaluates the nodes' answers. Both an end offset and a missing topic need a majority, and a
-    /// single node that has the topic disproves that it is missing.
+    /// single node that has the topic disproves that it is missing, unless the majority has left
+    /// that node behind.
     fn decide_by_majority(
         mut self,
         leader: &DestinationLeader,
@@ -269,10 +270,12 @@ impl QuorumRead {
         let Some(nodes) = ctx.conns.nodes(conn) else {
             return Break(FeedTransition::ResumeAgain);
         };
+        let view = ctx.conns.clusters.view(&ctx.conns.slot(conn).cluster.key);
         let mut counted = Vec::new();
         for vote in &self.node_queries {
             match (&vote.answer, &self.missing_topic_detail) {
                 (Some(Ok(shown)), None) => counted.push(shown.clone()),
+                (Some(Ok(_)), Some(_)) if view.is_some_and(|it| it.has_lost(&vote.address)) => {}
                 (Some(Ok(_)), Some(detail)) => {
                     let detail = format!("{detail}; {} shows it, so this node lags", vote.address);
                     return retry_later(reason::DESTINATION_NOT_READY, detail);

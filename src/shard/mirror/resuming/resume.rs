@@ -807,12 +807,14 @@ impl Resume {
             ComparisonOutcome::Diverged(detail) => {
                 // The copies end where a hole begins.
                 let end = if let Some(Hole::Between { from, .. }) = tail.hole { from } else { end };
+                copy.history.require_supported_node(ctx, &detail)?;
                 self.confirm_difference(copy.checkpoint, &detail)?;
                 fail_different_logs(copy, detail, end)
             }
             ComparisonOutcome::OtherHistory(ref detail)
             | ComparisonOutcome::HistoryLost(ref detail) => {
                 if matches!(outcome, ComparisonOutcome::OtherHistory(_)) {
+                    copy.history.require_supported_node(ctx, detail)?;
                     self.confirm_difference(copy.checkpoint, detail)?;
                 }
                 // Messages beyond the expected end were copied without an ack, and are not lost.
