@@ -128,6 +128,7 @@ fn hide_majority(sim: &mut Sim) {
 }
 
 fn await_copy(sim: &mut Sim) {
+    sim.wake_feeds_at_failed_nodes();
     let began_at = sim.world.agenda.wall();
     let deadline = sim.world.agenda.now() + FOLLOWING;
     loop {
@@ -161,10 +162,13 @@ fn a_mirror_follows_the_majority_and_tells_the_truth() {
     seeds::run_trials(300, run);
 }
 
-/// A node that had missed the deletion of a destination topic kept its feed waiting for ever.
 #[test]
 fn seeds_that_have_found_faults_of_nodes_pass() {
+    // A node that had missed the deletion of a destination topic kept its feed waiting for ever.
     seeds::run_one(96);
+    // A capture and a mirror stayed with a destination node that had returned empty.
+    seeds::run_one(523);
+    run(205);
 }
 
 #[test]

@@ -66,11 +66,6 @@ impl Cluster {
             self.core.nodes().elect_among(&healthy);
         }
     }
-
-    fn recover(&mut self, node: usize) {
-        self.core.rejoin(node);
-        self.nodes[node].up = true;
-    }
 }
 
 impl Sim {
@@ -116,7 +111,7 @@ impl Sim {
             }
             NodeFault::TakesPartitions => cluster.core.nodes().set_primary(Some(node)),
             NodeFault::Recovers => {
-                cluster.failed_nodes().into_iter().for_each(|node| cluster.recover(node));
+                cluster.failed_nodes().into_iter().for_each(|node| self.recover_node(side, node));
             }
         }
     }
@@ -127,7 +122,25 @@ impl Sim {
         let failed = cluster.failed_nodes();
         if failed.len() == cluster.nodes.len() / 2 {
             self.world.story.tell(|| format!("{} has caught up", cluster.nodes[failed[0]].address));
-            cluster.recover(failed[0]);
+            self.recover_node(side, failed[0]);
+        }
+    }
+
+    fn recover_node(&mut self, side: usize, node: usize) {
+        let cluster = &mut self.world.clusters[side];
+        cluster.core.rejoin(node);
+        cluster.nodes[node].up = true;
+        // No writer could notice that a log shrinks between its look at the end and its send.
+        if side == WEST {
+            self.disconnect_node(side, node);
+        }
+    }
+
+    /// Gives every feed something to send if the destination has a failed node. A feed that is idle
+    /// there learns only from a refusal that the majority has lost a tail.
+    pub fn wake_feeds_at_failed_nodes(&mut self) {
+        if !self.world.clusters[WEST].failed_nodes().is_empty() {
+            (0..self.lines.len()).for_each(|line| self.write(line, 1));
         }
     }
 

@@ -115,7 +115,10 @@ impl DestinationLeader {
     }
 
     pub fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
-        if std::mem::take(&mut self.must_use_configured_address) {
+        // A node that has returned empty shows no topic by which another one could be verified.
+        let is_stranded = self.trusted_topic_created_at.is_none()
+            && ctx.conns.is_doubted(self.conn, ctx.now.mono);
+        if std::mem::take(&mut self.must_use_configured_address) || is_stranded {
             self.use_configured_address(ctx);
         }
     }

@@ -178,6 +178,11 @@ impl NodeRoutes {
                 self.failed_write.take_if(|failed| failed.target == target);
                 if (ServerError { code }).is_exists() {
                     self.handle_accepted(ctx, conn, target);
+                } else if (ServerError { code }).needs_lookup()
+                    && ctx.conns.is_doubted(conn, ctx.now.mono)
+                {
+                    // A node that has returned empty lacks topics that the cluster has.
+                    self.move_on(ctx, target);
                 }
             }
             Err(failure) => return self.handle_failure(ctx, conn, target, failure),
