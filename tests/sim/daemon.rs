@@ -24,7 +24,7 @@ use crate::sim::memory::Memory;
 use crate::sim::policies::{self, Policies};
 use crate::sim::poll::Table;
 use crate::sim::removal::{Again, Remover};
-use crate::sim::scenario::EAST;
+use crate::sim::scenario::{EAST, WEST};
 use crate::sim::surveys::SurveyTask;
 use crate::sim::wire::Wires;
 use crate::sim::world::World;
@@ -202,6 +202,11 @@ impl Daemon {
         for cluster in 0..world.clusters.len() {
             if let Some(survey) = self.surveys.get_mut(&cluster) {
                 if survey.turn(world, &mut self.wires) {
+                    if cluster == WEST {
+                        survey.set_routed_topics(
+                            self.shards.iter().flat_map(|it| it.routed_topics(world)),
+                        );
+                    }
                     let view = survey.view().clone();
                     self.publish(world, cluster, &view);
                 }
@@ -345,6 +350,13 @@ impl Daemon {
 }
 
 impl Shard {
+    /// The existing topics that routed sources send to.
+    fn routed_topics(&self, world: &World) -> Vec<TopicName> {
+        let feeds = self.pipeline.routed_status_reports(world.agenda.clock());
+        let all = feeds.iter().flat_map(|feed| &feed.destinations);
+        all.filter(|it| it.partitions.is_some()).map(|it| it.topic.clone()).collect()
+    }
+
     fn push(&self, world: &World, input: Input) {
         let before = world.policies.as_ref().map(|it| it.introduce(&input)).unwrap_or_default();
         before.into_iter().chain([input]).for_each(|input| self.queue.push_input(input));

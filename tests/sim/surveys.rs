@@ -11,8 +11,10 @@ use tokio::sync::oneshot;
 use crate::admin_client::AdminError;
 use crate::admin_client::inspect::inspect;
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
+use crate::batch::TopicName;
 use crate::config::{ClusterPlan, Config};
 use crate::control::clusters::ClusterUse;
+use crate::ingest::evidence::TopicScope;
 use crate::shard::cluster::inventory::{Inspection, NodeInventory};
 use crate::shard::cluster::survey::{ClusterSurvey, InspectionResult};
 use crate::shard::cluster::view::{ClusterView, NodeView};
@@ -74,6 +76,7 @@ pub struct SurveyTask {
     cluster: usize,
     plan: Arc<ClusterPlan>,
     survey: ClusterSurvey,
+    mirrored: TopicScope,
     /// By the node's number, which is also that of its connection.
     clients: Vec<NodeClient>,
     in_flight: BTreeMap<Ticket, QueuedCall>,
@@ -90,19 +93,28 @@ impl SurveyTask {
         }
         let plan = usage.plan.expect("the mirror uses both clusters");
         let mut survey = ClusterSurvey::new(&plan.addresses);
-        survey.set_scope(usage.scope);
+        let mirrored = usage.scope;
+        survey.set_scope(mirrored.clone());
         survey.set_idle_pause(usage.idle_pause);
         let nodes = world.clusters[cluster].nodes.iter();
         let clients = nodes.map(|node| NodeClient::new(key, node.address.clone())).collect();
         let in_flight = BTreeMap::new();
-        SurveyTask { cluster, plan, survey, clients, in_flight, last_ticket: 0, wake: 0 }
+        SurveyTask { cluster, plan, survey, mirrored, clients, in_flight, last_ticket: 0, wake: 0 }
     }
 
     pub fn view(&self) -> &ClusterView {
         self.survey.view()
     }
 
-    pub fn hurry(&mut self) {
+    /// Compares these destinations of routed sources too, from the next round on.
+    pub fn set_routed_topics(&mut self, topics: impl Iterator<Item = TopicName>) {
+        let mut scope = self.mirrored.clone();
+        scope.names.extend(topics);
+        self.survey.set_scope(scope);
+        self.wake = self.wake.min(self.survey.poll_timeout().0);
+    }
+
+    fn hurry(&mut self) {
         self.survey.hurry();
         self.wake = 0;
     }
