@@ -179,7 +179,8 @@ impl NodeRoutes {
                 if (ServerError { code }).is_exists() {
                     self.handle_accepted(ctx, conn, target);
                 } else if (ServerError { code }).needs_lookup()
-                    && ctx.conns.is_doubted(conn, ctx.now.mono)
+                    && (ctx.conns.is_doubted(conn, ctx.now.mono)
+                        || !self.has_new_topic(ctx.now.mono))
                 {
                     // A node that has returned empty lacks topics that the cluster has.
                     self.move_on(ctx, target);
