@@ -199,10 +199,9 @@ impl Config {
     }
 
     /// Gives the source a transform, which makes it a routed mirror.
-    pub fn routed(mut self) -> Config {
-        self.keys[SOURCE].retain(|(key, _)| key != "state_interval");
+    pub fn routed(self) -> Config {
         let transforms: toml::Table = "delete_fields.fields = ['a']".parse().expect("TOML");
-        self.source("transforms", transforms)
+        self.without_source_key("state_interval").source("transforms", transforms)
     }
 
     /// One more source between the same clusters, with the other one's keys.

@@ -441,6 +441,10 @@ impl MirrorTask {
         }
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
         unstarted.is_unconfirmed = !self.check_against_majority(control, machine, &feeds, status);
+        if self.has_copies_at_minority(control, status) {
+            unstarted.is_unconfirmed = true;
+            status.add_discovery_time(&self.plan.key, None);
+        }
         (unstarted.awaited_topics, unstarted.retired_partitions) =
             (machine.awaited_topic_count(), feeds.retired_count());
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
@@ -500,6 +504,16 @@ impl MirrorTask {
         let at = self.majority_covered_at.get().map(|at| control.clock.now().wall_time_of(at));
         status.add_discovery_time(&self.plan.key, at);
         evidence.majority().is_some_and(|it| it.is_current && it.as_of == covered_at)
+    }
+
+    /// Whether a feed takes messages for copied that a majority of the destination lacks. An idle
+    /// feed at a former leader finds that out only with its next send.
+    fn has_copies_at_minority(&self, control: &Control, status: &ShardStatus) -> bool {
+        let Some(view) = control.clusters.view(&self.plan.to.key) else { return false };
+        let mut feeds = status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key);
+        feeds.any(|feed| {
+            feed.downstream_node.as_ref().is_some_and(|it| view.has_surplus(it, &feed.downstream))
+        })
     }
 
     fn save_records(&self, control: &Control, machine: &mut Provisioner) {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::comparison::NodeDeviation;
+use crate::batch::TopicName;
 use crate::ingest::evidence::Evidence;
 use crate::shard::event::Place;
 use crate::time::{Millis, Now, UnixMicros};
@@ -141,6 +142,14 @@ impl ClusterView {
 
     fn node_last_seen_at(&self, address: &str) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.place.as_ref().is_some_and(|place| place.is(address)))
+    }
+
+    /// Whether the node at `address` has kept messages of `topic` that the majority lacks.
+    pub fn has_surplus(&self, address: &str, topic: &TopicName) -> bool {
+        self.node_last_seen_at(address).is_some_and(|node| match &node.health {
+            NodeHealth::Behind(deviation) => deviation.surplus_topics.contains(topic),
+            _ => false,
+        })
     }
 
     /// Says that too few nodes answer, and names the others.

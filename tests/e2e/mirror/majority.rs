@@ -140,3 +140,21 @@ fn a_purge_that_only_a_minority_shows_starts_no_second_copy() {
         rig.ends_at(&mut daemon, 0, 30);
     });
 }
+
+#[test]
+fn copies_that_only_one_node_of_the_destination_shows_do_not_count() {
+    let Some(brokers) = Loopbacks::with_nodes("mirror::majority", 3) else { return };
+    let rig = Rig::new(&brokers.pair, 1).with(|config| config.source("idle_interval", "20ms"));
+    rig.write(0, 0..20);
+    let daemon = start_and_catch_up(&rig);
+    let set_lag = |lag| brokers.down.nodes(|nodes| (1..3).for_each(|it| nodes.set_lag(it, lag)));
+    brokers.down.nodes(|nodes| nodes.set_leader(1));
+    set_lag(5);
+    let is_unknown = |field| total(&daemon, field).is_null();
+    eventually(limit(), "unknown figures", || {
+        when(is_unknown("lag_messages") && is_unknown("failover_loss_seconds"))
+    });
+    set_lag(0);
+    eventually(limit(), "a lag of 0", || when(total(&daemon, "lag_messages") == 0));
+    rig.assert_exact();
+}
