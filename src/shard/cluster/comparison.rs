@@ -62,7 +62,8 @@ impl Votes<'_> {
         Some(topic)
     }
 
-    /// A topic is absent only if a majority of all nodes lacks it, and the leader does too.
+    /// A topic is absent only if a majority of all nodes lacks it. The leader has no say of its
+    /// own, because a cluster that has lost its quorum can elect a node that has missed a deletion.
     fn agreed_metadata(&self, name: &TopicName) -> Option<&ShownTopic> {
         let shown = || self.inventories.iter().map(|node| node.topics.get(name));
         let has_majority = |topic: &Option<&ShownTopic>| {
@@ -71,9 +72,7 @@ impl Votes<'_> {
             equal.count() > self.node_count / 2
         };
         let newest = || shown().flatten().max_by_key(|topic| topic.identity());
-        let at_leader = self.leader.and_then(|leader| leader.topics.get(name));
-        let of_majority = shown().find(has_majority).unwrap_or_else(newest);
-        of_majority.into_iter().chain(at_leader).max_by_key(|topic| topic.identity())
+        shown().find(has_majority).unwrap_or_else(newest)
     }
 }
 

@@ -180,6 +180,16 @@ fn a_leader_that_has_never_answered_means_an_election() {
 }
 
 #[test]
+fn a_leader_that_has_missed_a_deletion_is_outvoted() {
+    let mut rig = Rig::new(&ADVERTISED);
+    let deleted = || Some(NodeInventory { topics: [].into(), ..answer(0, 0)? });
+    rig.round([answer(0, 5), deleted(), deleted()]);
+    let view = rig.round([answer(0, 5), deleted(), deleted()]);
+    assert_eq!(view.evidence.topic(&topic()), None);
+    assert_eq!(view.dial_order(), [1, 2].map(|node| Arc::from(ADVERTISED[node])));
+}
+
+#[test]
 fn another_site_with_the_same_private_addresses_is_never_used() {
     let view = Rig::new(&["lb:1"]).round_with(|address| {
         let mut inventory = answer(0, 5)?;
