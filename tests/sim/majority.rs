@@ -128,7 +128,6 @@ fn hide_majority(sim: &mut Sim) {
 }
 
 fn await_copy(sim: &mut Sim) {
-    sim.wake_feeds_at_failed_nodes();
     let began_at = sim.world.agenda.wall();
     let deadline = sim.world.agenda.now() + FOLLOWING;
     loop {
@@ -169,6 +168,13 @@ fn seeds_that_have_found_faults_of_nodes_pass() {
     // A capture and a mirror stayed with a destination node that had returned empty.
     seeds::run_one(523);
     run(205);
+    // A deposed primary made a feed take its acked messages for a lost tail.
+    seeds::run_one(3715);
+    seeds::run_one(4751);
+    // The copy was checked as if it were the last one, although only a minority lacked the topic.
+    run(695);
+    // During an election, a node that had kept a tail restarted the copy.
+    run(1264);
 }
 
 #[test]

@@ -102,7 +102,9 @@ impl Sim {
                 }
             }
             NodeFault::KeepsTail => {
-                cluster.core.stall(node, now);
+                // A restart takes time, so the two logs have no append time in common after it.
+                self.run_for(1);
+                self.world.clusters[side].core.stall(node, self.world.agenda.wall());
                 self.strike([Fault::UpstreamForks, Fault::DestinationLosesTail][side]);
             }
             NodeFault::Stops => self.stop_node(side, node),
@@ -133,14 +135,6 @@ impl Sim {
         // No writer could notice that a log shrinks between its look at the end and its send.
         if side == WEST {
             self.disconnect_node(side, node);
-        }
-    }
-
-    /// Gives every feed something to send if the destination has a failed node. A feed that is idle
-    /// there learns only from a refusal that the majority has lost a tail.
-    pub fn wake_feeds_at_failed_nodes(&mut self) {
-        if !self.world.clusters[WEST].failed_nodes().is_empty() {
-            (0..self.lines.len()).for_each(|line| self.write(line, 1));
         }
     }
 

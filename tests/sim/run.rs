@@ -377,7 +377,6 @@ impl Sim {
     fn rest(&mut self) {
         self.mend();
         self.undelete();
-        self.wake_feeds_at_failed_nodes();
         if self.daemon.is_none() {
             self.start();
         }

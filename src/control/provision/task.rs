@@ -507,7 +507,7 @@ impl MirrorTask {
     }
 
     /// Whether a feed takes messages for copied that a majority of the destination lacks. An idle
-    /// feed at a former leader finds that out only with its next send.
+    /// feed at a former leader finds that out only some seconds later.
     fn has_copies_at_minority(&self, control: &Control, status: &ShardStatus) -> bool {
         let Some(view) = control.clusters.view(&self.plan.to.key) else { return false };
         let mut feeds = status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key);

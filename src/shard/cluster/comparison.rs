@@ -101,6 +101,8 @@ pub(crate) struct NodeDeviation {
     pub short_topics: Vec<TopicName>,
     /// The topics in which it has kept messages that the cluster no longer has.
     pub surplus_topics: Vec<TopicName>,
+    /// Whether it has had a surplus for so long that no election will bring it to the others.
+    pub is_surplus_lasting: bool,
 }
 
 /// One node's answer and the cluster's topics in the same round.

@@ -24,6 +24,8 @@ use crate::time::{Millis, Now};
 pub(crate) const COMMIT_DELAY: Duration = Duration::from_millis(500);
 /// Followers go on naming a leader for this long after they last heard of its commits.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which the followers notice a failed primary, and finish the election of another.
+const ELECTION_PERIOD: Duration = Duration::from_secs(10);
 /// The least time between two rounds. It exceeds [`COMMIT_DELAY`], so that a healthy follower has
 /// everything that the previous round has found.
 const MIN_PAUSE: Duration = Duration::from_millis(750);
@@ -58,6 +60,10 @@ struct SurveyedNode {
     scope: Arc<TopicScope>,
     /// The node's answer in the previous round.
     previous: Option<Arc<NodeInventory>>,
+    /// When the first round began that has lacked the node's answer, unless it has answered since.
+    missing_since: Option<Millis>,
+    /// Since when the node has had messages that the majority lacks.
+    surplus_since: Option<Millis>,
 }
 
 impl SurveyedNode {
@@ -73,6 +79,8 @@ impl SurveyedNode {
             inventory: None,
             scope: Arc::default(),
             previous: None,
+            missing_since: None,
+            surplus_since: None,
         }
     }
 
@@ -351,8 +359,8 @@ impl ClusterSurvey {
         let is_leader_silent =
             leader_name.is_none() || (self.view.leader.is_some() && counted.leader.is_none());
         let fresh_leader = leader_name.as_deref().filter(|_| round.asks_rosters);
-        self.judge_nodes(votes, fresh_leader, &mut agreed);
-        self.remember_answers(votes, has_majority);
+        self.judge_nodes(round.began_at, votes, fresh_leader, &mut agreed);
+        self.remember_answers(round.began_at, votes, has_majority);
         self.is_active |= has_majority && leader_name.is_none();
         self.view.leader_name.clone_from(&leader_name);
         self.choose_node(votes);
@@ -361,7 +369,11 @@ impl ClusterSurvey {
         self.steady = self.steady.take().or(leader_name.map(|name| (name, round.began_at)));
         date_new_partitions(&mut agreed, self.view.evidence.majority());
         self.agreed = Arc::new(agreed);
-        self.update_evidence(round, heard, hidden_period(is_leader_silent));
+        // Any node may have been the primary of a partition.
+        let mut failures = self.nodes.iter().filter_map(|node| node.missing_since);
+        let may_be_electing =
+            is_leader_silent || failures.any(|at| round.began_at.since(at) < ELECTION_PERIOD);
+        self.update_evidence(round, heard, hidden_period(may_be_electing));
         self.view.in_use = self.choice.chosen().cloned();
         self.view.node_count = node_count;
         let shown = self.nodes.iter().filter(|node| self.is_shown(node));
@@ -394,7 +406,13 @@ impl ClusterSurvey {
 
     /// Sets the health of the nodes that have answered, and marks the topics in which the node in
     /// use may show another log than the cluster has.
-    fn judge_nodes(&mut self, votes: &[Vote], leader: Option<&str>, agreed: &mut AgreedTopics) {
+    fn judge_nodes(
+        &mut self,
+        at: Millis,
+        votes: &[Vote],
+        leader: Option<&str>,
+        agreed: &mut AgreedTopics,
+    ) {
         let mut disputed = Vec::new();
         for vote in votes {
             let node = &mut self.nodes[vote.index];
@@ -405,6 +423,10 @@ impl ClusterSurvey {
                 before.map(|it| now.deviation(it, self.roster.count())).unwrap_or_default();
             let named = vote.inventory.leader().map(|node| &*node.name);
             deviation.has_other_leader = leader.zip(named).is_some_and(|(a, b)| a != b);
+            let since = node.surplus_since.unwrap_or(at);
+            node.surplus_since = (!deviation.surplus_topics.is_empty()).then_some(since);
+            deviation.is_surplus_lasting =
+                node.surplus_since.is_some() && at.since(since) >= ELECTION_PERIOD;
             if self.view.in_use.as_ref().is_none_or(|address| *address == node.view.address) {
                 let unjudged = agreed.keys().filter(|_| before.is_none());
                 disputed.extend(unjudged.filter(|name| now.exceeds_cluster_in(name)).cloned());
@@ -421,7 +443,7 @@ impl ClusterSurvey {
     }
 
     /// Keeps the answers for the next round, and notes whether anything has changed.
-    fn remember_answers(&mut self, votes: &[Vote], has_majority: bool) {
+    fn remember_answers(&mut self, at: Millis, votes: &[Vote], has_majority: bool) {
         self.identity.renew(votes.iter().map(|vote| &*vote.inventory));
         self.has_lacked_majority |= !has_majority;
         self.is_active = false;
@@ -433,6 +455,11 @@ impl ClusterSurvey {
             let topics = answer.as_ref().map(|it| &it.topics);
             self.is_active |= node.previous.as_ref().map(|it| &it.topics) != topics
                 || matches!(node.view.health, NodeHealth::Behind(_));
+            if answer.is_some() || is_left_out {
+                node.missing_since = None;
+            } else if node.previous.is_some() {
+                node.missing_since = Some(at);
+            }
             node.previous = answer;
         }
     }
@@ -488,8 +515,8 @@ impl ClusterSurvey {
 
 /// How old a commit can be that no answering node shows. The followers of a leader that has stopped
 /// learn of its last commits only when they elect another one.
-fn hidden_period(is_leader_silent: bool) -> Duration {
-    if is_leader_silent && !UnitSabotage::ElectionIgnored.is_on() {
+fn hidden_period(may_be_electing: bool) -> Duration {
+    if may_be_electing && !UnitSabotage::ElectionIgnored.is_on() {
         ELECTION_TIMEOUT + COMMIT_DELAY
     } else if UnitSabotage::CommitDelayIgnored.is_on() {
         Duration::ZERO

@@ -146,10 +146,21 @@ impl ClusterView {
 
     /// Whether the node at `address` has kept messages of `topic` that the majority lacks.
     pub fn has_surplus(&self, address: &str, topic: &TopicName) -> bool {
-        self.node_last_seen_at(address).is_some_and(|node| match &node.health {
-            NodeHealth::Behind(deviation) => deviation.surplus_topics.contains(topic),
-            _ => false,
-        })
+        self.deviation_with_surplus(address, topic).is_some()
+    }
+
+    /// Whether those messages are a tail that the cluster has lost, and not commits that the other
+    /// nodes have yet to learn of.
+    pub fn keeps_lost_tail(&self, address: &str, topic: &TopicName) -> bool {
+        self.leader_name.is_some()
+            && self.deviation_with_surplus(address, topic).is_some_and(|it| it.is_surplus_lasting)
+    }
+
+    fn deviation_with_surplus(&self, address: &str, topic: &TopicName) -> Option<&NodeDeviation> {
+        let NodeHealth::Behind(deviation) = &self.node_last_seen_at(address)?.health else {
+            return None;
+        };
+        deviation.surplus_topics.contains(topic).then_some(deviation)
     }
 
     /// Says that too few nodes answer, and names the others.

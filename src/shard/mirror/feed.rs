@@ -290,7 +290,7 @@ impl Feed {
             return;
         }
         let checks_copy =
-            !self.resume.has_reported_copy() && self.kept_copy.is_due(&parts.copy(), ctx.now.mono);
+            !self.resume.has_reported_copy() && self.kept_copy.is_due(&parts.copy(), ctx);
         if parts.upstream.history.absence.is_topic_deleted && !checks_copy {
             let detail = describe_deleted(&parts.config.topic.upstream);
             parts.set_status(ctx, reason::TOPIC_GONE, detail);
@@ -778,6 +778,18 @@ impl Feed {
                 self.parts.upstream.set_throttled(is_throttled);
             }
             MirrorEvent::Rate(rate) => self.parts.upstream.throttle.new_rate = Some(rate),
+        }
+    }
+
+    /// Leaves a destination node that has kept a lost tail. The resume then sends that tail again.
+    pub fn handle_cluster_view(&mut self, ctx: &mut Ctx<'_>) {
+        let MirrorFeedComponents { config, destination, .. } = &self.parts;
+        if self.stage == FeedStage::Copying
+            && destination.writer.is_empty()
+            && let Some(node) =
+                destination.leader.node_without_lost_tail(ctx, &config.topic.downstream)
+        {
+            self.apply_transition(ctx, Break(FeedTransition::MoveToNode(node)));
         }
     }
 

@@ -305,7 +305,9 @@ impl UpstreamHistory {
         let in_use = ctx.conns.clusters.view(&self.plan.from.key).and_then(|it| it.node_in_use());
         let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
         let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed);
-        if evidence.is_current() && is_agreed && (is_in_use || slot.capabilities.polls_primaries) {
+        let has_leader =
+            evidence.majority().is_some_and(|it| it.is_current && it.steady_for.is_some());
+        if has_leader && is_agreed && (is_in_use || slot.capabilities.polls_primaries) {
             return Continue(());
         }
         let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail.to_owned());

@@ -209,6 +209,17 @@ impl DestinationLeader {
             && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
     }
 
+    /// The node to move to if the current one has kept messages of `topic` that the cluster has
+    /// lost. An idle feed would otherwise learn of that loss only when a send is refused.
+    pub fn node_without_lost_tail(&self, ctx: &Ctx<'_>, topic: &TopicName) -> Option<Arc<str>> {
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key)?;
+        if !view.keeps_lost_tail(ctx.conns.slot(self.conn).address(), topic) {
+            return None;
+        }
+        let mut nodes = self.other_nodes(ctx).into_iter().map(|node| node.address);
+        nodes.find(|node| view.recognizes(node) && !view.has_surplus(node, topic))
+    }
+
     pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
         if !std::mem::replace(&mut self.has_acked_here, true) || self.is_refusing() {
             ctx.conns.handle_accepted_write(self.conn, WriteKind::Send);

@@ -56,7 +56,7 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::run::Scanned;
 use crate::ingest::io::SourceEvent;
 use crate::ingest::worker_io::WorkerEvent;
-use crate::shard::cluster::view::ClusterView;
+use crate::shard::cluster::view::{ClusterView, NodeHealth};
 use crate::shard::mirror::copying::bottleneck::ShardResourceUsage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::feed::Feed;
@@ -340,7 +340,14 @@ impl Pipeline {
             self.conns.follow_view(cluster, &view, out);
             view
         });
+        let mut nodes = view.iter().flat_map(|view| &view.nodes);
+        let has_node_behind = nodes.any(|node| matches!(node.health, NodeHealth::Behind(_)));
         self.conns.clusters.set_view(cluster, view);
+        if has_node_behind {
+            for id in self.feeds.ids().collect::<Vec<_>>() {
+                self.with_mirror(now, id, out, Feed::handle_cluster_view);
+            }
+        }
         for id in self.feeds.routed_ids().collect::<Vec<_>>() {
             self.with_routed(now, id, out, |feed, ctx| feed.handle_cluster_view(ctx));
         }

@@ -70,6 +70,15 @@ fn a_topic_is_created_although_the_first_node_is_a_deposed_leader() {
 
 #[test]
 fn a_tail_that_only_a_former_leader_has_is_sent_again() {
+    copy_after_a_lost_tail(10);
+}
+
+#[test]
+fn an_idle_partition_sends_the_tail_of_a_former_leader_again() {
+    copy_after_a_lost_tail(0);
+}
+
+fn copy_after_a_lost_tail(new_messages: u64) {
     each(&Known::all(), |known| {
         let Some(brokers) = Loopbacks::with_nodes("a former leader's tail", NODES) else { return };
         let rig = known.rig(&brokers, 1);
@@ -84,7 +93,7 @@ fn a_tail_that_only_a_former_leader_has_is_sent_again() {
         });
         brokers.down.cut_off(0);
         brokers.down.lose_tail(&rig.topic.stream, &rig.topic.topic, 0, 30).expect("the topic");
-        rig.write_all(100..110);
+        rig.write_all(100..100 + new_messages);
         let mut daemon = rig.start();
         rig.copied(&mut daemon);
         daemon.stop();

@@ -42,6 +42,10 @@ impl DestinationEndCheck {
         self.is_unwritten = !may_counts_lag && row.is_some_and(|row| row.end() == 0);
     }
 
+    pub fn is_in_doubt(&self) -> bool {
+        self.doubted_since_and_offset.is_some()
+    }
+
     /// Forgets for how long an end has been in doubt.
     pub fn restart(&mut self) {
         self.doubted_since_and_offset = None;

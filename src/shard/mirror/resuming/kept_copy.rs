@@ -50,9 +50,10 @@ pub(crate) struct KeptCopyCheck {
 }
 
 impl KeptCopyCheck {
-    pub fn is_due(&self, copy: &CopyState<'_>, now: Millis) -> bool {
+    pub fn is_due(&self, copy: &CopyState<'_>, ctx: &Ctx<'_>) -> bool {
+        let now = ctx.now.mono;
         let history = &copy.history;
-        let is_deleted = history.absence.has_lasted(now) && !copy.is_new_copy();
+        let is_deleted = history.is_deleted(ctx) && !copy.is_new_copy();
         let has_ended = is_deleted
             || history.known_end.is_closed() && !copy.is_new_copy()
             || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);

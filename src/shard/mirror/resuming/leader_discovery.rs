@@ -9,12 +9,13 @@
 //! Only the primary takes sends, and a follower's log may lag. Every node shows only committed
 //! messages, so the highest end among a majority of all nodes is the true end. A feed sends only
 //! to a node that shows this end, because it would mistake a lower one for a lost tail.
-//! The exception is a minority that refuses sends: after a restart of all nodes, a former primary
-//! can keep messages that the others have lost.
+//! The exception is a minority that refuses sends, or stays ahead for longer than an election
+//! takes. After a restart of all nodes, a former primary can keep messages that the others lost.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
+use crate::batch::TopicName;
 use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
@@ -72,16 +73,18 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
 
 /// Handles the reply that names the partition's primary, and moves there if that node can be
 /// reached. A doubted node is not believed if it names itself, because it may have been deposed.
+/// Nor is a node whose log `seems_short`, because only a majority can confirm a loss.
 pub(crate) fn handle_primary(
     leader: &mut DestinationLeader,
     ctx: &mut Ctx<'_>,
     node: &Node,
+    seems_short: bool,
 ) -> Flow<LeaderSearch> {
     let slot = ctx.conns.slot(leader.conn());
     let known = ctx.conns.nodes(leader.conn());
     match slot.place().and_then(|place| known.unwrap_or(&Nodes::default()).locate(node, place)) {
         Some(address) if slot.is_at(&address) => {
-            match ctx.conns.is_doubted(leader.conn(), ctx.now.mono) {
+            match seems_short || ctx.conns.is_doubted(leader.conn(), ctx.now.mono) {
                 true => query_other_nodes_for_end(leader),
                 false => Continue(LeaderSearch::Here(None)),
             }
@@ -222,7 +225,8 @@ impl QuorumRead {
         if self.node_queries.iter().any(|vote| vote.answer.is_none()) {
             return Continue(LeaderSearch::AwaitingVotes(self));
         }
-        match self.decide_by_majority(&parts.destination.leader, ctx)? {
+        let topic = &parts.config.topic.downstream;
+        match self.decide_by_majority(&parts.destination.leader, topic, ctx)? {
             LeaderSearch::AwaitingVotes(read) => read.advance(parts, ctx),
             search => Continue(search),
         }
@@ -264,6 +268,7 @@ impl QuorumRead {
     fn decide_by_majority(
         mut self,
         leader: &DestinationLeader,
+        topic: &TopicName,
         ctx: &Ctx<'_>,
     ) -> Flow<LeaderSearch> {
         let conn = leader.conn();
@@ -289,8 +294,11 @@ impl QuorumRead {
         let current = ctx.conns.slot(conn).place().filter(|_| self.counts_current_node);
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
-            let refuses = |place: &Place| leader.keeps_refusing(ctx, place);
-            let here = || LeaderSearch::Here(quorum::decisive(nodes, current, counted, refuses));
+            let is_deposed = |place: &Place| {
+                leader.keeps_refusing(ctx, place)
+                    || view.is_some_and(|it| it.keeps_lost_tail(&place.address, topic))
+            };
+            let here = || LeaderSearch::Here(quorum::decisive(nodes, current, counted, is_deposed));
             return Continue(self.missing_topic_detail.map_or_else(here, LeaderSearch::Absent));
         }
         self.most_nodes_answering = self.most_nodes_answering.max(heard);

@@ -256,7 +256,13 @@ impl Resume {
                 return self.turn(parts, ctx);
             }
             (Primary, Ok(Reply::Primary(node)), _) => {
-                ResumeAction::Search(leader_discovery::handle_primary(leader, ctx, node)?)
+                let seems_short = self.end_check.is_in_doubt();
+                ResumeAction::Search(leader_discovery::handle_primary(
+                    leader,
+                    ctx,
+                    node,
+                    seems_short,
+                )?)
             }
             (Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
                 return Break(leader.handle_no_primary(ctx));
