@@ -22,13 +22,13 @@ use crate::iggy_wire::decode::stream_totals;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError};
+use crate::ingest::watcher::{StreamSummary, TopicWatcher};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
 use crate::shard::mirror::idling::topic_proof::TopicProof;
 use crate::shard::mirror::idling::waits::MAX_LONG_POLLS_PER_CLUSTER;
 use crate::shard::mirror::idling::watch::IdleEvent;
-use crate::shard::mirror::idling::watcher::{StreamSummary, TopicWatcher};
 use crate::time::Millis;
 
 /// The time before the watch begins, in which the source finds its topics and starts their feeds.
@@ -181,7 +181,7 @@ impl<'a> WatchSession<'a> {
             while let Some((request, asked_at, answer)) = ended {
                 let reply = match answer.map(Answer::into_reply) {
                     Ok(reply) => Ok(reply),
-                    Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure),
+                    Err(CallError::Failed(failure @ Failure::Refused(_))) => Err(failure.into()),
                     Err(_) => return,
                 };
                 if let Ok(Reply::Topics(topics)) = &reply {

@@ -27,6 +27,7 @@ pub(crate) mod random;
 mod record_size;
 pub(crate) mod reset;
 pub(crate) mod source;
+pub(crate) mod watcher;
 pub(crate) mod worker_io;
 
 use self::postgres_cdc::setup::RowMoves;

@@ -15,7 +15,7 @@ use crate::batch::TopicName;
 use crate::config::IdlePace;
 use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{Reply, TopicInfo};
-use crate::shard::mirror::idling::watcher::{StreamSummary, WatchRequest, totals_of};
+use crate::ingest::watcher::{StreamSummary, WatchRequest, totals_of};
 use crate::time::{Millis, Now};
 
 /// A mirror with more topics than this reuses a reply while the counts of its stream are unchanged.

@@ -1,7 +1,7 @@
 //! The watcher's lookups stand in for those of periodic rounds.
 
 use super::*;
-use crate::shard::mirror::idling::watcher::{StreamSummary, WatchRequest, totals_of};
+use crate::ingest::watcher::{StreamSummary, WatchRequest, totals_of};
 
 /// A running mirror whose next round is due at 5 s, and whose topic the watcher has seen at 4 s.
 fn watched_world(partitions_at_lookup: u32) -> World {

@@ -7,4 +7,3 @@ pub(super) mod stale_lag;
 pub(crate) mod topic_proof;
 pub(crate) mod waits;
 pub(crate) mod watch;
-pub(crate) mod watcher;

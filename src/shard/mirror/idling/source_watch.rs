@@ -14,8 +14,8 @@ use crate::batch::{FeedId, TopicName};
 use crate::config::IdlePace;
 use crate::iggy_wire::Reply;
 use crate::ingest::iggy::ChangeHint;
+use crate::ingest::watcher::{TopicChange, TopicWatcher, WatchFailure, WatchRequest};
 use crate::shard::event::{Failure, Wake};
-use crate::shard::mirror::idling::watcher::{TopicChange, TopicWatcher, WatchRequest};
 use crate::shard::pipeline::conns::MAX_TOPIC_REPLY_BYTES;
 use crate::shard::pipeline::waiter::{RequestOrigin, RequestPurpose};
 use crate::time::Millis;
@@ -148,7 +148,7 @@ impl SourceWatch {
                 self.requests_in_flight.push((feed, purpose, request));
             }
             Some(_) => return false,
-            None => self.own_watcher.handle_reply(cx.now, &request, Err(Failure::Lost)),
+            None => self.own_watcher.handle_reply(cx.now, &request, Err(WatchFailure::Lost)),
         }
         self.own_watcher.pop_request().is_some()
     }
@@ -164,7 +164,7 @@ impl SourceWatch {
             return;
         };
         let (.., request) = self.requests_in_flight.swap_remove(index);
-        self.own_watcher.handle_reply(cx.now, &request, reply);
+        self.own_watcher.handle_reply(cx.now, &request, reply.map_err(WatchFailure::from));
         let changes = self.own_watcher.take_changes();
         self.wake_feeds(cx, &changes);
     }
@@ -214,6 +214,17 @@ impl SourceWatch {
             unseen_since: self.watched_at,
         });
         true
+    }
+}
+
+impl From<Failure> for WatchFailure {
+    fn from(failure: Failure) -> WatchFailure {
+        match failure {
+            Failure::Lost => WatchFailure::Lost,
+            Failure::Refused(code) => WatchFailure::Refused(code),
+            Failure::TooLarge { size } => WatchFailure::TooLarge { size },
+            Failure::TimedOut | Failure::Malformed(_) => WatchFailure::Unusable,
+        }
     }
 }
 

@@ -12,8 +12,8 @@ struct Rig {
     /// The message count of each partition, by topic.
     counts: Vec<Vec<u64>>,
     has_summaries: bool,
-    listing_failure: Option<Failure>,
-    in_flight: VecDeque<(u64, WatchRequest, Result<Reply, Failure>)>,
+    listing_failure: Option<WatchFailure>,
+    in_flight: VecDeque<(u64, WatchRequest, Result<Reply, WatchFailure>)>,
     listings: usize,
     lookups: usize,
     changes: Vec<(u64, TopicChange)>,
@@ -71,7 +71,7 @@ impl Rig {
         }
     }
 
-    fn answer(&mut self, request: &WatchRequest) -> Result<Reply, Failure> {
+    fn answer(&mut self, request: &WatchRequest) -> Result<Reply, WatchFailure> {
         let WatchRequest::Lookup(name) = request else {
             self.listings += 1;
             let topics = (0..self.counts.len()).map(|topic| self.info(topic)).collect();
@@ -160,7 +160,7 @@ fn the_listings_end_with_a_burst_and_the_next_message_is_still_found() {
 
 #[test]
 fn a_failed_listing_is_replaced_by_lookups_at_once() {
-    for failure in [Failure::TimedOut, Failure::Refused(ServerError::UNAUTHORIZED)] {
+    for failure in [WatchFailure::Unusable, WatchFailure::Refused(ServerError::UNAUTHORIZED)] {
         let mut rig = Rig::new(10, 1, false);
         rig.listing_failure = Some(failure);
         rig.run(2_000, |now| (now == 3_100).then_some((4, 0)));

@@ -29,7 +29,6 @@ use crate::batch::TopicName;
 use crate::config::IdlePace;
 use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{Reply, Request, ServerError, TopicInfo};
-use crate::shard::event::Failure;
 use crate::time::Millis;
 
 /// A request that the server does not allow, or whose reply is too long, is tried again after this
@@ -53,6 +52,19 @@ impl WatchRequest {
             WatchRequest::Lookup(TopicName { stream, topic }) => Request::Topic { stream, topic },
         }
     }
+}
+
+/// Why a [`WatchRequest`] has no reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum WatchFailure {
+    /// The connection has failed.
+    Lost,
+    Refused(u32),
+    TooLarge {
+        size: u32,
+    },
+    /// The reply has not come in time, or cannot be read.
+    Unusable,
 }
 
 /// The requests and the changes that the watcher's owner has not taken yet.
@@ -121,12 +133,12 @@ impl TopicWatcher {
         std::mem::take(&mut self.outputs.changes)
     }
 
-    /// Handles the end of a request. [`Failure::Lost`] stands for any failure of the connection.
+    /// Handles the end of a request.
     pub fn handle_reply(
         &mut self,
         now: Millis,
         request: &WatchRequest,
-        reply: Result<Reply, Failure>,
+        reply: Result<Reply, WatchFailure>,
     ) {
         let (WatchRequest::Listing { stream: name, .. }
         | WatchRequest::Lookup(TopicName { stream: name, .. })) = request;
@@ -171,18 +183,18 @@ impl TopicWatcher {
     }
 }
 
-fn listed_topics(reply: Result<Reply, Failure>) -> Result<Vec<TopicInfo>, Failure> {
+fn listed_topics(reply: Result<Reply, WatchFailure>) -> Result<Vec<TopicInfo>, WatchFailure> {
     match reply? {
         Reply::Topics(topics) => Ok(topics),
-        _ => Err(Failure::Malformed("unexpected reply type".into())),
+        _ => Err(WatchFailure::Unusable),
     }
 }
 
-fn found_topic(reply: Result<Reply, Failure>) -> Result<Option<TopicInfo>, Failure> {
+fn found_topic(reply: Result<Reply, WatchFailure>) -> Result<Option<TopicInfo>, WatchFailure> {
     match reply {
         Ok(Reply::Topic(info)) => Ok(info),
-        Ok(_) => Err(Failure::Malformed("unexpected reply type".into())),
-        Err(Failure::Refused(code)) if ServerError { code }.is_not_found() => Ok(None),
+        Ok(_) => Err(WatchFailure::Unusable),
+        Err(WatchFailure::Refused(code)) if ServerError { code }.is_not_found() => Ok(None),
         Err(failure) => Err(failure),
     }
 }

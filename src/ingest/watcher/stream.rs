@@ -15,12 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::topic::{TopicChange, WatchedTopic};
-use super::{StreamSummary, UNSUITABLE_RETRY_DELAY, WatchRequest, WatcherOutputs};
+use super::{StreamSummary, UNSUITABLE_RETRY_DELAY, WatchFailure, WatchRequest, WatcherOutputs};
 use crate::batch::TopicName;
 use crate::config::IdlePace;
 use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{ServerError, TopicInfo};
-use crate::shard::event::Failure;
 use crate::time::Millis;
 
 /// The bytes that one topic takes in a listing, as measured on a server of version 0.9.
@@ -177,7 +176,7 @@ impl WatchedStream {
     pub fn handle_listing(
         &mut self,
         now: Millis,
-        listed: Result<Vec<TopicInfo>, Failure>,
+        listed: Result<Vec<TopicInfo>, WatchFailure>,
         outputs: &mut WatcherOutputs,
     ) {
         let Some(round) = &mut self.round else { return };
@@ -196,15 +195,15 @@ impl WatchedStream {
                 }
                 return;
             }
-            Err(Failure::Lost) => return round.has_failed = true,
-            Err(Failure::TooLarge { size }) if u64::from(size) <= MAX_LISTING_REPLY_BYTES => {
+            Err(WatchFailure::Lost) => return round.has_failed = true,
+            Err(WatchFailure::TooLarge { size }) if u64::from(size) <= MAX_LISTING_REPLY_BYTES => {
                 self.listing_bytes = size.into();
                 Duration::ZERO
             }
             // A user who may read a topic may not be allowed to list its stream.
-            Err(Failure::TooLarge { .. } | Failure::Refused(ServerError::UNAUTHORIZED)) => {
-                UNSUITABLE_RETRY_DELAY
-            }
+            Err(
+                WatchFailure::TooLarge { .. } | WatchFailure::Refused(ServerError::UNAUTHORIZED),
+            ) => UNSUITABLE_RETRY_DELAY,
             Err(_) => FAILED_LISTING_RETRY_DELAY,
         };
         self.no_listing_until = now + retry_delay;
@@ -217,7 +216,7 @@ impl WatchedStream {
         &mut self,
         now: Millis,
         name: &TopicName,
-        found: Result<Option<TopicInfo>, Failure>,
+        found: Result<Option<TopicInfo>, WatchFailure>,
         outputs: &mut WatcherOutputs,
     ) {
         let Some(topic) = self.topics.get_mut(&name.topic) else { return };
@@ -230,7 +229,7 @@ impl WatchedStream {
                 self.round_trip = crept.min(now.since(lookup.asked_at));
                 has_changed = topic.handle_found(now, lookup, info, outputs);
             }
-            Err(Failure::Lost) => {}
+            Err(WatchFailure::Lost) => {}
             // The feeds poll instead, and report the failure if it concerns them too.
             Err(_) => outputs.changes.push(TopicChange::unknown(name.clone())),
         }
