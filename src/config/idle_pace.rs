@@ -40,7 +40,12 @@ impl IdlePace {
         self.interval
     }
 
-    /// The shortest time from the reply to one check of a busy stream or topic until the next one.
+    /// The shortest time between two checks of a nearby stream or topic that keeps changing.
+    pub fn watch_tick(self) -> Duration {
+        (self.interval / 20).max(Duration::from_millis(1))
+    }
+
+    /// The pause between two checks of one that is distant, or changes less often.
     pub fn watch_pause(self) -> Duration {
         self.interval / 4
     }

@@ -15,9 +15,18 @@ use crate::sabotage::UnitSabotage;
 use crate::time::UnixMicros;
 
 /// An anchor of up to this size is usually read again, because it is no larger than the headers of
-/// a poll. In a long log, polling by time instead costs a 0.9 server a read from its disk, and
-/// about five times the CPU time.
+/// a poll.
 const MAX_OVERLAP_BYTES: usize = 600;
+
+/// The same limit at the end of a long log. A 0.9 server has that end in memory, but answers a poll
+/// by time from its disk, with at least five times the CPU time. A long path may be billed by the
+/// byte, so its limit is lower.
+const MAX_NEARBY_OVERLAP_BYTES: usize = 64 << 10;
+const MAX_DISTANT_OVERLAP_BYTES: usize = 8 << 10;
+
+/// By default, a server writes a log to its disk when it has this many messages or bytes.
+const SHORT_LOG_MESSAGES: u64 = 1_024;
+const SHORT_LOG_BYTES: u64 = 1 << 20;
 /// A larger anchor is cheap to read again if its reply was at least this many times as large.
 const REPLY_BYTES_PER_OVERLAP_BYTE: u64 = 8;
 /// After a missed tie, this many polls use the overlap. Otherwise every poll would cost two while
@@ -53,14 +62,13 @@ impl Tie {
     }
 }
 
-/// When a reader polls by time.
+/// Whether a reader can poll by time, and over which kind of path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimePolls {
     /// Its connection cannot send such a poll.
     Never,
-    ForLargeAnchors,
-    /// Also at the end of the log, to save the bytes of a small anchor.
-    Preferred,
+    Nearby,
+    Distant,
 }
 
 /// What an accepted reply has shown of its last message, which becomes the anchor.
@@ -76,6 +84,23 @@ pub(crate) struct AnchorReply {
     /// The number of messages in the record before, if the reply has that too.
     pub previous_record_len: Option<u64>,
     pub reply_bytes: u64,
+}
+
+impl AnchorReply {
+    /// Whether the anchor's bytes cost more than the server's work for another tie.
+    fn is_overlap_costlier(&self, time_polls: TimePolls) -> bool {
+        let message_len = self.message_len as u64;
+        let is_short_log =
+            self.log_end < SHORT_LOG_MESSAGES && self.log_end * message_len < SHORT_LOG_BYTES;
+        let limit = match time_polls {
+            _ if self.next_offset < self.log_end => MAX_OVERLAP_BYTES,
+            TimePolls::Distant if is_short_log => return true,
+            _ if is_short_log => MAX_OVERLAP_BYTES,
+            TimePolls::Distant => MAX_DISTANT_OVERLAP_BYTES,
+            TimePolls::Nearby | TimePolls::Never => MAX_NEARBY_OVERLAP_BYTES,
+        };
+        self.message_len > limit && message_len > self.reply_bytes / REPLY_BYTES_PER_OVERLAP_BYTE
+    }
 }
 
 /// Chooses the cheapest tie for each poll. The reader keeps the anchor's fingerprint itself,
@@ -101,9 +126,7 @@ impl Anchor {
         let latest = self.latest.filter(|it| it.next_offset == cursor && !self.is_in_doubt);
         let Some(reply) = latest else { return Tie::Overlap };
         let is_at_log_end = cursor >= reply.log_end;
-        let is_large = reply.message_len > MAX_OVERLAP_BYTES
-            && reply.message_len as u64 > reply.reply_bytes / REPLY_BYTES_PER_OVERLAP_BYTE;
-        let avoids_overlap = is_large || (is_at_log_end && time_polls == TimePolls::Preferred);
+        let avoids_overlap = reply.is_overlap_costlier(time_polls);
         // A reply that the server has cut short does not show whether its last record is whole.
         let likely_ends_record = is_at_log_end || reply.record_len == self.whole_record_len.max(1);
         // If the anchor alone fills a reply, an overlap makes no progress. The reader then tries
@@ -180,7 +203,7 @@ mod tests {
         let (mut anchor, inside) = (Anchor::default(), Tie::Record(APPENDED_AT));
         let ties = (3..=7).map(|cursor| {
             anchor.handle_reply(reply(cursor), false);
-            anchor.choose_tie(cursor, TimePolls::ForLargeAnchors)
+            anchor.choose_tie(cursor, TimePolls::Nearby)
         });
         assert_eq!(ties.skip(1).collect::<Vec<_>>(), [inside, inside, BY_TIME, inside]);
     }
@@ -189,10 +212,25 @@ mod tests {
     fn an_anchor_that_fills_its_reply_tries_both_ties_before_it_relies_on_a_lookup() {
         let mut anchor = Anchor::default();
         for expected in [BY_TIME, Tie::Record(APPENDED_AT), Tie::Later] {
-            assert_eq!(anchor.choose_tie(1, TimePolls::ForLargeAnchors), Tie::Overlap);
+            assert_eq!(anchor.choose_tie(1, TimePolls::Nearby), Tie::Overlap);
             anchor.handle_reply(reply(1), true);
-            assert_eq!(anchor.choose_tie(1, TimePolls::ForLargeAnchors), expected);
+            assert_eq!(anchor.choose_tie(1, TimePolls::Nearby), expected);
             anchor.handle_miss();
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_long_log_is_polled_by_time_only_if_the_anchor_outweighs_a_read_from_disk() {
+        for (message_len, path, expected) in [
+            (1_000, TimePolls::Nearby, Tie::Overlap),
+            (1_000, TimePolls::Distant, Tie::Overlap),
+            (20_000, TimePolls::Nearby, Tie::Overlap),
+            (20_000, TimePolls::Distant, BY_TIME),
+            (100_000, TimePolls::Nearby, BY_TIME),
+        ] {
+            let mut anchor = Anchor::default();
+            anchor.handle_reply(AnchorReply { log_end: 5000, message_len, ..reply(5000) }, false);
+            assert_eq!(anchor.choose_tie(5000, path), expected, "{message_len} B, {path:?}");
         }
     }
 
@@ -202,7 +240,7 @@ mod tests {
         anchor.handle_miss();
         let first_other = (1..100).find(|cursor| {
             anchor.handle_reply(reply(*cursor), false);
-            anchor.choose_tie(*cursor, TimePolls::ForLargeAnchors) != Tie::Overlap
+            anchor.choose_tie(*cursor, TimePolls::Nearby) != Tie::Overlap
         });
         assert_eq!(first_other, Some(OVERLAPS_AFTER_MISS.into()));
     }

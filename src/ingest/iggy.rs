@@ -21,14 +21,14 @@ use std::time::Duration;
 
 use self::continuity::Continuity;
 pub(crate) use self::hint::ChangeHint;
-use self::hint::PendingHints;
+pub(super) use self::hint::PendingHints;
 pub use self::outcome::Outcome;
 pub(crate) use self::read_ahead::ReadAheadReply;
 pub(crate) use self::request::DroppedReply;
 pub use self::request::PollRequest;
 use super::anchor::{Anchor, AnchorReply, Tie, TimePolls};
 use super::history::{end_of_log_read, fingerprint};
-use super::poll_timer::{PollTimer, ReplySize};
+use super::poll_timer::PollTimer;
 use super::record_size::RecordSize;
 use crate::batch::Fingerprint;
 #[doc(hidden, no_inline)]
@@ -46,9 +46,6 @@ pub const IDLE_FIRST: Duration = Duration::from_millis(1);
 /// A long poll must follow the previous reply within this time. After a longer pause, an ordinary
 /// poll checks first that upstream's log is unchanged.
 pub const STALL: Duration = Duration::from_secs(1);
-/// A server finds a time in a log of fewer messages at little cost. A distant one is therefore
-/// polled by time, which saves the bytes of the overlap.
-const SHORT_LOG_MESSAGES: u64 = 1_024;
 /// The most messages that one poll asks for. This bounds the server's work when messages are tiny.
 pub const COUNT_MOST: u32 = 65_536;
 /// The factor by which the number of messages per poll grows after a reply that had as many
@@ -370,8 +367,7 @@ impl Reader {
         self.replied_at
     }
 
-    /// Whether the partition is idle: the pause between polls has grown to its maximum, and nothing
-    /// suggests that it has changed since.
+    /// Whether the partition is idle: new messages are not likely, and nothing has shown any.
     pub fn is_idle(&self) -> bool {
         self.has_paused_longest() && self.pending_hints.is_none()
     }
@@ -431,7 +427,7 @@ impl Reader {
         // A dropped reply that would fill most of `target` is split by the larger estimate instead.
         let dropped = Some(self.dropped_reply().bytes).filter(|it| *it <= target / 2).unwrap_or(0);
         let fits = (target - dropped) / self.message_size_estimate.max(1);
-        let hinted = self.pending_hints.and_then(|hints| hints.poll_size(target));
+        let hinted = self.pending_hints.map(|hints| hints.poll_size(self.cursor, target));
         let (hinted_count, hinted_bytes) = hinted.unwrap_or_default();
         let wanted = self.wanted_message_count().max(hinted_count);
         let count = wanted.min(fits.clamp(1, u64::from(COUNT_MOST))) + lead;
@@ -678,17 +674,17 @@ impl Reader {
 
     /// The number of new messages to request, which is 1 while no messages are expected.
     fn wanted_message_count(&self) -> u64 {
-        if self.timer.expects_no_messages() { 1 } else { u64::from(self.messages_per_poll) }
+        if self.timer.is_idle() { 1 } else { u64::from(self.messages_per_poll) }
     }
 
     /// How the next poll is tied to the last message read.
     pub(crate) fn next_tie(&self) -> Tie {
-        let is_short_and_distant =
-            self.timer.long_round_trip.is_some() && self.cursor < SHORT_LOG_MESSAGES;
-        let time_polls = match (self.can_poll_by_time, is_short_and_distant) {
-            (false, _) => TimePolls::Never,
-            (true, false) => TimePolls::ForLargeAnchors,
-            (true, true) => TimePolls::Preferred,
+        let time_polls = if !self.can_poll_by_time {
+            TimePolls::Never
+        } else if self.timer.long_round_trip.is_some() {
+            TimePolls::Distant
+        } else {
+            TimePolls::Nearby
         };
         self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, time_polls))
     }
@@ -699,7 +695,7 @@ impl Reader {
     }
 
     fn handle_empty_reply(&mut self, now: Millis, asked: u64, polled: &Polled) -> Outcome {
-        self.timer.handle_empty_reply(now);
+        self.timer.handle_reply(now, 0);
         // A poll that reads the last message again must return at least that message. Only a poll
         // that starts at the cursor may come back empty.
         self.reported_end_offset = self.corrected_end_offset(end_of_log_read(polled, self.cursor));
@@ -776,7 +772,7 @@ impl Reader {
         // An idle poll asks for one message, which may be only the start of a record. Read that
         // record again whole, so that it can be sent on unchanged.
         let rereads = cut
-            && self.timer.expects_no_messages()
+            && self.timer.is_idle()
             && self.pending_hints.is_none()
             && !self.keeps_partial_records;
         let run = run.filter(|run| !(rereads && run.last_and_rest().1 == 0));
@@ -794,12 +790,11 @@ impl Reader {
                 self.timer.make_due();
                 return Outcome::Idle;
             }
-            self.timer.handle_empty_reply(now);
+            self.timer.handle_reply(now, 0);
             return Outcome::Idle;
         };
         self.move_cursor_past(&run);
-        let reply = ReplySize { messages: count, records: run.record_count(), bytes: size };
-        self.timer.handle_messages(now, reply);
+        self.timer.handle_reply(now, run.record_count());
         if self.reported_end_offset > self.cursor {
             self.timer.make_due();
         }

@@ -1,34 +1,26 @@
-//! Decides when the reader of a partition polls next, from the pace at which messages have arrived.
+//! Decides when a partition is polled: when something has shown that it has grown, or when it very
+//! likely has.
 //!
-//! The pause between polls doubles while they find nothing. At [`IDLE_LONGEST`] the partition
-//! counts as *idle*, and a watcher or a long poll takes over. A long path may be billed by the
-//! byte, so a distant partition becomes idle at once unless further messages are likely.
+//! A reply, a watcher or a long poll can show growth. Growth is very likely only while records
+//! arrive about as often as the partition can be polled. Each record therefore keeps its partition
+//! *busy* for a moment. A partition that is not busy is *idle*, and waits for a hint.
 
 use std::time::Duration;
 
 use super::iggy::{IDLE_FIRST, IDLE_LONGEST};
 use crate::time::Millis;
 
-/// How many polls are made between two messages that arrive at a steady pace.
-const POLLS_BETWEEN_ARRIVALS: u32 = 3;
-/// On a short path, a reply with this many messages is followed by the next poll at once.
-const MIN_MESSAGES_TO_POLL_AT_ONCE: u32 = 8;
-/// On a long path, that takes this many records, so that the headers of the additional polls are a
-/// small part of the traffic.
-const MIN_RECORDS_TO_POLL_AT_ONCE: usize = 8;
-/// This many bytes suffice too, because a poll in vain adds only 4 % to them.
-const MIN_BYTES_TO_POLL_AT_ONCE: u64 = 16 << 10;
+/// How long one record keeps a nearby partition busy, which pays for two polls. On a long path, it
+/// does so for half of a round trip.
+const BUSY_TIME_PER_RECORD: Duration = Duration::from_millis(3);
+
+/// A partition stays busy for the time of at most this many records. After a reply that has as
+/// many, the next poll follows without a pause.
+const BURST_RECORDS: u32 = 8;
+
 /// On a short path, a partition that has just become idle is polled once more after this time. That
 /// finds a purge early even if the same number of messages and bytes has followed it.
 const FIRST_IDLE_POLL_DELAY: Duration = Duration::from_secs(5);
-
-/// What a reply with new messages has brought.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReplySize {
-    pub messages: u32,
-    pub records: usize,
-    pub bytes: u64,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct PollTimer {
@@ -37,12 +29,9 @@ pub(super) struct PollTimer {
     pub long_round_trip: Option<Duration>,
     backs_off_until: Millis,
     pause: Duration,
-    was_last_reply_empty: bool,
-    /// Whether messages arrive so fast that each poll follows the previous reply at once.
-    polls_without_pause: bool,
+    /// It is never before the latest reply, so that no record is counted for an earlier time.
+    busy_until: Millis,
     messages_arrived_at: Millis,
-    /// A moving average of the time between replies that have messages.
-    arrival_interval: Duration,
 }
 
 impl PollTimer {
@@ -50,20 +39,15 @@ impl PollTimer {
         self.pause >= IDLE_LONGEST
     }
 
-    /// Whether no messages are expected, so that the next poll only checks for any.
-    pub fn expects_no_messages(&self) -> bool {
-        self.was_last_reply_empty || self.is_idle()
-    }
-
-    /// Makes a poll due at once, and starts again with the shortest pause.
+    /// Makes a poll due at once.
     pub fn make_due(&mut self) {
-        self.was_last_reply_empty = false;
         self.pause = Duration::ZERO;
         self.next_poll_at = Millis(0);
     }
 
     pub fn back_off_until(&mut self, at: Millis) {
-        (self.backs_off_until, self.next_poll_at) = (at, at);
+        self.backs_off_until = at;
+        self.next_poll_at = at;
     }
 
     /// Makes a poll due at once, or at the end of a back-off.
@@ -81,45 +65,72 @@ impl PollTimer {
         self.next_poll_at
     }
 
-    /// Schedules the next poll after a reply with new messages.
-    pub fn handle_messages(&mut self, now: Millis, reply: ReplySize) {
-        let ReplySize { messages, records, bytes } = reply;
-        let is_distant = self.long_round_trip.is_some();
-        self.polls_without_pause = match is_distant {
-            true => records >= MIN_RECORDS_TO_POLL_AT_ONCE || bytes >= MIN_BYTES_TO_POLL_AT_ONCE,
-            false => self.polls_without_pause || messages >= MIN_MESSAGES_TO_POLL_AT_ONCE,
+    /// Schedules the next poll after a reply with this number of new records.
+    pub fn handle_reply(&mut self, now: Millis, records: usize) {
+        let records = u32::try_from(records).unwrap_or(u32::MAX);
+        let per_record = self.long_round_trip.map_or(BUSY_TIME_PER_RECORD, |time| time / 2);
+        let earned = self.busy_until + per_record.saturating_mul(records);
+        self.busy_until = earned.clamp(now, now + per_record * BURST_RECORDS);
+        self.pause = if self.busy_until == now {
+            IDLE_LONGEST
+        } else if records == 0 {
+            self.pause.min(IDLE_FIRST) + IDLE_FIRST
+        } else if records < BURST_RECORDS {
+            self.pause.min(IDLE_FIRST)
+        } else {
+            Duration::ZERO
         };
-        let silence = now.since(std::mem::replace(&mut self.messages_arrived_at, now));
-        // The new value is capped, because a long silence does not predict the rate that follows.
-        // If the first poll after a pause already found messages, the pause was too long, so the
-        // new value is zero.
-        let most = match self.was_last_reply_empty {
-            true => (self.arrival_interval + IDLE_FIRST) * 2,
-            false => Duration::ZERO,
-        };
-        self.arrival_interval = (self.arrival_interval + silence.min(most)) / 2;
-        self.make_due();
-        if !self.polls_without_pause {
-            let is_sparse = is_distant && silence > 2 * IDLE_LONGEST;
-            let usual = self.arrival_interval / POLLS_BETWEEN_ARRIVALS;
-            self.delay_poll(now, if is_sparse { IDLE_LONGEST } else { usual });
+        self.next_poll_at = now + self.pause;
+        if records > 0 {
+            self.messages_arrived_at = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the polls for each record, and the mean wait of a record in milliseconds. Records
+    /// arrive at random, and a watcher looks every 10 ms.
+    fn polls_and_wait(records_per_second: u32) -> (f64, f64) {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut timer = PollTimer::default();
+        let [mut unread, mut records, mut polls, mut waited] = [0; 4];
+        for now in (1..60_000).map(Millis) {
+            unread += (0..10).filter(|_| rng.u32(..10_000) < records_per_second).count();
+            let is_hinted = unread > 0 && now.0.is_multiple_of(10);
+            if is_hinted || (!timer.is_idle() && now >= timer.next_poll_at) {
+                timer.handle_reply(now, unread);
+                records += std::mem::take(&mut unread);
+                polls += 1;
+            }
+            waited += unread;
+        }
+        (polls as f64 / records as f64, waited as f64 / records as f64)
+    }
+
+    #[test]
+    fn a_record_costs_one_poll_unless_its_partition_is_busy_and_never_two() {
+        for (rate, most) in [(2, 1.0), (10, 1.0), (100, 1.0), (300, 2.0), (500, 2.0), (5000, 1.0)] {
+            let (polls, _) = polls_and_wait(rate);
+            assert!(polls <= most, "{polls} polls for each of {rate} records a second");
         }
     }
 
-    /// Schedules the next poll after a reply without new messages. The pause doubles if messages
-    /// have been absent for more than twice their usual interval.
-    pub fn handle_empty_reply(&mut self, now: Millis) {
-        let is_late = now.since(self.messages_arrived_at) > self.arrival_interval * 2;
-        let usual = self.arrival_interval / POLLS_BETWEEN_ARRIVALS;
-        self.delay_poll(now, if is_late { self.pause * 2 } else { usual });
-        self.was_last_reply_empty = true;
-        self.polls_without_pause = false;
+    #[test]
+    fn a_busy_partition_does_not_wait_for_the_watcher() {
+        for rate in [500, 1250, 5000] {
+            let (_, wait) = polls_and_wait(rate);
+            assert!(wait < 1.0, "{wait} ms at {rate} records a second");
+        }
     }
 
-    /// Delays the next poll by `pause`, but at least by a long round trip.
-    fn delay_poll(&mut self, now: Millis, pause: Duration) {
-        let shortest = self.long_round_trip.unwrap_or(IDLE_FIRST);
-        self.pause = pause.max(shortest).min(IDLE_LONGEST);
-        self.next_poll_at = now + (self.pause + Duration::from_micros(999));
+    #[test]
+    fn a_burst_after_a_silence_predicts_nothing() {
+        let mut timer = PollTimer::default();
+        timer.handle_reply(Millis(1000), 0);
+        timer.handle_reply(Millis(2000), 50);
+        assert!(timer.is_idle());
     }
 }

@@ -23,7 +23,7 @@ pub(crate) struct ChangeHint {
 
 /// The hints that no reply has answered yet.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PendingHints {
+pub(in crate::ingest) struct PendingHints {
     /// The end offset that the watcher has seen, or `u64::MAX` if it has only seen a change.
     end: u64,
     messages: u64,
@@ -49,10 +49,14 @@ impl PendingHints {
         }
     }
 
-    /// The messages and bytes that a poll should expect, unless they exceed `target` bytes. Both
-    /// are doubled, because more messages may have arrived since the watcher has seen them.
-    pub fn poll_size(&self, target: u64) -> Option<(u64, u64)> {
-        (self.bytes <= target / 2).then(|| (self.messages.saturating_mul(2), 2 * self.bytes))
+    /// The messages and bytes that a poll at `cursor` should expect. Both are doubled, because more
+    /// messages may have arrived since the watcher has seen them. If the whole topic's gain exceeds
+    /// `target` bytes, only the partition's own messages are counted.
+    pub fn poll_size(&self, cursor: u64, target: u64) -> (u64, u64) {
+        if self.bytes <= target / 2 {
+            return (self.messages.saturating_mul(2), 2 * self.bytes);
+        }
+        (self.messages.min(self.end.saturating_sub(cursor)).saturating_mul(2), 0)
     }
 
     pub fn handle_poll_sent(&mut self) {

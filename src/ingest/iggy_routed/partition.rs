@@ -321,7 +321,7 @@ impl PartitionReader {
     /// How the next poll is tied to the last message read.
     fn tie(&self, cursor: PartitionCursor) -> Tie {
         match cursor.has_message() && cursor.next > 0 {
-            true => self.anchor.choose_tie(cursor.next, TimePolls::ForLargeAnchors),
+            true => self.anchor.choose_tie(cursor.next, TimePolls::Nearby),
             false => Tie::Later,
         }
     }

@@ -20,6 +20,7 @@ use crate::batch::TopicName;
 use crate::config::IdlePace;
 use crate::iggy_wire::decode::StreamTotals;
 use crate::iggy_wire::{ServerError, TopicInfo};
+use crate::status::bottleneck::LONG_PATH;
 use crate::time::Millis;
 
 /// The bytes that one topic takes in a listing, as measured on a server of version 0.9.
@@ -37,13 +38,23 @@ const MAX_LISTING_REPLY_BYTES: u64 = 4 << 20;
 const FAILED_LISTING_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The pause is repeated for every this many topics of a round, which cost the server as much more.
 const TOPICS_PER_PAUSE: usize = 256;
+/// Listing this many topics costs a 0.9 server as much CPU time as one lookup.
+const LISTED_TOPICS_PER_LOOKUP: u32 = 16;
+
+/// The pause is shortened only as far as each change that is found costs this many lookups.
+const LOOKUPS_PER_CHANGE: u32 = 4;
+
 /// A round that finds a change keeps the stream busy for this many further rounds.
 const BUSY_ROUNDS_PER_CHANGE: u8 = 2;
 /// A stream counts as quiet after at most this many rounds without a change.
 const MAX_BUSY_ROUNDS: u8 = 8;
 /// The value of [`WatchedStream::changed_rounds`] at the end of a burst: 14 rounds with a change,
-/// and then two without. The stream is then quiet at once, which saves 5 s of listings.
+/// and then two without. A distant stream is then quiet at once, which saves 5 s of listings.
 const END_OF_BURST: u16 = 0b1111_1111_1111_1100;
+
+/// How much the estimate of the round trip can rise with one lookup. A server that is busy for a
+/// moment must not seem distant.
+const ROUND_TRIP_CREEP: Duration = Duration::from_micros(20);
 
 /// A round whose replies have not all arrived.
 #[derive(Debug)]
@@ -54,7 +65,7 @@ struct Round {
     is_full: bool,
     /// Whether the round was requested because of a change that it may be too early to find.
     was_requested: bool,
-    has_found_change: bool,
+    changed_topics: u32,
     has_failed: bool,
     /// The sums over the round's listing. The stream's creation time is not known.
     listed: Option<StreamTotals>,
@@ -77,6 +88,8 @@ pub(super) struct WatchedStream {
     busy_rounds: u8,
     /// One bit for each of the latest rounds, which is set if that round has found a change.
     changed_rounds: u16,
+    /// When a round has last found a change.
+    changed_at: Millis,
     /// The size of the longest listing so far, which includes the topics that are not watched.
     listing_bytes: u64,
     no_listing_until: Millis,
@@ -161,7 +174,7 @@ impl WatchedStream {
             awaited_replies,
             is_full: is_full || lists,
             was_requested: std::mem::take(&mut self.is_full_round_requested),
-            has_found_change: false,
+            changed_topics: 0,
             has_failed: false,
             listed: None,
         });
@@ -179,6 +192,10 @@ impl WatchedStream {
         listed: Result<Vec<TopicInfo>, WatchFailure>,
         outputs: &mut WatcherOutputs,
     ) {
+        if let Some(round) = self.round.as_ref().filter(|_| listed.is_ok()) {
+            self.round_trip = self.round_trip.min(now.since(round.began_at));
+        }
+        let is_distant = self.is_distant();
         let Some(round) = &mut self.round else { return };
         round.awaited_replies -= 1;
         let retry_delay = match listed {
@@ -190,8 +207,9 @@ impl WatchedStream {
                     listed.iter().map(|info| (info.name.as_str(), info)).collect();
                 for (name, topic) in &mut self.topics {
                     let entry = by_name.get(&**name).copied();
-                    round.has_found_change |=
-                        topic.handle_listed(round.began_at..now, entry, outputs);
+                    let has_changed =
+                        topic.handle_listed(round.began_at..now, entry, is_distant, outputs);
+                    round.changed_topics += u32::from(has_changed);
                 }
                 return;
             }
@@ -225,7 +243,7 @@ impl WatchedStream {
         match found {
             Ok(info) => {
                 // The estimate creeps upwards, so that it follows a route that has become longer.
-                let crept = self.round_trip.saturating_add(Duration::from_millis(1));
+                let crept = self.round_trip.saturating_add(ROUND_TRIP_CREEP);
                 self.round_trip = crept.min(now.since(lookup.asked_at));
                 has_changed = topic.handle_found(now, lookup, info, outputs);
             }
@@ -237,7 +255,7 @@ impl WatchedStream {
         match self.round.as_mut().filter(|_| lookup.is_in_round) {
             Some(round) => {
                 round.awaited_replies -= 1;
-                round.has_found_change |= has_changed;
+                round.changed_topics += u32::from(has_changed);
                 round.has_failed |= has_failed;
             }
             None => self.is_full_round_requested |= has_failed,
@@ -247,11 +265,16 @@ impl WatchedStream {
     /// Schedules the next round if the current one has all its replies.
     pub fn end_round_if_answered(&mut self, now: Millis, mut summary: Option<&mut StreamSummary>) {
         let Some(round) = self.round.take_if(|round| round.awaited_replies == 0) else { return };
-        self.paused_until = now + self.pause_after(&round);
-        self.changed_rounds = (self.changed_rounds << 1) | u16::from(round.has_found_change);
+        self.paused_until = self.end_of_pause(now, &round);
+        let has_found_change = round.changed_topics > 0;
+        if has_found_change {
+            self.changed_at = now;
+        }
+        self.changed_rounds = (self.changed_rounds << 1) | u16::from(has_found_change);
         let summarized = summary.as_mut().and_then(|summary| summary.get_mut(&self.name));
         if let (END_OF_BURST, Some(listed), Some(totals)) =
             (self.changed_rounds, round.listed, summarized)
+            && self.is_distant()
         {
             // The summary dates from before the burst. The next one is compared with the listing.
             *totals = StreamTotals { created_at: totals.created_at, ..listed };
@@ -260,7 +283,7 @@ impl WatchedStream {
         }
         self.has_active_topics = self.topics.values().any(|topic| topic.is_active(now));
         if round.is_full {
-            self.busy_rounds = match round.has_found_change {
+            self.busy_rounds = match has_found_change {
                 true => MAX_BUSY_ROUNDS.min(self.busy_rounds + BUSY_ROUNDS_PER_CHANGE),
                 false => self.busy_rounds.saturating_sub(1).max(round.was_requested.into()),
             };
@@ -275,16 +298,35 @@ impl WatchedStream {
         }
     }
 
-    /// The pause after a round. It is a little longer on a long path, because a message needs one
-    /// and a half round trips anyway, and more rounds would mostly add traffic.
-    fn pause_after(&self, round: &Round) -> Duration {
+    fn is_distant(&self) -> bool {
+        self.round_trip >= LONG_PATH
+    }
+
+    /// When the round after this one may begin. It follows the sooner, the more often the stream
+    /// changes and the less a round costs. On a long path it waits for a round trip, because a
+    /// message needs one and a half anyway, and more rounds would mostly add traffic.
+    fn end_of_pause(&self, now: Millis, round: &Round) -> Millis {
         if round.has_failed {
-            return self.pace.interval();
+            return now + self.pace.interval();
         }
-        let least = self.pace.watch_pause();
-        let usual = self.round_trip.clamp(least, least * 6 / 5);
+        let usual = self.pace.watch_pause();
         let pauses = u32::try_from(1 + round.topic_count / TOPICS_PER_PAUSE).unwrap_or(u32::MAX);
-        (usual * pauses).min(self.pace.longest_watch_pause())
+        let longest = self.round_trip.clamp(usual, usual * 6 / 5) * pauses;
+        let longest = longest.min(self.pace.longest_watch_pause());
+
+        let lookups = match round.listed {
+            Some(listed) => 1 + listed.topics / LISTED_TOPICS_PER_LOOKUP,
+            None => u32::try_from(round.topic_count).unwrap_or(u32::MAX),
+        };
+        let time_per_change = now.since(self.changed_at) / round.changed_topics.max(1);
+        let pause = (time_per_change.saturating_mul(lookups) / LOOKUPS_PER_CHANGE).min(longest);
+        if self.is_distant() {
+            return now + pause.max(self.round_trip.saturating_mul(pauses)).min(longest);
+        }
+        // All streams use the same ticks, so that the server wakes up once for their requests.
+        let earliest = (round.began_at + pause).max(now + now.since(round.began_at) / 2);
+        let tick = self.pace.watch_tick().as_millis() as u64;
+        Millis(earliest.0.max(now.0 + 1).next_multiple_of(tick))
     }
 }
 

@@ -9,6 +9,7 @@ const ROUND_TRIP: u64 = 80;
 struct Rig {
     watcher: TopicWatcher,
     now: u64,
+    round_trip: u64,
     /// The message count of each partition, by topic.
     counts: Vec<Vec<u64>>,
     has_summaries: bool,
@@ -29,6 +30,7 @@ impl Rig {
         let mut rig = Rig {
             watcher: TopicWatcher::new(IdlePace::default()),
             now: 0,
+            round_trip: ROUND_TRIP,
             counts: vec![vec![1; partitions]; topics],
             has_summaries,
             listing_failure: None,
@@ -101,7 +103,7 @@ impl Rig {
             self.watcher.handle_timeout(now, |_| true);
             while let Some(request) = self.watcher.pop_request() {
                 let reply = self.answer(&request);
-                self.in_flight.push_back((self.now + ROUND_TRIP, request, reply));
+                self.in_flight.push_back((self.now + self.round_trip, request, reply));
             }
             self.changes.extend(self.watcher.take_changes().into_iter().map(|it| (now.0, it)));
         }
@@ -208,4 +210,26 @@ fn large_topics_that_become_busy_are_looked_up_without_a_listing_from_the_third_
     let mut rig = Rig::new(6, 48, true);
     rig.run(2_000, |now| Some((now as usize % 6, 0)));
     assert_eq!(rig.listings, 2);
+}
+
+#[test]
+fn a_nearby_topic_is_checked_at_every_tick_only_while_it_changes_often() {
+    for (spacing, expected) in [(2, 1000..=1000), (1000, 200..=300)] {
+        let mut rig = Rig { round_trip: 1, ..Rig::new(1, 64, true) };
+        let writes = |now: u64| now.is_multiple_of(spacing).then_some((0, now as usize % 61));
+        rig.run(3_000, writes);
+        rig.forget();
+        rig.run(10_000, writes);
+        assert!(expected.contains(&rig.lookups), "{} lookups at {spacing} ms", rig.lookups);
+    }
+}
+
+#[test]
+fn only_the_grown_partition_of_a_nearby_narrow_topic_is_named() {
+    let mut rig = Rig { round_trip: 1, ..Rig::new(100, 3, true) };
+    // The lookup of a new topic measures the round trip.
+    rig.counts.push(vec![1]);
+    rig.watcher.watch(&name(100));
+    rig.run(2_000, |now| (now == 4_001).then_some((7, 2)));
+    assert_eq!(rig.changes[1].1.partitions, Some([(2, Some(2))].into()));
 }

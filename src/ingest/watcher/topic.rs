@@ -16,8 +16,8 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(5);
 /// again, so it is looked up after every listing, and only its changed partitions are polled. A
 /// topic of many partitions becomes hot sooner; see [`WatchedTopic::is_hot`].
 const HOT_CHANGE_COUNT: u32 = 12;
-/// If a listing shows a change in a topic with at most this many partitions, all of them are
-/// polled. The polls that find nothing cost as much as a lookup, and save its round trip.
+/// If a listing shows a change in a distant topic with at most this many partitions, all of them
+/// are polled. The polls that find nothing cost as much as a lookup, and save its round trip.
 const MAX_PARTITIONS_WITHOUT_LOOKUP: usize = 3;
 /// A server's partition counts may trail its topic counts. A topic whose counts do not add up is
 /// looked up again for at most this long.
@@ -176,6 +176,7 @@ impl WatchedTopic {
         &mut self,
         period: Range<Millis>,
         entry: Option<&TopicInfo>,
+        is_distant: bool,
         outputs: &mut WatcherOutputs,
     ) -> bool {
         let totals = TopicTotals::of(entry);
@@ -189,7 +190,8 @@ impl WatchedTopic {
         self.count_check(period.end, has_changed);
         let is_known = self.reported.is_some_and(|reported| reported.is_same_topic(totals));
         let is_settling = self.inconsistent_since.is_some() && self.is_active(period.end);
-        if !is_known || is_settling || (has_changed && self.has_many_partitions()) {
+        let polls_all = self.partitions.len() <= 1 || (is_distant && !self.has_many_partitions());
+        if !is_known || is_settling || (has_changed && !polls_all) {
             self.look_up(period.end, outputs);
         } else {
             if has_changed {

@@ -31,6 +31,9 @@ use crate::time::Millis;
 
 /// A request that is due but cannot be sent is tried again after this time.
 pub(super) const IDLE_REQUEST_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A feed that has read everything and awaits an ack polls this often, to keep its lag current.
+const POLL_PAUSE_WHILE_SENDING: Duration = Duration::from_millis(500);
+
 /// [`IdleEvent::RenewEnds`] does not renew an end offset that was confirmed within this time.
 pub(crate) const MIN_END_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -210,7 +213,8 @@ impl IdleTopicMonitors {
         let (can_wait, is_idle) = (slot.capabilities.can_wait, feed.is_caught_up_and_idle());
         let may_join = can_wait && feed.can_await_messages(now);
         let is_suspended = feed.parts.upstream.reader.is_polling_suspended();
-        if is_queued || !(is_idle || may_join || is_suspended) {
+        let only_sends = !can_wait && !is_idle && feed.has_nothing_to_read();
+        if is_queued || !(is_idle || only_sends || may_join || is_suspended) {
             return None;
         }
         let source = self.sources.get_mut(&feed.parts.config.plan.key)?;
@@ -225,6 +229,10 @@ impl IdleTopicMonitors {
         if is_suspended {
             reader.leave_long_polls();
             return Some(now);
+        }
+        if only_sends {
+            reader.sleep_until(reader.replied_at() + POLL_PAUSE_WHILE_SENDING);
+            source.watch(now, &feed.parts.config.topic.upstream);
         }
         if !is_idle || (can_wait && reader.reported_end() > reader.cursor()) {
             return None;
