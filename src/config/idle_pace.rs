@@ -35,6 +35,11 @@ impl IdlePace {
         IdlePace::default()
     }
 
+    /// The pace that has this [`IdlePace::watch_pause`], as far as the allowed intervals reach.
+    pub fn with_watch_pause(pause: Duration) -> IdlePace {
+        IdlePace { interval: pause.saturating_mul(4).clamp(*ALLOWED.start(), *ALLOWED.end()) }
+    }
+
     /// The time between two checks for new messages in a silent topic.
     pub fn interval(self) -> Duration {
         self.interval

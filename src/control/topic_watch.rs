@@ -22,7 +22,7 @@ use crate::iggy_wire::decode::stream_totals;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError};
-use crate::ingest::watcher::{StreamSummary, TopicWatcher};
+use crate::ingest::watcher::{StreamSummary, TopicWatcher, max_summary_bytes};
 use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::notify::Notify;
 use crate::shard::event::{CallError, Failure, Input};
@@ -36,11 +36,6 @@ const START_DELAY: Duration = Duration::from_secs(3);
 /// How long the task waits before it looks again at a server that it cannot watch, summarize or
 /// connect to twice.
 const RETRY_UNSUITABLE: Duration = Duration::from_secs(600);
-/// A summary has every stream of the server. It saves traffic only while it is smaller than the
-/// lookups that it replaces, which take about this much for a topic and for each partition.
-const LOOKUP_BYTES: usize = 1024;
-const LOOKUP_BYTES_PER_PARTITION: usize = 128;
-
 /// Tells the shards the source's pace, which must precede its feeds.
 pub(super) fn announce_pace(control: &Control, source: &MirrorTask) {
     tell_shards(control, source, &IdleEvent::Pace(source.options.idle_pace));
@@ -257,7 +252,7 @@ impl<'a> WatchSession<'a> {
 
     /// Returns `None` if the user may not list streams, or if the list is too long.
     async fn request_summary(&self) -> Result<Option<StreamSummary>, CallError> {
-        let max_bytes = LOOKUP_BYTES + self.source.feed_count() * LOOKUP_BYTES_PER_PARTITION;
+        let max_bytes = max_summary_bytes(self.source.feed_count());
         match self.link.query(&Query::Streams).await {
             Ok(body) => Ok(stream_totals(&body).ok().filter(|_| body.len() <= max_bytes)),
             Err(CallError::Failed(Failure::Refused(ServerError::UNAUTHORIZED))) => Ok(None),

@@ -95,6 +95,10 @@ pub(crate) trait Source: Any + Send {
     /// Takes the latest comparison of that cluster's nodes, and those to read from, the best first.
     fn handle_evidence(&mut self, _evidence: Evidence, _nodes: Vec<Arc<str>>) {}
 
+    /// Chooses [`Input::wanted`], given that `room` bytes of memory are free. This is called only
+    /// with [`Input::reads_side_by_side`], and then before each credit.
+    fn plan_read(&mut self, _now: Millis, _room: u64) {}
+
     /// Takes the result of an operation that was requested through `cx`.
     fn handle_event(
         &mut self,
@@ -217,6 +221,9 @@ pub(crate) struct Input {
     /// Credits are granted however many batches are in flight. The send window limits what a crash
     /// repeats, which is nothing for a source without a position.
     pub ignores_window: bool,
+    /// The source has several reads in flight, which it chooses in [`Source::plan_read`]. The send
+    /// window and the free memory then hold back its appends instead of its credits.
+    pub reads_side_by_side: bool,
     /// Bytes in the source's buffers.
     pub held: u64,
     /// Bytes of the next read, once all earlier input is appended. The feed reserves them and

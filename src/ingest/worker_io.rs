@@ -26,7 +26,8 @@ pub(crate) enum WorkerRequest {
 #[derive(Debug)]
 pub(crate) enum WorkerEvent {
     Poller(Answer),
-    Link(Box<LinkAnswer>),
+    /// The ticket of a call, and its answer.
+    Link(u64, Box<LinkAnswer>),
     File(FileEvent),
     Http(RequestId, HttpEvent),
     Mqtt(ConnectionId, MqttEvent),

@@ -2,18 +2,23 @@
 //! performs the requests that the source asks for. The source in `ingest::iggy_routed` makes all
 //! decisions.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::{self, Either};
+use futures_util::stream::{self, FuturesUnordered};
+
 use super::Port;
-use crate::batch::TopicName;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, ServerError};
-use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest};
+use crate::ingest::iggy_routed::io::{LinkAnswer, LinkRequest, MAX_CALLS};
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
-use crate::shard::driver::link::Link;
+use crate::shard::driver::link::SharedLink;
 use crate::shard::driver::resolve::{Resolver, ResolverThread};
 use crate::shard::driver::runtime::{IoDriver, Runtimes};
 use crate::shard::driver::wake::Listener;
@@ -21,8 +26,10 @@ use crate::shard::event::{CallError, Failure};
 use crate::shard::mailbox::{ChannelSender, Inbox, WorkerHandle, mailbox};
 use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 
-/// The most that can wait is a close, the preferred nodes, one request, another close and the end.
-const CAPACITY: usize = 5;
+/// Each call can wait with the preferred nodes before it and a close after it. So can the close of
+/// an earlier session, and the end.
+const CAPACITY: usize = 3 * MAX_CALLS + 2;
+
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 
@@ -57,10 +64,11 @@ pub(super) fn start(
     thread.spawn(move || {
         let served = Runtimes::new(IoDriver::Epoll).build().and_then(|(mut runtime, _)| {
             runtime.block_on(async {
-                let link = Link::new(from, Resolver::new(resolver)?);
+                let link = SharedLink::new(from, Resolver::new(resolver)?, None);
                 let listener = Listener::new(signal)?;
                 let _ = started.send(Ok(()));
-                serve(link, listener, &jobs, &port).await;
+                serve(&link, listener, &jobs, &port).await;
+                link.close().await;
                 Ok(())
             })
         });
@@ -75,44 +83,77 @@ pub(super) fn start(
     }))
 }
 
-async fn serve(mut link: Link, mut listener: Listener, jobs: &Inbox<LinkJob>, port: &Port) {
-    let mut unsent = None;
+/// Performs the calls side by side, until the handle is dropped.
+async fn serve(link: &SharedLink, listener: Listener, jobs: &Inbox<LinkJob>, port: &Port) {
+    link.skip_oversize_replies();
+    // A stream keeps the read of the bell in flight while calls end.
+    let hear = async |mut listener: Listener| listener.heard().await.then_some(((), listener));
+    let mut bell = pin!(stream::unfold(listener, hear));
+    let mut calls = FuturesUnordered::new();
+    let mut open_tickets = BTreeSet::new();
+    let mut unsent = Vec::new();
     loop {
-        unsent = unsent.and_then(|event| port.send(event).err());
         jobs.clear_bell();
-        match jobs.take() {
-            Some(Some(LinkRequest::Ask(request, limit))) => {
-                unsent =
-                    Some(event(link.request_within(&request, limit).await.map(LinkAnswer::Reply)));
+        while let Some(job) = jobs.take() {
+            match job {
+                Some(LinkRequest::Call { ticket, call, limit }) => {
+                    open_tickets.insert(ticket);
+                    calls.push(async move { (ticket, perform(link, &call, limit).await) });
+                }
+                Some(LinkRequest::Prefer(nodes)) => link.prefer(nodes),
+                Some(LinkRequest::Close) => {
+                    calls.clear();
+                    link.close().await;
+                    let lost = |ticket| event(ticket, failed(CallError::Failed(Failure::Lost)));
+                    unsent.extend(std::mem::take(&mut open_tickets).into_iter().map(lost));
+                }
+                None => return,
             }
-            Some(Some(LinkRequest::Poll(call, limit))) => {
-                let answer = link.call_within(&call, limit).await;
-                unsent =
-                    Some(event(answer.map(|(answer, connection)| match answer.into_reply() {
-                        Reply::Polled(polled) => LinkAnswer::Polled(polled, connection),
-                        other => LinkAnswer::Reply(other),
-                    })));
+        }
+        unsent = unsent.into_iter().filter_map(|event| port.send(event).err()).collect();
+        if !unsent.is_empty() {
+            monoio::time::sleep(RESEND_AFTER).await;
+            continue;
+        }
+        let next_answer = pin!(async {
+            match calls.next().await {
+                Some(ended) => ended,
+                None => future::pending().await,
             }
-            Some(Some(LinkRequest::FirstSince(TopicName { stream, topic }, partition, time))) => {
-                let answer = link.call(&Call::FirstSince { stream, topic, partition, time }).await;
-                unsent = Some(event(answer.map(|answer| match answer {
-                    Answer::Offset(offset) => LinkAnswer::Offset(offset),
-                    _ => LinkAnswer::Failed(UPSTREAM_PROTOCOL, "a reply without an offset".into()),
-                })));
+        });
+        match future::select(next_answer, bell.next()).await {
+            Either::Left(((ticket, answer), _)) => {
+                open_tickets.remove(&ticket);
+                unsent.push(event(ticket, answer));
             }
-            Some(Some(LinkRequest::Prefer(nodes))) => link.prefer(nodes),
-            Some(Some(LinkRequest::Close)) => link.close().await,
-            Some(None) => break,
-            None if unsent.is_some() => monoio::time::sleep(RESEND_AFTER).await,
-            None if listener.heard().await => {}
-            None => break,
+            Either::Right((Some(()), _)) => {}
+            Either::Right((None, _)) => return,
         }
     }
-    link.close().await;
 }
 
-fn event(result: Result<LinkAnswer, CallError>) -> WorkerEvent {
-    WorkerEvent::Link(Box::new(result.unwrap_or_else(failed)))
+async fn perform(link: &SharedLink, call: &Call, limit: u32) -> LinkAnswer {
+    let connection = link.dial_count();
+    let answer = match call {
+        // Only the offset of its message is kept.
+        Call::FirstSince { .. } => link.call(call).await,
+        _ => link.call_within(call, limit).await,
+    };
+    match answer {
+        Ok(Answer::Offset(offset)) => LinkAnswer::Offset(offset),
+        Ok(Answer::StreamTotals(summary)) => LinkAnswer::Summary(summary),
+        Ok(answer) => match answer.into_reply() {
+            Reply::Polled(polled) => {
+                LinkAnswer::Polled(polled, (link.dial_count() == connection).then_some(connection))
+            }
+            other => LinkAnswer::Reply(other),
+        },
+        Err(error) => failed(error),
+    }
+}
+
+fn event(ticket: u64, answer: LinkAnswer) -> WorkerEvent {
+    WorkerEvent::Link(ticket, Box::new(answer))
 }
 
 fn failed(error: CallError) -> LinkAnswer {

@@ -10,7 +10,7 @@ use crate::time::Millis;
 const MAX_POLLS_FOR_HINT: u32 = 7;
 
 /// A watcher's report that the partition may have changed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ChangeHint {
     /// The partition's end offset, if the watcher has seen it.
     pub end: Option<u64>,

@@ -1,24 +1,23 @@
-//! What a routed mirror and its worker send to each other: one request at a time, and its answer.
+//! What a routed mirror and its worker send to each other: calls, and their answers in any order.
 
 use std::sync::Arc;
 
-use crate::batch::TopicName;
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{Polled, Reply, Request, ServerError};
+use crate::iggy_wire::{Polled, Reply, ServerError};
+use crate::ingest::watcher::StreamSummary;
 use crate::status::reason::Reason;
-use crate::time::UnixMicros;
+
+/// The most calls that a source has at its worker.
+pub(crate) const MAX_CALLS: usize = 128;
 
 #[derive(Debug)]
 pub(crate) enum LinkRequest {
-    /// A request for the upstream cluster, with the limit on its reply in bytes.
-    Ask(Request, u32),
-    /// A poll by offset or by time, with the same limit.
-    Poll(Call, u32),
-    /// Finds the first message of a partition that was appended at or after this time.
-    FirstSince(TopicName, u32, UnixMicros),
+    /// A call for the upstream cluster, with the limit on its reply in bytes. It gets exactly one
+    /// answer, which has the same ticket.
+    Call { ticket: u64, call: Call, limit: u32 },
     /// Moves to the first of these nodes, and tries them in order from now on. It has no answer.
     Prefer(Vec<Arc<str>>),
-    /// Ends the session, without an answer. The next request opens a new one.
+    /// Ends the session and its calls. It has no answer, and the next call opens a new session.
     Close,
 }
 
@@ -26,10 +25,12 @@ pub(crate) enum LinkRequest {
 #[derive(Debug)]
 pub(crate) enum LinkAnswer {
     Reply(Reply),
-    /// The answer to [`LinkRequest::Poll`], with the number of the connection that it came over.
-    Polled(Polled, u64),
-    /// The answer to [`LinkRequest::FirstSince`], if there is such a message yet.
+    /// The answer to a poll, with the number of the connection that it came over. That is
+    /// unknown if the link has dialled meanwhile.
+    Polled(Polled, Option<u64>),
+    /// The answer to [`Call::FirstSince`], if there is such a message yet.
     Offset(Option<u64>),
+    Summary(StreamSummary),
     /// The reply has this many bytes, which exceeds the limit.
     TooLarge(u32),
     Refused(ServerError),

@@ -5,18 +5,23 @@
 //! due ─▶ credit ─▶ request ─▶ (worker) ─▶ answer ─▶ page ─▶ batch
 //! ```
 //!
-//! One request is outstanding, and the worker only performs it ([`io`]). [`upstream`] chooses the
-//! requests and applies the policies, [`partition`] interprets polls, and this file turns pages
-//! into batches and keeps their [`position`].
+//! The requests run side by side within a [`window`], and the worker only performs them ([`io`]).
+//! Their answers are used one after the other, each when the page before it has been appended.
+//! [`watch`] finds the partitions that have grown, [`upstream`] chooses the other requests and
+//! applies the policies, [`partition`] interprets polls, and this file turns pages into batches and
+//! keeps their [`position`].
 
 mod advice;
 mod follow;
 pub(crate) mod io;
 mod partition;
 mod position;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod upstream;
+mod watch;
+mod window;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -29,6 +34,8 @@ use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
 use self::position::{FORMAT, MirrorPosition, PartitionCursor};
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
+use self::watch::UpstreamWatch;
+use self::window::{PlannedRequest, Purpose, QueuedAnswer, RequestWindow};
 use super::history::fingerprint;
 use super::io::{Action, SourceCtx, SourceEvent};
 use super::source::{
@@ -48,19 +55,6 @@ use crate::statefile::routed::Checkpoint;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// Where the next request is.
-enum RequestStage {
-    /// None is due.
-    Idle,
-    /// It has waited for a credit since this time.
-    Wanted(UpstreamRequest, Millis),
-    /// It was sent at this time.
-    Requested(UpstreamRequest, Millis),
-    /// An answer of up to this size is still awaited, and will not be used.
-    Cancelled(u64),
-    Received(PolledPage),
-}
-
 /// Whether the starting points that `initial_offset` gave are on disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Starts {
@@ -74,7 +68,16 @@ pub(crate) struct RoutedMirror {
     upstream: UpstreamSession,
     /// The route of each topic while the source runs.
     routes: Option<Vec<BoundRoute>>,
-    stage: RequestStage,
+    watch: UpstreamWatch,
+    /// The watcher takes turns with the other requests, so that neither can starve.
+    has_watched_last: bool,
+    /// The request that waits for a credit.
+    wanted: Option<PlannedRequest>,
+    window: RequestWindow,
+    page: Option<PolledPage>,
+    /// Set while a request is too large for the free memory, and until its messages are appended.
+    /// It runs alone, so that it can use the oversize permit.
+    oversized_since: Option<Millis>,
     /// The worker may have a session.
     has_session: bool,
     /// The order of the nodes that the worker has not been told yet.
@@ -108,9 +111,14 @@ impl RoutedMirror {
         let mut position: MirrorPosition = saved.unwrap_or_default();
         Ok(RoutedMirror {
             upstream: UpstreamSession::new(plan.clone(), &mut position),
+            watch: UpstreamWatch::new(plan.poll_interval),
             plan,
             routes: None,
-            stage: RequestStage::Idle,
+            has_watched_last: false,
+            wanted: None,
+            window: RequestWindow::default(),
+            page: None,
+            oversized_since: None,
             has_session: false,
             unsent_dial_order: None,
             starts: Starts::Saved,
@@ -123,43 +131,78 @@ impl RoutedMirror {
         })
     }
 
-    /// Asks for a credit if a request is due. No message is read before its start is saved.
-    fn proceed(&mut self, cx: &mut SourceCtx<'_>) {
-        if self.routes.is_none() || !matches!(self.stage, RequestStage::Idle) {
-            return;
-        }
-        let (at, step) = self.upstream.next();
-        let is_due = at <= cx.now.mono;
-        let is_lookup = is_due && !matches!(step, UpstreamRequest::Poll(..));
-        match self.starts {
-            Starts::Saving => {}
-            Starts::Unsaved if !is_lookup => {
-                self.starts = Starts::Saving;
-                cx.request(Action::SaveNow);
-            }
-            _ if is_due => self.stage = RequestStage::Wanted(step, cx.now.mono),
-            _ => cx.request(Action::Wake(at)),
-        }
+    fn has_input(&self) -> bool {
+        !self.window.is_empty() || self.page.is_some()
     }
 
-    fn send(&mut self, cx: &mut SourceCtx<'_>, step: UpstreamRequest) {
+    fn send_wanted(&mut self, cx: &mut SourceCtx<'_>) {
+        let Some(request) = self.wanted.take() else { return };
         if let Some(nodes) = self.unsent_dial_order.take() {
             cx.request(Action::Worker(WorkerRequest::Link(Box::new(LinkRequest::Prefer(nodes)))));
         }
-        let request = self.upstream.request(step, &self.position);
+        self.has_watched_last = !matches!(request.purpose, Purpose::Upstream(_));
+        if self.has_watched_last {
+            self.watch.handle_sent();
+        } else {
+            self.upstream.handle_sent();
+        }
+        let request = self.window.send(cx.now.mono, request);
         cx.request(Action::Worker(WorkerRequest::Link(Box::new(request))));
-        (self.stage, self.has_session) = (RequestStage::Requested(step, cx.now.mono), true);
+        self.has_session = true;
     }
 
     fn handle_answer(
         &mut self,
-        cx: &mut SourceCtx<'_>,
+        now: Millis,
+        ticket: u64,
         answer: LinkAnswer,
     ) -> Result<(), SourceError> {
-        let stage = std::mem::replace(&mut self.stage, RequestStage::Idle);
-        let RequestStage::Requested(step, at) = stage else { return Ok(()) };
-        match self.upstream.handle_answer(cx, &mut self.position, (step, at), answer)? {
-            AnswerEffect::Page(page) => self.stage = RequestStage::Received(page),
+        let Some((purpose, asked_at)) = self.window.end_request(now, ticket, &answer) else {
+            return Ok(());
+        };
+        self.upstream.long_round_trip = self.window.long_round_trip();
+        match (purpose, answer) {
+            (Purpose::Upstream(request), answer) => {
+                self.window.queue_answer(QueuedAnswer { request, asked_at, answer })
+            }
+            (_, LinkAnswer::Failed(reason, detail)) => {
+                return Err(SourceError::Retry(reason, detail));
+            }
+            (Purpose::Summary, answer) => self.watch.handle_summary(asked_at, answer),
+            (Purpose::Watch(request), answer) => {
+                for change in self.watch.handle_answer(now, &request, answer) {
+                    self.upstream.handle_change(now, &self.position, &change);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Uses the queued answers up to the next one that has messages.
+    fn use_answers(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
+        while self.page.is_none()
+            && let Some(queued) = self.window.take_answer()
+        {
+            self.use_answer(cx, queued)?;
+        }
+        if self.starts == Starts::Unsaved
+            && self.routes.is_some()
+            && self.upstream.has_looked_up_all()
+        {
+            self.starts = Starts::Saving;
+            cx.request(Action::SaveNow);
+        }
+        Ok(())
+    }
+
+    fn use_answer(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        queued: QueuedAnswer,
+    ) -> Result<(), SourceError> {
+        let step = queued.request;
+        match self.upstream.handle_answer(cx, &mut self.position, queued)? {
+            AnswerEffect::Page(page) => self.page = Some(page),
             AnswerEffect::Moved => self.has_moved = true,
             AnswerEffect::Started(place) => {
                 let earlier = self.sealed.iter_mut().map(|(_, position)| position);
@@ -169,6 +212,9 @@ impl RoutedMirror {
                 self.starts = Starts::Unsaved;
             }
             AnswerEffect::None => {}
+        }
+        if let UpstreamRequest::Lookup(topic) = step {
+            self.watch.watch(&self.plan.topics[topic].upstream, self.upstream.partition_count());
         }
         if let Some((reason, detail)) = self.upstream.obstacle(cx.now.mono) {
             cx.request(Action::Report(reason, detail));
@@ -183,11 +229,10 @@ impl RoutedMirror {
 
     /// Drops what is read and not appended. The position still points to it.
     fn drop_input(&mut self) {
-        self.stage = match self.stage {
-            RequestStage::Requested(step, _) => RequestStage::Cancelled(self.upstream.limit(step)),
-            RequestStage::Cancelled(bytes) => RequestStage::Cancelled(bytes),
-            _ => RequestStage::Idle,
-        };
+        self.wanted = None;
+        self.page = None;
+        self.window.cancel_all();
+        self.watch = UpstreamWatch::new(self.plan.poll_interval);
     }
 
     fn lag(&self) -> Option<(u64, Millis)> {
@@ -212,7 +257,6 @@ impl Source for RoutedMirror {
         if self.starts == Starts::Saving {
             self.starts = Starts::Unsaved;
         }
-        self.proceed(cx);
         Ok(())
     }
 
@@ -221,12 +265,12 @@ impl Source for RoutedMirror {
         cx: &mut SourceCtx<'_>,
         event: SourceEvent,
     ) -> Result<(), SourceError> {
-        match (event, &self.stage) {
-            (SourceEvent::Credit { .. }, &RequestStage::Wanted(step, _)) => self.send(cx, step),
-            (SourceEvent::Worker(WorkerEvent::Link(answer)), _) => {
-                self.handle_answer(cx, *answer)?;
+        match event {
+            SourceEvent::Credit { .. } => self.send_wanted(cx),
+            SourceEvent::Worker(WorkerEvent::Link(ticket, answer)) => {
+                self.handle_answer(cx.now.mono, ticket, *answer)?
             }
-            (SourceEvent::Saved, _) => {
+            SourceEvent::Saved => {
                 self.starts = Starts::Saved;
                 if self.unsaved.is_empty() {
                     self.durable = self.acked.to_string();
@@ -234,15 +278,13 @@ impl Source for RoutedMirror {
             }
             _ => {}
         }
-        self.proceed(cx);
-        Ok(())
+        self.use_answers(cx)
     }
 
     /// A page is bounded, so dropped messages cannot keep this running.
     fn poll(&mut self, cx: &mut SourceCtx<'_>) -> Result<Polled, SourceError> {
-        self.proceed(cx);
-        let (Some(routes), RequestStage::Received(page), false) =
-            (&self.routes, &mut self.stage, cx.batch.must_wait_for_acks())
+        let (Some(routes), Some(page), false) =
+            (&self.routes, &mut self.page, cx.batch.must_wait_for_acks())
         else {
             return Ok(Polled::Idle);
         };
@@ -272,19 +314,37 @@ impl Source for RoutedMirror {
                 page.records.push_front(rest);
             }
         }
-        if !page.records.is_empty() {
-            return Ok(Polled::More);
+        self.page.take_if(|page| page.records.is_empty());
+        self.use_answers(cx)?;
+        Ok(if self.page.is_some() { Polled::More } else { Polled::Idle })
+    }
+
+    /// No message is read before its start is saved.
+    fn plan_read(&mut self, now: Millis, room: u64) {
+        let oversized_since = self.oversized_since.take().filter(|_| self.wanted.is_some());
+        self.wanted = None;
+        if self.routes.is_none() {
+            return;
         }
-        self.stage = RequestStage::Idle;
-        self.proceed(cx);
-        Ok(Polled::Idle)
+        let next = self.watch.plan(now).filter(|_| !self.has_watched_last).or_else(|| {
+            let (step, due) = self.upstream.next_due(now, self.starts == Starts::Saved)?;
+            Some(self.upstream.plan(step, &self.position, self.window.poll_bytes(due, room)))
+        });
+        let Some(request) = next.or_else(|| self.watch.plan(now)) else { return };
+        if self.window.admits(&request, room) {
+            self.wanted = Some(request);
+        } else if !self.has_input() {
+            self.wanted = Some(request);
+            self.oversized_since = oversized_since.or(Some(now));
+        }
     }
 
     fn handle_timeout(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        let was_idle = matches!(self.stage, RequestStage::Idle);
-        self.proceed(cx);
-        if was_idle && matches!(self.stage, RequestStage::Wanted(..)) {
-            cx.request(Action::Wake(cx.now.mono));
+        // A request that is due already waits for an answer, an ack or memory.
+        if self.routes.is_some() {
+            let now = cx.now.mono;
+            let times = [self.upstream.poll_timeout(now), self.watch.poll_timeout()];
+            times.into_iter().filter(|at| *at > now).for_each(|at| cx.request(Action::Wake(at)));
         }
         Ok(())
     }
@@ -297,23 +357,24 @@ impl Source for RoutedMirror {
         }
     }
 
-    /// A reply counts as oversized, so that it can use the shard's slot if the pool has no room.
     fn input(&self) -> Input {
-        let input = Input { uses_credits: true, ..Input::default() };
-        let announced = |bytes: u64, since| Oversized::Announced { size: bytes as u32, since };
-        let reading =
-            |bytes| Input { reading: Some(bytes), oversized: announced(bytes, Millis(0)), ..input };
-        match self.stage {
-            RequestStage::Idle => input,
-            RequestStage::Wanted(step, since) => {
-                let bytes = self.upstream.limit(step);
-                Input { wanted: Some(bytes), oversized: announced(bytes, since), ..input }
-            }
-            RequestStage::Requested(step, _) => reading(self.upstream.limit(step)),
-            RequestStage::Cancelled(bytes) => reading(bytes),
-            RequestStage::Received(PolledPage { bytes, .. }) => {
-                Input { held: bytes, oversized: Oversized::Received(bytes), ..input }
-            }
+        let wanted = self.wanted.as_ref().map(|request| request.limit);
+        let reading = Some(self.window.reserved_bytes()).filter(|bytes| *bytes > 0);
+        let held = self.window.queued_bytes() + self.page.as_ref().map_or(0, |page| page.bytes);
+        let oversized = match (self.oversized_since, wanted.or(reading)) {
+            (Some(since), Some(size)) => Oversized::Announced { size: size as u32, since },
+            (Some(_), None) if held > 0 => Oversized::Received(held),
+            _ => Oversized::None,
+        };
+        let reads_side_by_side = self.oversized_since.is_none() || !self.has_input();
+        Input {
+            uses_credits: true,
+            reads_side_by_side,
+            held,
+            wanted,
+            reading,
+            oversized,
+            ..Input::default()
         }
     }
 

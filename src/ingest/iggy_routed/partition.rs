@@ -9,17 +9,21 @@
 //! retention from a hole, and both from the loss of messages that were read.
 
 use super::position::{Basis, PartitionCursor};
+use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
 use crate::iggy_wire::{PollFrom, Polled, Record};
 use crate::ingest::anchor::{Anchor, AnchorReply, Tie, TimePolls};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
+use crate::ingest::iggy::COUNT_MOST;
 use crate::ingest::source::MAX_INPUT;
 use crate::time::{Millis, UnixMicros};
 
-/// The messages of the first poll, and the most of any.
+/// The messages of the first poll.
 const FIRST_COUNT: u32 = 16;
-const MAX_COUNT: u32 = 8192;
+
+/// A poll asks for this many bytes even if fewer are expected. Its reply may be twice as large.
+pub(super) const MIN_POLL_BYTES: u64 = 64 << 10;
 /// The factor by which the count grows after a reply.
 const GROWTH: u32 = 8;
 /// An idle partition keeps room for a message as large as its last one, up to this size, because a
@@ -35,11 +39,19 @@ struct OffsetJump {
     lacks_last: bool,
 }
 
+pub(super) struct PollPlan {
+    pub from: PollFrom,
+    pub count: u32,
+    /// The limit on the reply.
+    pub limit: u64,
+    pub expected_bytes: u64,
+}
+
 /// The reply to a poll, its checked records, and the number of the connection that it came over.
 pub(super) struct PollReply<'a> {
     pub polled: &'a Polled,
     pub records: Vec<Record>,
-    pub connection: u64,
+    pub connection: Option<u64>,
     pub asked_at: Millis,
 }
 
@@ -93,8 +105,9 @@ pub(super) enum PollOutcome {
 
 #[derive(Debug, Default)]
 pub(super) struct PartitionReader {
-    /// When the next poll is due, and the number of the last one, which orders equal times.
-    pub due: (Millis, u64),
+    pub schedule: PollSchedule,
+    /// The cursor after the latest reply's messages, while the position may not have reached it.
+    pub read_to: Option<PartitionCursor>,
     /// The end of the log, and the time up to which it counts every message.
     pub end: Option<(u64, Millis)>,
     /// Since when the log has been too short.
@@ -105,14 +118,17 @@ pub(super) struct PartitionReader {
     /// The first message of a reply without a tie, and whether a lookup has followed that reply.
     untied_message: Option<(PartitionCursor, bool)>,
     /// The number of the connection that the latest reply came over.
-    connection: u64,
+    connection: Option<u64>,
     /// The message before a cursor that has none was polled.
     has_tried_anchor: bool,
     jump: Option<OffsetJump>,
     /// An end that the log reports although it has no message from the cursor to it.
     vanished_end: Option<u64>,
-    /// The new messages to ask for; `None` before the first reply.
+    /// The most new messages to ask for; `None` before the first reply.
     count: Option<u32>,
+    /// The number of messages in the latest reply, and their mean size in the latest that had any.
+    latest_count: u64,
+    message_bytes: Option<u64>,
     /// The reply size to allow for, after a large message.
     large: u64,
     /// The same for the latest reply with messages, which an idle partition does not keep room for.
@@ -120,13 +136,29 @@ pub(super) struct PartitionReader {
 }
 
 impl PartitionReader {
-    pub fn due_at(due: (Millis, u64)) -> PartitionReader {
-        PartitionReader { due, ..PartitionReader::default() }
+    /// Sizes the next poll for the known backlog, but for at most about `target` bytes.
+    pub fn plan(&self, cursor: PartitionCursor, target: u64) -> PollPlan {
+        let (hinted_count, hinted_bytes) = self.schedule.hinted_size(cursor.next, target);
+        let backlog = self.end.map_or(0, |(end, _)| end.saturating_sub(cursor.next));
+        let wanted = backlog.saturating_mul(2).max(hinted_count).max(2 * self.latest_count);
+        let each = self.message_bytes.unwrap_or(MIN_POLL_BYTES / u64::from(FIRST_COUNT));
+        let fits = wanted.saturating_mul(each).clamp(MIN_POLL_BYTES, target) / each;
+        let most = u64::from(self.count.unwrap_or(FIRST_COUNT));
+        let (from, count) = self.poll(cursor, fits.clamp(1, most) as u32);
+        let likely_count = u64::from(count).min(wanted / 2).max(1);
+        let roomy =
+            (2 * u64::from(count) * each).clamp(2 * MIN_POLL_BYTES, USUAL_REPLY.max(2 * target));
+        let limit = roomy.max(hinted_bytes).max(self.large).min(MAX_INPUT);
+        PollPlan { from, count, limit, expected_bytes: likely_count * each }
     }
 
-    /// The start and the count of the next poll.
-    pub fn poll(&self, cursor: PartitionCursor) -> (PollFrom, u32) {
-        let count = self.count.unwrap_or(FIRST_COUNT);
+    /// Whether the next poll may ask for more than one message.
+    fn may_poll_several(&self, cursor: PartitionCursor) -> bool {
+        self.poll(cursor, self.count.unwrap_or(FIRST_COUNT)).1 > 1
+    }
+
+    /// The start and the count of a poll for `count` new messages.
+    fn poll(&self, cursor: PartitionCursor, count: u32) -> (PollFrom, u32) {
         match self.overlaps(cursor) {
             _ if self.jump.is_some() => (PollFrom::First, 1),
             _ if self.needs_anchor(cursor) => (PollFrom::Offset(cursor.next - 1), 1),
@@ -146,11 +178,6 @@ impl PartitionReader {
         }
     }
 
-    /// The limit on the next reply.
-    pub fn limit(&self) -> u64 {
-        USUAL_REPLY.max(self.large).min(MAX_INPUT)
-    }
-
     /// Records that a lookup has shown the topic that is being read.
     pub fn handle_lookup(&mut self) {
         self.untied_message.iter_mut().for_each(|(_, is_looked_up)| *is_looked_up = true);
@@ -163,7 +190,7 @@ impl PartitionReader {
             self.has_tried_anchor = true;
             return true;
         }
-        self.poll(cursor).1 > 1 && self.count.replace(1) != Some(1)
+        self.may_poll_several(cursor) && self.count.replace(1) != Some(1)
     }
 
     /// Adapts to a reply with a damaged record. Returns false if that record is at the cursor.
@@ -178,9 +205,13 @@ impl PartitionReader {
 
     /// Adapts to a reply of `size` bytes that exceeded its limit. Returns false if no limit fits.
     pub fn handle_too_large(&mut self, cursor: PartitionCursor, size: u64) -> bool {
+        if size <= USUAL_REPLY && self.large < USUAL_REPLY {
+            self.large = USUAL_REPLY;
+            return true;
+        }
         let is_narrowed = self.narrow(cursor);
-        let had_large_overlap = cursor.has_large_message() && self.poll(cursor).1 > 1;
-        // The connection has ended with that reply.
+        let had_large_overlap = cursor.has_large_message() && self.may_poll_several(cursor);
+        // The connection may have ended with that reply.
         self.anchor.require_overlap();
         if is_narrowed {
             return true;
@@ -196,8 +227,9 @@ impl PartitionReader {
         reply: PollReply<'_>,
         has_retention: bool,
     ) -> PollOutcome {
-        let is_new_connection =
-            std::mem::replace(&mut self.connection, reply.connection) != reply.connection;
+        let is_new_connection = std::mem::replace(&mut self.connection, reply.connection)
+            != reply.connection
+            || reply.connection.is_none();
         let (tie, end) = (self.tie(cursor), end_of_log_read(reply.polled, cursor.next));
         let end = if self.vanished_end == Some(end) { cursor.next } else { end };
         let first = reply.records.first().map(|it| (it.first_offset(), it.appended_at()));
@@ -298,7 +330,29 @@ impl PartitionReader {
         }
     }
 
-    /// Sizes the next poll by a reply, for half of the usual limit.
+    /// Records that the answer to a poll is being used, after all messages that were read before.
+    pub fn end_poll(&mut self) {
+        self.schedule.handle_answer();
+        self.read_to = None;
+    }
+
+    /// Notes how far a reply has read, and returns what it shows of the log's end.
+    pub fn handle_outcome(
+        &mut self,
+        cursor: PartitionCursor,
+        outcome: &PollOutcome,
+    ) -> Option<ShownEnd> {
+        let records = match outcome {
+            PollOutcome::Records(records) => &records[..],
+            PollOutcome::CaughtUp | PollOutcome::Vanished(_) => &[],
+            _ => return None,
+        };
+        self.read_to = records.last().map(|record| PartitionCursor::after(&record.last()));
+        let cursor = self.read_to.unwrap_or(cursor).next;
+        Some(ShownEnd { new_records: records.len(), cursor, end: self.end?.0 })
+    }
+
+    /// Notes the sizes in a reply, from which the next poll is planned.
     pub fn measure(&mut self, polled: &Polled) {
         let bytes = polled.body_len();
         let each = bytes.div_ceil(u64::from(polled.count.max(1)));
@@ -307,10 +361,12 @@ impl PartitionReader {
         }
         if polled.count > 0 {
             self.latest_large = self.large;
-            let fits = u32::try_from(USUAL_REPLY / 2 / each).unwrap_or(MAX_COUNT);
-            let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(FIRST_COUNT));
-            self.count = Some(grown.min(fits).clamp(1, MAX_COUNT));
+            self.message_bytes = Some(each);
+            let usual_count = (USUAL_REPLY / 2 / each) as u32;
+            let grown = polled.count.saturating_mul(GROWTH).max(self.count.unwrap_or(usual_count));
+            self.count = Some(if self.large > 0 { 1 } else { grown.min(COUNT_MOST) });
         }
+        self.latest_count = polled.count.into();
     }
 
     fn needs_anchor(&self, cursor: PartitionCursor) -> bool {
@@ -320,8 +376,9 @@ impl PartitionReader {
 
     /// How the next poll is tied to the last message read.
     fn tie(&self, cursor: PartitionCursor) -> Tie {
+        let path = if self.schedule.is_distant() { TimePolls::Distant } else { TimePolls::Nearby };
         match cursor.has_message() && cursor.next > 0 {
-            true => self.anchor.choose_tie(cursor.next, TimePolls::Nearby),
+            true => self.anchor.choose_tie(cursor.next, path),
             false => Tie::Later,
         }
     }

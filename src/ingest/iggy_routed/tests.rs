@@ -28,7 +28,11 @@ struct Rig {
     source: RoutedMirror,
     producer: Producer,
     now: Millis,
-    asked: Option<LinkRequest>,
+    /// The ticket, the call and the reply limit of each request in flight.
+    asked: VecDeque<(u64, Call, u32)>,
+    /// The memory that the feed has for the source.
+    memory: u64,
+    polls: usize,
     connection: u64,
     /// The payload bytes of all replies, including those that were too large.
     served_bytes: usize,
@@ -54,7 +58,9 @@ impl Rig {
             created_at: 1,
             ids: 0,
             now: Millis(1),
-            asked: None,
+            asked: VecDeque::new(),
+            memory: 64 << 20,
+            polls: 0,
             connection: 1,
             served_bytes: 0,
             is_saving: false,
@@ -77,20 +83,25 @@ impl Rig {
         }
     }
 
-    fn answer(&mut self, request: LinkRequest) -> LinkAnswer {
-        let (poll, limit) = match request {
-            LinkRequest::Ask(request, limit) => return self.reply(&request, limit),
-            LinkRequest::Poll(Call::Plain(poll), limit) => (poll, limit),
-            LinkRequest::Poll(Call::PollSince { stream, topic, partition, time, count }, limit) => {
+    fn answer(&mut self, call: Call, limit: u32) -> LinkAnswer {
+        let poll = match call {
+            Call::Plain(poll @ Request::Poll { .. }) => poll,
+            Call::Plain(request) => return self.reply(&request, limit),
+            Call::StreamTotals => return LinkAnswer::TooLarge(limit + 1),
+            Call::PollSince { stream, topic, partition, time, count } => {
                 let log = &self.logs[partition as usize];
                 let first = log.messages.iter().find(|it| it.1 >= time.0.into());
                 let from = PollFrom::Offset(first.map_or(log.end, |it| it.0));
-                (Request::Poll { stream, topic, partition, from, count }, limit)
+                Request::Poll { stream, topic, partition, from, count }
             }
             other => panic!("{other:?}"),
         };
+        self.polls += 1;
         match self.reply(&poll, limit) {
-            LinkAnswer::Reply(Reply::Polled(polled)) => LinkAnswer::Polled(polled, self.connection),
+            LinkAnswer::Reply(Reply::Polled(polled)) => {
+                LinkAnswer::Polled(polled, Some(self.connection))
+            }
+            LinkAnswer::TooLarge(size) if size <= 2 << 20 => LinkAnswer::TooLarge(size),
             too_large => {
                 self.connection += 1;
                 too_large
@@ -139,8 +150,8 @@ impl Rig {
             message_expiry: 1,
             compression: 1,
             max_size: 0,
-            size: 0,
-            messages_count: 0,
+            size: self.logs.iter().flat_map(|log| &log.messages).map(|it| it.2 as u64).sum(),
+            messages_count: self.logs.iter().map(|log| log.messages.len() as u64).sum(),
             options: Vec::new(),
             partitions: (0..).zip(&self.logs).map(row).collect(),
         }
@@ -156,10 +167,9 @@ impl Rig {
         for action in actions {
             match action {
                 Action::Worker(WorkerRequest::Link(request)) => {
-                    if matches!(*request, LinkRequest::Close) {
-                        continue;
+                    if let LinkRequest::Call { ticket, call, limit } = *request {
+                        self.asked.push_back((ticket, call, limit));
                     }
-                    assert!(self.asked.replace(*request).is_none(), "two requests");
                 }
                 Action::SaveNow => self.is_saving = true,
                 Action::Log { text, .. } => self.warnings += &text,
@@ -172,28 +182,59 @@ impl Rig {
     /// Polls the source, and notes the messages of its page that the position has passed.
     fn poll(&mut self) -> Result<(), SourceError> {
         let mut page_ids = Vec::new();
-        if let RequestStage::Received(page) = &self.source.stage {
+        if let Some(page) = &self.source.page {
             page_ids.extend(page.records.iter().flat_map(wire::Record::messages).map(|it| it.id));
         }
         let before = self.producer.open_messages();
-        self.call(|source, cx| source.poll(cx))?;
+        let result = self.call(|source, cx| source.poll(cx));
         self.pending.extend(&page_ids[..(self.producer.open_messages() - before) as usize]);
+        result.map(drop)
+    }
+
+    /// Answers one request, and gives the source a turn.
+    fn step(&mut self) -> Result<(), SourceError> {
+        self.now.0 += 20;
+        self.answer_next()?;
+        if std::mem::take(&mut self.is_saving) {
+            self.saved = Some(self.source.checkpoint());
+            self.call(|source, cx| source.handle_event(cx, SourceEvent::Saved))?;
+        }
+        self.poll()?;
+        self.grant_reads();
         Ok(())
     }
 
-    fn step(&mut self) -> Result<(), SourceError> {
+    fn answer_next(&mut self) -> Result<(), SourceError> {
+        let Some((ticket, call, limit)) = self.asked.pop_front() else { return Ok(()) };
+        let event = WorkerEvent::Link(ticket, Box::new(self.answer(call, limit)));
+        self.call(|source, cx| source.handle_event(cx, SourceEvent::Worker(event)))
+    }
+
+    fn grant_reads(&mut self) {
+        while let input @ Input { reads_side_by_side: true, .. } = self.source.input() {
+            let used = input.held + input.reading.unwrap_or(0);
+            assert!(used <= self.memory, "{used} bytes are used without the oversize permit");
+            self.source.plan_read(self.now, self.memory - used);
+            if self.source.input().wanted.is_none() {
+                return;
+            }
+            let credit = SourceEvent::Credit { linger: Default::default() };
+            self.call(|source, cx| source.handle_event(cx, credit)).unwrap();
+        }
+        assert!(self.asked.len() <= 1, "an oversized request runs alone");
+    }
+
+    /// Answers all requests in flight after 40 ms, and appends their messages.
+    fn round_trip(&mut self) {
         self.now.0 += 20;
-        let event = if let Some(request) = self.asked.take() {
-            SourceEvent::Worker(WorkerEvent::Link(Box::new(self.answer(request))))
-        } else if std::mem::take(&mut self.is_saving) {
-            self.saved = Some(self.source.checkpoint());
-            SourceEvent::Saved
-        } else if self.source.input().wanted.is_some() {
-            SourceEvent::Credit { linger: Default::default() }
-        } else {
-            return self.poll();
-        };
-        self.call(|source, cx| source.handle_event(cx, event))
+        while !self.asked.is_empty() {
+            self.answer_next().unwrap();
+        }
+        while self.source.page.is_some() {
+            self.poll().unwrap();
+        }
+        self.step().unwrap();
+        self.ack();
     }
 
     fn seal(&mut self) {
@@ -220,7 +261,8 @@ impl Rig {
 
     fn crash(&mut self) {
         let plan = self.plan.mirror().unwrap().clone();
-        (self.source, self.asked) = (RoutedMirror::new(plan, self.saved.as_ref()).unwrap(), None);
+        (self.source, self.asked) =
+            (RoutedMirror::new(plan, self.saved.as_ref()).unwrap(), VecDeque::new());
         self.restart();
     }
 
@@ -258,6 +300,7 @@ fn crashes_and_rewinds_lose_no_message_and_keep_the_order() {
                 10..14 => rig.seal(),
                 14..18 => rig.ack(),
                 18..21 => rig.saved = Some(rig.source.checkpoint()),
+                21..30 => rng.shuffle(rig.asked.make_contiguous()),
                 _ => rig.step().unwrap(),
             }
         }
@@ -273,10 +316,35 @@ fn crashes_and_rewinds_lose_no_message_and_keep_the_order() {
 }
 
 #[test]
+fn partitions_are_polled_side_by_side_and_then_only_when_they_have_grown() {
+    let mut rig = Rig::new("", 64);
+    (0..64).for_each(|partition| rig.write(partition, 100, 200));
+    (0..12).for_each(|_| rig.round_trip());
+    assert_eq!(rig.delivered.len(), 6400);
+
+    (0..20).for_each(|_| rig.round_trip());
+    rig.polls = 0;
+    rig.write(37, 1, 200);
+    (0..8).for_each(|_| rig.round_trip());
+    assert_eq!((rig.delivered.len(), rig.polls), (6401, 1));
+}
+
+#[test]
+fn the_requests_stay_within_any_memory_and_a_larger_one_runs_alone() {
+    for memory in [256 << 10, 1 << 20, 4 << 20] {
+        let mut rig = Rig { memory, ..Rig::new("", 8) };
+        (0..8).for_each(|partition| rig.write(partition, 30, 10_000));
+        rig.write(3, 1, 5 << 20);
+        (0..600).for_each(|_| rig.round_trip());
+        assert_eq!(rig.delivered.len(), 241, "{memory} bytes");
+    }
+}
+
+#[test]
 fn latest_is_saved_before_the_first_poll_and_new_partitions_start_at_their_first_message() {
     let mut rig = Rig::new("initial_offset = 'latest'", 1);
     rig.write(0, 3, 10);
-    while !matches!(rig.asked, Some(LinkRequest::Poll(..))) {
+    while !rig.asked.iter().any(|it| matches!(it.1, Call::Plain(Request::Poll { .. }))) {
         rig.step().unwrap();
     }
     rig.logs.push(Log::default());
@@ -353,7 +421,7 @@ fn a_start_at_the_end_and_a_large_message_are_compared_after_a_stall() {
         let mut rig = Rig::new(keys, 1);
         rig.write(0, 3, size);
         rig.settle();
-        while rig.asked.is_some() {
+        while !rig.asked.is_empty() {
             rig.step().unwrap();
         }
         rig.logs[0] = Log::default();

@@ -1,14 +1,21 @@
 //! Tracks the upstream topics of a routed mirror. It chooses the next request, and applies each
 //! reply to the position according to the source's configured policies.
+//!
+//! The polls of all partitions run side by side. A topic's own lookup waits for its polls, and they
+//! wait for it, because each must see what the other has found.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::advice::{describe_hole, refusal, report};
 use super::follow::{Follow, FollowProgress};
-use super::io::{LinkAnswer, LinkRequest};
-use super::partition::{PartitionReader, PollOutcome, PollReply};
+use super::io::LinkAnswer;
+use super::partition::{PartitionReader, PollOutcome, PollPlan, PollReply};
 use super::position::{Basis, MirrorPosition, PartitionCursor, TopicPosition};
+
+use super::schedule::ShownEnd;
+use super::window::{PlannedRequest, Purpose, QueuedAnswer};
 use crate::batch::TopicName;
 use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
@@ -19,6 +26,7 @@ use crate::ingest::evidence::{AgreedTopic, Evidence};
 use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
+use crate::ingest::watcher::TopicChange;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, UnixMicros};
 
@@ -26,6 +34,11 @@ use crate::time::{Millis, UnixMicros};
 pub(super) const USUAL_REPLY: u64 = 1 << 20;
 /// The partitions of one source, whose checkpoint must fit a state file.
 const MAX_PARTITIONS: usize = 16_384;
+
+/// The idle partitions take turns, one for each `poll_interval`, to prove that their logs have not
+/// been replaced. A round lasts at least this many intervals, and at most this time.
+const MIN_IDLE_INTERVALS: usize = 10;
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// A request. A topic goes by its index in the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +50,20 @@ pub(super) enum UpstreamRequest {
     Poll(usize, u32),
     /// A poll that looks for the position in another topic of the same name.
     Follow(usize),
+}
+
+impl UpstreamRequest {
+    fn topic(self) -> Option<usize> {
+        use UpstreamRequest::{CreateStream, CreateTopic, Follow, Lookup, Poll, Roster};
+        match self {
+            Roster => None,
+            Lookup(topic)
+            | CreateStream(topic)
+            | CreateTopic(topic)
+            | Poll(topic, _)
+            | Follow(topic) => Some(topic),
+        }
+    }
 }
 
 /// The messages of one reply that are not appended yet.
@@ -62,6 +89,8 @@ struct UpstreamTopic {
     /// The index in the position.
     place: usize,
     lookup_at: Millis,
+    /// Whether the request that was due at `lookup_at` awaits its answer.
+    is_asking: bool,
     /// The step that is due at `lookup_at` in place of the lookup, while the topic is created.
     creation: Option<UpstreamRequest>,
     /// Empty while the topic is not there.
@@ -79,6 +108,19 @@ struct UpstreamTopic {
 }
 
 impl UpstreamTopic {
+    fn may_poll(&self, now: Millis) -> bool {
+        !self.is_asking && now < self.lookup_at
+    }
+
+    /// The topic's own request, if it is due and none of its polls is in flight.
+    fn due_request(&self, now: Millis, index: usize) -> Option<UpstreamRequest> {
+        let is_due = !self.is_asking
+            && now >= self.lookup_at
+            && !self.partitions.iter().any(|it| it.schedule.is_polling());
+        let follow = self.follow.as_ref().map(|_| UpstreamRequest::Follow(index));
+        is_due.then(|| follow.or(self.creation).unwrap_or(UpstreamRequest::Lookup(index)))
+    }
+
     fn record_lookup(&mut self, info: Option<&TopicInfo>, next_lookup_at: Millis) {
         self.rows = info.map(|info| info.partitions.clone()).unwrap_or_default();
         self.is_looked_up = true;
@@ -106,7 +148,11 @@ pub(super) struct UpstreamSession {
     may_lag: Option<bool>,
     /// What a majority of those nodes has shown. It outlasts the session.
     pub evidence: Evidence,
-    polls: u64,
+    /// The round-trip time to upstream, or `None` if it is short.
+    pub long_round_trip: Option<Duration>,
+    /// The requests that were due at the latest search. All get their turn before the next one.
+    due: VecDeque<UpstreamRequest>,
+    partition_count: usize,
     /// A position was found in another topic, so upstream is a copy of the one that was read.
     has_followed: bool,
 }
@@ -121,7 +167,9 @@ impl UpstreamSession {
             topics,
             may_lag: None,
             evidence: Evidence::Pending,
-            polls: 0,
+            long_round_trip: None,
+            due: VecDeque::from([UpstreamRequest::Roster]),
+            partition_count: 0,
             has_followed: false,
         }
     }
@@ -146,46 +194,78 @@ impl UpstreamSession {
         self.topics[topic].place
     }
 
-    /// The request that has been due for the longest time, and that time.
-    pub fn next(&self) -> (Millis, UpstreamRequest) {
-        let mut next = ((Millis::NEVER, 0), UpstreamRequest::Roster);
-        if self.may_lag.is_none() {
-            return (Millis(0), UpstreamRequest::Roster);
-        }
-        for (index, topic) in self.topics.iter().enumerate() {
-            let polls = (0..)
-                .zip(&topic.partitions)
-                .map(|(id, it)| (it.due, UpstreamRequest::Poll(index, id)));
-            let follow = topic.follow.as_ref().map(|_| UpstreamRequest::Follow(index));
-            let lookup = follow.or(topic.creation).unwrap_or(UpstreamRequest::Lookup(index));
-            for step in [((topic.lookup_at, 0), lookup)].into_iter().chain(polls) {
-                next = if step.0 < next.0 { step } else { next };
-            }
-        }
-        (next.0.0, next.1)
+    pub fn partition_count(&self) -> usize {
+        self.partition_count
     }
 
-    /// The limit on the reply, in bytes.
-    pub fn limit(&self, step: UpstreamRequest) -> u64 {
-        match step {
-            UpstreamRequest::Poll(topic, id) => self.topics[topic].partitions[id as usize].limit(),
-            UpstreamRequest::Follow(topic) => {
-                self.topics[topic].follow.as_ref().map_or(USUAL_REPLY, Follow::limit)
-            }
-            _ => USUAL_REPLY,
-        }
+    pub fn has_looked_up_all(&self) -> bool {
+        self.topics.iter().all(|topic| topic.is_looked_up)
     }
 
-    pub fn request(&self, step: UpstreamRequest, position: &MirrorPosition) -> LinkRequest {
-        let ask = |request| LinkRequest::Ask(request, self.limit(step) as u32);
-        let (UpstreamRequest::Lookup(index)
-        | UpstreamRequest::CreateStream(index)
-        | UpstreamRequest::CreateTopic(index)
-        | UpstreamRequest::Follow(index)
-        | UpstreamRequest::Poll(index, _)) = step
-        else {
-            return ask(Request::ClusterMetadata);
+    /// The next time after `now` at which a request becomes due.
+    pub fn poll_timeout(&self, now: Millis) -> Millis {
+        let partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
+        let polls = partitions.map(|partition| partition.schedule.due_at());
+        let lookups = self.topics.iter().map(|topic| topic.lookup_at);
+        polls.chain(lookups).filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
+    }
+
+    /// The next request that is due, and the number of all that are. It stays due until
+    /// [`UpstreamSession::handle_sent`].
+    pub fn next_due(
+        &mut self,
+        now: Millis,
+        allows_polls: bool,
+    ) -> Option<(UpstreamRequest, usize)> {
+        let is_put_off = |request: &mut UpstreamRequest| match *request {
+            UpstreamRequest::Poll(topic, _) => !allows_polls || !self.topics[topic].may_poll(now),
+            _ => false,
         };
+        while self.due.pop_front_if(is_put_off).is_some() {}
+        if self.due.is_empty() && self.may_lag.is_some() {
+            for (index, topic) in self.topics.iter().enumerate() {
+                self.due.extend(topic.due_request(now, index));
+                if allows_polls && topic.may_poll(now) {
+                    let partitions = (0..).zip(&topic.partitions);
+                    let due = partitions.filter(|(_, it)| it.schedule.due_at() <= now);
+                    self.due.extend(due.map(|(id, _)| UpstreamRequest::Poll(index, id)));
+                }
+            }
+        }
+        Some((*self.due.front()?, self.due.len()))
+    }
+
+    pub fn handle_sent(&mut self) {
+        match self.due.pop_front() {
+            Some(UpstreamRequest::Poll(topic, id)) => {
+                self.partition(topic, id).schedule.handle_sent()
+            }
+            Some(request) => self.set_asking(request, true),
+            None => {}
+        }
+    }
+
+    fn set_asking(&mut self, request: UpstreamRequest, is_asking: bool) {
+        if let Some(topic) = request.topic() {
+            self.topics[topic].is_asking = is_asking;
+        }
+    }
+
+    /// Makes the call for a request. A poll is to bring at most about `target` bytes.
+    pub fn plan(
+        &self,
+        step: UpstreamRequest,
+        position: &MirrorPosition,
+        target: u64,
+    ) -> PlannedRequest {
+        let planned = |call, limit, expected_bytes| PlannedRequest {
+            purpose: Purpose::Upstream(step),
+            call,
+            limit,
+            expected_bytes,
+        };
+        let ask = |request| planned(Call::Plain(request), USUAL_REPLY, 0);
+        let Some(index) = step.topic() else { return ask(Request::ClusterMetadata) };
         let TopicName { stream, topic } = self.name(index).clone();
         let partition = match step {
             UpstreamRequest::Poll(_, partition) => partition,
@@ -195,26 +275,57 @@ impl UpstreamSession {
                 return ask(Request::CreateTopic { stream, topic, partitions: 1, options });
             }
             UpstreamRequest::Roster | UpstreamRequest::Lookup(_) | UpstreamRequest::Follow(_) => {
-                return ask(match self.topics[index].follow.as_ref().and_then(Follow::poll) {
-                    Some((partition, from, count)) => {
-                        Request::Poll { stream, topic, partition, from, count }
-                    }
-                    None => Request::Topic { stream, topic },
-                });
+                if let Some(follow) = &self.topics[index].follow
+                    && let Some((partition, from, count)) = follow.poll()
+                {
+                    let poll = Request::Poll { stream, topic, partition, from, count };
+                    return planned(Call::Plain(poll), follow.limit(), follow.limit() / 2);
+                }
+                return ask(Request::Topic { stream, topic });
             }
         };
-        let cursor = position.cursor(self.place(index), partition);
-        if let Basis::Since(time) = cursor.basis {
-            let name = TopicName { stream, topic };
-            return LinkRequest::FirstSince(name, partition, UnixMicros(time));
-        }
         let reader = &self.topics[index].partitions[partition as usize];
-        let (from, count) = reader.poll(cursor);
-        let poll = match reader.poll_start_time(cursor) {
+        let cursor = reader.read_to.unwrap_or(position.cursor(self.place(index), partition));
+        if let Basis::Since(time) = cursor.basis {
+            let time = UnixMicros(time);
+            return planned(Call::FirstSince { stream, topic, partition, time }, USUAL_REPLY, 0);
+        }
+        let PollPlan { from, count, limit, expected_bytes } = reader.plan(cursor, target);
+        let call = match reader.poll_start_time(cursor) {
             Some(time) => Call::PollSince { stream, topic, partition, time, count },
             None => Call::Plain(Request::Poll { stream, topic, partition, from, count }),
         };
-        LinkRequest::Poll(poll, self.limit(step) as u32)
+        planned(call, limit, expected_bytes)
+    }
+
+    /// Makes the partitions that a watcher names due. A topic that seems to be another one is
+    /// looked up first.
+    pub fn handle_change(&mut self, now: Millis, position: &MirrorPosition, change: &TopicChange) {
+        let index = self.plan.topics.iter().position(|it| it.upstream == change.topic);
+        let Some(topic) = index.map(|index| &mut self.topics[index]) else { return };
+        let is_resized =
+            change.new_partition_count.is_some_and(|count| count as usize != topic.rows.len());
+        if is_resized || change.created_at != position.topics[topic.place].created_at {
+            topic.lookup_at = topic.lookup_at.min(now);
+        }
+        for (id, reader) in (0..).zip(&mut topic.partitions) {
+            let Some(hint) = change.hint_for(id) else { continue };
+            if hint.end.is_none() || hint.end > reader.end.map(|(end, _)| end) {
+                reader.schedule.handle_hint(hint, position.cursor(topic.place, id).next);
+            }
+        }
+    }
+
+    /// Schedules a partition's next poll after a reply that has shown the end of its log.
+    fn schedule_poll(&mut self, now: Millis, topic: usize, id: u32, shown: ShownEnd) {
+        let interval = self.plan.poll_interval;
+        // An Iggy 0.10 node without a replica shows the partition as empty, also to the watcher.
+        let row = self.topics[topic].rows.get(id as usize);
+        let is_hidden = shown.cursor > 0 && row.is_some_and(|row| row.end() == 0);
+        let turns = if is_hidden { 1 } else { self.partition_count.max(MIN_IDLE_INTERVALS) };
+        let idle_pause = interval.saturating_mul(turns as u32).min(MAX_IDLE_PAUSE).max(interval);
+        let round_trip = self.long_round_trip;
+        self.partition(topic, id).schedule.handle_end(now, shown, round_trip, idle_pause);
     }
 
     /// The offsets from `position` to the ends, and the time up to which they count every message.
@@ -260,15 +371,19 @@ impl UpstreamSession {
         })
     }
 
-    /// Takes the answer to the request that was sent at `asked_at`.
+    /// Takes an answer. The messages of all earlier ones must have been appended.
     pub fn handle_answer(
         &mut self,
         cx: &mut SourceCtx<'_>,
         position: &mut MirrorPosition,
-        (step, asked_at): (UpstreamRequest, Millis),
-        answer: LinkAnswer,
+        QueuedAnswer { request: step, asked_at, answer }: QueuedAnswer,
     ) -> Result<AnswerEffect, SourceError> {
         use UpstreamRequest::{CreateStream, CreateTopic, Follow, Lookup, Poll, Roster};
+        if let Poll(topic, id) = step {
+            self.partition(topic, id).end_poll();
+        } else {
+            self.set_asking(step, false);
+        }
         match (step, answer) {
             (_, LinkAnswer::Failed(reason, detail)) => {
                 return Err(SourceError::Retry(reason, detail));
@@ -304,10 +419,7 @@ impl UpstreamSession {
                 return Ok(AnswerEffect::Moved);
             }
             (Poll(topic, id), LinkAnswer::Offset(None)) => {
-                let due = (cx.now.mono + self.plan.poll_interval, self.polls);
-                let partition = self.partition(topic, id);
-                (partition.due, partition.end) = (due, Some((0, asked_at)));
-                partition.short_since = None;
+                self.await_start_time(cx.now.mono, (topic, id), asked_at);
             }
             (Poll(topic, id), LinkAnswer::TooLarge(size)) => {
                 let cursor = position.cursor(self.place(topic), id);
@@ -329,6 +441,14 @@ impl UpstreamSession {
             }
         }
         Ok(AnswerEffect::None)
+    }
+
+    /// Records that a partition has had no message since its start time.
+    fn await_start_time(&mut self, now: Millis, (topic, id): (usize, u32), asked_at: Millis) {
+        let partition = self.partition(topic, id);
+        partition.end = Some((0, asked_at));
+        partition.short_since = None;
+        self.schedule_poll(now, topic, id, ShownEnd { new_records: 0, cursor: 0, end: u64::MAX });
     }
 
     /// Searches for the position if `info` shows another topic than the one that was read. Returns
@@ -375,7 +495,7 @@ impl UpstreamSession {
         topic.lookup_at = cx.now.mono;
         let Some(mut follow) = topic.follow.take() else { return Ok(AnswerEffect::None) };
         let progress = match answer {
-            LinkAnswer::Reply(Reply::Polled(polled)) => follow.handle_reply(&polled, &topic.rows),
+            LinkAnswer::Polled(polled, _) => follow.handle_reply(&polled, &topic.rows),
             LinkAnswer::TooLarge(size) => follow.handle_too_large(size.into()),
             LinkAnswer::Refused(error) if !error.is_not_found() => {
                 return Err(refusal(self.name(index), error));
@@ -490,11 +610,11 @@ impl UpstreamSession {
             let text = format!("{name} has {count} partitions left; unread messages are lost");
             report(cx, ("partition_removed", 1), text);
         }
-        let due = (cx.now.mono, 0);
-        topic.partitions.resize_with(count, || PartitionReader::due_at(due));
+        topic.partitions.resize_with(count, PartitionReader::default);
         topic.partitions.iter_mut().for_each(PartitionReader::handle_lookup);
         topic.has_retention = info.may_have_removed_any(cx.now.wall);
-        if self.topics.iter().map(|it| it.partitions.len()).sum::<usize>() > MAX_PARTITIONS {
+        self.partition_count = self.topics.iter().map(|it| it.partitions.len()).sum();
+        if self.partition_count > MAX_PARTITIONS {
             let detail = format!("more than {MAX_PARTITIONS} partitions; split the source");
             return Err(SourceError::BadMessage(reason::UPSTREAM_UNSUITED, detail));
         }
@@ -507,7 +627,7 @@ impl UpstreamSession {
         position: &mut MirrorPosition,
         (topic, id, asked_at): (usize, u32, Millis),
         polled: &Polled,
-        connection: u64,
+        connection: Option<u64>,
     ) -> Result<AnswerEffect, SourceError> {
         let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
         let cursor = position.cursor(place, id);
@@ -526,8 +646,6 @@ impl UpstreamSession {
                 return Err(SourceError::BadMessage(reason::ROUTED_BAD_RECORD, detail));
             }
         };
-        self.polls += 1;
-        let (now, number, pause) = (cx.now.mono, self.polls, self.plan.poll_interval);
         let partition = self.partition(topic, id);
         let reply = PollReply { polled, records, connection, asked_at };
         let outcome = partition.handle_reply(cursor, reply, has_retention);
@@ -537,8 +655,9 @@ impl UpstreamSession {
         if !matches!(outcome, PollOutcome::Short | PollOutcome::Again | PollOutcome::OverlapAlone) {
             partition.short_since = None;
         }
-        let is_idle = matches!(outcome, PollOutcome::CaughtUp | PollOutcome::Vanished(_));
-        partition.due = (if is_idle { now + pause } else { now }, number);
+        if let Some(shown) = partition.handle_outcome(cursor, &outcome) {
+            self.schedule_poll(cx.now.mono, topic, id, shown);
+        }
         if let PollOutcome::Records(records) = outcome {
             let (records, bytes) = (records.into(), polled.body_len());
             return Ok(AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes }));
@@ -613,7 +732,7 @@ impl UpstreamSession {
             PollOutcome::Lost(why) => why,
         };
         self.allow_restart(cx, reason::ROUTED_HISTORY_LOST, self.about(topic, id, &lost))?;
-        *self.partition(topic, id) = PartitionReader::due_at((cx.now.mono, self.polls));
+        *self.partition(topic, id) = PartitionReader::default();
         // The topic may have been replaced, so it is looked up before the next poll.
         self.topics[topic].lookup_at = cx.now.mono;
         Ok(Some(PartitionCursor::default()))
@@ -703,7 +822,7 @@ impl UpstreamSession {
         let pause = self.plan.retry_interval;
         self.topics[topic].lookup_at = self.topics[topic].lookup_at.min(now + pause);
         let partition = self.partition(topic, id);
-        partition.due = (now + pause, 1);
+        partition.schedule.back_off_until(now + pause);
         *partition.short_since.get_or_insert(now)
     }
 

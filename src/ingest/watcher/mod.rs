@@ -12,6 +12,7 @@
 //!
 //! The result is only a hint that makes a feed poll. The watcher performs no I/O. The control
 //! thread runs one for all shards of a mirror, and a shard runs its own while that one is silent.
+//! A routed mirror has one too.
 
 mod stream;
 #[cfg(test)]
@@ -33,7 +34,7 @@ use crate::time::Millis;
 
 /// A request that the server does not allow, or whose reply is too long, is tried again after this
 /// time.
-const UNSUITABLE_RETRY_DELAY: Duration = Duration::from_secs(600);
+pub(super) const UNSUITABLE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// The counters of every stream of a server, by name.
 pub(crate) type StreamSummary = BTreeMap<Arc<str>, StreamTotals>;
@@ -181,6 +182,13 @@ impl TopicWatcher {
     pub fn seen_at(&self) -> Option<Millis> {
         self.streams.values().map(WatchedStream::seen_at).min().flatten()
     }
+}
+
+/// The size up to which a summary is of use to a mirror of this many partitions. It has every
+/// stream of the server, and saves traffic only while it is smaller than the lookups that it
+/// replaces.
+pub(crate) fn max_summary_bytes(partition_count: usize) -> usize {
+    1024 + partition_count * 128
 }
 
 fn listed_topics(reply: Result<Reply, WatchFailure>) -> Result<Vec<TopicInfo>, WatchFailure> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::{WatchRequest, WatcherOutputs};
 use crate::batch::TopicName;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::ingest::iggy::ChangeHint;
 use crate::time::Millis;
 
 /// A topic that changes twice within this time is *active* for the same time afterwards.
@@ -40,6 +41,20 @@ pub(crate) struct TopicChange {
 }
 
 impl TopicChange {
+    /// What the change means for the reader of this partition, unless it is not concerned.
+    pub fn hint_for(&self, partition: u32) -> Option<ChangeHint> {
+        let end = match &self.partitions {
+            Some(changed) => *changed.get(&partition)?,
+            None => None,
+        };
+        Some(ChangeHint {
+            end,
+            messages: self.new_messages,
+            bytes: self.new_bytes,
+            unseen_since: None,
+        })
+    }
+
     pub(super) fn unknown(topic: TopicName) -> TopicChange {
         TopicChange {
             topic,

@@ -63,7 +63,7 @@ const LOGOUT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_INTERNAL_REPLY_BYTES: u32 = 64 * 1024;
 /// The largest reply that is read and dropped. A larger one would keep the link busy for longer
 /// than a new connection takes.
-const MAX_SKIPPED_REPLY_BYTES: u32 = 2 << 20;
+pub(crate) const MAX_SKIPPED_REPLY_BYTES: u32 = 2 << 20;
 /// The most requests without a reply that a socket has before further reads are held back. A server
 /// of 0.9 queues 256 replies for a connection, and silently drops further ones.
 pub(crate) const MAX_IN_FLIGHT: usize = 128;

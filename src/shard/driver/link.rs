@@ -91,27 +91,6 @@ impl Link {
         answer.map(Answer::into_reply)
     }
 
-    /// Like [`Link::request_within`], for any call. It also returns the number of the connection
-    /// that has answered, which differs after every reconnect.
-    pub(crate) async fn call_within(
-        &mut self,
-        call: &Call,
-        limit: u32,
-    ) -> Result<(Answer, u64), CallError> {
-        let answer = self.shared.call_within(call, limit).await?;
-        Ok((answer, self.shared.state.borrow().dials))
-    }
-
-    /// Like [`Link::request`], for any call.
-    pub(crate) async fn call(&mut self, call: &Call) -> Result<Answer, CallError> {
-        self.shared.call(call).await
-    }
-
-    /// Sets the order in which this thread tries the cluster's nodes, and moves to the first one.
-    pub(crate) fn prefer(&self, nodes: Vec<Arc<str>>) {
-        self.shared.resolver.set_dial_order(&self.shared.cluster.key, nodes);
-    }
-
     /// Closes the connection, if any, and waits for its end.
     pub async fn close(&mut self) {
         self.shared.close().await;
@@ -142,6 +121,7 @@ pub(crate) struct SharedLink {
     /// How often the link has looked for the leader.
     leader_searches: Cell<u64>,
     idle_ping: Cell<Duration>,
+    skips_oversize_replies: Cell<bool>,
     clock: Clock,
 }
 
@@ -200,12 +180,29 @@ impl SharedLink {
             leader_searches: Cell::new(0),
             clock: Clock::start(),
             idle_ping: Cell::new(super::conn::IDLE_PING),
+            skips_oversize_replies: Cell::new(false),
         })
     }
 
     /// Lets the connections that are dialled from now on stay silent for this long before a ping.
     pub fn set_idle_ping(&self, silence: Duration) {
         self.idle_ping.set(silence);
+    }
+
+    /// Makes the connections that are dialled from now on outlast a reply that exceeds its limit,
+    /// unless it is very large.
+    pub fn skip_oversize_replies(&self) {
+        self.skips_oversize_replies.set(true);
+    }
+
+    /// Sets the order in which this thread tries the cluster's nodes, and moves to the first one.
+    pub fn prefer(&self, nodes: Vec<Arc<str>>) {
+        self.resolver.set_dial_order(&self.cluster.key, nodes);
+    }
+
+    /// How many connections the link has dialled.
+    pub fn dial_count(&self) -> u64 {
+        self.state.borrow().dials
     }
 
     /// The least round trip that the kernel has measured, while the link is connected.
@@ -481,6 +478,9 @@ impl SharedLink {
         let (cluster, resolver) = (self.cluster.clone(), self.resolver.clone());
         let session = Session::open(cluster, node, resolver, self.session_cache.clone());
         session.set_idle_ping(self.idle_ping.get());
+        if self.skips_oversize_replies.get() {
+            session.skip_oversize_replies();
+        }
         session
     }
 

@@ -178,6 +178,10 @@ impl MemoryAccount {
         ctx.budget.available(&self.reservation, is_making_progress) >= bytes
     }
 
+    pub fn free_bytes(&self, ctx: &Ctx<'_>, producer: &Producer) -> u64 {
+        ctx.budget.available(&self.reservation, self.is_making_progress(ctx.now.mono, producer))
+    }
+
     /// Whether the feed is likely to free memory soon: it had an ack recently, or one of its
     /// destinations has nothing pending and so is probably healthy.
     fn is_making_progress(&self, now: Millis, producer: &Producer) -> bool {

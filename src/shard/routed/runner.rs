@@ -11,7 +11,7 @@ use crate::commit::policy::Backoff;
 use crate::fanout::linger::{Linger, Open};
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
-use crate::ingest::source::{Polled, Source, SourceError, Stop};
+use crate::ingest::source::{Oversized, Polled, Source, SourceError, Stop};
 use crate::shard::admin_command::{Abandon, Answer, Refused};
 use crate::shard::event::Output;
 use crate::shard::mailbox::ShardMessage;
@@ -227,12 +227,12 @@ impl SourceRunner {
         // they get none while the send window is full. The window is checked here for the other
         // sources.
         let window = producer.send_window_batches().saturating_mul(plan.max_batch_bytes as usize);
-        if !input.uses_credits
+        if (!input.uses_credits || input.reads_side_by_side)
             && (producer.pending_bytes() >= window || producer.is_send_window_full())
         {
             return true;
         }
-        input.reading.is_none()
+        (input.reading.is_none() || input.reads_side_by_side)
             && !self.memory.has_room_for(ctx, producer, &input, MIN_FREE_BYTES_TO_APPEND)
     }
 
@@ -312,10 +312,17 @@ impl SourceRunner {
             self.delivery.producer.trim();
         }
         for _ in 0..MAX_POLLS_PER_TURN {
-            let (input, producer) = (self.source.input(), &mut self.delivery.producer);
+            let mut input = self.source.input();
+            let producer = &mut self.delivery.producer;
             self.memory.charge_held_bytes(ctx, producer, &input);
+            if input.reads_side_by_side && may_read {
+                self.source.plan_read(ctx.now.mono, self.memory.free_bytes(ctx, producer));
+                input = self.source.input();
+            }
             let Some(bytes) = input.wanted.filter(|_| may_read) else { return Ok(()) };
-            let is_open = input.ignores_window || !producer.is_send_window_full();
+            let allows_several = input.ignores_window
+                || (input.reads_side_by_side && input.oversized == Oversized::None);
+            let is_open = allows_several || !producer.is_send_window_full();
             if !is_open || ctx.commit_lane.failing() {
                 return Ok(());
             }
@@ -325,8 +332,7 @@ impl SourceRunner {
             }
             starved_since = None;
             self.handle_event(ctx, SourceEvent::Credit { linger: self.extra_linger() })?;
-            // Only a source that ignores the send window may have several reads in flight.
-            if !input.ignores_window {
+            if !allows_several {
                 return Ok(());
             }
         }

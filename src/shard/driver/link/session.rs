@@ -15,7 +15,7 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::pacing::TcpRoundTrip;
-use crate::shard::client::SessionCache;
+use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
@@ -31,6 +31,8 @@ pub(super) struct Session {
     /// The link has accepted the peer, and nothing has begun to end the connection.
     is_usable: Cell<bool>,
     had_oversize_reply: Cell<bool>,
+    /// A reply above its limit leaves the connection intact if it has at most this size.
+    max_skipped_bytes: Cell<u32>,
     closes_when_idle: Cell<bool>,
     last_ticket: Cell<u64>,
     /// What TCP had measured at the latest large reply.
@@ -68,6 +70,7 @@ impl Session {
             phase: watch::Sender::new(SessionPhase::Dialling),
             is_usable: Cell::new(false),
             had_oversize_reply: Cell::new(false),
+            max_skipped_bytes: Cell::new(0),
             closes_when_idle: Cell::new(false),
             last_ticket: Cell::new(0),
             latest_round_trip: Cell::default(),
@@ -103,6 +106,11 @@ impl Session {
 
     pub fn set_idle_ping(&self, silence: Duration) {
         self.conn.set_idle_ping_interval(silence);
+    }
+
+    pub fn skip_oversize_replies(&self) {
+        self.conn.skip_oversize_replies();
+        self.max_skipped_bytes.set(MAX_SKIPPED_REPLY_BYTES);
     }
 
     pub fn round_trip(&self) -> Duration {
@@ -215,7 +223,7 @@ impl Session {
 
     fn handle_reply(&self, ticket: Ticket, result: Result<Answer, Failure>) {
         match &result {
-            Err(Failure::TooLarge { .. }) => {
+            Err(Failure::TooLarge { size }) if *size > self.max_skipped_bytes.get() => {
                 self.had_oversize_reply.set(true);
                 self.is_usable.set(false);
             }

@@ -191,28 +191,24 @@ impl SourceWatch {
         let IdleFeedView { parts, is_copying, .. } = feed.as_idle_feed_view();
         let known = parts.checkpoint.entry_with_position().map(|entry| entry.upstream_created_at);
         let is_replaced = is_copying && change.created_at.is_some_and(|at| Some(at) != known);
-        let end = match change.partitions.as_ref().map(|it| it.get(&parts.config.partition)) {
-            Some(None) if !is_replaced => return false,
-            Some(Some(end)) if !is_replaced => *end,
-            _ => None,
+        let hint = if is_replaced {
+            Some(ChangeHint::default())
+        } else {
+            change.hint_for(parts.config.partition)
         };
+        let Some(hint) = hint else { return false };
         let reader = &parts.upstream.reader;
         let may_lag = cx.conns.may_topic_counts_lag(parts.upstream.conn());
         let is_read = |end| end == reader.awaited_offset() || (may_lag && end < reader.cursor());
         // A long poll brings the messages by itself, and fails if the topic is replaced.
-        if end.is_some_and(is_read) || reader.is_in_long_poll() {
+        if hint.end.is_some_and(is_read) || reader.is_in_long_poll() {
             return false;
         }
         if is_replaced {
             parts.upstream.require_topic_lookup();
         }
         parts.upstream.throttle.expects_message = true;
-        parts.upstream.reader.handle_hint(ChangeHint {
-            end,
-            messages: change.new_messages,
-            bytes: change.new_bytes,
-            unseen_since: self.watched_at,
-        });
+        parts.upstream.reader.handle_hint(ChangeHint { unseen_since: self.watched_at, ..hint });
         true
     }
 }
