@@ -171,6 +171,9 @@ fn seeds_that_have_found_faults_of_nodes_pass() {
     // A deposed primary made a feed take its acked messages for a lost tail.
     seeds::run_one(3715);
     seeds::run_one(4751);
+    // A feed stayed at, or was redirected to, a node that the majority had left behind.
+    seeds::run_one(9819);
+    seeds::run_one(10_981);
     // The copy was checked as if it were the last one, although only a minority lacked the topic.
     run(695);
     // During an election, a node that had kept a tail restarted the copy.

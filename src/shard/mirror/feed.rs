@@ -284,6 +284,7 @@ impl Feed {
     /// connections must be up, no lost send may still be appended, and memory for the replies must
     /// be available.
     fn begin_resume(&mut self, ctx: &mut Ctx<'_>) {
+        let has_failed = matches!(self.stage, FeedStage::BackingOff(_));
         self.stage = FeedStage::Waiting;
         let parts = &mut self.parts;
         if parts.buffers.is_release_pending {
@@ -297,6 +298,9 @@ impl Feed {
             parts.buffers.release(ctx);
             self.stage = FeedStage::Dormant;
             return;
+        }
+        if has_failed {
+            parts.destination.leader.leave_lost_node(ctx);
         }
         parts.destination.leader.begin_resume(ctx);
         if !ctx.conns.is_up(parts.upstream.conn()) || !ctx.conns.is_up(parts.destination.conn()) {

@@ -123,6 +123,19 @@ impl DestinationLeader {
         }
     }
 
+    /// Moves to another node after a failure, if the majority has left the current one behind.
+    pub fn leave_lost_node(&mut self, ctx: &mut Ctx<'_>) {
+        if self.is_lost(ctx, ctx.conns.slot(self.conn).address())
+            && let Some(node) = self.replace_doubted_node(ctx)
+        {
+            self.use_node(ctx, Some(&node));
+        }
+    }
+
+    pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool {
+        ctx.conns.clusters.view(&self.dialer.cluster.key).is_some_and(|it| it.has_lost(address))
+    }
+
     pub fn end_resume(&mut self) {
         self.primary_query_walk = NodeWalk::default();
         self.redirects_followed = 0;

@@ -89,7 +89,7 @@ pub(crate) fn handle_primary(
                 false => Continue(LeaderSearch::Here(None)),
             }
         }
-        Some(address) if leader.can_reach(ctx, &address) => {
+        Some(address) if leader.can_reach(ctx, &address) && !leader.is_lost(ctx, &address) => {
             Break(leader.follow_redirect(ctx, address, "leads the partition"))
         }
         _ => query_other_nodes_for_end(leader),
