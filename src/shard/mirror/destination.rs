@@ -78,7 +78,7 @@ impl Destination {
         };
         Destination {
             cluster: spec.plan.to.clone(),
-            leader: DestinationLeader::new(dialer, ctx),
+            leader: DestinationLeader::new(dialer, spec.topic.downstream.clone(), ctx),
             writer: Writer::default(),
             latest_send: LatestSend { partition: spec.partition, ..LatestSend::default() },
             partition_count: 0,

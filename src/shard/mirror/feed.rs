@@ -787,11 +787,11 @@ impl Feed {
 
     /// Leaves a destination node that has kept a lost tail. The resume then sends that tail again.
     pub fn handle_cluster_view(&mut self, ctx: &mut Ctx<'_>) {
-        let MirrorFeedComponents { config, destination, .. } = &self.parts;
+        let destination = &self.parts.destination;
         if self.stage == FeedStage::Copying
             && destination.writer.is_empty()
             && let Some(node) =
-                destination.leader.node_without_lost_tail(ctx, &config.topic.downstream)
+                destination.leader.node_without_lost_tail(ctx)
         {
             self.apply_transition(ctx, Break(FeedTransition::MoveToNode(node)));
         }

@@ -24,8 +24,7 @@ use crate::status::reason;
 
 pub(crate) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
-    dialer: Dialer,
-    conn: ConnId,
+    dialer: Dialer, topic: TopicName, conn: ConnId,
     walk: NodeWalk,
     /// The search for a node that can name the partition's primary.
     primary_query_walk: NodeWalk,
@@ -45,12 +44,11 @@ pub(crate) struct DestinationLeader {
 }
 
 impl DestinationLeader {
-    pub fn new(dialer: Dialer, ctx: &mut Ctx<'_>) -> DestinationLeader {
+    pub fn new(dialer: Dialer, topic: TopicName, ctx: &mut Ctx<'_>) -> DestinationLeader {
         DestinationLeader {
             quarantine: NodeQuarantine::default(),
             conn: dialer.assign(ctx, None),
-            dialer,
-            walk: NodeWalk::default(),
+            dialer, topic, walk: NodeWalk::default(),
             primary_query_walk: NodeWalk::default(),
             refusing_nodes: Vec::new(),
             has_acked_here: false,
@@ -132,7 +130,8 @@ impl DestinationLeader {
         }
     }
 
-    pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool {
+    /// Whether the majority goes on without the node at `address`.
+pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool { self.keeps_lost_tail(ctx, address) ||
         ctx.conns.clusters.view(&self.dialer.cluster.key).is_some_and(|it| it.has_lost(address))
     }
 
@@ -222,18 +221,20 @@ impl DestinationLeader {
             && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
     }
 
-    /// The node to move to if the current one has kept messages of `topic` that the cluster has
-    /// lost. An idle feed would otherwise learn of that loss only when a send is refused.
-    pub fn node_without_lost_tail(&self, ctx: &Ctx<'_>, topic: &TopicName) -> Option<Arc<str>> {
-        let view = ctx.conns.clusters.view(&self.dialer.cluster.key)?;
-        if !view.keeps_lost_tail(ctx.conns.slot(self.conn).address(), topic) {
-            return None;
-        }
-        let mut nodes = self.other_nodes(ctx).into_iter().map(|node| node.address);
-        nodes.find(|node| view.recognizes(node) && !view.has_surplus(node, topic))
-    }
+    /// Whether the node at `address` has kept messages of the topic that the cluster has lost.
+pub fn keeps_lost_tail(&self, ctx: &Ctx<'_>, address: &str) -> bool {
+let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+view.is_some_and(|view| view.keeps_lost_tail(address, &self.topic))
+}
 
-    pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
+/// The node to move to if the current one keeps a lost tail. An idle feed would otherwise learn
+/// of that loss only when a send is refused.
+pub fn node_without_lost_tail(&self, ctx: &Ctx<'_>) -> Option<Arc<str>> {
+if !self.keeps_lost_tail(ctx, ctx.conns.slot(self.conn).address()) { return None; }
+self.other_nodes(ctx).into_iter().next().map(|node| node.address)
+}
+
+pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
         if !std::mem::replace(&mut self.has_acked_here, true) || self.is_refusing() {
             ctx.conns.handle_accepted_write(self.conn, WriteKind::Send);
             self.forget_refusals();
@@ -302,7 +303,7 @@ impl DestinationLeader {
 
     fn other_nodes(&self, ctx: &Ctx<'_>) -> Vec<Candidate> {
         let mut nodes = self.candidates(ctx, WriteKind::Send);
-        nodes.retain(|node| !ctx.conns.slot(self.conn).is_at(&node.address));
+        nodes.retain(|node| !ctx.conns.slot(self.conn).is_at(&node.address)); nodes.retain(|node| !self.keeps_lost_tail(ctx, &node.address));
         nodes
     }
 

@@ -15,7 +15,6 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use crate::batch::TopicName;
 use crate::iggy_wire::{Node, Reply, Request};
 use crate::shard::cluster::nodes::{Heard, Nodes};
 use crate::shard::cluster::quorum::{self, EndOffsetQuery, Shown, Silence};
@@ -225,8 +224,7 @@ impl QuorumRead {
         if self.node_queries.iter().any(|vote| vote.answer.is_none()) {
             return Continue(LeaderSearch::AwaitingVotes(self));
         }
-        let topic = &parts.config.topic.downstream;
-        match self.decide_by_majority(&parts.destination.leader, topic, ctx)? {
+        match self.decide_by_majority(&parts.destination.leader, ctx)? {
             LeaderSearch::AwaitingVotes(read) => read.advance(parts, ctx),
             search => Continue(search),
         }
@@ -268,7 +266,6 @@ impl QuorumRead {
     fn decide_by_majority(
         mut self,
         leader: &DestinationLeader,
-        topic: &TopicName,
         ctx: &Ctx<'_>,
     ) -> Flow<LeaderSearch> {
         let conn = leader.conn();
@@ -296,7 +293,7 @@ impl QuorumRead {
         if heard.nodes >= nodes.majority() {
             let is_deposed = |place: &Place| {
                 leader.keeps_refusing(ctx, place)
-                    || view.is_some_and(|it| it.keeps_lost_tail(&place.address, topic))
+                    || leader.keeps_lost_tail(ctx, &place.address)
             };
             let here = || LeaderSearch::Here(quorum::decisive(nodes, current, counted, is_deposed));
             return Continue(self.missing_topic_detail.map_or_else(here, LeaderSearch::Absent));
