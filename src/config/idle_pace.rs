@@ -16,11 +16,12 @@ const ALLOWED: RangeInclusive<Duration> = Duration::from_millis(20)..=Duration::
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IdlePace {
     interval: Duration,
+    watch_pause: Duration,
 }
 
 impl Default for IdlePace {
     fn default() -> IdlePace {
-        IdlePace { interval: Duration::from_millis(200) }
+        IdlePace::new(Duration::from_millis(200))
     }
 }
 
@@ -28,16 +29,21 @@ impl IdlePace {
     pub(super) fn read(section: &Section<'_>) -> IdlePace {
         let interval = section.interval_or(KEY, IdlePace::default().interval);
         if ALLOWED.contains(&interval) {
-            return IdlePace { interval };
+            return IdlePace::new(interval);
         }
         let seen = humantime::format_duration(interval).to_string();
         section.fail(KEY, words(seen, "20 ms to 1 minute", "set such a time or remove the key"));
         IdlePace::default()
     }
 
-    /// The pace that has this [`IdlePace::watch_pause`], as far as the allowed intervals reach.
-    pub fn with_watch_pause(pause: Duration) -> IdlePace {
-        IdlePace { interval: pause.saturating_mul(4).clamp(*ALLOWED.start(), *ALLOWED.end()) }
+    fn new(interval: Duration) -> IdlePace {
+        IdlePace { interval, watch_pause: interval / 4 }
+    }
+
+    /// The pace of a routed mirror, which checks silent and active topics alike.
+    pub fn of_routed_mirror(poll_interval: Duration) -> IdlePace {
+        let interval = poll_interval.min(*ALLOWED.end());
+        IdlePace { interval, watch_pause: interval }
     }
 
     /// The time between two checks for new messages in a silent topic.
@@ -47,12 +53,12 @@ impl IdlePace {
 
     /// The shortest time between two checks of a nearby stream or topic that keeps changing.
     pub fn watch_tick(self) -> Duration {
-        (self.interval / 20).max(Duration::from_millis(1))
+        (self.watch_pause / 5).max(Duration::from_millis(1))
     }
 
     /// The pause between two checks of one that is distant, or changes less often.
     pub fn watch_pause(self) -> Duration {
-        self.interval / 4
+        self.watch_pause
     }
 
     /// The limit up to which [`IdlePace::watch_pause`] grows for a stream of many topics.

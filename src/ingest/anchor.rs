@@ -69,6 +69,8 @@ pub(crate) enum TimePolls {
     Never,
     Nearby,
     Distant,
+    /// No message is expected, so the anchor would be most of the traffic on a long path.
+    DistantIdle,
 }
 
 /// What an accepted reply has shown of its last message, which becomes the anchor.
@@ -94,8 +96,9 @@ impl AnchorReply {
             self.log_end < SHORT_LOG_MESSAGES && self.log_end * message_len < SHORT_LOG_BYTES;
         let limit = match time_polls {
             _ if self.next_offset < self.log_end => MAX_OVERLAP_BYTES,
-            TimePolls::Distant if is_short_log => return true,
+            TimePolls::Distant | TimePolls::DistantIdle if is_short_log => return true,
             _ if is_short_log => MAX_OVERLAP_BYTES,
+            TimePolls::DistantIdle => MAX_OVERLAP_BYTES,
             TimePolls::Distant => MAX_DISTANT_OVERLAP_BYTES,
             TimePolls::Nearby | TimePolls::Never => MAX_NEARBY_OVERLAP_BYTES,
         };
@@ -224,6 +227,7 @@ mod tests {
         for (message_len, path, expected) in [
             (1_000, TimePolls::Nearby, Tie::Overlap),
             (1_000, TimePolls::Distant, Tie::Overlap),
+            (1_000, TimePolls::DistantIdle, BY_TIME),
             (20_000, TimePolls::Nearby, Tie::Overlap),
             (20_000, TimePolls::Distant, BY_TIME),
             (100_000, TimePolls::Nearby, BY_TIME),

@@ -679,12 +679,9 @@ impl Reader {
 
     /// How the next poll is tied to the last message read.
     pub(crate) fn next_tie(&self) -> Tie {
-        let time_polls = if !self.can_poll_by_time {
-            TimePolls::Never
-        } else if self.timer.long_round_trip.is_some() {
-            TimePolls::Distant
-        } else {
-            TimePolls::Nearby
+        let time_polls = match self.can_poll_by_time {
+            true => self.timer.time_polls(self.pending_hints.is_some()),
+            false => TimePolls::Never,
         };
         self.last_read().map_or(Tie::Later, |_| self.anchor.choose_tie(self.cursor, time_polls))
     }

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::anchor::TimePolls;
 use super::iggy::{IDLE_FIRST, IDLE_LONGEST};
 use crate::time::Millis;
 
@@ -37,6 +38,15 @@ pub(super) struct PollTimer {
 impl PollTimer {
     pub fn is_idle(&self) -> bool {
         self.pause >= IDLE_LONGEST
+    }
+
+    /// The circumstances of the next poll, by which its tie is chosen.
+    pub fn time_polls(&self, is_hinted: bool) -> TimePolls {
+        match self.long_round_trip {
+            None => TimePolls::Nearby,
+            Some(_) if self.is_idle() && !is_hinted => TimePolls::DistantIdle,
+            Some(_) => TimePolls::Distant,
+        }
     }
 
     /// Makes a poll due at once.
@@ -112,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_record_costs_one_poll_unless_its_partition_is_busy_and_never_two() {
-        for (rate, most) in [(2, 1.0), (10, 1.0), (100, 1.0), (300, 2.0), (500, 2.0), (5000, 1.0)] {
+        for (rate, most) in [(2, 1.1), (10, 1.1), (100, 1.1), (300, 2.0), (500, 2.0), (5000, 1.0)] {
             let (polls, _) = polls_and_wait(rate);
             assert!(polls <= most, "{polls} polls for each of {rate} records a second");
         }

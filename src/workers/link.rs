@@ -30,6 +30,10 @@ use crate::status::reason::{UPSTREAM_PROTOCOL, UPSTREAM_UNREACHABLE};
 /// an earlier session, and the end.
 const CAPACITY: usize = 3 * MAX_CALLS + 2;
 
+/// The largest reply above its limit that is read and dropped. Ending the connection instead makes
+/// all other calls start again.
+const MAX_SKIPPED_BYTES: u32 = 16 << 20;
+
 /// The wait before an answer is offered again to a full mailbox.
 const RESEND_AFTER: Duration = Duration::from_millis(1);
 
@@ -85,7 +89,7 @@ pub(super) fn start(
 
 /// Performs the calls side by side, until the handle is dropped.
 async fn serve(link: &SharedLink, listener: Listener, jobs: &Inbox<LinkJob>, port: &Port) {
-    link.skip_oversize_replies();
+    link.skip_oversize_replies(MAX_SKIPPED_BYTES);
     // A stream keeps the read of the bell in flight while calls end.
     let hear = async |mut listener: Listener| listener.heard().await.then_some(((), listener));
     let mut bell = pin!(stream::unfold(listener, hear));

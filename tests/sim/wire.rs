@@ -15,6 +15,7 @@ use crate::iggy_wire::session::Outgoing;
 use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::core::{Delivery as How, Effect};
 use crate::loopback::frame::Frame;
+use crate::shard::client::MAX_SKIPPED_REPLY_BYTES;
 use crate::shard::client::{
     BodyAction, Client, ClientOptions, ClientOutput, SessionCache, SocketId, parse_handshake_header,
 };
@@ -182,7 +183,9 @@ impl Wires {
 
     pub fn skip_oversize_replies(&mut self, world: &mut World, shard: u16, conn: ConnId) {
         if let Some(number) = self.find(Owner::Shard(shard), conn) {
-            self.drive(world, number, |link, _| link.client.skip_oversize_replies());
+            self.drive(world, number, |link, _| {
+                link.client.skip_oversize_replies(MAX_SKIPPED_REPLY_BYTES)
+            });
         }
     }
 

@@ -213,8 +213,8 @@ impl RoutedMirror {
             }
             AnswerEffect::None => {}
         }
-        if let UpstreamRequest::Lookup(topic) = step {
-            self.watch.watch(&self.plan.topics[topic].upstream, self.upstream.partition_count());
+        if matches!(step, UpstreamRequest::Lookup(_)) && self.upstream.has_looked_up_all() {
+            self.watch.watch(&self.plan.topics, self.upstream.partition_count());
         }
         if let Some((reason, detail)) = self.upstream.obstacle(cx.now.mono) {
             cx.request(Action::Report(reason, detail));

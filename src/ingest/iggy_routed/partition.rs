@@ -11,8 +11,8 @@
 use super::position::{Basis, PartitionCursor};
 use super::schedule::{PollSchedule, ShownEnd};
 use super::upstream::USUAL_REPLY;
-use crate::iggy_wire::{PollFrom, Polled, Record};
-use crate::ingest::anchor::{Anchor, AnchorReply, Tie, TimePolls};
+use crate::iggy_wire::{PollFrom, Polled, Record, TopicInfo};
+use crate::ingest::anchor::{Anchor, AnchorReply, Tie};
 use crate::ingest::history::{end_of_log_read, end_of_reply};
 use crate::ingest::holes::is_first_after_crash;
 use crate::ingest::iggy::COUNT_MOST;
@@ -178,8 +178,11 @@ impl PartitionReader {
         }
     }
 
-    /// Records that a lookup has shown the topic that is being read.
-    pub fn handle_lookup(&mut self) {
+    /// Records that a lookup has shown the topic that is being read. The mean size of its
+    /// messages sizes the first poll.
+    pub fn handle_lookup(&mut self, info: &TopicInfo) {
+        let mean = info.size.checked_div(info.messages_count);
+        self.message_bytes = self.message_bytes.or(mean.map(|bytes| bytes.clamp(1, MAX_INPUT)));
         self.untied_message.iter_mut().for_each(|(_, is_looked_up)| *is_looked_up = true);
     }
 
@@ -214,6 +217,7 @@ impl PartitionReader {
         // The connection may have ended with that reply.
         self.anchor.require_overlap();
         if is_narrowed {
+            self.large = self.large.max(size.min(MAX_IDLE_LIMIT));
             return true;
         }
         self.large = size + size / 4;
@@ -376,9 +380,8 @@ impl PartitionReader {
 
     /// How the next poll is tied to the last message read.
     fn tie(&self, cursor: PartitionCursor) -> Tie {
-        let path = if self.schedule.is_distant() { TimePolls::Distant } else { TimePolls::Nearby };
         match cursor.has_message() && cursor.next > 0 {
-            true => self.anchor.choose_tie(cursor.next, path),
+            true => self.anchor.choose_tie(cursor.next, self.schedule.time_polls()),
             false => Tie::Later,
         }
     }

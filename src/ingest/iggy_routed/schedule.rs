@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::ingest::anchor::TimePolls;
 use crate::ingest::iggy::{ChangeHint, PendingHints};
 use crate::ingest::poll_timer::PollTimer;
 use crate::time::Millis;
@@ -12,6 +13,8 @@ use crate::time::Millis;
 pub(super) struct PollSchedule {
     timer: PollTimer,
     hints: Option<PendingHints>,
+    /// Whether the latest poll that was planned had a hint.
+    was_hinted: bool,
     /// Whether a poll was sent whose answer has not been used yet.
     is_polling: bool,
 }
@@ -33,8 +36,14 @@ impl PollSchedule {
         self.is_polling
     }
 
-    pub fn is_distant(&self) -> bool {
-        self.timer.long_round_trip.is_some()
+    /// The circumstances of the next poll. They stay the same until its reply has been interpreted.
+    pub fn time_polls(&self) -> TimePolls {
+        self.timer.time_polls(self.was_hinted)
+    }
+
+    /// Must be called before a poll is planned.
+    pub fn prepare_poll(&mut self) {
+        self.was_hinted = self.hints.is_some();
     }
 
     /// See [`PendingHints::poll_size`].

@@ -40,6 +40,9 @@ const MAX_PARTITIONS: usize = 16_384;
 const MIN_IDLE_INTERVALS: usize = 10;
 const MAX_IDLE_PAUSE: Duration = Duration::from_secs(5);
 
+/// A round of thousands of partitions lasts longer, so that it leaves room for the other polls.
+const MIN_IDLE_POLL_SPACING: Duration = Duration::from_micros(1500);
+
 /// A request. A topic goes by its index in the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpstreamRequest {
@@ -232,7 +235,11 @@ impl UpstreamSession {
                 }
             }
         }
-        Some((*self.due.front()?, self.due.len()))
+        let next = *self.due.front()?;
+        if let UpstreamRequest::Poll(topic, id) = next {
+            self.partition(topic, id).schedule.prepare_poll();
+        }
+        Some((next, self.due.len()))
     }
 
     pub fn handle_sent(&mut self) {
@@ -323,7 +330,8 @@ impl UpstreamSession {
         let row = self.topics[topic].rows.get(id as usize);
         let is_hidden = shown.cursor > 0 && row.is_some_and(|row| row.end() == 0);
         let turns = if is_hidden { 1 } else { self.partition_count.max(MIN_IDLE_INTERVALS) };
-        let idle_pause = interval.saturating_mul(turns as u32).min(MAX_IDLE_PAUSE).max(interval);
+        let longest = MAX_IDLE_PAUSE.max(MIN_IDLE_POLL_SPACING * turns as u32);
+        let idle_pause = interval.saturating_mul(turns as u32).min(longest).max(interval);
         let round_trip = self.long_round_trip;
         self.partition(topic, id).schedule.handle_end(now, shown, round_trip, idle_pause);
     }
@@ -611,7 +619,7 @@ impl UpstreamSession {
             report(cx, ("partition_removed", 1), text);
         }
         topic.partitions.resize_with(count, PartitionReader::default);
-        topic.partitions.iter_mut().for_each(PartitionReader::handle_lookup);
+        topic.partitions.iter_mut().for_each(|partition| partition.handle_lookup(info));
         topic.has_retention = info.may_have_removed_any(cx.now.wall);
         self.partition_count = self.topics.iter().map(|it| it.partitions.len()).sum();
         if self.partition_count > MAX_PARTITIONS {

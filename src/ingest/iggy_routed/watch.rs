@@ -5,8 +5,7 @@ use std::time::Duration;
 use super::io::LinkAnswer;
 use super::upstream::USUAL_REPLY;
 use super::window::{PlannedRequest, Purpose};
-use crate::batch::TopicName;
-use crate::config::IdlePace;
+use crate::config::{IdlePace, TopicPlan};
 use crate::iggy_wire::management::Call;
 use crate::ingest::watcher::{
     TopicChange, TopicWatcher, UNSUITABLE_RETRY_DELAY, WatchFailure, WatchRequest,
@@ -27,14 +26,15 @@ pub(super) struct UpstreamWatch {
 
 impl UpstreamWatch {
     pub fn new(poll_interval: Duration) -> UpstreamWatch {
-        let watcher = TopicWatcher::new(IdlePace::with_watch_pause(poll_interval));
+        let watcher = TopicWatcher::new(IdlePace::of_routed_mirror(poll_interval));
         UpstreamWatch { watcher, poll_interval, summary_at: Millis(0), partition_count: 0 }
     }
 
-    /// Begins to watch a topic. All topics together have `partition_count` partitions.
-    pub fn watch(&mut self, topic: &TopicName, partition_count: usize) {
-        self.watcher.watch(topic);
-        self.partition_count = partition_count;
+    /// Watches the topics, which together have `partition_count` partitions.
+    pub fn watch(&mut self, topics: &[TopicPlan], partition_count: usize) {
+        if std::mem::replace(&mut self.partition_count, partition_count) == 0 {
+            topics.iter().for_each(|topic| self.watcher.watch(&topic.upstream));
+        }
     }
 
     pub fn poll_timeout(&self) -> Millis {

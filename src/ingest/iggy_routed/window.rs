@@ -86,6 +86,10 @@ impl RequestWindow {
         self.in_flight.values().map(|sent| sent.limit).sum()
     }
 
+    fn expected_bytes(&self) -> u64 {
+        self.in_flight.values().map(|sent| sent.expected_bytes).sum()
+    }
+
     pub fn queued_bytes(&self) -> u64 {
         self.answers.iter().map(|queued| polled_bytes(&queued.answer)).sum()
     }
@@ -102,8 +106,7 @@ impl RequestWindow {
     /// Whether the request may be sent beside the others. Together they take at most half of the
     /// free memory, because their messages need room to be appended.
     pub fn admits(&self, request: &PlannedRequest, room: u64) -> bool {
-        let expected: u64 = self.in_flight.values().map(|sent| sent.expected_bytes).sum();
-        let is_full = expected + self.queued_bytes() >= MIN_WINDOW_BYTES + self.growth;
+        let is_full = self.expected_bytes() + self.queued_bytes() >= MIN_WINDOW_BYTES + self.growth;
         self.len() < MAX_CALLS
             && self.reserved_bytes() + request.limit <= room
             && (!is_full || request.expected_bytes == 0)
@@ -131,7 +134,7 @@ impl RequestWindow {
         let bytes = polled_bytes(answer);
         if self.long_round_trip().is_none_or(|time| took > time * MAX_ROUND_TRIPS) {
             self.growth = self.growth.saturating_sub(bytes / 4);
-        } else if bytes >= MIN_POLL_BYTES {
+        } else if bytes + self.expected_bytes() >= MIN_WINDOW_BYTES / 8 {
             self.growth = (self.growth + 2 * bytes).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES);
         }
         Some((purpose, asked_at))

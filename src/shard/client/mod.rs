@@ -283,8 +283,8 @@ impl Client {
     }
 
     /// See [`crate::shard::event::Output::SkipOversizeReplies`].
-    pub fn skip_oversize_replies(&mut self) {
-        self.socket_pool.max_skipped_reply_bytes = MAX_SKIPPED_REPLY_BYTES;
+    pub fn skip_oversize_replies(&mut self, max_bytes: u32) {
+        self.socket_pool.max_skipped_reply_bytes = max_bytes;
     }
 
     /// Starts or cancels a long poll.

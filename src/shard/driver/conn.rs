@@ -164,8 +164,8 @@ impl Conn {
         self.shared.client.borrow_mut().set_idle_ping_interval(silence);
     }
 
-    pub(super) fn skip_oversize_replies(&self) {
-        self.shared.client.borrow_mut().skip_oversize_replies();
+    pub(super) fn skip_oversize_replies(&self, max_bytes: u32) {
+        self.shared.client.borrow_mut().skip_oversize_replies(max_bytes);
     }
 
     pub(super) fn enable_poll_verification(&self) {

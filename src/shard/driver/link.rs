@@ -121,7 +121,7 @@ pub(crate) struct SharedLink {
     /// How often the link has looked for the leader.
     leader_searches: Cell<u64>,
     idle_ping: Cell<Duration>,
-    skips_oversize_replies: Cell<bool>,
+    max_skipped_bytes: Cell<u32>,
     clock: Clock,
 }
 
@@ -180,7 +180,7 @@ impl SharedLink {
             leader_searches: Cell::new(0),
             clock: Clock::start(),
             idle_ping: Cell::new(super::conn::IDLE_PING),
-            skips_oversize_replies: Cell::new(false),
+            max_skipped_bytes: Cell::new(0),
         })
     }
 
@@ -190,9 +190,9 @@ impl SharedLink {
     }
 
     /// Makes the connections that are dialled from now on outlast a reply that exceeds its limit,
-    /// unless it is very large.
-    pub fn skip_oversize_replies(&self) {
-        self.skips_oversize_replies.set(true);
+    /// if it has at most `max_bytes`.
+    pub fn skip_oversize_replies(&self, max_bytes: u32) {
+        self.max_skipped_bytes.set(max_bytes);
     }
 
     /// Sets the order in which this thread tries the cluster's nodes, and moves to the first one.
@@ -478,9 +478,7 @@ impl SharedLink {
         let (cluster, resolver) = (self.cluster.clone(), self.resolver.clone());
         let session = Session::open(cluster, node, resolver, self.session_cache.clone());
         session.set_idle_ping(self.idle_ping.get());
-        if self.skips_oversize_replies.get() {
-            session.skip_oversize_replies();
-        }
+        session.skip_oversize_replies(self.max_skipped_bytes.get());
         session
     }
 

@@ -40,7 +40,7 @@ use crate::batch::{FeedId, SourceKey};
 pub use crate::compat::paths::shard_driver_shard::*;
 use crate::config::ClusterPlan;
 use crate::iggy_wire::management::Call;
-use crate::shard::client::SessionCache;
+use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
 use crate::shard::event::{
     ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Ticket, Wake,
 };
@@ -392,9 +392,9 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             Output::IdlePing(conn, silence) => {
                 self.with_network_conn(conn, |conn| conn.set_idle_ping_interval(silence))
             }
-            Output::SkipOversizeReplies(conn) => {
-                self.with_network_conn(conn, Conn::skip_oversize_replies)
-            }
+            Output::SkipOversizeReplies(conn) => self.with_network_conn(conn, |conn| {
+                conn.skip_oversize_replies(MAX_SKIPPED_REPLY_BYTES)
+            }),
             Output::ScanPolls(conn) => self.with_network_conn(conn, Conn::enable_poll_verification),
             Output::Worker(feed, request) => {
                 self.workers.get(&feed).expect("only a source with a worker sends to one")(request);

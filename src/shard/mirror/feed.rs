@@ -790,8 +790,7 @@ impl Feed {
         let destination = &self.parts.destination;
         if self.stage == FeedStage::Copying
             && destination.writer.is_empty()
-            && let Some(node) =
-                destination.leader.node_without_lost_tail(ctx)
+            && let Some(node) = destination.leader.node_without_lost_tail(ctx)
         {
             self.apply_transition(ctx, Break(FeedTransition::MoveToNode(node)));
         }

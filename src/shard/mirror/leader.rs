@@ -24,7 +24,9 @@ use crate::status::reason;
 
 pub(crate) struct DestinationLeader {
     pub quarantine: NodeQuarantine,
-    dialer: Dialer, topic: TopicName, conn: ConnId,
+    dialer: Dialer,
+    topic: TopicName,
+    conn: ConnId,
     walk: NodeWalk,
     /// The search for a node that can name the partition's primary.
     primary_query_walk: NodeWalk,
@@ -48,7 +50,9 @@ impl DestinationLeader {
         DestinationLeader {
             quarantine: NodeQuarantine::default(),
             conn: dialer.assign(ctx, None),
-            dialer, topic, walk: NodeWalk::default(),
+            dialer,
+            topic,
+            walk: NodeWalk::default(),
             primary_query_walk: NodeWalk::default(),
             refusing_nodes: Vec::new(),
             has_acked_here: false,
@@ -131,8 +135,13 @@ impl DestinationLeader {
     }
 
     /// Whether the majority goes on without the node at `address`.
-pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool { self.keeps_lost_tail(ctx, address) ||
-        ctx.conns.clusters.view(&self.dialer.cluster.key).is_some_and(|it| it.has_lost(address))
+    pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool {
+        self.keeps_lost_tail(ctx, address)
+            || ctx
+                .conns
+                .clusters
+                .view(&self.dialer.cluster.key)
+                .is_some_and(|it| it.has_lost(address))
     }
 
     pub fn end_resume(&mut self) {
@@ -222,19 +231,21 @@ pub fn is_lost(&self, ctx: &Ctx<'_>, address: &str) -> bool { self.keeps_lost_ta
     }
 
     /// Whether the node at `address` has kept messages of the topic that the cluster has lost.
-pub fn keeps_lost_tail(&self, ctx: &Ctx<'_>, address: &str) -> bool {
-let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
-view.is_some_and(|view| view.keeps_lost_tail(address, &self.topic))
-}
+    pub fn keeps_lost_tail(&self, ctx: &Ctx<'_>, address: &str) -> bool {
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+        view.is_some_and(|view| view.keeps_lost_tail(address, &self.topic))
+    }
 
-/// The node to move to if the current one keeps a lost tail. An idle feed would otherwise learn
-/// of that loss only when a send is refused.
-pub fn node_without_lost_tail(&self, ctx: &Ctx<'_>) -> Option<Arc<str>> {
-if !self.keeps_lost_tail(ctx, ctx.conns.slot(self.conn).address()) { return None; }
-self.other_nodes(ctx).into_iter().next().map(|node| node.address)
-}
+    /// The node to move to if the current one keeps a lost tail. An idle feed would otherwise learn
+    /// of that loss only when a send is refused.
+    pub fn node_without_lost_tail(&self, ctx: &Ctx<'_>) -> Option<Arc<str>> {
+        if !self.keeps_lost_tail(ctx, ctx.conns.slot(self.conn).address()) {
+            return None;
+        }
+        self.other_nodes(ctx).into_iter().next().map(|node| node.address)
+    }
 
-pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
+    pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
         if !std::mem::replace(&mut self.has_acked_here, true) || self.is_refusing() {
             ctx.conns.handle_accepted_write(self.conn, WriteKind::Send);
             self.forget_refusals();
@@ -303,7 +314,8 @@ pub fn handle_ack(&mut self, ctx: &mut Ctx<'_>) {
 
     fn other_nodes(&self, ctx: &Ctx<'_>) -> Vec<Candidate> {
         let mut nodes = self.candidates(ctx, WriteKind::Send);
-        nodes.retain(|node| !ctx.conns.slot(self.conn).is_at(&node.address)); nodes.retain(|node| !self.keeps_lost_tail(ctx, &node.address));
+        nodes.retain(|node| !ctx.conns.slot(self.conn).is_at(&node.address));
+        nodes.retain(|node| !self.keeps_lost_tail(ctx, &node.address));
         nodes
     }
 

@@ -8,6 +8,7 @@ use crate::batch::TopicName;
 use crate::iggy_wire::{Request, SendTo};
 use crate::loopback::{Fault, Scope};
 use crate::shard::client::MAX_IN_FLIGHT;
+use crate::shard::client::MAX_SKIPPED_REPLY_BYTES;
 use crate::shard::event::Failure;
 use crate::shard::wait::{Finding, Wait, WaitCommand, WaitId, WaitLimit};
 
@@ -115,7 +116,7 @@ fn reads_beyond_the_limit_of_a_socket_wait_for_earlier_replies() {
 #[test]
 fn a_skipped_reply_fails_its_request_and_leaves_the_connection_open() {
     let mut rig = Rig::new().ready();
-    rig.client().skip_oversize_replies();
+    rig.client().skip_oversize_replies(MAX_SKIPPED_REPLY_BYTES);
     rig.ask(&send(SendTo::Partition(1), 5000)).expect("an offset");
     rig.start(&poll(1), 1000);
     assert!(matches!(rig.replied(), Err(Failure::TooLarge { size: 5000.. })));

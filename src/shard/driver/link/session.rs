@@ -15,7 +15,7 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Query;
 use crate::iggy_wire::management::{Answer, Call};
 use crate::pacing::TcpRoundTrip;
-use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
+use crate::shard::client::SessionCache;
 use crate::shard::driver::conn::{Conn, Dial};
 use crate::shard::driver::queue::EventQueue;
 use crate::shard::driver::resolve::Resolver;
@@ -108,9 +108,9 @@ impl Session {
         self.conn.set_idle_ping_interval(silence);
     }
 
-    pub fn skip_oversize_replies(&self) {
-        self.conn.skip_oversize_replies();
-        self.max_skipped_bytes.set(MAX_SKIPPED_REPLY_BYTES);
+    pub fn skip_oversize_replies(&self, max_bytes: u32) {
+        self.conn.skip_oversize_replies(max_bytes);
+        self.max_skipped_bytes.set(max_bytes);
     }
 
     pub fn round_trip(&self) -> Duration {

@@ -292,8 +292,7 @@ impl QuorumRead {
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
             let is_deposed = |place: &Place| {
-                leader.keeps_refusing(ctx, place)
-                    || leader.keeps_lost_tail(ctx, &place.address)
+                leader.keeps_refusing(ctx, place) || leader.keeps_lost_tail(ctx, &place.address)
             };
             let here = || LeaderSearch::Here(quorum::decisive(nodes, current, counted, is_deposed));
             return Continue(self.missing_topic_detail.map_or_else(here, LeaderSearch::Absent));
