@@ -253,6 +253,17 @@ impl Log {
         header
     }
 
+    /// Gives out offsets for a batch and forgets it. A sole message at offset 0 is kept until the
+    /// next append, because the log would otherwise answer exactly like one that was purged.
+    pub(super) fn discard(&mut self, batch: VerifiedBatch, partition: u32, now: u64) -> u64 {
+        let is_verified = !batch.checksums.is_empty();
+        if self.next == 0 && batch.count() == 1 && is_verified {
+            return self.append(batch, partition, now, u64::MAX);
+        }
+        self.retain_from(self.next);
+        self.skip(batch.count())
+    }
+
     /// Gives out offsets for messages that are forgotten at once.
     pub fn skip(&mut self, count: u32) -> u64 {
         let base = self.next;

@@ -180,7 +180,7 @@ impl Core {
         let (producer, count, misnumbered) =
             (batch.producer(), batch.count(), batch.is_misnumbered());
         let base = match discard {
-            true => partition.log.skip(count),
+            true => partition.log.discard(batch, target.partition, now),
             false => partition.log.append(batch, target.partition, now, segment),
         };
         if let Some(producer) = producer {

@@ -408,6 +408,16 @@ fn discarded_messages_get_offsets_and_are_not_stored() {
 }
 
 #[test]
+fn a_discarding_log_of_one_message_does_not_look_purged() {
+    let (_server, control) = broker_with(ServerOptions { discard: true, ..Default::default() });
+    let mut peer = peer(&control);
+    assert_eq!(confirmed(&peer.send(0, 0, 1)), 0);
+    assert_eq!(polled(&peer.poll(0, 0, 9)).unwrap().len(), 1);
+    assert_eq!(confirmed(&peer.send(0, 1, 1)), 1);
+    assert_eq!(polled(&peer.poll(0, 0, 9)), Ok(vec![]));
+}
+
+#[test]
 fn shutdown_ends_every_thread_even_while_paused_with_held_replies() {
     let (server, control) = broker();
     let mut peer = peer(&control);
