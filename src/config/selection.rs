@@ -11,6 +11,14 @@ use crate::batch::TopicName;
 /// The default of `max_topics`.
 pub(crate) const DEFAULT_MAX_TOPICS: u32 = 4096;
 
+/// The name of a stream of `tidegate bench` is this prefix and 16 hexadecimal digits.
+pub(crate) const BENCH_STREAM_PREFIX: &str = "tidegate-bench-";
+
+fn is_bench_stream(name: &str) -> bool {
+    name.strip_prefix(BENCH_STREAM_PREFIX)
+        .is_some_and(|id| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// A name in which each `*` stands for any text, including none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamePattern(Arc<str>);
@@ -25,8 +33,11 @@ impl NamePattern {
         Some(&*self.0).filter(|text| !text.contains('*'))
     }
 
+    /// The stream of a benchmark matches only a pattern that spells out its prefix. A mirror of `*`
+    /// would otherwise compete with the benchmark, and stop when that removes the copy.
     pub fn matches(&self, name: &str) -> bool {
         NamePattern::text_matches(&self.0, name)
+            && (!is_bench_stream(name) || self.0.starts_with(BENCH_STREAM_PREFIX))
     }
 
     /// Whether the pattern with this text matches `name`.
