@@ -1,6 +1,5 @@
 //! A simple blocking Iggy client for the benchmarks, which sends one request at a time. They use it
-//! to fill upstream topics, to query a real server's progress, to produce at a steady rate, and to
-//! log in for the `copy` baseline in `relay::copy`.
+//! to produce at a steady rate, and to log in for the `copy` baseline in `relay::copy`.
 #![allow(clippy::disallowed_methods)] // owns a socket
 
 use std::fmt;
@@ -10,13 +9,9 @@ use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;
 
-use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
-use iggy_binary_protocol::requests::topics::DeleteTopicRequest;
-use iggy_binary_protocol::{Operation, WireEncode, WireIdentifier, WireName};
-
 use crate::config::access::TlsPlan;
 use crate::iggy_wire::build::{Message, build_record};
-use crate::iggy_wire::frame::{HEADER_LEN, RequestHeader};
+use crate::iggy_wire::frame::HEADER_LEN;
 use crate::iggy_wire::session::{Credentials, Delivery, Outgoing, Session};
 use crate::iggy_wire::{Reply, Request, SendTo, ServerError};
 use crate::shard::driver::{access::Tls, tls};
@@ -27,9 +22,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A server that is silent for this long counts as failed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Operation bytes.
-const OP_DELETE_STREAM: u8 = Operation::DeleteStream as u8;
-const OP_DELETE_TOPIC: u8 = Operation::DeleteTopic as u8;
 
 /// A server's address and credentials. `Debug` does not show the password.
 #[derive(Clone, PartialEq, Eq)]
@@ -46,7 +38,6 @@ pub struct ServerLogin {
 pub struct BenchClient {
     socket: BlockingSocket,
     session: Session,
-    id: u128,
 }
 
 /// A blocking socket, plain or with a TLS session.
@@ -157,17 +148,13 @@ impl fmt::Debug for ServerLogin {
     }
 }
 
-fn identifier(name: &str) -> io::Result<WireIdentifier> {
-    WireName::new(name).map(WireIdentifier::String).map_err(io::Error::other)
-}
-
 impl BenchClient {
     /// Connects and logs in.
     pub fn connect(endpoint: &ServerLogin) -> io::Result<BenchClient> {
         let socket = dial(endpoint)?;
         let id = fastrand::u128(1 << 64..);
         let session = Session::new(id, fastrand::u64(1..1 << 60), endpoint.credentials());
-        let mut client = BenchClient { socket, session, id };
+        let mut client = BenchClient { socket, session };
         let login = client.session.login().map_err(io::Error::other)?;
         client.write(&login)?;
         match client.read()? {
@@ -207,36 +194,6 @@ impl BenchClient {
             answer = self.ask(request)?;
         }
         answer.map_err(|error| io::Error::other(format!("the server refused: {error}")))
-    }
-
-    /// Deletes a stream and its topics. Consumes the client, because the request bypasses
-    /// [`Session`].
-    pub fn delete_stream(self, stream: &str) -> io::Result<()> {
-        let request = DeleteStreamRequest { stream_id: identifier(stream)? };
-        self.send_last(OP_DELETE_STREAM, &request.to_bytes())
-    }
-
-    /// The same for one topic.
-    pub(super) fn delete_topic(self, stream: &str, topic: &str) -> io::Result<()> {
-        let (stream_id, topic_id) = (identifier(stream)?, identifier(topic)?);
-        self.send_last(OP_DELETE_TOPIC, &DeleteTopicRequest { stream_id, topic_id }.to_bytes())
-    }
-
-    fn send_last(mut self, operation: u8, body: &[u8]) -> io::Result<()> {
-        let header = RequestHeader {
-            size: u32::try_from(HEADER_LEN + body.len()).map_err(io::Error::other)?,
-            client: self.id,
-            request_checksum: 0,
-            request: 1 << 61,
-            operation,
-            // The server uses the connection's session; this field only must not be 0.
-            session: 1,
-            code: 0,
-        };
-        self.socket.write_all(&header.encode())?;
-        self.socket.write_all(body)?;
-        // Any reply means that the server is done.
-        self.socket.read_exact(&mut [0; HEADER_LEN])
     }
 
     /// The socket and the session on it.

@@ -72,7 +72,7 @@ pub(crate) enum Benchmark {
         #[command(flatten, next_display_order = 0)]
         brokers: Brokers,
     },
-    /// Measure the lag and the traffic of a mirror that has caught up, across a link
+    /// Measure the lag, the traffic and the load on upstream of a mirror that has caught up
     Live(relay::live::LiveArgs),
     /// Measure the restarts and the idle traffic of a mirror of many topics, across a link
     Restart(relay::live::restart::RestartArgs),
@@ -141,10 +141,11 @@ impl Benchmark {
 
 /// Prints the report or the error.
 fn finish(json: bool, outcome: Result<String, BenchError>) -> Exit {
+    let has_leftover = relay::take_leftover_flag();
     match outcome {
         Ok(text) => {
             report::out(&text);
-            Exit::Ok
+            if has_leftover { Exit::Findings } else { Exit::Ok }
         }
         Err(error) => report::fail(json, Exit::Findings, &error.to_string()),
     }

@@ -1,6 +1,7 @@
 //! Reads CPU time, memory use and a description of the host from `/proc`.
 #![allow(clippy::disallowed_methods)] // reads procfs
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,11 +41,28 @@ pub fn thread_cpu() -> Duration {
 
 /// The times of the process's thread with this name; zero if the kernel does not report them.
 pub fn thread_time(pid: u32, name: &str) -> ThreadTime {
+    threads_named(pid, name).next().map(|dir| ThreadTime::read(&dir)).unwrap_or_default()
+}
+
+/// The CPU time of each thread of this process that has this name, by its directory.
+pub fn own_threads(name: &str) -> BTreeMap<PathBuf, Duration> {
+    let threads = threads_named(std::process::id(), name);
+    threads.map(|dir| (dir.clone(), ThreadTime::read(&dir).running)).collect()
+}
+
+fn threads_named(pid: u32, name: &str) -> impl Iterator<Item = PathBuf> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let is_named =
-        |dir: &PathBuf| fs::read_to_string(dir.join("comm")).is_ok_and(|it| it.trim() == name);
-    let dir = threads.map(|entry| entry.path()).find(is_named);
-    dir.map(|dir| ThreadTime::read(&dir)).unwrap_or_default()
+        move |dir: &PathBuf| fs::read_to_string(dir.join("comm")).is_ok_and(|it| it.trim() == name);
+    threads.map(|entry| entry.path()).filter(is_named)
+}
+
+/// Whether this process ignores the signal, as it does SIGHUP under `nohup`.
+pub fn ignores_signal(signal: i32) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
 }
 
 /// The time that a thread has spent on a CPU, and waiting for one.

@@ -1,6 +1,6 @@
 //! Waits for a condition in a benchmark or a demo, without ever hanging. A wait also ends at its
-//! time limit, on SIGINT or SIGTERM, or when the process that it depends on exits. The error then
-//! says what was being waited for.
+//! time limit, on SIGINT, SIGTERM or SIGHUP, or when the process that it depends on exits. The
+//! error then says what was being waited for.
 #![allow(clippy::disallowed_methods)] // reads the clock and sleeps
 
 use std::io;
@@ -43,7 +43,8 @@ impl ConditionWaiter {
 
     fn new(tool: Tool, limit: Duration) -> io::Result<ConditionWaiter> {
         let interrupted = Arc::new(AtomicBool::new(false));
-        for signal in [libc::SIGINT, libc::SIGTERM] {
+        let hangup = Some(libc::SIGHUP).filter(|it| !super::procfs::ignores_signal(*it));
+        for signal in [libc::SIGINT, libc::SIGTERM].into_iter().chain(hangup) {
             signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
         }
         Ok(ConditionWaiter { tool, limit, interrupted })
@@ -60,7 +61,7 @@ impl ConditionWaiter {
             return Ok(());
         }
         let cleanup = match self.tool {
-            Tool::Bench => "everything that was started is gone",
+            Tool::Bench => "every process that was started is gone",
             Tool::Demo { .. } => "the mirror and the brokers are gone",
         };
         Err(BenchError::Interrupted { what: what.to_owned(), cleanup })
@@ -113,7 +114,7 @@ impl ConditionWaiter {
 
     fn timed_out(&self, what: &str, elapsed: Duration) -> BenchError {
         let (waited, advice) = match self.tool {
-            Tool::Bench => (format!("{} s", self.limit.as_secs()), "rows (--rows N). Last lines"),
+            Tool::Bench => (format!("{} s", self.limit.as_secs()), "messages or rows. Last lines"),
             Tool::Demo { .. } => {
                 (format!("{elapsed:.0?}"), "messages (--messages N). The mirror's last lines")
             }

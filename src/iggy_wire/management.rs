@@ -36,7 +36,9 @@ use super::users::{self, Ids, UserInfo};
 use super::v010::{self, Context, PollLimits, Stamps};
 use crate::time::UnixMicros;
 
+const OP_DELETE_STREAM: u8 = 130;
 const OP_UPDATE_TOPIC: u8 = 133;
+const OP_DELETE_TOPIC: u8 = 134;
 const OP_CREATE_GROUP: u8 = 139;
 const OP_DELETE_GROUP: u8 = 140;
 const OP_SET_GRANTS: u8 = 145;
@@ -139,6 +141,12 @@ pub(crate) enum Call {
     Grants { user: Arc<str> },
     /// Replaces all permissions of the user.
     SetGrants { user: Arc<str>, grants: Grants },
+    /// Only a benchmark deletes a stream, and only one that it has created.
+    DeleteStream { stream: Arc<str> },
+    /// The same for a topic.
+    DeleteTopic { stream: Arc<str>, topic: Arc<str> },
+    /// → [`Answer::QueryBody`]: the statistics of the node.
+    Stats,
 }
 
 /// The answer to a [`Call`] that the server accepted.
@@ -188,6 +196,7 @@ pub(crate) enum Expected {
     Users,
     OwnUser,
     Grants,
+    Stats,
 }
 
 impl From<Request> for Call {
@@ -226,6 +235,9 @@ impl Call {
             Call::OwnUser => Expected::OwnUser,
             Call::Grants { .. } => Expected::Grants,
             Call::SetGrants { .. } => Expected::Done(OP_SET_GRANTS),
+            Call::DeleteStream { .. } => Expected::Done(OP_DELETE_STREAM),
+            Call::DeleteTopic { .. } => Expected::Done(OP_DELETE_TOPIC),
+            Call::Stats => Expected::Stats,
         }
     }
 
@@ -299,6 +311,15 @@ impl Call {
                 put_name(&mut body, "stream name", stream)?;
                 codes::GET_TOPICS_CODE
             }
+            Call::DeleteStream { stream } => {
+                put_name(&mut body, "stream name", stream)?;
+                0
+            }
+            Call::DeleteTopic { stream, topic } => {
+                put_topic(&mut body, stream, topic)?;
+                0
+            }
+            Call::Stats => codes::GET_STATS_CODE,
             Call::Users => codes::GET_USERS_CODE,
             Call::OwnUser => codes::GET_ME_CODE,
             Call::Grants { user } => {
@@ -395,7 +416,7 @@ fn stream_totals(dialect: Dialect, body: &[u8]) -> Result<Answer, WireError> {
 }
 
 impl Expected {
-    /// The kinds of reply that [`Expect`] does not have.
+    /// The kinds of reply that are decoded, and that [`Expect`] does not have.
     pub const MANAGED: [Expected; 10] = [
         Expected::Done(OP_STORE_OFFSET),
         Expected::Groups,
@@ -429,6 +450,8 @@ impl Expected {
             Expected::Done(OP_UPDATE_TOPIC) => "update topic",
             Expected::Done(OP_STORE_OFFSET | OP_DELETE_OFFSET) => "store consumer offset",
             Expected::Done(OP_SET_GRANTS) => "update permissions",
+            Expected::Done(OP_DELETE_STREAM) => "delete stream",
+            Expected::Done(OP_DELETE_TOPIC) => "delete topic",
             Expected::Done(_) => "change consumer group",
             Expected::Groups => "consumer groups",
             Expected::StoredOffset => "consumer offset",
@@ -436,6 +459,7 @@ impl Expected {
             Expected::StreamIds | Expected::StreamTotals => "streams",
             Expected::TopicIds => "topics",
             Expected::Users => "users",
+            Expected::Stats => "statistics",
             Expected::OwnUser | Expected::Grants => "user",
         }
     }
@@ -461,6 +485,7 @@ impl Expected {
             }
             Expected::Done(_) => |_, _| Ok(Answer::Done),
             Expected::Groups => groups,
+            Expected::Stats => |_, body| Ok(Answer::QueryBody(Bytes::copy_from_slice(body))),
             Expected::StreamTotals => stream_totals,
             Expected::StoredOffset => |_, body| stored_offset(body),
             Expected::StreamIds => |dialect, it| users::stream_ids(dialect, it).map(Answer::Ids),

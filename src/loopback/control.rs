@@ -65,6 +65,11 @@ impl fmt::Debug for Control {
 }
 
 impl Control {
+    /// The name of the broker's threads, by which a benchmark finds their CPU time.
+    pub(crate) fn thread_name(&self) -> String {
+        self.shared.thread_name.clone()
+    }
+
     /// Where the broker listens.
     pub fn address(&self) -> SocketAddr {
         self.shared.address

@@ -36,6 +36,9 @@ const READ_AHEAD: usize = 16 << 10;
 /// Connections the kernel keeps for the accept thread.
 const BACKLOG: i32 = 1024;
 
+/// The number of brokers that this process has started.
+static STARTED: AtomicUsize = AtomicUsize::new(0);
+
 /// What a broker is started with.
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
@@ -72,6 +75,8 @@ pub(super) struct Shared {
     pub(super) core: Arc<Hub>,
     /// The node of the core that this server represents.
     node: usize,
+    /// All threads of this broker have this name, and no others.
+    pub(super) thread_name: String,
     pub(super) gate: Gate,
     pub(super) tally: Tally,
     pub(super) hashing: Hashing,
@@ -169,6 +174,7 @@ impl Server {
         let shared = Arc::new(Shared {
             core,
             node,
+            thread_name: format!("loopback-{}", STARTED.fetch_add(1, Ordering::Relaxed)),
             tally: Tally::default(),
             hashing: Hashing::new(),
             frame_limit: AtomicUsize::new(MAX_REQUEST_SIZE),
@@ -184,17 +190,15 @@ impl Server {
             _reserved: reserved,
         });
         shared.listen()?;
-        let timer = std::thread::Builder::new().name("loopback-late".to_owned()).spawn({
+        let timer = shared.new_thread().spawn({
             let shared = Arc::clone(&shared);
             move || shared.run_late_appends()
         })?;
         let mut server = Server { shared, timers: vec![timer] };
-        server.timers.push(std::thread::Builder::new().name("loopback-timer".to_owned()).spawn(
-            {
-                let shared = Arc::clone(&server.shared);
-                move || shared.core.run_timer(&shared.ending)
-            },
-        )?);
+        server.timers.push(server.shared.new_thread().spawn({
+            let shared = Arc::clone(&server.shared);
+            move || shared.core.run_timer(&shared.ending)
+        })?);
         Ok(server)
     }
 
@@ -236,6 +240,10 @@ impl Drop for Server {
 }
 
 impl Shared {
+    fn new_thread(&self) -> std::thread::Builder {
+        std::thread::Builder::new().name(self.thread_name.clone())
+    }
+
     /// Opens the port; nothing happens when it is open.
     pub(super) fn listen(self: &Arc<Shared>) -> io::Result<()> {
         let mut listening = lock(&self.listening);
@@ -246,7 +254,7 @@ impl Shared {
         socket.listen(BACKLOG)?;
         let listener = Arc::new(TcpListener::from(socket));
         let stopping = Arc::new(AtomicBool::new(false));
-        let thread = std::thread::Builder::new().name("loopback-accept".to_owned()).spawn({
+        let thread = self.new_thread().spawn({
             let (shared, listener) = (Arc::clone(self), Arc::clone(&listener));
             let stopping = Arc::clone(&stopping);
             move || shared.run_accept(&listener, &stopping)
@@ -316,14 +324,14 @@ impl Shared {
         socket.set_nodelay(true)?;
         let socket = Transport::new(socket, lock(&self.tls).clone())?;
         let link = Arc::new(Link::new(socket, self.tally.clone()));
-        let writer = std::thread::Builder::new().name("loopback-later".to_owned());
+        let writer = self.new_thread();
         let writer = writer.spawn({
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
             move || link.run_timed(&shared.gate)
         })?;
         let id = self.core.connect(self.node, peer.to_string(), &link);
         lock(&self.links).insert(id, Arc::clone(&link));
-        let reader = std::thread::Builder::new().name("loopback-conn".to_owned()).spawn({
+        let reader = self.new_thread().spawn({
             let (shared, link) = (Arc::clone(self), Arc::clone(&link));
             move || {
                 // How a connection ended is for its client to notice.

@@ -299,7 +299,10 @@ fn a_mirror_and_the_copying_peer_are_measured_and_the_report_is_the_documented_o
                  --latency 1 --verify {verify}"
             ),
         );
-        assert_eq!(keys(&report), ["machine", "note", "ours", "peer", "ratio", "runs"]);
+        let mut parts = keys(&report);
+        // On a slow host a run lasts long enough to have one.
+        parts.retain(|part| *part != "bottleneck");
+        assert_eq!(parts, ["machine", "note", "ours", "peer", "ratio", "runs"]);
         assert_eq!(report["runs"], 2);
         assert!(report["note"].as_str().is_some_and(|note| note.contains("7 or more")));
         let machine = &report["machine"];
@@ -385,6 +388,8 @@ fn servers_that_are_named_are_used_and_nothing_is_left_on_them() {
     );
     assert_eq!(report["machine"]["servers"], "real");
     assert!(report["ours"]["p50_us"].is_null(), "nobody sees acks there");
+    assert!(report["ours"]["messages_per_send"].is_null(), "{report:#}");
+    assert!(report["not_measured"].to_string().contains("latency, because"), "{report:#}");
     for server in &servers {
         let mut client =
             crate::support::Client::connect(&server.address().to_string()).expect("a login");

@@ -5,6 +5,7 @@ mod admin_tls;
 mod advice;
 mod avro;
 mod bench;
+mod bench_clusters;
 mod bench_link;
 mod check;
 mod cli;

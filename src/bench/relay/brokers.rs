@@ -1,26 +1,30 @@
 //! Sets up the two ends of a mirror benchmark: an upstream topic that is filled once, and a new
 //! empty destination topic for every run. They are either on loopback brokers in this process or on
 //! real servers.
+#![allow(clippy::disallowed_methods)] // reads the clock
 
-use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
 
 use super::certificate::BenchCertificate;
-use super::direct_access::{DirectAccess, server};
+use super::direct_access::DirectAccess;
 use super::link::{EmulatedLink, Far, Forwarder, Site};
 use super::payloads::{MESSAGE_HEADER, Payloads, RECORD_HEADER};
-use crate::bench::client::{BenchClient, ServerLogin, send_request};
+use super::real::{
+    ClockSkew, Cluster, ClusterClient, ClusterPair, FileSettings, Origin, OwnStream, UPSTREAM,
+};
+use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::plain_message;
+use crate::bench::wait::ConditionWaiter;
 use crate::config::access::TlsPlan;
-use crate::iggy_wire::{Reply, Request};
+use crate::config::selection::BENCH_STREAM_PREFIX;
 use crate::loopback::{
-    Acked, Arrival, Control, Fault, Message, Scope, Server, ServerOptions, ServerVersion, Times,
+    Acked, Arrival, Fault, Message, Scope, Server, ServerOptions, ServerVersion, Times,
 };
 
 /// The memory limit for a topic in this process whose records are small or all different.
@@ -68,11 +72,12 @@ pub struct Upstream {
 #[allow(clippy::large_enum_variant, reason = "one per benchmark")]
 enum BrokerPair {
     Loopback(Server),
-    /// With a link, the copier reaches `up` and `down` through the forwarders.
     Real {
-        up: ServerLogin,
-        down: ServerLogin,
-        forwarders: Option<[Forwarder; 2]>,
+        up: Arc<OwnStream>,
+        down: Arc<OwnStream>,
+        /// How the copier reaches the clusters. With a link, that is through the forwarders.
+        dialled: Origin,
+        _forwarders: Vec<Forwarder>,
     },
 }
 
@@ -87,13 +92,34 @@ pub struct Destination {
 #[allow(clippy::large_enum_variant, reason = "one per run")]
 enum DestinationEnd {
     Loopback(Server),
-    /// The copier dials `dialled`, which differs from `endpoint` on a link.
     Real {
-        endpoint: ServerLogin,
-        dialled: ServerLogin,
-        client: Box<BenchClient>,
-        stream: String,
+        stream: Arc<OwnStream>,
+        dialled: Origin,
+        /// The topics that are deleted after the run, before their stream is.
+        discarded: Vec<String>,
+        partitions: u32,
     },
+}
+
+impl BrokerPair {
+    fn real(
+        clusters: ClusterPair,
+        stream: &str,
+        link: Option<&EmulatedLink>,
+    ) -> Result<BrokerPair, BenchError> {
+        let mut dialled = clusters.origin.clone();
+        let mut forwarders = Vec::new();
+        if let (Some(link), Origin::Flags(logins)) = (link, &mut dialled) {
+            for (side, login) in [Far::Up, Far::Down].into_iter().zip(logins.iter_mut()) {
+                let forwarder = Forwarder::start(link.site(side), login);
+                let forwarder = forwarder.map_err(BenchError::machine("a forwarder"))?;
+                *login = forwarder.endpoint.clone();
+                forwarders.push(forwarder);
+            }
+        }
+        let [up, down] = OwnStream::create_pair(&clusters, stream)?;
+        Ok(BrokerPair::Real { up, down, dialled, _forwarders: forwarders })
+    }
 }
 
 impl Shape {
@@ -113,6 +139,7 @@ impl Upstream {
         real: Option<(ServerLogin, ServerLogin)>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
+        let real = real.map(ClusterPair::of_logins).transpose()?;
         Upstream::open_across(None, Brokers::default(), shape, real, round_trip)
     }
 
@@ -126,41 +153,31 @@ impl Upstream {
         link: Option<Arc<EmulatedLink>>,
         brokers: Brokers,
         shape: Shape,
-        real: Option<(ServerLogin, ServerLogin)>,
+        real: Option<ClusterPair>,
         round_trip: Duration,
     ) -> Result<Upstream, BenchError> {
-        let stream = format!("tidegate-bench-{:08x}", fastrand::u32(..));
+        let stream = format!("{BENCH_STREAM_PREFIX}{:016x}", fastrand::u64(..));
         let end = match real {
-            Some((up, down)) => {
-                let forward = |link: &EmulatedLink| {
-                    let up = Forwarder::start(link.site(Far::Up), &up)?;
-                    Ok([up, Forwarder::start(link.site(Far::Down), &down)?])
-                };
-                let forwarders = link.as_deref().map(forward).transpose();
-                let forwarders = forwarders.map_err(BenchError::machine("a forwarder"))?;
-                create(&up, &stream, [Upstream::TOPIC.to_owned()], shape.partitions)?;
-                BrokerPair::Real { up, down, forwarders }
-            }
+            Some(clusters) => BrokerPair::real(clusters, &stream, link.as_deref())?,
             None => {
                 let site = link.as_ref().map(|link| link.site(Far::Up));
-                let broker = start(brokers, round_trip, site, false)?;
-                broker.control().create_topic(&stream, Upstream::TOPIC, shape.partitions);
-                BrokerPair::Loopback(broker)
+                BrokerPair::Loopback(start(brokers, round_trip, site, false)?)
             }
         };
         let records = vec![0; shape.partitions as usize];
-        Ok(Upstream {
+        let upstream = Upstream {
             brokers,
             stream,
             shape,
-            topics: 1,
+            topics: 0,
             payloads: None,
             records,
             end,
             round_trip,
             certificate: None,
             link,
-        })
+        };
+        upstream.with_topics(1)
     }
 
     /// A broker in this process with several topics.
@@ -170,8 +187,8 @@ impl Upstream {
 
     /// Adds topics of the same shape, until there are this many.
     pub(super) fn with_topics(mut self, topics: u32) -> Result<Upstream, BenchError> {
+        let names = Vec::from_iter((self.topics..topics).map(|it| numbered(Upstream::TOPIC, it)));
         self.topics = topics;
-        let names = (1..topics).map(|number| numbered(Upstream::TOPIC, number));
         match &self.end {
             BrokerPair::Loopback(broker) => {
                 for topic in names {
@@ -179,7 +196,7 @@ impl Upstream {
                 }
             }
             BrokerPair::Real { up, .. } => {
-                create(up, &self.stream, names, self.shape.partitions)?;
+                up.create_topics(&names, self.shape.partitions)?;
             }
         }
         Ok(self)
@@ -216,36 +233,54 @@ impl Upstream {
 
     /// Appends records evenly until each topic has at least `messages`; returns the number it has.
     pub fn fill(&mut self, messages: u64) -> Result<u64, BenchError> {
+        self.fill_at(messages, None)
+    }
+
+    /// The same, at no more than a number of messages a second if one is given.
+    pub(super) fn fill_at(
+        &mut self,
+        messages: u64,
+        pace: Option<(u32, &ConditionWaiter)>,
+    ) -> Result<u64, BenchError> {
         let record = u64::from(self.shape.record);
         let wanted = messages.div_ceil(record);
-        let stored = wanted.saturating_mul(self.shape.record_bytes());
+        let stored = wanted.saturating_mul(self.shape.record_bytes() * u64::from(self.topics));
         let is_stored = self.shape.record_bytes() < 32 << 10 || self.payloads.is_some();
         if is_stored && stored > MOST_BYTES && self.is_loopback() {
             let why = format!("{stored} bytes of small or different records do not fit in memory");
             return Err(BenchError::Refused(why));
         }
         let width = u64::from(self.shape.partitions);
-        let (payload, mut access) = (payload(self.shape.size), self.access()?);
+        let repeated = repeated_record(&self.shape);
+        let mut access = self.access();
+        let begun = Instant::now();
+        let mut sent = 0;
         for partition in 0..self.shape.partitions {
             let at = partition as usize;
             let total = wanted / width + u64::from(u64::from(partition) < wanted % width);
             let missing = total.saturating_sub(self.records[at]);
-            match (&mut access, &mut self.payloads) {
-                (access, Some(payloads)) => {
-                    for _ in 0..missing {
-                        let messages = payloads.next_record(self.shape.record, now());
-                        access.append((&self.stream, Upstream::TOPIC, partition), &messages)?;
+            for topic in (0..self.topics).map(|number| numbered(Upstream::TOPIC, number)) {
+                let name = (self.stream.as_str(), topic.as_str(), partition);
+                if self.payloads.is_none() && pace.is_none() {
+                    access.append_copies(name, &repeated, missing)?;
+                    continue;
+                }
+                for _ in 0..missing {
+                    if let Some((rate, waiter)) = pace {
+                        let due = Duration::from_secs(sent) / rate;
+                        waiter
+                            .without_limit()
+                            .until("the backlog", || Ok(begun.elapsed() >= due))?;
                     }
-                }
-                (DirectAccess::BuiltIn(control), None) => {
-                    self.append(control, partition, &payload, missing)?
-                }
-                (DirectAccess::Real(up, client), None) => {
-                    self.send(client, partition, &payload, missing).map_err(server(up))?
+                    let fresh =
+                        self.payloads.as_mut().map(|it| it.next_record(self.shape.record, now()));
+                    access.append(name, fresh.as_ref().unwrap_or(&repeated))?;
+                    sent += record;
                 }
             }
             self.records[at] += missing;
         }
+        access.flush()?;
         Ok(self.messages())
     }
 
@@ -265,16 +300,36 @@ impl Upstream {
             BrokerPair::Loopback(broker) => {
                 ServerLogin { tls: self.tls(), ..ServerLogin::local(broker.address()) }
             }
-            BrokerPair::Real { forwarders: Some([up, _]), .. } => up.endpoint.clone(),
-            BrokerPair::Real { up, .. } => up.clone(),
+            BrokerPair::Real { dialled, .. } => login(dialled, Far::Up),
         }
     }
 
-    pub(super) fn access(&self) -> Result<DirectAccess, BenchError> {
+    /// Returns `None` unless the clusters are those of a configuration file.
+    pub(super) fn file_settings(&self) -> Option<&FileSettings> {
+        let BrokerPair::Real { dialled: Origin::File(file), .. } = &self.end else { return None };
+        Some(file)
+    }
+
+    pub(super) fn access(&self) -> DirectAccess {
         match &self.end {
-            BrokerPair::Loopback(broker) => Ok(DirectAccess::BuiltIn(broker.control())),
-            BrokerPair::Real { up, .. } => DirectAccess::connect(up),
+            BrokerPair::Loopback(broker) => DirectAccess::BuiltIn(broker.control()),
+            BrokerPair::Real { up, .. } => DirectAccess::over(&up.client),
         }
+    }
+
+    /// An access that costs even a built-in broker what a producer would.
+    pub(super) fn producer(&self) -> Result<DirectAccess, BenchError> {
+        if !self.is_loopback() {
+            return Ok(self.access());
+        }
+        let cluster = Cluster::of_login(UPSTREAM, &self.endpoint())?;
+        Ok(DirectAccess::over(&self.at_its_site(|| ClusterClient::open(&cluster, None))?))
+    }
+
+    /// Measures how far the destination's clock is ahead. Built-in brokers have the same clock.
+    pub(super) fn clock_skew(&self) -> Result<Option<ClockSkew>, BenchError> {
+        let BrokerPair::Real { up, down, .. } = &self.end else { return Ok(None) };
+        ClockSkew::measure(up, down).map(Some)
     }
 
     /// The round trip of the link, or the delay of the built-in brokers' replies.
@@ -314,14 +369,18 @@ impl Upstream {
 
     fn open_destination(&self, discard: bool) -> Result<Destination, BenchError> {
         let topic = format!("copy-{:08x}", fastrand::u32(..));
-        let names = (0..self.topics).map(|number| numbered(&topic, number));
+        let names = Vec::from_iter((0..self.topics).map(|number| numbered(&topic, number)));
         let partitions = self.shape.partitions;
         let end = match &self.end {
-            BrokerPair::Real { down, forwarders, .. } => {
-                let client = create(down, &self.stream, names, partitions)?;
-                let (endpoint, stream) = (down.clone(), self.stream.clone());
-                let dialled = forwarders.as_ref().map_or(down, |[_, it]| &it.endpoint).clone();
-                DestinationEnd::Real { endpoint, dialled, client: Box::new(client), stream }
+            BrokerPair::Real { down, dialled, .. } => {
+                down.create_topics(&names, partitions)?;
+                let discarded = if discard { names } else { Vec::new() };
+                DestinationEnd::Real {
+                    stream: down.clone(),
+                    dialled: dialled.clone(),
+                    discarded,
+                    partitions,
+                }
             }
             BrokerPair::Loopback(_) => {
                 let site = self.link().map(|link| link.site(Far::Down));
@@ -336,53 +395,14 @@ impl Upstream {
         };
         Ok(Destination { topic, end, tls: self.tls() })
     }
-
-    fn append(
-        &self,
-        control: &Control,
-        partition: u32,
-        payload: &Bytes,
-        records: u64,
-    ) -> Result<(), BenchError> {
-        let message = |number: u32| plain_message(u128::from(number) + 1, now(), payload.clone());
-        let messages: Vec<Message> = (0..self.shape.record).map(message).collect();
-        (0..self.topics).try_for_each(|number| {
-            let topic = numbered(Upstream::TOPIC, number);
-            let result = control.append_copies(&self.stream, &topic, partition, &messages, records);
-            result.map_err(|error| BenchError::Refused(error.to_string()))
-        })
-    }
-
-    fn send(
-        &self,
-        client: &mut BenchClient,
-        partition: u32,
-        payload: &[u8],
-        records: u64,
-    ) -> io::Result<()> {
-        let to = (self.stream.as_str(), Upstream::TOPIC, partition);
-        let send = send_request(to, 0..self.shape.record.into(), |_| now(), payload)?;
-        (0..records).try_for_each(|_| client.expect(&send).map(drop))
-    }
-}
-
-impl Drop for Upstream {
-    fn drop(&mut self) {
-        let BrokerPair::Real { up, down, .. } = &self.end else { return };
-        for endpoint in [up, down] {
-            // A stream that cannot be deleted is recognizable by its name.
-            let _ = BenchClient::connect(endpoint)
-                .and_then(|client| client.delete_stream(&self.stream));
-        }
-    }
 }
 
 impl Drop for Destination {
     /// Frees the disk of a real server for the next run.
     fn drop(&mut self) {
-        let DestinationEnd::Real { endpoint, stream, .. } = &self.end else { return };
+        let DestinationEnd::Real { stream, discarded, partitions, .. } = &self.end else { return };
         // A topic that remains is deleted with its stream.
-        let _ = BenchClient::connect(endpoint).and_then(|it| it.delete_topic(stream, &self.topic));
+        let _ = stream.delete_topics(discarded, *partitions);
     }
 }
 
@@ -398,14 +418,14 @@ impl Destination {
             DestinationEnd::Loopback(broker) => {
                 ServerLogin { tls: self.tls.clone(), ..ServerLogin::local(broker.address()) }
             }
-            DestinationEnd::Real { dialled, .. } => dialled.clone(),
+            DestinationEnd::Real { dialled, .. } => login(dialled, Far::Down),
         }
     }
 
-    pub(super) fn access(&self) -> Result<DirectAccess, BenchError> {
+    pub(super) fn access(&self) -> DirectAccess {
         match &self.end {
-            DestinationEnd::Loopback(broker) => Ok(DirectAccess::BuiltIn(broker.control())),
-            DestinationEnd::Real { endpoint, .. } => DirectAccess::connect(endpoint),
+            DestinationEnd::Loopback(broker) => DirectAccess::BuiltIn(broker.control()),
+            DestinationEnd::Real { stream, .. } => DirectAccess::over(&stream.client),
         }
     }
 
@@ -413,14 +433,8 @@ impl Destination {
     pub fn acked(&mut self) -> Result<Acked, BenchError> {
         match &mut self.end {
             DestinationEnd::Loopback(broker) => Ok(broker.control().acked()),
-            DestinationEnd::Real { endpoint, client, stream, .. } => {
-                let (stream, topic) = (stream.as_str().into(), self.topic.as_str().into());
-                let reply =
-                    client.expect(&Request::Topic { stream, topic }).map_err(server(endpoint))?;
-                let messages = match reply {
-                    Reply::Topic(Some(info)) => info.messages_count,
-                    _ => 0,
-                };
+            DestinationEnd::Real { stream, .. } => {
+                let messages = stream.count_messages(&self.topic)?;
                 Ok(Acked { messages, sends: 0, last: now() })
             }
         }
@@ -477,22 +491,11 @@ fn start(
     Ok(broker)
 }
 
-/// Connects to a server and creates the topics there.
-fn create(
-    at: &ServerLogin,
-    stream: &str,
-    topics: impl IntoIterator<Item = String>,
-    partitions: u32,
-) -> Result<BenchClient, BenchError> {
-    let mut client = BenchClient::connect(at).map_err(server(at))?;
-    // The stream may exist from an earlier run.
-    let _ = client.ask(&Request::CreateStream { stream: stream.into() }).map_err(server(at))?;
-    for topic in topics {
-        let (stream, topic) = (stream.into(), topic.into());
-        let request = Request::CreateTopic { stream, topic, partitions, options: Vec::new() };
-        client.expect(&request).map_err(server(at))?;
-    }
-    Ok(client)
+/// The login for a peer or an emulated gateway.
+fn login(origin: &Origin, side: Far) -> ServerLogin {
+    let Origin::Flags(logins) = origin else { unreachable!("--config excludes both") };
+    let [up, down] = &**logins;
+    if side == Far::Up { up.clone() } else { down.clone() }
 }
 
 /// The name of topic `number`. The first topic has no suffix.
@@ -500,16 +503,27 @@ fn numbered(name: &str, number: u32) -> String {
     if number == 0 { name.to_owned() } else { format!("{name}-{number}") }
 }
 
-/// Incompressible bytes.
-fn payload(size: u32) -> Bytes {
-    let mut bytes = vec![0; size as usize];
+/// The messages of a record, which all have the same random payload.
+fn repeated_record(shape: &Shape) -> Vec<Message> {
+    let mut bytes = vec![0; shape.size as usize];
     fastrand::Rng::with_seed(4).fill(&mut bytes);
-    bytes.into()
+    let payload = Bytes::from(bytes);
+    (1..=shape.record).map(|id| plain_message(id.into(), now(), payload.clone())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::selection::NamePattern;
+
+    #[test]
+    fn a_mirror_of_everything_leaves_out_the_stream_of_a_benchmark() {
+        let shape = Shape { size: 1, record: 1, partitions: 1 };
+        let upstream = Upstream::open(shape, None, Duration::ZERO).unwrap();
+        let matches = |pattern| NamePattern::new(pattern).matches(upstream.stream());
+        assert_eq!(["*", "tide*", "tidegate-bench-*"].map(matches), [false, false, true]);
+        assert!(NamePattern::new("*").matches("tidegate-bench-results"));
+    }
 
     #[test]
     fn messages_are_spread_over_partitions_and_a_fill_adds_what_is_missing() {

@@ -44,6 +44,10 @@ impl RelayRun {
         self.cpu.as_secs_f64() * 1e6 / self.messages.max(1) as f64
     }
 
+    fn messages_per_send(&self) -> Option<f64> {
+        (self.sends > 0).then(|| self.messages as f64 / self.sends as f64)
+    }
+
     fn link_seconds(&self) -> Option<f64> {
         self.phases.map(|_| self.elapsed.as_secs_f64())
     }
@@ -71,12 +75,14 @@ impl RelayRun {
     /// A progress line.
     pub fn line(&self, who: &str, size: u32) -> String {
         let mut line = format!(
-            "{who}: {:.0} messages/s, {:.0} MB/s, CPU s per million {:.3}, {} messages a send",
+            "{who}: {:.0} messages/s, {:.0} MB/s, CPU s per million {:.3}",
             self.rate(),
             self.rate() * f64::from(size) / 1e6,
             self.cpu_per_million(),
-            self.messages.checked_div(self.sends).unwrap_or(0),
         );
+        if let Some(messages) = self.messages_per_send() {
+            line += &format!(", {messages:.0} messages a send");
+        }
         if let Some(messages) = self.start_messages() {
             line += &format!(", {:.1} MB in the first 4 s", messages * f64::from(size) / 1e6);
         }
@@ -182,7 +188,7 @@ impl RelayFigures {
     }
 
     fn run_count(&self) -> RunCount {
-        let has_link = self.ours.runs.iter().all(|run| run.link.is_some());
+        let has_link = self.ours.runs.iter().all(|run| run.link.is_some() || run.phases.is_some());
         RunCount { count: self.ours.runs.len(), has_link }
     }
 
@@ -203,12 +209,13 @@ impl RelayFigures {
         };
         let of_link =
             |what: &str, of: fn(&RelayRun) -> Option<f64>| optional(what, &|runs| runs.of_link(of));
+        let per_send = |runs: &SideRuns| or_dash(runs.messages_per_send().map(|it| it.shown(0)));
         let mut lines = vec![
             line("messages a second", 0, &SideRuns::rate),
             line("MB a second", 1, &|runs| runs.megabytes_per_second(self.size)),
             line("CPU s per GB", 3, &|runs| runs.cpu_per_gb(self.size)),
             line("CPU s per million messages", 3, &SideRuns::cpu_per_million),
-            line("messages a send", 0, &SideRuns::messages_per_send),
+            vec!["messages a send".to_owned(), per_send(&self.ours), per_send(&self.theirs)],
             line("largest memory, MiB", 1, &SideRuns::memory),
             latency(50.0),
             latency(99.0),
@@ -267,8 +274,8 @@ impl SideRuns {
         self.cpu_per_million().times(1e3 / f64::from(size.max(1)))
     }
 
-    fn messages_per_send(&self) -> Spread {
-        self.spread(|run| run.messages as f64 / run.sends.max(1) as f64)
+    fn messages_per_send(&self) -> Option<Spread> {
+        self.of_link(RelayRun::messages_per_send).filter(|_| !self.runs.is_empty())
     }
 
     fn memory(&self) -> Spread {
@@ -284,7 +291,7 @@ impl SideRuns {
             "p50_us": self.latency(50.0),
             "p99_us": self.latency(99.0),
             "peak_memory_mib": rounded(self.memory().median),
-            "messages_per_send": self.messages_per_send().median.round(),
+            "messages_per_send": self.messages_per_send().map(|it| it.median.round()),
         });
         self.rate().add_to(&mut side, "messages_per_second");
         self.megabytes_per_second(size).add_to(&mut side, "megabytes_per_second");

@@ -9,6 +9,7 @@
 //! ```
 #![allow(clippy::disallowed_methods)] // reads the clock
 
+mod bottleneck;
 mod brokers;
 mod certificate;
 pub(super) mod coordination;
@@ -21,6 +22,7 @@ mod link;
 pub(super) mod live;
 mod matrix;
 mod payloads;
+mod real;
 mod side;
 pub mod strain;
 mod timeline;
@@ -32,6 +34,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
 use serde_json::{Value, json};
 
+use self::bottleneck::BottleneckWatch;
 pub(crate) use self::brokers::Brokers;
 pub use self::brokers::{Destination, Shape, Upstream};
 pub use self::copy::{CopyArgs, run as run_copy};
@@ -40,6 +43,8 @@ use self::figures::{RelayFigures, RelayRun, ReportColumn};
 use self::gateway::Gateway;
 use self::link::{EmulatedLink, LinkOptions, Meter, Path};
 use self::payloads::{PayloadOptions, Payloads};
+pub(crate) use self::real::take_leftover_flag;
+use self::real::{ClusterOptions, ClusterPair, WriteVolume};
 pub(crate) use self::side::Overrides;
 pub use self::side::{CopierKind, Side};
 use self::timeline::AckTimeline;
@@ -75,13 +80,20 @@ const LINK_PATIENCE: f64 = 5.0;
 const AHEAD_BYTES: u64 = 512 << 20;
 /// Messages per second during the latency run.
 const RATE: u32 = 10_000;
+/// The limit on the partitions of all topics together.
+const MAX_PARTITIONS: u32 = 16_384;
+/// The limit on the messages of a latency run, whose times a built-in broker keeps.
+const MAX_TIMED_MESSAGES: u64 = 1 << 20;
+/// The waits allow for a link between the user's clusters that carries only this many bytes a
+/// second.
+const SLOWEST_LINK: u64 = 100_000;
 
 /// Arguments of `tidegate bench relay`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 How the figures are measured:
   messages_per_second      messages acked between the first ack and the last one, over that time;
-                           across a link, all acked messages over the time since the launch
+                           across a link or with --config, all of them over the time since launch
   megabytes_per_second     their payload bytes over that time, in 10^6 bytes
   start_megabytes          across a link, the payload acked within 4 s of the launch
   steady_megabytes_per_second  the rate after that start, if the run lasts longer
@@ -93,7 +105,8 @@ How the figures are measured:
   download_share_percent   what those downloads received, in percent of what the link can carry
   neighbour_round_trip_ms  the median round trip of another user of a link with --link-rate
   p50_us, p99_us           from the moment a message was due at its producer until the destination
-                           had acked it, at 10,000 messages a second (--latency)
+                           had acked it, at 10,000 messages a second (--latency, --rate)
+  bottleneck               what `tidegate status` has named most often during the runs
 All figures are medians of the runs, and the two sides alternate. The peer copy performs a mirror's
 polls and sends without reading the records. The peer sdk is the official client in a loop.")]
 pub struct RelayArgs {
@@ -119,8 +132,8 @@ pub struct RelayArgs {
           value_parser = flags::seconds(1..=3_600))]
     pub duration: Option<u64>,
     /// Messages per run; the default is 2 GB or 4 million messages, whichever is less, 500 MB of
-    /// different payloads, or what a link with a rate carries in 20 s. With --gateway, a run then
-    /// ends after 20 s
+    /// different payloads, or what a link with a rate carries in 20 s. With --gateway or --config,
+    /// a run then ends after 20 s
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
     /// Whether tidegate verifies the checksum of every message
@@ -161,12 +174,24 @@ pub struct RelayArgs {
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct RelayOptions {
     #[command(flatten)]
+    pub clusters: ClusterOptions,
+    /// Spread the messages over this many topics, at most 4,000 with 16,384 partitions together.
+    /// The peers copy only one
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4_000))]
+    pub topics: Option<u32>,
+    /// Messages a second, at most 10 million, at which the benchmark writes the backlog to a real
+    /// server, or else the messages of the latency run. The mirror is not limited
+    #[arg(long, value_name = "N", conflicts_with = "duration",
+          value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    pub rate: Option<u32>,
+    #[command(flatten)]
     pub brokers: Brokers,
     /// Compare with tidegate itself between built-in brokers of this release
-    #[arg(long, value_name = "VERSION", value_enum, conflicts_with_all = ["peer", "up"])]
+    #[arg(long, value_name = "VERSION", value_enum,
+          conflicts_with_all = ["peer", "up", "config_file"])]
     pub baseline_version: Option<ServerVersion>,
     /// Encrypt every connection. A real server may add `?tls=true&tls_ca_file=…&tls_domain=…`
-    #[arg(long)]
+    #[arg(long, conflicts_with = "config_file")]
     pub tls: bool,
     #[command(flatten)]
     pub link: LinkOptions,
@@ -188,7 +213,7 @@ pub(crate) struct RelayOptions {
         "size", "record", "partitions", "shards", "duration", "verify", "max_batch_bytes",
         "round_trip", "peer", "latency", "server_version", "baseline_version", "tls",
         "link_round_trip", "link_loss", "link_far", "link_rate", "link_jitter", "link_queue",
-        "link_downloads",
+        "link_downloads", "config_file", "topics", "rate",
     ])]
     pub matrix: Option<matrix::MatrixRows>,
     /// The command line has no `--shards`.
@@ -222,13 +247,37 @@ impl RelayOptions {
         }
     }
 
-    /// The keys that the command line sets. Several partitions always get a stated number of
-    /// shards, so that the peer has as many threads.
+    /// The keys that the command line sets. Without --config, several partitions get a stated
+    /// number of shards, so that the peer has as many threads.
     fn overrides(&self, setting: &Setting) -> Overrides {
-        let shards = (!self.omits_shards || setting.shape.partitions > 1).then_some(setting.shards);
+        let is_wide = setting.shape.partitions > 1 || self.topics > Some(1);
+        let shards = (!self.omits_shards || (is_wide && !self.clusters.has_file()))
+            .then_some(setting.shards);
         let sizes =
             if self.omits_batch_bytes { Overrides::default() } else { Overrides::all(setting) };
         Overrides { shards, ..sizes }
+    }
+
+    /// Says which limit the arguments exceed together.
+    fn check(&self, args: &RelayArgs) -> Result<(), String> {
+        let partitions = self.topics.unwrap_or(1) * args.partitions;
+        let is_configured = self.clusters.has_file();
+        let timed = u64::from(self.rate.unwrap_or(0)) * (args.latency + 1);
+        let has_latency_run = args.latency > 0 && !is_configured && args.up.is_none();
+        if partitions > MAX_PARTITIONS {
+            Err(too_many_partitions(partitions))
+        } else if is_configured && args.duration.is_some() {
+            Err("--duration would write to your clusters without a limit; use --messages".into())
+        } else if is_configured && args.round_trip > 0 {
+            Err("--round-trip delays the built-in brokers; leave it out with --config".into())
+        } else if has_latency_run && timed > MAX_TIMED_MESSAGES {
+            Err(format!(
+                "the latency run would have {timed} messages, expected at most \
+                 {MAX_TIMED_MESSAGES}; lower --rate or --latency"
+            ))
+        } else {
+            Ok(())
+        }
     }
 
     /// The other side, or why these arguments do not go together.
@@ -247,6 +296,10 @@ impl RelayOptions {
             )),
             _ if self.gateway && self.omits_peer => peer(CopierKind::Ours, self.brokers),
             Peer::None => Ok(None),
+            _ if self.clusters.has_file() || self.topics > Some(1) => match self.omits_peer {
+                true => Ok(None),
+                false => Err("the peers take neither --config nor --topics; omit --peer".into()),
+            },
             // This peer is the default, so its absence is no error.
             Peer::Copy if is_newer => {
                 progress(args.json, format!("skipped: the peer copy speaks only 0.9; {instead}"));
@@ -335,9 +388,14 @@ pub fn run(args: &RelayArgs) -> Exit {
 }
 
 pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
+    let configured = match options.check(args).and_then(|()| options.clusters.load()) {
+        Ok(configured) => configured,
+        Err(why) => return report::fail(args.json, Exit::Usage, &why),
+    };
+    let may_compress = options.gateway || configured.is_some();
     let payloads = match options.payloads.load(args.record) {
         // A gateway would reduce a repeated record to nothing.
-        Ok(payloads) => payloads.or_else(|| options.gateway.then(|| Payloads::random(args.size))),
+        Ok(payloads) => payloads.or_else(|| may_compress.then(|| Payloads::random(args.size))),
         Err(why) => return report::fail(args.json, Exit::Usage, &why),
     };
     if let Some(rows) = options.matrix {
@@ -352,7 +410,7 @@ pub(crate) fn run_with(args: &RelayArgs, options: &RelayOptions) -> Exit {
                 column: ReportColumn::Ours,
                 brokers: options.brokers,
             };
-            let bench = Bench::prepare(args, options, payloads);
+            let bench = Bench::prepare(args, options, payloads, configured);
             finish(args.json, bench.and_then(|bench| perform(args, &bench, ours, peer)))
         }
         Err(why) => report::fail(args.json, Exit::Usage, &why),
@@ -370,34 +428,70 @@ fn perform(
     progress(args.json, format!("machine: {}", super::listed(&machine)));
     let mut sides: Vec<Copier> = std::iter::once(ours).chain(peer).collect();
     let mut figures = RelayFigures::new(size, peer.map(Copier::name));
+    bench.announce(args, sides.len() as u64)?;
     let mut upstream = bench.upstream(ours.brokers)?;
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
     let direct = Bench { uses_gateway: false, ..bench.clone() };
+    let mut watch = BottleneckWatch::new()?;
+    let watched = Bench { tables: watch.admin_table(), ..bench.clone() };
     for turn in 0..args.runs {
         for side in &sides {
             let other = other.as_mut().filter(|other| other.brokers == side.brokers);
-            let bench = if side.column == ReportColumn::Ours { bench } else { &direct };
-            let run = bench.measure(side.who, other.unwrap_or(&mut upstream))?;
+            let upstream = other.unwrap_or(&mut upstream);
+            let run = match side.column {
+                ReportColumn::Ours => watch.during(|| watched.measure(side.who, upstream))?,
+                ReportColumn::Peer => direct.measure(side.who, upstream)?,
+            };
             progress(args.json, format!("run {} {}", turn + 1, run.line(side.name(), size)));
             figures.add(side.column, run);
         }
         // The sides take turns at going first.
         sides.reverse();
     }
-    // The fixed rate of the latency run may be more than a limited link carries.
-    let is_limited = bench.link.as_ref().is_some_and(|link| link.path.bits_per_second.is_some());
-    if args.latency > 0 && upstream.is_loopback() && !is_limited && !bench.uses_gateway {
-        drop((upstream, other));
-        progress(args.json, format!("{RATE} messages a second for {} s each", args.latency));
+    drop((upstream, other));
+    let mut unmeasured = Vec::new();
+    if bench.is_real() {
+        unmeasured.push("messages a send, because real servers do not count sends".to_owned());
+    }
+    if let Some(obstacle) = bench.latency_obstacle().filter(|_| args.latency > 0) {
+        unmeasured.push(format!("latency, because {obstacle}; `bench live` measures the lag"));
+    } else if args.latency > 0 {
+        let rate = bench.rate.unwrap_or(RATE);
+        progress(args.json, format!("{rate} messages a second for {} s each", args.latency));
         for side in std::iter::once(ours).chain(peer.filter(|peer| peer.who != CopierKind::Copy)) {
             figures.latencies(side.column, bench.latencies(side, args.latency)?);
         }
     }
-    Ok(match args.json {
-        true => figures.json(&machine).to_string(),
-        false => figures.text(),
-    })
+    if !args.json {
+        let notes = unmeasured_lines(&unmeasured);
+        return Ok(format!("{}\n{notes}{}", figures.text(), watch.text("--messages")));
+    }
+    let mut report = figures.json(&machine);
+    if !unmeasured.is_empty() {
+        report["not_measured"] = unmeasured.into();
+    }
+    if bench.is_real() || !watch.json().is_null() {
+        report["bottleneck"] = watch.json();
+    }
+    Ok(report.to_string())
+}
+
+/// A line for each figure that a report lacks.
+fn unmeasured_lines(figures: &[String]) -> String {
+    figures.iter().map(|figure| format!("not measured: {figure}\n")).collect()
+}
+
+fn too_many_partitions(partitions: u32) -> String {
+    format!(
+        "the topics have {partitions} partitions, expected at most {MAX_PARTITIONS}; lower \
+         --topics or --partitions"
+    )
+}
+
+/// The time that a wait gets in addition, because the rate of the user's own link is not known.
+fn own_link_allowance(configured: Option<&ClusterPair>, bytes: u64) -> Duration {
+    Duration::from_secs(configured.map_or(0, |_| bytes / SLOWEST_LINK))
 }
 
 /// The limit of a wait for this many messages.
@@ -420,6 +514,11 @@ struct Bench {
     setting: Setting,
     overrides: Overrides,
     real: Option<(ServerLogin, ServerLogin)>,
+    /// The clusters of `--config`.
+    configured: Option<ClusterPair>,
+    topics: u32,
+    /// The messages a second of `--rate`.
+    rate: Option<u32>,
     round_trip: Duration,
     link: Option<Arc<EmulatedLink>>,
     /// `None` if every record is the same.
@@ -443,6 +542,9 @@ impl Bench {
             setting,
             overrides: Overrides::default(),
             real: None,
+            configured: None,
+            topics: 1,
+            rate: None,
             round_trip: Duration::ZERO,
             link: None,
             payloads: None,
@@ -460,6 +562,7 @@ impl Bench {
         args: &RelayArgs,
         options: &RelayOptions,
         payloads: Option<Payloads>,
+        configured: Option<ClusterPair>,
     ) -> Result<Bench, BenchError> {
         let tls = options.tls;
         let open = |path| EmulatedLink::open(path, options.link.link_congestion).map(Arc::new);
@@ -478,6 +581,7 @@ impl Bench {
             }
         };
         let limit = wait_limit(messages)
+            + own_link_allowance(configured.as_ref(), messages.saturating_mul(stored_size))
             + match args.duration {
                 Some(seconds) => Duration::from_secs(seconds),
                 None => link_allowance(path, messages.max(args.record.into()), size),
@@ -493,6 +597,7 @@ impl Bench {
             max_batch_bytes: args.max_batch_bytes,
             ..Setting::usual()
         };
+        let has_unknown_rate = options.gateway || configured.is_some();
         Ok(Bench {
             overrides: options.overrides(&setting),
             real: real(&args.up).zip(real(&args.down)),
@@ -501,22 +606,67 @@ impl Bench {
             link: path.map(open).transpose()?,
             payloads,
             uses_gateway: options.gateway,
-            cut_off: (options.gateway && args.messages.is_none()).then_some(LINK_RUN),
+            cut_off: (has_unknown_rate && args.messages.is_none()).then_some(LINK_RUN),
+            configured,
+            topics: options.topics.unwrap_or(1),
+            rate: options.rate,
             duration: args.duration.map(Duration::from_secs),
             ..Bench::new(setting, messages, &ConditionWaiter::for_bench(limit)?)
         })
     }
 
+    fn is_real(&self) -> bool {
+        self.real.is_some() || self.configured.is_some()
+    }
+
+    fn clusters(&self) -> Result<Option<ClusterPair>, BenchError> {
+        ClusterPair::choose(self.configured.as_ref(), self.real.clone(), &self.waiter)
+    }
+
+    fn messages_per_topic(&self) -> u64 {
+        self.messages.div_ceil(self.topics.into())
+    }
+
+    /// Says how much will be written to real servers, by this many copiers.
+    fn announce(&self, args: &RelayArgs, copiers: u64) -> Result<(), BenchError> {
+        let Some(clusters) = self.clusters()? else { return Ok(()) };
+        if self.duration.is_some() {
+            report::complain("with --duration, this writes as much as the servers take");
+            return Ok(());
+        }
+        let shape = &self.setting.shape;
+        let records = self.messages_per_topic().div_ceil(shape.record.into());
+        let held = records.saturating_mul(shape.record_bytes() * u64::from(self.topics));
+        let destination = held.saturating_mul(copiers * u64::from(args.runs));
+        clusters.announce(args.json, WriteVolume { upstream: held, destination, held });
+        Ok(())
+    }
+
+    /// Why there can be no latency run, if so.
+    fn latency_obstacle(&self) -> Option<&'static str> {
+        if self.is_real() {
+            Some("real servers do not record the time of an ack")
+        } else if self.link.as_ref().is_some_and(|link| link.path.bits_per_second.is_some()) {
+            Some("its steady rate may be more than the link carries")
+        } else if self.uses_gateway || self.topics > 1 {
+            Some("its run has one topic and no gateway")
+        } else {
+            None
+        }
+    }
+
     fn upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
-        let mut upstream = self.empty_upstream(brokers)?.with_payloads(self.payloads.clone());
-        upstream.fill(self.messages)?;
+        let upstream = self.empty_upstream(brokers)?.with_topics(self.topics)?;
+        let mut upstream = upstream.with_payloads(self.payloads.clone());
+        let pace = self.rate.filter(|_| self.is_real()).map(|rate| (rate, &self.waiter));
+        upstream.fill_at(self.messages_per_topic(), pace)?;
         Ok(upstream)
     }
 
     fn empty_upstream(&self, brokers: Brokers) -> Result<Upstream, BenchError> {
-        let (link, shape, real) =
-            (self.link.clone(), self.setting.shape.clone(), self.real.clone());
-        Upstream::open_across(link, brokers, shape, real, self.round_trip)?.with_tls(self.tls)
+        let shape = self.setting.shape.clone();
+        Upstream::open_across(self.link.clone(), brokers, shape, self.clusters()?, self.round_trip)?
+            .with_tls(self.tls)
     }
 
     /// One run, from the start of a process to its end.
@@ -530,7 +680,7 @@ impl Bench {
         let meter =
             self.link.as_deref().map(|link| Meter::start(link, &self.waiter)).transpose()?;
         let mut side = Side::start_with_tables(who, upstream, &destination, sizes, &self.tables)?;
-        let expected = upstream.messages();
+        let expected = upstream.messages() * u64::from(self.topics);
         let timeline = self.await_copy(&mut side, upstream, &mut destination)?;
         let peak_memory = side.peak_memory();
         let ended = side.stop()?;
@@ -561,12 +711,15 @@ impl Bench {
         upstream: &mut Upstream,
         destination: &mut Destination,
     ) -> Result<AckTimeline, BenchError> {
-        let (launched, expected) = (Instant::now(), upstream.messages());
-        let mut timeline = AckTimeline::new(self.link.is_some());
+        let launched = Instant::now();
+        let topics = u64::from(self.topics);
+        let expected = upstream.messages() * topics;
+        let mut timeline = AckTimeline::new(self.link.is_some() || self.configured.is_some());
         let mut polls = 0_u64;
         side.until(&self.waiter, "the last message at the destination", || {
             polls += 1;
-            if !upstream.is_loopback() && !polls.is_multiple_of(10) {
+            // A real server lists every topic for this, so many topics are counted less often.
+            if !upstream.is_loopback() && !polls.is_multiple_of(10 + topics / 10) {
                 return Ok(false);
             }
             let seen = destination.acked()?.messages;
@@ -576,8 +729,8 @@ impl Bench {
                 let is_cut = self.cut_off.is_some_and(|limit| timeline.has_lasted(limit, elapsed));
                 return Ok(seen >= expected || is_cut);
             };
-            if seen + self.messages / 2 > upstream.messages() {
-                upstream.fill(upstream.messages() + self.messages / 2)?;
+            if seen + self.messages / 2 > upstream.messages() * topics {
+                upstream.fill(upstream.messages() + self.messages_per_topic().div_ceil(2))?;
             }
             Ok(timeline.has_lasted(duration, elapsed))
         })?;
@@ -588,7 +741,7 @@ impl Bench {
     fn latencies(&self, side: Copier, seconds: u64) -> Result<pace::Latencies, BenchError> {
         let upstream = self.empty_upstream(side.brokers)?;
         let Shape { size, partitions, .. } = self.setting.shape;
-        let pace = Pace { rate: RATE, seconds, size, partitions };
+        let pace = Pace { rate: self.rate.unwrap_or(RATE), seconds, size, partitions };
         pace.through(side.who, &upstream, &self.setting, self.overrides, &self.waiter)
     }
 }
@@ -596,7 +749,9 @@ impl Bench {
 fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) -> Value {
     let version = |side: Copier| side.brokers.server_version.to_string();
     let default_buffers = SHARD_BUFFERS * u64::from(args.shards);
-    super::machine(json!({
+    let mut machine = super::machine(json!({
+        "topics": bench.topics,
+        "rate": bench.rate,
         "size": bench.setting.shape.size,
         "payloads": bench.payloads.as_ref().map(Payloads::json),
         "record": args.record,
@@ -617,7 +772,18 @@ fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) 
         "peer": peer.map_or("none", Copier::name),
         "peer_server_version": peer.map(version),
         "latency_seconds": args.latency,
-    }))
+    }));
+    if let Some(clusters) = &bench.configured {
+        clusters.describe(&mut machine);
+        // Unless a flag sets these, the file or the daemon's default decides.
+        for key in bench.overrides.unset() {
+            machine[key] = machine["settings_of_file"][key].clone();
+        }
+        let mut unset = bench.overrides.unset();
+        unset.retain(|key| machine[*key].is_null());
+        machine["left_at_default"] = unset.into();
+    }
+    machine
 }
 
 #[cfg(test)]

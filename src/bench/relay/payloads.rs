@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use crate::bench::events::EventGenerator;
 use crate::bench::plain_message;
+use crate::config::value;
 use crate::loopback::Message;
 
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -42,6 +44,37 @@ pub(crate) struct PayloadOptions {
     /// Send generated JSON events of a web shop, of about 150 bytes each
     #[arg(long, conflicts_with_all = ["size", "payloads", "matrix"])]
     pub events: bool,
+    /// Send random bytes whose sizes are spread evenly over a range, such as 100..2kB, within 1
+    /// byte to 1 MB
+    #[arg(long, value_name = "MIN..MAX",
+          conflicts_with_all = ["size", "payloads", "events", "matrix"])]
+    pub sizes: Option<SizeRange>,
+}
+
+/// The least and the greatest size of a payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SizeRange {
+    least: usize,
+    most: usize,
+}
+
+impl FromStr for SizeRange {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<SizeRange, String> {
+        let size = |text: &str| {
+            let bytes = text.parse().or_else(|_| value::size(text)).ok()?;
+            usize::try_from(bytes).ok().filter(|bytes| (1..=MAX_LINE_BYTES).contains(bytes))
+        };
+        let (least, most) = text.split_once("..").unwrap_or((text, text));
+        match size(least).zip(size(most)) {
+            Some((least, most)) if least <= most => Ok(SizeRange { least, most }),
+            _ => Err(format!(
+                "expected 1 to {MAX_LINE_BYTES} bytes; write one size, or two with the smaller \
+                 first, as in 100..2kB"
+            )),
+        }
+    }
 }
 
 /// An endless series of messages. Their ids are random, as those of Iggy's SDKs are.
@@ -56,8 +89,8 @@ pub(super) struct Payloads {
 #[derive(Clone, Debug)]
 enum PayloadSource {
     Events(EventGenerator),
-    /// Bytes that do not compress, of the mean size.
-    Random,
+    /// Bytes that do not compress.
+    Random(SizeRange),
     Lines {
         lines: Arc<[Bytes]>,
         next: usize,
@@ -67,6 +100,9 @@ enum PayloadSource {
 impl PayloadOptions {
     /// `None` if the arguments choose none. `record` is the number of messages in a record.
     pub(super) fn load(&self, record: u32) -> Result<Option<Payloads>, String> {
+        if let Some(sizes) = self.sizes {
+            return Payloads::ranging(sizes, record).map(Some);
+        }
         match &self.payloads {
             Some(path) => read_file(path)
                 .and_then(|text| Payloads::lines(&text, record))
@@ -90,7 +126,17 @@ impl Payloads {
     }
 
     pub fn random(size: u32) -> Payloads {
-        Payloads::new(PayloadSource::Random, size as usize)
+        let size = size as usize;
+        Payloads::new(PayloadSource::Random(SizeRange { least: size, most: size }), size)
+    }
+
+    fn ranging(sizes: SizeRange, record: u32) -> Result<Payloads, String> {
+        let stored = (sizes.most as u64 + u64::from(MESSAGE_HEADER)) * u64::from(record);
+        if stored > MAX_RECORD_BYTES {
+            let seen = format!("{record} messages of {} bytes take {stored} bytes", sizes.most);
+            return Err(format!("{seen}, expected at most {MAX_RECORD_BYTES}; lower --record"));
+        }
+        Ok(Payloads::new(PayloadSource::Random(sizes), sizes.least.midpoint(sizes.most)))
     }
 
     /// The lines that are not empty, without their line ends.
@@ -129,8 +175,8 @@ impl Payloads {
     fn next_payload(&mut self) -> Bytes {
         match &mut self.content {
             PayloadSource::Events(events) => events.next_event().into(),
-            PayloadSource::Random => {
-                let mut bytes = vec![0; self.mean_size as usize];
+            PayloadSource::Random(sizes) => {
+                let mut bytes = vec![0; self.rng.usize(sizes.least..=sizes.most)];
                 self.rng.fill(&mut bytes);
                 bytes.into()
             }
@@ -146,7 +192,10 @@ impl Payloads {
     pub fn json(&self) -> Value {
         match &self.content {
             PayloadSource::Events(_) => json!({ "kind": "events" }),
-            PayloadSource::Random => json!({ "kind": "random" }),
+            PayloadSource::Random(SizeRange { least, most }) if least < most => {
+                json!({ "kind": "random", "sizes": [least, most] })
+            }
+            PayloadSource::Random(_) => json!({ "kind": "random" }),
             PayloadSource::Lines { lines, .. } => json!({ "kind": "file", "lines": lines.len() }),
         }
     }
@@ -155,7 +204,7 @@ impl Payloads {
     pub fn name(&self) -> &'static str {
         match self.content {
             PayloadSource::Events(_) => "events",
-            PayloadSource::Random => "random bytes",
+            PayloadSource::Random(_) => "random bytes",
             PayloadSource::Lines { .. } => "a file's lines",
         }
     }
@@ -187,6 +236,17 @@ mod tests {
         let texts: Vec<&[u8]> = record.iter().map(|message| &message.payload[..]).collect();
         assert_eq!(texts, [&b"one"[..], b"\xff\x00", b"three33", b"one"]);
         assert_ne!(record[0].id, record[3].id);
+    }
+
+    #[test]
+    fn sizes_cover_their_range_and_stay_within_the_limits() {
+        let record = Payloads::ranging("2..4".parse().unwrap(), 99).unwrap().next_record(99, 7);
+        let sizes = || record.iter().map(|message| message.payload.len());
+        assert_eq!((sizes().min(), sizes().max()), (Some(2), Some(4)));
+        assert!(Payloads::ranging("1..1MB".parse().unwrap(), 99).is_err());
+        for wrong in ["", "0", "4..2", "1..", "1..2MB", "1..2..3"] {
+            assert!(wrong.parse::<SizeRange>().is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::brokers::{Destination, Upstream};
 use super::copy::{DOWN, UP};
 use super::gateway::GatewayRoute;
 use super::link::Far;
+use super::real::{DOWNSTREAM, Tuning, UPSTREAM, lines};
 use super::{Setting, Shape};
 use crate::bench::error::BenchError;
 use crate::bench::process::{Ended, Process, daemon_command};
@@ -208,6 +209,8 @@ fn launch(
     if let Some(link) = upstream.link() {
         link.near.namespace.confine(&mut command);
     }
+    let secrets = upstream.file_settings().into_iter().flat_map(|file| &file.secrets);
+    command.envs(secrets.map(|(variable, secret)| (variable, secret.expose())));
     Process::spawn(command).map_err(BenchError::machine(who.name()))
 }
 
@@ -260,27 +263,38 @@ fn config(
     state_dir: &Path,
 ) -> String {
     let text = |value: &str| toml::Value::from(value).to_string();
-    let size = |bytes: u64| text(&bytes.to_string());
-    let line = |key: &str, value: Option<String>| {
-        value.map(|value| format!("{key} = {value}\n")).unwrap_or_default()
+    let file = upstream.file_settings();
+    let Tuning { mut daemon, mut mirror } = file.map(|it| it.tuning.clone()).unwrap_or_default();
+    let set = |table: &mut toml::Table, key: &str, value: Option<toml::Value>| {
+        table.extend(value.map(|value| (key.to_owned(), value)));
     };
+    let size = |bytes: u64| toml::Value::from(bytes.to_string());
+    let seconds = |interval: Duration| toml::Value::from(format!("{}s", interval.as_secs()));
+    set(&mut daemon, "shards", overrides.shards.map(|shards| i64::from(shards).into()));
+    set(&mut daemon, "max_buffered_bytes", overrides.max_buffered_bytes.map(size));
+    set(&mut mirror, "verify_checksums", (!setting.verify).then(|| false.into()));
+    set(&mut mirror, "max_batch_bytes", overrides.max_batch_bytes.map(size));
+    set(&mut mirror, "state_interval", setting.state_interval.map(seconds));
+
     let state_dir = text(&state_dir.display().to_string());
     let mut config = format!("[daemon]\nstate_dir = {state_dir}\nlog_format = \"text\"\n");
-    config += &line("shards", overrides.shards.map(|shards| shards.to_string()));
-    config += &line("max_buffered_bytes", overrides.max_buffered_bytes.map(size));
+    config += &lines(&daemon);
     let gateway = |cluster| {
         let route = overrides.gateway.filter(|route| route.cluster == cluster);
-        line("gateway", route.map(|route| text(&route.address.to_string())))
+        route.map(|route| format!("gateway = \"{}\"\n", route.address)).unwrap_or_default()
     };
-    config += &upstream.endpoint().config_table("upstream");
-    config += &gateway(Far::Up);
-    config += &destination.endpoint().config_table("downstream");
-    config += &gateway(Far::Down);
-    config += "[sources.bench]\nkind = \"iggy\"\nfrom = \"upstream\"\nto = \"downstream\"\n";
-    config += &line("verify_checksums", (!setting.verify).then(|| "false".to_owned()));
-    config += &line("max_batch_bytes", overrides.max_batch_bytes.map(size));
-    let seconds = |interval: Duration| text(&format!("{}s", interval.as_secs()));
-    config += &line("state_interval", setting.state_interval.map(seconds));
+    if let Some(file) = file {
+        config += &file.tables;
+    } else {
+        config += &upstream.endpoint().config_table(UPSTREAM);
+        config += &gateway(Far::Up);
+        config += &destination.endpoint().config_table(DOWNSTREAM);
+        config += &gateway(Far::Down);
+    }
+    let from = text(file.map_or(UPSTREAM, |file| &file.from));
+    let to = text(file.map_or(DOWNSTREAM, |file| &file.to));
+    config += &format!("[sources.bench]\nkind = \"iggy\"\nfrom = {from}\nto = {to}\n");
+    config += &lines(&mirror);
     config += "include = [\n";
     let stream = text(upstream.stream());
     for (from, to) in upstream.pairs(destination) {

@@ -48,6 +48,18 @@ const DEVICE: &str = "link0";
 const HANDSHAKES: usize = 3;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(30);
 
+/// The ids of the arguments in [`LinkOptions`].
+pub(super) const LINK_FLAGS: [&str; 8] = [
+    "link_round_trip",
+    "link_loss",
+    "link_rate",
+    "link_jitter",
+    "link_queue",
+    "link_downloads",
+    "link_far",
+    "link_congestion",
+];
+
 /// The link's arguments.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct LinkOptions {
@@ -160,7 +172,7 @@ pub(super) struct EmulatedLink {
 }
 
 impl LinkOptions {
-    /// Adapts an argument to a benchmark that always has a link, by default of 80 ms and
+    /// Adapts an argument to a benchmark that usually has a link, by default of 80 ms and
     /// 100 Mbit/s. No flag of the link then depends on another. Other arguments stay as they are.
     pub(super) fn with_usual_link(arg: Arg) -> Arg {
         let arg = match arg.get_id().as_str() {

@@ -1,10 +1,11 @@
-//! `tidegate bench live` measures a mirror that has caught up, across the link of `bench relay`:
-//! how far its copy lags behind live traffic, and how many bytes each message costs on the link.
+//! `tidegate bench live` measures a mirror that has caught up: how far its copy lags behind live
+//! traffic, and what it costs on the link and at the upstream server.
 #![allow(clippy::disallowed_methods)] // reads the clock
 
 mod figures;
 mod partition;
 pub(crate) mod restart;
+mod server_cpu;
 mod traffic;
 
 use std::path::PathBuf;
@@ -16,24 +17,34 @@ use serde_json::{Value, json};
 
 use self::figures::{LiveFigures, LiveRun, PERCENTILES};
 use self::partition::MirroredPartition;
+use self::server_cpu::{CpuMeter, CpuUse, UnknownCpu};
 use self::traffic::{SendSeries, produce};
+use super::bottleneck::BottleneckWatch;
 use super::brokers::MOST_BYTES;
+use super::direct_access::DirectAccess;
 use super::gateway::Gateway;
-use super::link::{EmulatedLink, LinkOptions, Meter};
-use super::payloads::{PayloadOptions, Payloads};
+use super::link::{EmulatedLink, LINK_FLAGS, LinkOptions, Meter};
+use super::payloads::{PayloadOptions, Payloads, SizeRange};
+use super::real::{ClockSkew, ClusterOptions, ClusterPair, WriteVolume};
 use super::{Brokers, CopierKind, Destination, Overrides, Setting, Shape, Side, Upstream};
-use super::{RUNS_WORTH, link_allowance, wait_limit};
+use super::{
+    MAX_PARTITIONS, RUNS_WORTH, link_allowance, own_link_allowance, too_many_partitions, wait_limit,
+};
 use crate::bench::client::ServerLogin;
 use crate::bench::drain::now;
 use crate::bench::error::BenchError;
 use crate::bench::figures::percentile;
 use crate::bench::wait::ConditionWaiter;
-use crate::bench::{finish, flags, listed, machine, progress};
+use crate::bench::{finish, flags, joined, listed, machine, progress};
 use crate::cli::{Exit, report};
 
 /// The number of messages in a send to the busy partition.
 const BUSY_RECORD: u32 = 100;
-const MAX_PARTITIONS: u32 = 16_384;
+const MAX_SENDS: u32 = 100_000;
+/// This many partitions are compared at once, because their clusters may be far away.
+const READERS: usize = 16;
+/// The pause before each count of the destination's messages.
+const COUNT_PAUSE: Duration = Duration::from_millis(20);
 /// What a run waits for, as errors name it.
 const LAST_MESSAGES: &str = "the last message of every partition at the destination";
 
@@ -42,18 +53,26 @@ const LAST_MESSAGES: &str = "the last message of every partition at the destinat
 #[command(mut_args = LinkOptions::with_usual_link, after_help = "\
 Every partition first gets one message. When all are copied, the mirror rests for a quarter of
 --seconds. Each send then goes to a partition that is drawn by Zipf's law, so a few are busy and
-most are quiet. A run fails unless the copy is complete and exact.
+most are quiet. A run fails unless the copy is complete and exact. The same traffic is then
+sent again without the mirror, if upstream's CPU time can be measured.
 
 How the figures are measured:
   p50_ms to max_ms          the lag, from upstream's append of a message to the destination's, by
                             the servers' own clocks; no copy can beat half the round trip
+  clock_skew_ms             how far a real destination's clock is ahead of upstream's, which is
+                            taken out of the lag; clock_error_ms is the most that can remain
   link_bytes_per_message    the bytes of all IP packets on the link, in both directions, from the
                             first send until the copy is complete, per message
   stored_bytes_per_message  what upstream stores for a message, with Iggy's headers
   messages_per_second       the rate that the producer reached
   cpu_percent               the daemon's CPU time, in percent of one core
-All figures are medians of the runs. The messages of --busy count only in the two sizes.")]
+  upstream_cpu_percent      the same for all nodes of upstream; also ..._without_mirror
+  upstream_load             the CPU time that the mirror adds there, over the time without it
+  bottleneck                what `tidegate status` has named most often, if the mirror fell behind
+All figures are medians of the runs. The lag and the rate leave out the messages of --busy.")]
 pub(crate) struct LiveArgs {
+    #[command(flatten)]
+    clusters: ClusterOptions,
     /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 100,
           value_parser = clap::value_parser!(u32).range(1..=4_000))]
@@ -64,8 +83,11 @@ pub(crate) struct LiveArgs {
     partitions: u32,
     /// Sends per second, to all partitions together
     #[arg(long, value_name = "N", default_value_t = 500,
-          value_parser = clap::value_parser!(u32).range(1..=100_000))]
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SENDS)))]
     sends: u32,
+    /// Messages per second instead of --sends; it must come to 1 to 100,000 sends
+    #[arg(long, value_name = "N", conflicts_with = "sends")]
+    rate: Option<u32>,
     /// Messages per send
     #[arg(long, value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -77,6 +99,13 @@ pub(crate) struct LiveArgs {
     /// bytes. The file may have 1 GiB and 20 million lines, and a line 1 MB
     #[arg(long, value_name = "FILE")]
     payloads: Option<PathBuf>,
+    /// Send random bytes of one size, or of sizes that are spread evenly over a range such as
+    /// 100..2kB, within 1 byte to 1 MB
+    #[arg(long, visible_alias = "size", value_name = "MIN..MAX", conflicts_with = "payloads")]
+    sizes: Option<SizeRange>,
+    /// Reach the servers directly, without an emulated link, as --config does
+    #[arg(long, conflicts_with_all = LINK_FLAGS, conflicts_with = "gateway")]
+    no_link: bool,
     #[command(flatten)]
     link: LinkOptions,
     /// Send tidegate's traffic through a gateway beside the far server
@@ -87,7 +116,7 @@ pub(crate) struct LiveArgs {
     /// A real server of release 0.9 to read from: `[user:password@]host:port`
     #[arg(long, value_name = "SERVER", requires = "down", conflicts_with = "server_version")]
     up: Option<ServerLogin>,
-    /// A real server to write to, whose clock must agree with that of --up
+    /// A real server to write to
     #[arg(long, value_name = "SERVER", requires = "up", conflicts_with = "server_version")]
     down: Option<ServerLogin>,
     /// Seconds of traffic per run
@@ -104,10 +133,26 @@ pub(crate) struct LiveArgs {
 }
 
 impl LiveArgs {
+    /// The messages a second, without those of `--busy`.
+    fn regular_rate(&self) -> u64 {
+        self.rate.map_or(u64::from(self.sends) * u64::from(self.record), u64::from)
+    }
+
+    fn sends_per_second(&self) -> f64 {
+        self.regular_rate() as f64 / f64::from(self.record)
+    }
+
     /// The number of messages in a run.
     fn messages(&self) -> u64 {
-        let regular = u64::from(self.sends) * u64::from(self.record);
-        (regular + u64::from(self.busy.unwrap_or(0))) * self.seconds
+        (self.regular_rate() + u64::from(self.busy.unwrap_or(0))) * self.seconds
+    }
+
+    /// The bytes that a server stores for those, and for the first message of each partition.
+    fn stored_bytes(&self, payloads: &Payloads) -> u64 {
+        let shape = Shape { size: payloads.mean_size, record: self.record, partitions: 1 };
+        let traffic = self.messages().saturating_mul(shape.record_bytes() / u64::from(self.record));
+        let first = Shape { record: 1, ..shape }.record_bytes();
+        traffic.saturating_add(first * u64::from(self.topics * self.partitions))
     }
 
     /// Returns the payloads, or says which limit the workload exceeds.
@@ -116,137 +161,210 @@ impl LiveArgs {
         if partitions > MAX_PARTITIONS {
             return Err(too_many_partitions(partitions));
         }
-        let options = PayloadOptions { payloads: self.payloads.clone(), events: false };
+        let sends = self.sends_per_second();
+        if !(1.0..=f64::from(MAX_SENDS)).contains(&sends) {
+            return Err(format!(
+                "--rate comes to {sends} sends a second, expected 1 to {MAX_SENDS}; change --rate \
+                 or --record"
+            ));
+        }
+        let options =
+            PayloadOptions { payloads: self.payloads.clone(), events: false, sizes: self.sizes };
         let largest_record = self.record.max(self.busy.map_or(0, |_| BUSY_RECORD));
         let payloads = options.load(largest_record)?.unwrap_or_else(Payloads::events);
-        let shape = Shape { size: payloads.mean_size, record: self.record, partitions };
-        let bytes = self.messages().saturating_mul(shape.record_bytes() / u64::from(self.record));
+        let bytes = self.stored_bytes(&payloads);
         // The original and the copy are both in memory, at the latest when they are compared.
         let most = MOST_BYTES / 2;
         if bytes > most {
             return Err(format!(
                 "a run would store {bytes} bytes, expected at most {most}; lower --seconds, \
-                 --sends, --record or --busy"
+                 --sends, --rate, --record, --sizes or --busy"
             ));
         }
         Ok(payloads)
     }
 }
 
-fn too_many_partitions(partitions: u32) -> String {
-    format!(
-        "the topics have {partitions} partitions, expected at most {MAX_PARTITIONS}; lower \
-         --topics or --partitions"
-    )
-}
-
 /// Runs the benchmark and prints its report.
 pub(crate) fn run(args: &LiveArgs) -> Exit {
-    match args.checked_payloads() {
-        Ok(payloads) => finish(args.json, perform(args, payloads)),
+    match args.checked_payloads().and_then(|payloads| Ok((payloads, args.clusters.load()?))) {
+        Ok((payloads, configured)) => {
+            finish(args.json, perform(args, payloads, configured.as_ref()))
+        }
         Err(why) => report::fail(args.json, Exit::Usage, &why),
     }
 }
 
-fn perform(args: &LiveArgs, payloads: Payloads) -> Result<String, BenchError> {
-    let path = args.link.path().expect("--link-round-trip has a default");
-    let link = Arc::new(EmulatedLink::open(path, args.link.link_congestion)?);
+fn perform(
+    args: &LiveArgs,
+    payloads: Payloads,
+    configured: Option<&ClusterPair>,
+) -> Result<String, BenchError> {
+    let path = args.link.path().filter(|_| !args.no_link && configured.is_none());
+    let open = |path| EmulatedLink::open(path, args.link.link_congestion).map(Arc::new);
+    let link = path.map(open).transpose()?;
+    let bytes = args.stored_bytes(&payloads);
     let limit = wait_limit(args.messages())
-        + link_allowance(Some(path), args.messages(), payloads.mean_size)
+        + link_allowance(path, args.messages(), payloads.mean_size)
+        + own_link_allowance(configured, bytes)
         + Duration::from_secs(args.seconds);
-    let bench = LiveBench { args, link, payloads, waiter: ConditionWaiter::for_bench(limit)? };
+    let waiter = ConditionWaiter::for_bench(limit)?;
+    let real = ClusterPair::choose(configured, args.up.clone().zip(args.down.clone()), &waiter)?;
+    let bench = LiveBench { args, link, real, payloads, waiter };
     progress(args.json, format!("machine: {}", listed(&bench.machine())));
+    if let Some(clusters) = &bench.real {
+        // Upstream gets the traffic twice, with and without the mirror.
+        let destination = bytes * u64::from(args.runs);
+        let volume = WriteVolume { upstream: 2 * destination, destination, held: 2 * bytes };
+        clusters.announce(args.json, volume);
+    }
+    let mut watch = BottleneckWatch::new()?;
     let mut runs = Vec::new();
     for number in 1..=args.runs {
-        let run = bench.run_once()?;
+        let run = bench.run_once(&mut watch)?;
         progress(args.json, format!("run {number}: {}", run.line()));
         runs.push(run);
     }
-    let figures = LiveFigures { runs, half_round_trip_millis: path.round_trip_millis as f64 / 2.0 };
-    Ok(if args.json { figures.json(bench.machine()).to_string() } else { figures.text() })
+    let figures = LiveFigures {
+        runs,
+        half_round_trip_millis: path.map(|path| path.round_trip_millis as f64 / 2.0),
+        wanted_messages_per_second: args.regular_rate() as f64,
+    };
+    if !args.json {
+        return Ok(figures.text() + &watch.text("--rate"));
+    }
+    let mut report = figures.json(bench.machine());
+    report["bottleneck"] = watch.json();
+    Ok(report.to_string())
 }
 
 /// What all runs share.
 struct LiveBench<'a> {
     args: &'a LiveArgs,
-    link: Arc<EmulatedLink>,
+    link: Option<Arc<EmulatedLink>>,
+    real: Option<ClusterPair>,
     payloads: Payloads,
     waiter: ConditionWaiter,
 }
 
+/// What was measured while the producer ran.
+struct Traffic {
+    stored_bytes: u64,
+    seconds: f64,
+    upstream_cpu: Result<CpuUse, UnknownCpu>,
+}
+
 impl LiveBench<'_> {
-    /// Makes one run, with new topics and a new daemon on its default settings.
-    fn run_once(&self) -> Result<LiveRun, BenchError> {
+    /// Makes one run, with new topics and a new daemon.
+    fn run_once(&self, watch: &mut BottleneckWatch) -> Result<LiveRun, BenchError> {
         let LiveArgs { topics, partitions, record, busy, brokers, .. } = *self.args;
         let shape = Shape { size: self.payloads.mean_size, record, partitions };
-        let real = self.args.up.clone().zip(self.args.down.clone());
-        let link = Some(Arc::clone(&self.link));
-        let upstream = Upstream::open_across(link, brokers, shape, real, Duration::ZERO)?
-            .with_topics(topics + u32::from(busy.is_some()))?;
-        let destination = upstream.storing_destination()?;
-        let start_gateway = || Gateway::start(&self.link, &upstream, &destination, &self.waiter);
-        let gateway = self.args.gateway.then(start_gateway).transpose()?;
-        let route = gateway.as_ref().map(|gateway| gateway.route);
-        let overrides = Overrides { gateway: route, ..Overrides::default() };
-        let setting = Setting::usual();
-        let mut daemon =
-            Side::start_with(CopierKind::Ours, &upstream, &destination, &setting, overrides)?;
-        let run = self.measure(&mut daemon, &upstream, &destination)?;
-        daemon.stop()?;
-        gateway.map(Gateway::stop).transpose()?;
+        let link = self.link.clone();
+        let upstream =
+            Upstream::open_across(link, brokers, shape, self.real.clone(), Duration::ZERO)?
+                .with_topics(topics + u32::from(busy.is_some()))?;
+        let mut destination = upstream.storing_destination()?;
+        let mut producer = upstream.producer()?;
+        let mut payloads = self.payloads.clone();
+        let mut run =
+            self.measure_mirror(&upstream, &mut destination, &mut producer, &mut payloads, watch)?;
+        if run.upstream_cpu.is_ok() {
+            let mut series = self.series(&upstream, &destination);
+            drop(destination);
+            let alone = self.send(&upstream, &mut series, &mut producer, &mut payloads)?;
+            run.upstream_cpu_alone = alone.upstream_cpu.ok();
+            run.upstream_cpu = alone.upstream_cpu.and(run.upstream_cpu);
+        }
         Ok(run)
     }
 
-    fn measure(
+    fn start_mirror(
         &self,
-        daemon: &mut Side,
         upstream: &Upstream,
         destination: &Destination,
+        tables: &str,
+    ) -> Result<(Side, Option<Gateway>), BenchError> {
+        let start_gateway = |link| Gateway::start(link, upstream, destination, &self.waiter);
+        let gateway =
+            self.link.as_deref().filter(|_| self.args.gateway).map(start_gateway).transpose()?;
+        let route = gateway.as_ref().map(|gateway| gateway.route);
+        let sizes = (&Setting::usual(), Overrides { gateway: route, ..Overrides::default() });
+        let daemon =
+            Side::start_with_tables(CopierKind::Ours, upstream, destination, sizes, tables)?;
+        Ok((daemon, gateway))
+    }
+
+    fn measure_mirror(
+        &self,
+        upstream: &Upstream,
+        destination: &mut Destination,
+        producer: &mut DirectAccess,
+        payloads: &mut Payloads,
+        watch: &mut BottleneckWatch,
     ) -> Result<LiveRun, BenchError> {
-        let duration = Duration::from_secs(self.args.seconds);
+        let skew = upstream.clock_skew()?;
+        let (mut daemon, gateway) =
+            self.start_mirror(upstream, destination, &watch.admin_table())?;
         let mut series = self.series(upstream, destination);
-        let (mut payloads, mut producer) = (self.payloads.clone(), upstream.access()?);
         for partition in series.iter_mut().flat_map(|series| &mut series.partitions) {
-            partition.append(&mut producer, &payloads.next_record(1, now()))?;
+            partition.append(producer, &payloads.next_record(1, now()))?;
         }
-        self.await_copy(daemon, &series, destination)?;
-        daemon.rest(&self.waiter, duration / 4)?;
+        producer.flush()?;
+        self.await_copy(&mut daemon, &series, destination)?;
+        daemon.rest(&self.waiter, Duration::from_secs(self.args.seconds) / 4)?;
 
-        // A real server closes a connection that has been idle, so each phase makes its own.
-        let mut producer = upstream.access()?;
-        let meter = Meter::start(&self.link, &self.waiter)?;
-        let (begun, cpu_before) = (Instant::now(), daemon.cpu_so_far());
-        let stored_bytes =
-            produce(&mut series, &mut producer, &mut payloads, duration, &self.waiter)?;
-        daemon.rest(&self.waiter, duration.saturating_sub(begun.elapsed()))?;
-        let seconds = begun.elapsed().as_secs_f64();
-        let cpu = daemon.cpu_so_far().saturating_sub(cpu_before);
-        self.await_copy(daemon, &series, destination)?;
-        let link_bytes = meter.finish().bytes;
+        let meter =
+            self.link.as_deref().map(|link| Meter::start(link, &self.waiter)).transpose()?;
+        let cpu_before = daemon.cpu_so_far();
+        let (traffic, cpu, link_use) = watch.during(|| {
+            let traffic = self.send(upstream, &mut series, producer, payloads)?;
+            let cpu = daemon.cpu_so_far().saturating_sub(cpu_before);
+            self.await_copy(&mut daemon, &series, destination)?;
+            Ok::<_, BenchError>((traffic, cpu, meter.map(Meter::finish)))
+        })?;
+        daemon.stop()?;
+        gateway.map(Gateway::stop).transpose()?;
 
-        let (mut original, mut copy) = (upstream.access()?, destination.access()?);
-        let (regular, busy, mut lags) = (&series[0], series.get(1), Vec::new());
-        for partition in &regular.partitions {
-            // The first message has waited for the start of the daemon.
-            lags.extend(partition.lags(&mut original, &mut copy)?.into_iter().skip(1));
-        }
-        for partition in busy.iter().flat_map(|series| &series.partitions) {
-            partition.lags(&mut original, &mut copy)?;
-        }
+        let (original, copy) = (upstream.access(), destination.access());
+        let lags_of = |series| compare(series, &original, &copy, skew.unwrap_or_default());
+        let lags = lags_of(&series[0])?;
+        series.get(1).map(lags_of).transpose()?;
         let lag_millis = |(_, percent)| percentile(&lags, percent).unwrap_or(0) as f64 / 1e3;
         let messages = series.iter().map(SendSeries::messages).sum::<u64>() as f64;
         Ok(LiveRun {
             lag_millis: PERCENTILES.map(lag_millis),
-            link_bytes_per_message: link_bytes as f64 / messages,
-            stored_bytes_per_message: stored_bytes as f64 / messages,
-            messages_per_second: regular.messages() as f64 / seconds,
-            cpu_percent: 100.0 * cpu.as_secs_f64() / seconds,
+            link_bytes_per_message: link_use.map(|link| link.bytes as f64 / messages),
+            stored_bytes_per_message: traffic.stored_bytes as f64 / messages,
+            messages_per_second: series[0].messages() as f64 / traffic.seconds,
+            cpu_percent: 100.0 * cpu.as_secs_f64() / traffic.seconds,
+            upstream_cpu: traffic.upstream_cpu,
+            upstream_cpu_alone: None,
+            skew,
         })
+    }
+
+    /// Produces for `--seconds`.
+    fn send(
+        &self,
+        upstream: &Upstream,
+        series: &mut [SendSeries],
+        producer: &mut DirectAccess,
+        payloads: &mut Payloads,
+    ) -> Result<Traffic, BenchError> {
+        let duration = Duration::from_secs(self.args.seconds);
+        let cpu_meter = CpuMeter::start(&upstream.access());
+        let begun = Instant::now();
+        let stored_bytes = produce(series, producer, payloads, duration, &self.waiter)?;
+        self.waiter.until("the time to be over", || Ok(begun.elapsed() >= duration))?;
+        let seconds = begun.elapsed().as_secs_f64();
+        let percent = cpu_meter.and_then(CpuMeter::finish);
+        let upstream_cpu = percent.map(|percent| CpuUse { percent, seconds });
+        Ok(Traffic { stored_bytes, seconds, upstream_cpu })
     }
 
     /// The regular sends, followed by those to the busy partition if there is one.
     fn series(&self, upstream: &Upstream, destination: &Destination) -> Vec<SendSeries> {
-        let LiveArgs { topics, partitions, sends, record, busy, .. } = *self.args;
+        let LiveArgs { topics, partitions, record, busy, .. } = *self.args;
         let pairs = upstream.pairs(destination);
         let partition =
             |topic: u32, id| MirroredPartition::new(upstream.stream(), &pairs[topic as usize], id);
@@ -255,36 +373,67 @@ impl LiveBench<'_> {
             let sends = f64::from(messages) / f64::from(BUSY_RECORD);
             SendSeries::new(vec![partition(topics, 0)], BUSY_RECORD, sends)
         });
-        [SendSeries::new(regular.collect(), record, sends.into())].into_iter().chain(busy).collect()
+        [SendSeries::new(regular.collect(), record, self.args.sends_per_second())]
+            .into_iter()
+            .chain(busy)
+            .collect()
     }
 
     fn await_copy(
         &self,
         daemon: &mut Side,
         series: &[SendSeries],
-        destination: &Destination,
+        destination: &mut Destination,
     ) -> Result<(), BenchError> {
-        let mut copy = destination.access()?;
-        series.iter().flat_map(|series| &series.partitions).try_for_each(|partition| {
-            daemon.until(&self.waiter, LAST_MESSAGES, || partition.is_copied(&mut copy))
+        // Each partition also has its first message.
+        let expected: u64 =
+            series.iter().map(|it| it.messages() + it.partitions.len() as u64).sum();
+        daemon.until(&self.waiter, LAST_MESSAGES, || {
+            std::thread::sleep(COUNT_PAUSE);
+            Ok(destination.acked()?.messages >= expected)
         })
     }
 
     fn machine(&self) -> Value {
         let args = self.args;
-        machine(json!({
+        let mut machine = machine(json!({
             "topics": args.topics,
             "partitions": args.partitions,
-            "sends": args.sends,
+            "sends": args.regular_rate() / u64::from(args.record),
+            "rate": args.regular_rate(),
             "record": args.record,
             "busy": args.busy,
             "seconds": args.seconds,
             "size": self.payloads.mean_size,
             "payloads": self.payloads.json(),
             "gateway": args.gateway,
-            "link": self.link.conditions,
+            "link": self.link.as_ref().map(|link| &link.conditions),
             "servers": if args.up.is_some() { "real" } else { "loopback" },
             "server_version": args.brokers.server_version.to_string(),
-        }))
+        }));
+        self.real.iter().for_each(|clusters| clusters.describe(&mut machine));
+        machine
     }
+}
+
+/// Returns the lag of each message of the series, and fails unless the copy is exact.
+fn compare(
+    series: &SendSeries,
+    original: &DirectAccess,
+    copy: &DirectAccess,
+    skew: ClockSkew,
+) -> Result<Vec<u64>, BenchError> {
+    let read_share = |reader: usize| {
+        let mut lags = Vec::new();
+        for partition in series.partitions.iter().skip(reader).step_by(READERS) {
+            // The first message has waited for the start of the daemon.
+            lags.extend(partition.lags(original, copy, skew)?.into_iter().skip(1));
+        }
+        Ok(lags)
+    };
+    let shares: Result<Vec<Vec<u64>>, BenchError> = std::thread::scope(|scope| {
+        let readers = Vec::from_iter((0..READERS).map(|it| scope.spawn(move || read_share(it))));
+        readers.into_iter().map(|reader| joined(reader.join())).collect()
+    });
+    Ok(shares?.concat())
 }

@@ -3,12 +3,9 @@
 
 use crate::bench::error::BenchError;
 use crate::bench::relay::direct_access::{DirectAccess, PartitionName};
+use crate::bench::relay::real::ClockSkew;
 use crate::iggy_wire::{MessageView, Record};
 use crate::loopback::Message;
-
-/// One poll reads at most this many messages. A payload has at most 1 MB, so the reply stays below
-/// the 64 MiB of a frame.
-const POLL_MESSAGES: u32 = 60;
 
 /// An upstream partition, and the partition with the same id that it is copied to.
 pub(super) struct MirroredPartition {
@@ -35,16 +32,8 @@ impl MirroredPartition {
         upstream.append(self.original(), messages)
     }
 
-    /// Whether the destination has a message at the offset of upstream's last one.
-    pub fn is_copied(&self, destination: &mut DirectAccess) -> Result<bool, BenchError> {
-        Ok(self.messages == 0 || self.last_copied_at(destination)?.is_some())
-    }
-
-    /// When the destination has appended that message, in microseconds since 1970.
-    pub fn last_copied_at(
-        &self,
-        destination: &mut DirectAccess,
-    ) -> Result<Option<u64>, BenchError> {
+    /// When the destination has appended upstream's last message, in microseconds since 1970.
+    pub fn last_copied_at(&self, destination: &DirectAccess) -> Result<Option<u64>, BenchError> {
         let records = destination.read(self.copy(), self.messages.saturating_sub(1), 1)?;
         Ok(records.first().map(|record| record.appended_at().0))
     }
@@ -52,15 +41,16 @@ impl MirroredPartition {
     /// Returns the lag of each message in microseconds, and fails unless the copy is exact.
     pub fn lags(
         &self,
-        upstream: &mut DirectAccess,
-        destination: &mut DirectAccess,
+        upstream: &DirectAccess,
+        destination: &DirectAccess,
+        skew: ClockSkew,
     ) -> Result<Vec<u64>, BenchError> {
-        let original = read_all(upstream, self.original())?;
-        let copy = read_all(destination, self.copy())?;
+        let original = upstream.read_all(self.original())?;
+        let copy = destination.read_all(self.copy())?;
         let lags: Vec<u64> = appended(&original)
             .zip(appended(&copy))
             .filter(|((sent, _), (copied, _))| sent == copied)
-            .map(|((_, sent_at), (_, copied_at))| copied_at.saturating_sub(sent_at))
+            .map(|((_, sent_at), (_, copied_at))| skew.lag(sent_at, copied_at))
             .collect();
         let what = format!("messages in partition {} of {}", self.id, self.destination_topic);
         BenchError::check_count(&what, appended(&copy).count() as u64, self.messages)?;
@@ -77,18 +67,6 @@ impl MirroredPartition {
     }
 }
 
-fn read_all(server: &mut DirectAccess, name: PartitionName<'_>) -> Result<Vec<Record>, BenchError> {
-    let mut records = Vec::new();
-    loop {
-        let offset = records.last().map_or(0, Record::next_offset);
-        let polled = server.read(name, offset, POLL_MESSAGES)?;
-        if polled.last().is_none_or(|last| last.next_offset() <= offset) {
-            return Ok(records);
-        }
-        records.extend(polled);
-    }
-}
-
 /// Each message with the time of its append, in microseconds.
 fn appended(records: &[Record]) -> impl Iterator<Item = (MessageView<'_>, u64)> {
     records.iter().flat_map(|record| record.messages().map(|it| (it, record.appended_at().0)))
@@ -102,7 +80,7 @@ mod tests {
 
     #[test]
     fn only_an_exact_copy_has_lags() {
-        let sent = Payloads::events().next_record(2 * POLL_MESSAGES + 1, 7);
+        let sent = Payloads::events().next_record(121, 7);
         let mut changed = sent.clone();
         changed[70].payload = "another".into();
         let longer = [&sent[..], &sent[..1]].concat();
@@ -120,8 +98,8 @@ mod tests {
             let mut partition = MirroredPartition::new("s", &("a".to_owned(), "b".to_owned()), 0);
             partition.append(&mut upstream, &sent).unwrap();
             destination.append(partition.copy(), copy).unwrap();
-            assert_eq!(partition.is_copied(&mut destination).unwrap(), is_copied);
-            match (partition.lags(&mut upstream, &mut destination), error) {
+            assert_eq!(partition.last_copied_at(&destination).unwrap().is_some(), is_copied);
+            match (partition.lags(&upstream, &destination, ClockSkew::default()), error) {
                 (Ok(lags), None) => assert_eq!(lags.len(), sent.len()),
                 (Err(seen), Some(words)) => assert!(seen.to_string().starts_with(words), "{seen}"),
                 (outcome, _) => panic!("{outcome:?}, expected {error:?}"),

@@ -16,6 +16,7 @@ use crate::bench::error::BenchError;
 use crate::bench::figures::{HEADING, RunCount, Spread, json_report, text_report};
 use crate::bench::relay::link::{EmulatedLink, LinkOptions};
 use crate::bench::relay::payloads::Payloads;
+use crate::bench::relay::real::{ClockSkew, ClusterPair};
 use crate::bench::relay::{
     Brokers, CopierKind, Destination, Overrides, Setting, Shape, Side, Upstream,
 };
@@ -145,7 +146,7 @@ impl<'a> Standby<'a> {
     ) -> Result<Standby<'a>, BenchError> {
         let payloads = Payloads::events();
         let shape = Shape { size: payloads.mean_size, record: 1, partitions: args.partitions };
-        let real = args.up.clone().zip(args.down.clone());
+        let real = ClusterPair::choose(None, args.up.clone().zip(args.down.clone()), waiter)?;
         let upstream =
             Upstream::open_across(Some(link.clone()), args.brokers, shape, real, Duration::ZERO)?
                 .with_topics(topics)?;
@@ -173,8 +174,10 @@ impl<'a> Standby<'a> {
         let idle_time = daemon.rest(self.waiter, Duration::from_secs(args.seconds))?;
         let idle_bytes = link.carried_bytes() - bytes_before;
         daemon.stop()?;
-        let (mut original, mut copy) = (self.upstream.access()?, self.destination.access()?);
-        self.partitions.iter().try_for_each(|it| it.lags(&mut original, &mut copy).map(drop))?;
+        let (original, copy) = (self.upstream.access(), self.destination.access());
+        self.partitions
+            .iter()
+            .try_for_each(|it| it.lags(&original, &copy, ClockSkew::default()).map(drop))?;
         Ok([first_start, restart, crash, idle_bytes as f64 / idle_time.as_secs_f64()])
     }
 
@@ -187,19 +190,21 @@ impl<'a> Standby<'a> {
     }
 
     fn append_to_all(&mut self, messages: u32) -> Result<(), BenchError> {
-        let mut producer = self.upstream.access()?;
+        let mut producer = self.upstream.access();
         self.partitions.iter_mut().try_for_each(|partition| {
             partition.append(&mut producer, &self.payloads.next_record(messages, now()))
-        })
+        })?;
+        producer.flush()
     }
 
     /// Waits until every partition is copied and the daemon has settled. `launched_at` is in
     /// microseconds since 1970.
     fn seconds_until_copied(&self, daemon: &mut Side, launched_at: u64) -> Result<f64, BenchError> {
-        let (mut copy, mut latest) = (self.destination.access()?, launched_at);
+        let copy = self.destination.access();
+        let mut latest = launched_at;
         for partition in &self.partitions {
             daemon.until(self.waiter, LAST_MESSAGES, || {
-                let copied_at = partition.last_copied_at(&mut copy)?;
+                let copied_at = partition.last_copied_at(&copy)?;
                 latest = latest.max(copied_at.unwrap_or(0));
                 Ok(copied_at.is_some())
             })?;

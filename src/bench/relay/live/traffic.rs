@@ -77,6 +77,7 @@ pub(super) fn produce(
         let sizes = messages.iter().map(|it| u64::from(MESSAGE_HEADER) + it.payload.len() as u64);
         stored_bytes += RECORD_HEADER + sizes.sum::<u64>();
     }
+    upstream.flush()?;
     Ok(stored_bytes)
 }
 

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 
 use self::report::MeasuredRow;
 use self::rows::{MatrixRow, Network, ROWS, RowPeer};
-use super::direct_access::DirectAccess;
 use super::figures::{RelayFigures, ReportColumn};
 use super::link::{Congestion, EmulatedLink};
 use super::payloads::Payloads;
@@ -22,6 +21,7 @@ use super::side::sdk_program;
 use super::{
     Bench, Brokers, CopierKind, Overrides, RelayArgs, Setting, Shape, link_allowance, wait_limit,
 };
+use crate::bench::client::BenchClient;
 use crate::bench::error::BenchError;
 use crate::bench::figures::{RunCount, json_report};
 use crate::bench::wait::ConditionWaiter;
@@ -63,7 +63,10 @@ pub(super) fn perform(
         Some(Err(error)) if wanted != MatrixRows::All => return Err(error),
         trial => trial.and_then(Result::err).map(|error| error.to_string()),
     };
-    args.up.iter().chain(&args.down).try_for_each(|it| DirectAccess::connect(it).map(drop))?;
+    for server in args.up.iter().chain(&args.down) {
+        let address = server.address.clone();
+        BenchClient::connect(server).map_err(|why| BenchError::Server { address, why })?;
+    }
     let machine = machine(json!({ "record": args.record }));
     complain(&format!("machine: {}", listed(&machine)));
     let limit = |row: &MatrixRow| {

@@ -1,0 +1,137 @@
+//! Asks the daemon of a run what limits it, as `tidegate status` does. The daemon listens on a
+//! socket in a private directory, so it takes no port.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crossbeam_channel::RecvTimeoutError;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::bench::error::BenchError;
+use crate::bench::joined;
+use crate::bench::scratch::Scratch;
+
+/// The daemon names no bottleneck before it has had a backlog for this long.
+const FIRST_PAUSE: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_REPLY_BYTES: u64 = 64 << 20;
+/// In a longer temporary directory, the path of the socket would exceed its limit.
+const MAX_DIRECTORY_BYTES: usize = 50;
+
+/// The field `bottleneck` of a source in `/status`.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+struct Bottleneck {
+    reason: String,
+    detail: String,
+    advice: String,
+}
+
+#[derive(Deserialize)]
+struct Status {
+    sources: Vec<SourceStatus>,
+}
+
+#[derive(Deserialize)]
+struct SourceStatus {
+    bottleneck: Option<Bottleneck>,
+}
+
+/// Collects the bottlenecks of all runs.
+pub(super) struct BottleneckWatch {
+    dir: Scratch,
+    samples: Vec<Bottleneck>,
+}
+
+impl BottleneckWatch {
+    pub fn new() -> Result<BottleneckWatch, BenchError> {
+        let usual = std::env::temp_dir();
+        let fits = usual.is_absolute() && usual.as_os_str().len() <= MAX_DIRECTORY_BYTES;
+        let dir = Scratch::create_in(if fits { &usual } else { Path::new("/tmp") }, "bench");
+        let dir = dir.map_err(BenchError::machine("a directory"))?;
+        Ok(BottleneckWatch { dir, samples: Vec::new() })
+    }
+
+    /// The table that the daemon's configuration needs.
+    pub fn admin_table(&self) -> String {
+        let listen = toml::Value::from(format!("unix:{}", self.socket().display()));
+        format!("[admin]\nlisten = {listen}\n")
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.dir.path().join("admin")
+    }
+
+    /// Samples the daemon's status while `work` runs.
+    pub fn during<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        let socket = self.socket();
+        std::thread::scope(|scope| {
+            let (running, ended) = crossbeam_channel::bounded::<()>(0);
+            let sampler = scope.spawn(move || {
+                std::iter::once(FIRST_PAUSE)
+                    .chain(std::iter::repeat(PAUSE))
+                    .take_while(|it| ended.recv_timeout(*it) == Err(RecvTimeoutError::Timeout))
+                    .filter_map(|_| ask(&socket))
+                    .collect::<Vec<_>>()
+            });
+            let result = work();
+            drop(running);
+            self.samples.extend(joined(sampler.join()));
+            result
+        })
+    }
+
+    /// The latest sample of the reason that was named most often.
+    fn prevailing(&self) -> Option<&Bottleneck> {
+        let mut counts = std::collections::HashMap::<&str, usize>::new();
+        self.samples.iter().for_each(|it| *counts.entry(&it.reason).or_default() += 1);
+        self.samples.iter().max_by_key(|it| counts[it.reason.as_str()])
+    }
+
+    pub fn json(&self) -> Value {
+        json!(self.prevailing())
+    }
+
+    /// The last lines of a report. `larger` names the flag that makes a backlog last.
+    pub fn text(&self, larger: &str) -> String {
+        match self.prevailing() {
+            Some(Bottleneck { reason, detail, advice }) => {
+                format!("bottleneck: {reason}: {detail}\n  to do: {advice}")
+            }
+            None => format!(
+                "bottleneck: none was named. Status names one after 4 s of backlog, unless \
+                 max_bytes_per_second is set; raise {larger} to find it"
+            ),
+        }
+    }
+}
+
+/// Returns `None` also while the daemon starts or stops.
+fn ask(socket: &Path) -> Option<Bottleneck> {
+    let mut stream = UnixStream::connect(socket).ok()?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT)).ok()?;
+    stream.write_all(b"GET /status HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
+    let mut reply = String::new();
+    stream.take(MAX_REPLY_BYTES).read_to_string(&mut reply).ok()?;
+    let mut status: Status = serde_json::from_str(reply.split_once("\r\n\r\n")?.1).ok()?;
+    status.sources.pop()?.bottleneck
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_frequent_reason_is_reported_in_its_latest_words() {
+        let mut watch = BottleneckWatch::new().unwrap();
+        assert!(watch.json().is_null() && watch.text("--rate").contains("raise --rate"));
+        for (reason, detail) in [("link", "early"), ("link", "late"), ("cpu", "last")] {
+            let advice = "act".into();
+            watch.samples.push(Bottleneck { reason: reason.into(), detail: detail.into(), advice });
+        }
+        assert_eq!(watch.text(""), "bottleneck: link: late\n  to do: act");
+    }
+}
