@@ -78,7 +78,11 @@ impl Destination {
         };
         Destination {
             cluster: spec.plan.to.clone(),
-            leader: DestinationLeader::new(dialer, spec.topic.downstream.clone(), ctx),
+            leader: DestinationLeader::new(
+                dialer,
+                spec.plan.topics[spec.topic].downstream.clone(),
+                ctx,
+            ),
             writer: Writer::default(),
             latest_send: LatestSend { partition: spec.partition, ..LatestSend::default() },
             partition_count: 0,
