@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::world::World;
 use super::{copied, world};
 
-/// Every pause between polls is a part of the time between messages, which is known after a few.
+/// The watcher looks four times for each change that it finds, on ticks of 10 ms.
 #[test]
-fn what_comes_at_a_steady_pace_waits_a_third_of_it_at_most() {
+fn what_comes_at_a_steady_pace_is_found_soon_and_polled_about_once() {
     for gap in [4, 10, 40, 120] {
         let mut w = world(1);
         w.start(1);
@@ -23,9 +23,9 @@ fn what_comes_at_a_steady_pace_waits_a_third_of_it_at_most() {
             w.run(Duration::from_millis(gap - (w.now - begun).min(gap)));
         }
         let polls = (w.polls(1) - before) / 20;
-        // The poll, the send and their answers take a millisecond each way.
-        assert!(longest <= gap / 3 + 5, "{longest} ms for one of every {gap} ms");
-        assert!(polls <= 5, "{polls} polls for one of every {gap} ms");
+        // The lookup, the poll, the send and their answers take a millisecond each way.
+        assert!(longest <= gap / 3 + 17, "{longest} ms for one of every {gap} ms");
+        assert!(polls <= 1, "{polls} polls for one of every {gap} ms");
     }
 }
 
@@ -49,7 +49,7 @@ fn a_far_partition_that_always_has_something_is_polled_without_a_rest() {
 }
 
 #[test]
-fn what_follows_soon_after_a_silence_is_found_soon() {
+fn what_follows_soon_after_a_silence_waits_for_one_round_of_the_watcher() {
     let mut w = world(1);
     w.start(1);
     let mut longest = 0;
@@ -63,5 +63,5 @@ fn what_follows_soon_after_a_silence_is_found_soon() {
         w.until("copied", |w| copied(w, 0, 2 * pair + 2));
         longest = longest.max(w.now - begun);
     }
-    assert!(longest <= 12, "{longest} ms");
+    assert!(longest <= 50, "{longest} ms");
 }
