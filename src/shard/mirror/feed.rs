@@ -137,6 +137,12 @@ impl Feed {
         self.is_ended() && !self.parts.buffers.is_release_pending
     }
 
+    /// Returns the feed's memory before it is dropped. A removal that has run out of time does not
+    /// wait until the feed has ended.
+    pub fn release_resources(&mut self, ctx: &mut Ctx<'_>) {
+        self.parts.buffers.release(ctx);
+    }
+
     pub fn buffer_wait(&self) -> &BufferWait {
         &self.poller.buffer_wait
     }

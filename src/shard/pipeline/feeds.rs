@@ -52,8 +52,9 @@ impl AnyFeed {
 
     /// Releases what an ended feed still holds.
     pub fn release_resources(&mut self, ctx: &mut Ctx<'_>) {
-        if let AnyFeed::Routed(feed) = self {
-            feed.release_resources(ctx);
+        match self {
+            AnyFeed::Mirror(feed) => feed.release_resources(ctx),
+            AnyFeed::Routed(feed) => feed.release_resources(ctx),
         }
     }
 
