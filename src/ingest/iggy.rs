@@ -529,7 +529,13 @@ impl Reader {
             let end_offset = self.requested_end_offset().min(self.end().max(self.cursor + 1));
             self.expect_reply(DroppedReply { end_offset, bytes: size });
         }
-        let count = self.poll_in_flight.take().map_or(1, |ask| u64::from(ask.count));
+        let mut count = self.poll_in_flight.take().map_or(1, |ask| u64::from(ask.count));
+        if self.timer.is_idle()
+            && let Some(seen @ 1..) = self.pending_hints.map(|it| it.messages_beyond(self.cursor))
+        {
+            // The poll has asked for twice the messages that the watcher has seen.
+            count = count.min(seen.saturating_add((self.tie_in_flight == Tie::Overlap).into()));
+        }
         // A server that limits replies by bytes exceeds the limit only for a single message.
         let count = if self.server_caps_reply_bytes { 1 } else { count };
         self.message_size_estimate =

@@ -56,7 +56,12 @@ impl PendingHints {
         if self.bytes <= target / 2 {
             return (self.messages.saturating_mul(2), 2 * self.bytes);
         }
-        (self.messages.min(self.end.saturating_sub(cursor)).saturating_mul(2), 0)
+        (self.messages_beyond(cursor).saturating_mul(2), 0)
+    }
+
+    /// The most messages that the watcher has seen beyond `cursor`, or 0 if it has counted none.
+    pub fn messages_beyond(&self, cursor: u64) -> u64 {
+        self.messages.min(self.end.saturating_sub(cursor))
     }
 
     pub fn handle_poll_sent(&mut self) {
