@@ -20,6 +20,9 @@ pub(crate) struct MirrorOptions {
     /// The consumers outside groups whose offsets are copied too.
     pub standalone_consumers: Vec<ConsumerId>,
     pub sync_permissions: bool,
+    /// `on_history_changed = "follow"`. The plan then says `OnHistoryChanged::Fail`, which applies
+    /// to a change that cannot be followed safely.
+    pub follows_history: bool,
     pub on_bad_record: BadRecordPolicy,
     /// The limit on the whole source's reads from upstream.
     pub max_bytes_per_second: Option<u64>,

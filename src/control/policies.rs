@@ -14,6 +14,7 @@ use crate::shard::snapshot::ShardSnapshot;
 pub(super) struct Policies {
     on_bad_record: BadRecordPolicy,
     limit: Option<u64>,
+    follows_history: bool,
     max_connections: MaxConnections,
     bandwidth: RefCell<Bandwidth>,
 }
@@ -22,11 +23,20 @@ impl Policies {
     pub fn new(options: &MirrorOptions) -> Policies {
         let (on_bad_record, limit) = (options.on_bad_record.clone(), options.max_bytes_per_second);
         let max_connections = options.max_upstream_connections;
-        Policies { on_bad_record, limit, max_connections, bandwidth: RefCell::default() }
+        Policies {
+            on_bad_record,
+            limit,
+            follows_history: options.follows_history,
+            max_connections,
+            bandwidth: RefCell::default(),
+        }
     }
 
     /// Precedes the feed on its way to the shard.
     pub fn introduce(&self, control: &Control, shard: u16, feed: FeedId) {
+        if self.follows_history {
+            control.shards.send(shard, Input::Mirror(feed, MirrorEvent::FollowsHistory));
+        }
         let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
         let connections = self.max_connections;
         if (is_throttled, &on_bad_record, connections)

@@ -40,6 +40,12 @@ pub(super) const OFFSET_EXPIRED: [(&str, OnOffsetExpired); 3] = [
 ];
 pub(super) const HISTORY_CHANGED: [(&str, OnHistoryChanged); 2] =
     [("fail", OnHistoryChanged::Fail), ("restart", OnHistoryChanged::Restart)];
+/// The released enum has no variant for `"follow"`.
+const HISTORY_CHANGED_OR_FOLLOW: [(&str, Option<OnHistoryChanged>); 3] = [
+    ("fail", Some(OnHistoryChanged::Fail)),
+    ("restart", Some(OnHistoryChanged::Restart)),
+    ("follow", None),
+];
 const DESTINATION_LOST: [(&str, OnDestinationLost); 2] =
     [("fail", OnDestinationLost::Fail), ("refill", OnDestinationLost::Refill)];
 const NONEMPTY_DESTINATION: [(&str, OnNonemptyDestination); 2] =
@@ -89,7 +95,10 @@ pub(super) fn read(
     check_retry_order(section, retry_interval, max_retry_interval);
     let (initial_offset, start_time) = read_start(section).unzip();
     let (topics, selection) = topics.map(|it| (it.listed, it.selection)).unzip();
-    let options = read_options(section, selection.unwrap_or_default(), start_time.flatten());
+    let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED_OR_FOLLOW);
+    let follows_history = on_history_changed.is_none();
+    let options =
+        read_options(section, selection.unwrap_or_default(), start_time.flatten(), follows_history);
     let partitions = policy(section, "partitions", &partitions);
     if partitions == Partitions::Balanced && options.sync_consumer_offsets.is_some() {
         let seen = "sync_consumer_offsets = true with partitions = \"balanced\"";
@@ -112,7 +121,7 @@ pub(super) fn read(
         verify_checksums: section.boolean_or("verify_checksums", true),
         max_batch_bytes: read_batch_bytes(section).unwrap_or(LARGEST_BATCH),
         on_offset_expired: policy(section, "on_offset_expired", &OFFSET_EXPIRED),
-        on_history_changed: policy(section, "on_history_changed", &HISTORY_CHANGED),
+        on_history_changed: on_history_changed.unwrap_or(OnHistoryChanged::Fail),
         on_destination_lost: policy(section, "on_destination_lost", &DESTINATION_LOST),
         on_nonempty_destination: policy(section, "on_nonempty_destination", &NONEMPTY_DESTINATION),
         on_missing_upstream: policy(section, "on_missing_upstream", &MISSING_UPSTREAM),
@@ -130,6 +139,7 @@ fn read_options(
     section: &Section<'_>,
     selection: Selection,
     start_time: Option<Timestamp>,
+    follows_history: bool,
 ) -> MirrorOptions {
     let syncs_offsets = section.boolean_or("sync_consumer_offsets", false);
     let interval = section.interval_or("consumer_offsets_interval", Duration::from_secs(10));
@@ -138,6 +148,7 @@ fn read_options(
     let connections = section.or(key, connections, MaxConnections::default().0 as u32);
     MirrorOptions {
         selection,
+        follows_history,
         max_upstream_connections: MaxConnections(connections as usize),
         sync_topic_options: section.boolean("sync_topic_options"),
         sync_consumer_offsets: syncs_offsets.then_some(interval),

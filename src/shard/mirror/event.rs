@@ -34,6 +34,11 @@ pub(crate) enum MirrorEvent {
     /// The topic matches a wildcard in `include`, so its deletion is not a fault. The event is sent
     /// before the feed is added.
     Discovered,
+    /// The source has `on_history_changed = "follow"`. The event is sent before the feed is added.
+    FollowsHistory,
+    /// The upstream topic with this creation time has another name now, under which the source
+    /// copies it from its first message. Its backlog is therefore no loss.
+    Renamed(u64),
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
     /// The deleted topic has nothing left to report. Status leaves the feed out until it returns.

@@ -766,6 +766,8 @@ impl Feed {
                 findings.empty_topic_partition_count = Some(partitions)
             }
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
+            MirrorEvent::FollowsHistory => history.follows_changes = true,
+            MirrorEvent::Renamed(created_at) => history.handle_renamed(created_at),
             MirrorEvent::Discovered => history.absence.is_discovered = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => {
                 history.absence.is_topic_deleted = is_deleted;

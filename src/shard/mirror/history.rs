@@ -31,6 +31,9 @@ use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now, UnixMicros};
 
+/// How many renames a feed remembers while it cannot copy.
+const MAX_RENAMED_TOPICS: usize = 8;
+
 /// Why the next resume starts a new copy from the first upstream message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NewCopyCause {
@@ -64,6 +67,10 @@ pub(crate) struct UpstreamHistory {
     pub fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
     pub tried_message_before_start: bool,
+    /// Whether the source has `on_history_changed = "follow"`.
+    pub follows_changes: bool,
+    /// The creation times of the latest topics that have left this name by a rename.
+    renamed_topics: Vec<u64>,
     pub absence: UpstreamAbsence,
     pub known_end: KnownEnd,
     /// The topic's creation time at the latest lookup, in microseconds.
@@ -88,6 +95,8 @@ impl UpstreamHistory {
             new_copy_cause: None,
             fixed_start: None,
             tried_message_before_start: false,
+            follows_changes: false,
+            renamed_topics: Vec::new(),
             absence: UpstreamAbsence::new(spec.plan.reset_grace, spec.plan.discovery_interval),
             known_end: KnownEnd::default(),
             topic_created_at: spec.upstream_created_at,
@@ -114,6 +123,12 @@ impl UpstreamHistory {
     /// Records that another topic has taken the name, as seen while the feed does not poll.
     pub fn handle_other_topic(&mut self, created_at: u64) {
         self.topic_created_at = created_at;
+    }
+
+    pub fn handle_renamed(&mut self, created_at: u64) {
+        self.renamed_topics.retain(|known| *known != created_at);
+        self.renamed_topics.insert(0, created_at);
+        self.renamed_topics.truncate(MAX_RENAMED_TOPICS);
     }
 
     /// Whether the latest lookup has shown a partition that ends at `end` and has no message left.
