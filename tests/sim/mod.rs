@@ -87,6 +87,13 @@ fn seeds_that_have_found_faults_pass() {
     }
 }
 
+/// These have found sends that continued the log of a former primary, or of a follower during an
+/// election.
+#[test]
+fn seeds_that_have_found_a_wrong_end_of_the_destination_pass() {
+    [1755, 2175, 3365].into_iter().for_each(|seed| _ = run::run(seed, false));
+}
+
 #[test]
 fn every_seed_ends_with_nothing_lost_and_nothing_twice() {
     if let Some(seed) = seeds::variable("SEED") {

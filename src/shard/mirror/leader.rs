@@ -224,10 +224,15 @@ impl DestinationLeader {
     /// Whether the node at `place` has refused a send, and none has accepted one for `settle`. That
     /// means nothing during an election, in which every node refuses.
     pub fn keeps_refusing(&self, ctx: &Ctx<'_>, place: &Place) -> bool {
-        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
-        view.is_none_or(|view| view.leader_name.is_some())
+        !self.is_electing(ctx)
             && self.walk.refused_for(ctx.now.mono) >= self.dialer.cluster.settle.among(true)
             && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
+    }
+
+    /// Whether the cluster has no leader. Its followers then lack the last commits of the former one.
+    pub fn is_electing(&self, ctx: &Ctx<'_>) -> bool {
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+        view.is_some_and(|view| view.leader_name.is_none())
     }
 
     /// Whether the node at `address` has kept messages of the topic that the cluster has lost.

@@ -22,6 +22,8 @@ pub(crate) struct ExpectedEnd {
     pub may_be_starting: bool,
     /// Whether a send without a reply may still be appended.
     pub has_lost_send: bool,
+    /// Whether a short log may only mean that the node awaits a new leader.
+    pub is_electing: bool,
     pub reset_grace: Duration,
     pub settle: Duration,
 }
@@ -79,7 +81,8 @@ impl DestinationEndCheck {
     fn required_wait(&self, end: u64, expected: ExpectedEnd) -> Option<Duration> {
         let is_empty = end == 0;
         let contradicts_lookup = if is_empty { self.message_count > 0 } else { self.is_unwritten };
-        if contradicts_lookup || (is_empty && expected.acked > 0 && expected.may_be_starting) {
+        let may_grow = expected.is_electing || (is_empty && expected.may_be_starting);
+        if contradicts_lookup || (end < expected.acked && may_grow) {
             return Some(expected.reset_grace);
         }
         (end < expected.acked || (is_empty && expected.has_lost_send)).then_some(expected.settle)
@@ -106,6 +109,7 @@ mod tests {
             let current_offset = count.saturating_sub(1);
             let row = PartitionInfo { id: 0, created_at: 1, current_offset, messages_count: count };
             let expected = ExpectedEnd {
+                is_electing: false,
                 acked,
                 may_be_starting: true,
                 has_lost_send: false,
