@@ -124,6 +124,8 @@ pub(crate) enum UnitSabotage {
     MinorityShowsFork,
     /// A topic that one node lacks counts as deleted.
     MinorityConfirmsDeletion,
+    /// The policy `follow` copies a log that shares messages with the copy.
+    ForkFollowed,
 }
 
 #[cfg(test)]

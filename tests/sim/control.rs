@@ -536,7 +536,8 @@ impl Control {
         let recalled = machine.records().recall(&spec.plan.topics[0], spec.partition);
         source.found.insert((spec.plan.topics[spec.topic].upstream.clone(), spec.partition));
         let acks = source.saved_acks.clone().map(MirrorEvent::SavedAcks);
-        for event in recalled.into_iter().chain(acks).chain(lasting) {
+        let follows = source.options.follows_history.then_some(MirrorEvent::FollowsHistory);
+        for event in recalled.into_iter().chain(acks).chain(follows).chain(lasting) {
             world.agenda.later(0, Due::Mirror(shard, id, event));
         }
         tell(world, shard, Input::AddFeed(Box::new(spec)));

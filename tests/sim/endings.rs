@@ -457,7 +457,7 @@ fn a_backlog_that_is_purged_and_then_deleted_during_a_pause_is_reported_once() {
     trial.delete();
     trial.sim.pause(&"mirror".into(), false);
     trial.sim.run_for(6 * GRACE);
-    assert_eq!((trial.reported(), trial.feed().is_none()), ((20, 0), true));
+    assert_eq!((trial.reported(), trial.feed().is_none()), ((20, 40), true));
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //! ```
 #![allow(clippy::disallowed_methods)] // threads and the clock of the tests themselves
 
+mod administration;
 mod agenda;
 mod births;
 mod blame;

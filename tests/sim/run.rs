@@ -256,7 +256,7 @@ impl Sim {
     }
 
     /// Clears all lasting faults.
-    fn mend(&mut self) {
+    pub fn mend(&mut self) {
         self.world.story.tell(|| "all is mended".into());
         faults::mend(&mut self.world);
         self.sources().iter().for_each(|key| self.pause(key, false));
@@ -464,8 +464,12 @@ impl Sim {
 
     /// Follows the advice of a stopped feed: sets its policy to continue, and restarts.
     pub fn obey(&mut self) {
-        self.scenario.policy = Policy::GoOn;
-        self.plan = self.scenario.plan(Policy::GoOn);
+        self.restart_with(Policy::GoOn);
+    }
+
+    pub fn restart_with(&mut self, policy: Policy) {
+        self.scenario.policy = policy;
+        self.plan = self.scenario.plan(policy);
         self.kill();
         self.start();
     }

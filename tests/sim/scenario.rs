@@ -23,6 +23,7 @@ pub const WEST: usize = 1;
 
 /// Of every mirrored topic, on both sides.
 pub const STREAM: &str = "shop";
+const STANDBY_KEYS: &str = "include = [{ stream = \"*\", topic = \"*\" }]\n";
 /// The addresses of the nodes, by cluster.
 const NODES: [[&str; 5]; 2] = [
     ["10.1.0.1:1", "10.1.0.2:1", "10.1.0.3:1", "10.1.0.4:1", "10.1.0.5:1"],
@@ -67,6 +68,7 @@ pub struct Topic {
 pub enum Policy {
     Stop,
     GoOn,
+    Follow,
 }
 
 pub struct Scenario {
@@ -78,6 +80,8 @@ pub struct Scenario {
     pub is_far: bool,
     /// The mirror discovers its topics.
     pub has_patterns: bool,
+    /// Its patterns match every topic, from its first message.
+    pub is_standby: bool,
     is_balanced: bool,
     /// By cluster.
     pub layouts: [Layout; 2],
@@ -123,6 +127,7 @@ impl Scenario {
             is_tight: kind == 0,
             is_far: false,
             has_patterns: false,
+            is_standby: false,
             is_balanced: false,
             layouts: [Layout::SINGLE, Layout::draw(rng, nodes)],
             has_node_faults: false,
@@ -139,6 +144,7 @@ impl Scenario {
             is_tight: false,
             is_far: false,
             has_patterns: false,
+            is_standby: false,
             is_balanced,
             layouts: [Layout::SINGLE; 2],
             has_node_faults: false,
@@ -213,6 +219,7 @@ impl Scenario {
         }
         let policies = match policy {
             Policy::Stop => "",
+            Policy::Follow => "on_history_changed = \"follow\"\n",
             Policy::GoOn => {
                 "on_history_changed = \"restart\"\non_destination_lost = \"refill\"\n\
                  on_nonempty_destination = \"append\"\n"
@@ -228,7 +235,11 @@ impl Scenario {
         );
         text.extend(self.is_far.then_some("max_batch_bytes = \"4KiB\"\n"));
         text.extend(self.is_balanced.then_some("partitions = \"balanced\"\n"));
-        text.extend(self.has_patterns.then_some(births::KEYS));
+        text.extend(self.has_patterns.then_some(if self.is_standby {
+            STANDBY_KEYS
+        } else {
+            births::KEYS
+        }));
         for topic in self.topics.iter().filter(|_| !self.has_patterns) {
             let TopicName { stream, topic } = &topic.name;
             let _ = write!(

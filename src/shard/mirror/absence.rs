@@ -65,7 +65,8 @@ impl UpstreamAbsence {
     }
 
     pub fn handle_lookup(&mut self, now: Millis, part: Option<MissingPart>) {
-        let (since, until) = (self.missing.map_or(now, |it| it.since), self.looked_up_at);
+        let since = self.missing.filter(|it| Some(it.part) == part).map_or(now, |it| it.since);
+        let until = self.looked_up_at;
         self.missing = part.map(|part| MissingPeriod { part, since, until });
     }
 
@@ -83,6 +84,12 @@ impl UpstreamAbsence {
     pub fn has_lasted(&self, now: Millis) -> bool {
         self.is_topic_deleted
             || self.missing.is_some_and(|it| now.since(it.since) >= self.reset_grace)
+    }
+
+    /// If the topic has fewer partitions than before, returns when a lookup has last shown that.
+    pub fn partition_missing_at(&self) -> Option<Millis> {
+        let period = self.missing.filter(|it| it.part == MissingPart::Partition)?;
+        (!self.is_topic_deleted).then_some(period.until)
     }
 
     /// Whether the missing topic is one of a pattern, so that its deletion needs no operator.

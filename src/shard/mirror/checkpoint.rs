@@ -70,8 +70,12 @@ pub(crate) struct MirrorCheckpoint {
     /// again. The status report adds them to the saved count of copied messages, so that the
     /// reported counter never falls.
     messages_lost_after_ack: u64,
-    /// See [`MirrorCheckpoint::suspect_loss`].
-    pub suspected_loss: Option<Loss>,
+    /// The losses without a gap record, until the shard reports them.
+    pub unreported_losses: Vec<Loss>,
+    /// Whether the destination may hold copies beyond the position, which nobody has counted yet.
+    pub may_have_unacked_copies: bool,
+    /// The destination offset from which the copies of earlier logs have been reported as lost.
+    pub earlier_logs_end: u64,
     last_error: String,
     /// Why the current epoch began. It is kept apart from `last_error`, which a later error may
     /// replace before the control thread logs the cause.
@@ -99,7 +103,9 @@ impl MirrorCheckpoint {
             has_stopped_cleanly: is_clean,
             lost_send_at: (is_started && !is_clean && maps_offsets).then_some(now),
             messages_lost_after_ack: 0,
-            suspected_loss: None,
+            unreported_losses: Vec::new(),
+            may_have_unacked_copies: is_started && !is_clean && maps_offsets,
+            earlier_logs_end: u64::MAX,
             last_error: String::new(),
             epoch_cause: None,
         }
@@ -215,6 +221,7 @@ impl MirrorCheckpoint {
     /// disk before the first send, if the feed has to wait for one.
     pub fn handle_resumed(&mut self, ctx: &mut Ctx<'_>) -> Option<u64> {
         self.lost_send_at = None;
+        self.may_have_unacked_copies = false;
         self.has_stopped_cleanly = false;
         if self.needs_urgent_save {
             return Some(self.save_before_send(ctx));
@@ -226,6 +233,7 @@ impl MirrorCheckpoint {
     /// Records that a send got no reply, so the destination may still append it.
     pub fn handle_unknown_outcome(&mut self, now: Millis) {
         self.lost_send_at = self.maps_offsets.then_some(now);
+        self.may_have_unacked_copies = self.maps_offsets;
     }
 
     /// Records that the feed pauses with no send in flight. `was_copying` means that a resume had
@@ -275,6 +283,7 @@ impl MirrorCheckpoint {
             self.new_epoch();
         }
         self.map = OffsetMap::starting(start, end);
+        self.earlier_logs_end = u64::MAX;
         self.balanced_acks = BalancedAcks::default();
         self.has_position = true;
         self.needs_urgent_save = true;
@@ -292,6 +301,18 @@ impl MirrorCheckpoint {
         if let Some(first) = forgotten_position.filter(|first| *first < start) {
             let gap = self.new_gap(ctx, first..start);
             self.state_entry.record_gap(gap, start - first);
+        }
+    }
+
+    /// Records that the new copy repeats these upstream offsets, as far as it includes them.
+    pub fn record_repeats(&mut self, ctx: &Ctx<'_>, offsets: Range<u64>) {
+        let first = offsets.start.max(self.position());
+        if first < offsets.end {
+            self.state_entry.record_repeat(Repeat {
+                first,
+                last: offsets.end - 1,
+                found_at: ctx.now.wall.0,
+            });
         }
     }
 
@@ -477,9 +498,21 @@ impl MirrorCheckpoint {
 
     /// Keeps a loss of `count` messages that is not certain, until the shard reports it.
     pub fn suspect_loss(&mut self, ctx: &Ctx<'_>, reason: &str, count: u64, cause: &str) {
+        self.report_loss(ctx, LossKind::Suspected, reason, count, cause);
+    }
+
+    /// Keeps a loss that no gap record can describe, because it lies in another log.
+    pub fn report_loss(
+        &mut self,
+        ctx: &Ctx<'_>,
+        kind: LossKind,
+        reason: &str,
+        count: u64,
+        cause: &str,
+    ) {
         let subject = partition_subject(&self.state_entry.upstream, self.state_entry.partition);
         let loss = Loss::new(reason, &subject, count, cause, ctx.now.wall);
-        self.suspected_loss = Some(Loss { kind: LossKind::Suspected, ..loss });
+        self.unreported_losses.push(Loss { kind, ..loss });
     }
 
     /// The gap of [`MirrorCheckpoint::record_deleted_backlog`], if the current upstream topic has

@@ -5,18 +5,30 @@
 //! instead of sending it.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::Range;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
-use super::history::{LogEnding, NewCopyCause, UpstreamHistory};
+use super::history::{NewCopyCause, UpstreamHistory};
+use super::known_end::KnownEnd;
 use super::parts::{FeedConfig, FeedTransition, Flow, fail_with_cause};
+use super::resuming::locate::CopyStart;
 use super::stop::destination_lost_reason;
 use crate::config::OnDestinationLost;
-use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::{Polled, TopicInfo};
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
 use crate::status::reason;
 use crate::time::UnixMicros;
+
+/// The destination partition at the start of a new copy.
+pub(crate) struct CopyTarget {
+    pub created_at: u64,
+    pub end: u64,
+    pub messages_appended_after_loss: u64,
+    /// The upstream offsets whose messages it holds already.
+    pub repeats: Range<u64>,
+}
 
 pub(crate) struct CopyState<'a> {
     pub config: &'a FeedConfig,
@@ -34,10 +46,12 @@ impl CopyState<'_> {
     /// Checks that a lookup shows the upstream partition that the position belongs to.
     pub fn check_upstream(&mut self, ctx: &mut Ctx<'_>, info: Option<&TopicInfo>) -> Flow {
         let other = self.history.check_topic_creation_time(ctx, self.checkpoint, info)?;
+        self.history.account_for_lookup(ctx.now.mono, ctx.conns, self.checkpoint, info);
         if other.is_some() {
-            self.history.close_account(self.checkpoint, ctx, LogEnding::Replaced);
+            self.history.close_account_of_replaced_log(self.checkpoint, ctx)?;
         }
-        if let Some(seen) = other.filter(|_| !self.is_new_copy()) {
+        let is_removed = self.history.followed_removal_at().is_some();
+        if let Some(seen) = other.filter(|_| !self.is_new_copy() && !is_removed) {
             let detail = format!(
                 "upstream topic {} was created at {}, the saved position belongs to the one \
                  created at {}",
@@ -57,7 +71,65 @@ impl CopyState<'_> {
             }
             self.history.reopen_account(self.checkpoint);
         }
+        let is_added_again =
+            self.checkpoint.deleted_backlog().is_some_and(|gap| gap.found_at < row.created_at);
+        if is_added_again && self.history.follows_changes && !self.is_new_copy() {
+            // A comparison would not show this if nothing was copied.
+            let detail = "the upstream partition was removed and added again".to_owned();
+            self.history.apply_loss_policy(self.checkpoint, detail)?;
+            return Break(FeedTransition::ResumeAgain);
+        }
         Continue(())
+    }
+
+    /// Begins the copy of another log, or of the same one if the destination was lost. `polled` is
+    /// the reply that has shown the start.
+    pub fn start_copy(
+        &mut self,
+        ctx: &Ctx<'_>,
+        at: CopyStart,
+        target: CopyTarget,
+        polled: &Polled,
+    ) {
+        let CopyTarget { created_at, end, messages_appended_after_loss, repeats } = target;
+        let upstream = self.history.topic_created_at();
+        self.history.forget_short_log();
+        if self.history.new_copy_cause.take() == Some(NewCopyCause::Refill)
+            && !self.history.is_replaced(self.checkpoint)
+        {
+            self.checkpoint.restart_after_destination_loss(
+                ctx,
+                at.offset,
+                end,
+                messages_appended_after_loss,
+                created_at,
+            );
+        } else {
+            self.history.known_end = KnownEnd::default();
+            self.checkpoint.mark_outdated_gaps(upstream);
+            self.checkpoint.start_copy(at.offset, end, upstream, created_at);
+            self.checkpoint.set_message_before_start(at.message_before_start);
+            self.checkpoint.record_gap_of_reset(ctx, at.forgotten_position);
+            self.checkpoint.record_repeats(ctx, repeats);
+        }
+        if at.offset > 0 && at.message_before_start.is_none() {
+            self.history.known_end.set_backlog_head(polled);
+        }
+    }
+
+    /// Reports the messages of earlier logs that a destination which ends at `end` has lost.
+    pub fn report_lost_earlier_logs(&mut self, ctx: &Ctx<'_>, end: u64) {
+        let first = self.checkpoint.first_destination_offset().unwrap_or(0);
+        let first = first.min(self.checkpoint.earlier_logs_end);
+        if end < first && self.checkpoint.state_entry().epoch > 0 {
+            let cause = format!(
+                "{} has lost its offsets {end} to {}, which precede upstream's present log",
+                self.config.topic.downstream,
+                first - 1
+            );
+            self.checkpoint.earlier_logs_end = end;
+            self.checkpoint.suspect_loss(ctx, "possibly_lost_tail", first - end, &cause);
+        }
     }
 
     /// Applies `on_destination_lost`: stops the feed, or makes this resume copy everything again

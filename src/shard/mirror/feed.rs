@@ -11,7 +11,6 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use super::copy_state::CopyState;
 use super::copying::findings::TopicLookupFindings;
 use super::copying::poll::FeedPoller;
 use super::copying::read_back::ReadBack;
@@ -24,6 +23,7 @@ use super::parts::{FeedTransition, Flow, MirrorFeedComponents, RESUME_RECHECK_DE
 use super::report::FeedReport;
 use super::resuming::kept_copy::KeptCopyCheck;
 use super::resuming::resume::Resume;
+use super::stage::FeedStage;
 use super::stop::UnresolvedStop;
 use crate::iggy_wire::Reply;
 use crate::shard::event::{ConnFailure, ConnId, Failure, FeedSpec, Output};
@@ -39,32 +39,6 @@ use crate::statefile::held_topics::TopicHold;
 use crate::status::losses::Loss;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FeedStage {
-    /// Waits for the preconditions in [`Feed::begin_resume`].
-    Waiting,
-    /// Waits for the oversize permit, which it needs to compare a very large message.
-    WaitingForPermit,
-    Resuming,
-    /// Checks the copy between two resumes, because upstream has deleted the partition.
-    CheckingKeptCopy,
-    /// Waits for the control thread to create the destination topic again.
-    Recreating,
-    /// Waits until the state file of this generation is on disk, and then starts copying.
-    Saving(u64),
-    Copying,
-    /// Waits after a failure, and resumes at this time.
-    BackingOff(Millis),
-    /// Makes no request, because discovery no longer finds the topic and will tell if it returns.
-    Dormant,
-    /// Paused by the operator, with no send in flight.
-    Paused,
-    /// Is shutting down, and waits until the state file of this generation is on disk.
-    Closing(u64),
-    /// Has shut down in order, or was stopped by an error.
-    Ended,
-}
 
 pub(crate) struct Feed {
     stage: FeedStage,
@@ -120,8 +94,8 @@ impl Feed {
         self.kept_copy.gap_cause.take()
     }
 
-    pub fn take_suspected_loss(&mut self) -> Option<Loss> {
-        self.parts.checkpoint.suspected_loss.take()
+    pub fn take_unreported_losses(&mut self) -> Vec<Loss> {
+        std::mem::take(&mut self.parts.checkpoint.unreported_losses)
     }
 
     pub fn is_retired(&self) -> bool {
@@ -183,7 +157,10 @@ impl Feed {
         // A feed that drains takes its share back, because the shard removes one for each feed.
         let gives_up_share = self.is_retired() && !ctx.draining;
         self.parts.buffers.set_share_given_up(ctx, gives_up_share);
-        self.report_unseen_ending(ctx);
+        // What a cutover leaves behind is reported by that command.
+        if self.cutover_pause.is_none() {
+            self.parts.upstream.close_ended_accounts(&mut self.parts.checkpoint, ctx, self.stage);
+        }
         let flow = self.advance(ctx);
         self.apply_transition(ctx, flow);
         // Messages that the feed has not taken are charged to no budget, so they cannot be kept.
@@ -207,23 +184,6 @@ impl Feed {
         }
     }
 
-    /// Reports the backlog of a log that was deleted, or purged before anything was copied. No
-    /// poll shows these endings.
-    fn report_unseen_ending(&mut self, ctx: &mut Ctx<'_>) {
-        // What a cutover leaves behind is reported by that command.
-        if ctx.draining || self.cutover_pause.is_some() {
-            return;
-        }
-        // A lookup that is in flight may yet show the partition.
-        let is_settled = !self.has_resumed() && self.stage != FeedStage::Resuming;
-        let end = self.parts.upstream.highest_known_end();
-        let CopyState { history, checkpoint, .. } = self.parts.copy();
-        if is_settled && history.is_deleted(ctx) {
-            history.close_account_of_absent_log(checkpoint, ctx, end);
-        }
-        history.report_purge_without_anchor(checkpoint, ctx);
-    }
-
     /// Requests a regular save for a new end of the backlog. A feed that drains has a last save.
     fn save_backlog_end(&mut self, ctx: &mut Ctx<'_>) {
         let Some(position) = self.entry().map(|entry| entry.position) else { return };
@@ -236,6 +196,10 @@ impl Feed {
     fn advance(&mut self, ctx: &mut Ctx<'_>) -> Flow {
         match self.stage {
             FeedStage::Closing(generation) if ctx.commit_lane.reached(generation) => self.end(ctx),
+            FeedStage::Ended if self.has_stopped_for_missing_log() && !ctx.draining => {
+                self.parts.set_status(ctx, reason::RESUMING, "");
+                self.begin_resume(ctx);
+            }
             FeedStage::Closing(_) | FeedStage::Ended => {}
             _ if ctx.draining => self.drain(ctx),
             _ if ctx.paused || self.cutover_pause.is_some() => self.pause(ctx),
@@ -296,9 +260,13 @@ impl Feed {
         if parts.buffers.is_release_pending {
             return;
         }
-        let checks_copy =
-            !self.resume.has_reported_copy() && self.kept_copy.is_due(&parts.copy(), ctx);
-        if parts.upstream.history.absence.is_topic_deleted && !checks_copy {
+        let is_deleted = parts.upstream.history.absence.is_topic_deleted;
+        let is_reported = self.resume.has_reported_copy(is_deleted);
+        if is_reported && std::mem::take(&mut parts.checkpoint.may_have_unacked_copies) {
+            ctx.request_turn_at(Some(ctx.now.mono));
+        }
+        let checks_copy = !is_reported && self.kept_copy.is_due(&parts.copy(), ctx);
+        if is_deleted && !checks_copy {
             let detail = describe_deleted(&parts.config.topic.upstream);
             parts.set_status(ctx, reason::TOPIC_GONE, detail);
             parts.buffers.release(ctx);
@@ -367,6 +335,12 @@ impl Feed {
     fn end(&mut self, ctx: &Ctx<'_>) {
         self.parts.set_status(ctx, reason::DRAINED, "");
         self.stage = FeedStage::Ended;
+    }
+
+    /// Whether the log for which `on_history_changed` has stopped the feed is gone too.
+    fn has_stopped_for_missing_log(&self) -> bool {
+        self.parts.upstream.history.is_stop_outdated
+            && self.parts.health.has_reason(reason::HISTORY_CHANGED)
     }
 
     fn has_resumed(&self) -> bool {
@@ -464,6 +438,7 @@ impl Feed {
         self.parts.report_error(ctx, reason, detail);
         self.leave_stage_for(ctx, FeedStage::Ended);
         self.parts.health.stop_cause = cause;
+        self.parts.upstream.history.is_stop_outdated = false;
         if self.entry().is_some() {
             // Save the checkpoint, so that the error count survives a restart of the
             // daemon.
@@ -773,7 +748,8 @@ impl Feed {
                 history.absence.is_topic_deleted = is_deleted;
                 history.absence.is_retired &= is_deleted;
                 history.absence.restart();
-                if matches!(self.stage, FeedStage::BackingOff(_)) {
+                let ends_stop = is_deleted && self.parts.health.is_error();
+                if ends_stop || matches!(self.stage, FeedStage::BackingOff(_)) {
                     self.stage = FeedStage::Waiting;
                 }
             }
@@ -870,6 +846,7 @@ impl Feed {
         let is_copy_in_doubt = match self.stage {
             FeedStage::Saving(_) | FeedStage::Copying | FeedStage::Dormant => false,
             FeedStage::Recreating => true,
+            _ if history.followed_removal_at().is_some() => false,
             FeedStage::Waiting
             | FeedStage::WaitingForPermit
             | FeedStage::Resuming

@@ -49,6 +49,10 @@ impl FeedHealth {
         self.condition.reason == reason.code
     }
 
+    pub fn is_error(&self) -> bool {
+        self.condition.status == Status::Error
+    }
+
     pub fn count_failure(&mut self) {
         self.attempts_without_progress = self.attempts_without_progress.saturating_add(1);
     }

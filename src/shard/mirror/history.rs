@@ -10,11 +10,13 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::absence::{MissingPart, UpstreamAbsence};
 use super::checkpoint::MirrorCheckpoint;
 use super::event::SavedStartOffset;
 use super::known_end::KnownEnd;
+use super::later_logs::LaterLogs;
 use super::parts::{FeedTransition, Flow, fail, report_and_recheck, retry_later};
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, OnHistoryChanged};
@@ -25,8 +27,10 @@ use crate::sabotage::UnitSabotage;
 use crate::shard::cluster::nodes::Nodes;
 use crate::shard::event::{ConnId, FeedSpec};
 use crate::shard::pipeline::clusters::KnownClusters;
+use crate::shard::pipeline::conns::Conns;
 use crate::shard::pipeline::context::Ctx;
 use crate::statefile::control::StopCause;
+use crate::status::losses::LossKind;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, Status, condition};
 use crate::time::{Millis, Now, UnixMicros};
@@ -73,6 +77,15 @@ pub(crate) struct UpstreamHistory {
     renamed_topics: Vec<u64>,
     pub absence: UpstreamAbsence,
     pub known_end: KnownEnd,
+    later_logs: LaterLogs,
+    /// Whether the log for which the feed has stopped has ended too, so that a resume may succeed.
+    pub is_stop_outdated: bool,
+    /// Whether the copied topic had lost this partition when it was last seen.
+    was_partition_removed: bool,
+    /// Since when resumes have found another topic, and have waited for the news of a rename.
+    replaced_since: Option<Millis>,
+    /// Whether the end that the reader knows no longer counts as a backlog.
+    pub has_dropped_backlog: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
     topic_created_at: u64,
     /// The partition as the latest lookup has shown it.
@@ -99,6 +112,11 @@ impl UpstreamHistory {
             renamed_topics: Vec::new(),
             absence: UpstreamAbsence::new(spec.plan.reset_grace, spec.plan.discovery_interval),
             known_end: KnownEnd::default(),
+            later_logs: LaterLogs::default(),
+            is_stop_outdated: false,
+            was_partition_removed: false,
+            replaced_since: None,
+            has_dropped_backlog: false,
             topic_created_at: spec.upstream_created_at,
             partition: None,
             retention_may_have_removed: true,
@@ -138,9 +156,135 @@ impl UpstreamHistory {
 
     /// Whether upstream has shown another log than the one that `checkpoint` has a position in.
     pub fn has_other_log(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        let saved = checkpoint.entry_with_position().map(|entry| entry.upstream_created_at);
-        self.known_end.has_log_ended()
-            || saved.is_some_and(|created_at| created_at != self.topic_created_at)
+        self.known_end.has_log_ended() || self.is_replaced(checkpoint)
+    }
+
+    /// Whether another topic has taken the name of the one that `checkpoint` has a position in.
+    pub fn is_replaced(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint
+            .entry_with_position()
+            .is_some_and(|it| it.upstream_created_at != self.topic_created_at)
+    }
+
+    /// Whether the copied log lives on under another name.
+    pub fn is_renamed(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        let has_ended = self.known_end.has_log_ended()
+            || self.known_end.has_shrunk()
+            || self.was_partition_removed;
+        !has_ended && self.renamed_topics.contains(&checkpoint.state_entry().upstream_created_at)
+    }
+
+    /// Whether the policy `follow` is about to copy another log.
+    pub fn is_following_change(&self) -> bool {
+        self.follows_changes && self.new_copy_cause == Some(NewCopyCause::HistoryChanged)
+    }
+
+    /// Under the policy `follow`, returns when a lookup has last shown the partition as removed.
+    pub fn followed_removal_at(&self) -> Option<Millis> {
+        self.absence.partition_missing_at().filter(|_| self.follows_changes)
+    }
+
+    pub fn may_have_ended(&self) -> bool {
+        self.is_stop_outdated || self.later_logs.has_ended_logs()
+    }
+
+    /// Enters a lookup into the accounts. Its topic must not be an outdated one of a lagging node.
+    pub fn account_for_lookup(
+        &mut self,
+        now: Millis,
+        conns: &Conns,
+        checkpoint: &MirrorCheckpoint,
+        info: Option<&TopicInfo>,
+    ) {
+        self.is_stop_outdated |= info.is_none();
+        let missing = MissingPart::of(info, self.partition_id);
+        let info = info.filter(|_| missing != Some(MissingPart::Description));
+        let Some((info, entry)) = info.zip(checkpoint.entry_with_position()) else { return };
+        self.renamed_topics.retain(|created_at| *created_at != info.created_at);
+        let row = info.partition(self.partition_id);
+        let is_same_topic = info.created_at == entry.upstream_created_at;
+        if is_same_topic {
+            self.was_partition_removed = row.is_none();
+        }
+        let is_one_node = conns.nodes(self.conn).is_some_and(|nodes| !nodes.are_several());
+        let is_short =
+            self.known_end.has_shrunk() || row.is_none_or(|row| row.end() < entry.position);
+        let seems_purged = is_one_node && is_short && checkpoint.has_copied_messages();
+        if is_same_topic && !seems_purged && !self.known_end.has_log_ended() {
+            self.later_logs.handle_copied_log(now, info.created_at);
+        } else if !entry.is_reversed(info.created_at) {
+            let may_counts_lag = conns.may_topic_counts_lag(self.conn);
+            let has_ended =
+                self.later_logs.handle_lookup(now, info.created_at, row, may_counts_lag);
+            self.is_stop_outdated |= has_ended && self.follows_changes;
+        }
+    }
+
+    /// Records that the feed reads upstream's present log.
+    pub fn handle_copying(&mut self, now: Millis) {
+        self.is_stop_outdated = false;
+        self.replaced_since = None;
+        self.later_logs.handle_copied_log(now, self.topic_created_at);
+    }
+
+    /// How long discovery may take to report that a topic which has left its name was renamed.
+    fn rename_delay(&self) -> Duration {
+        let may_hear = self.absence.is_discovered && !self.absence.is_topic_deleted;
+        if may_hear { 2 * self.plan.discovery_interval } else { Duration::ZERO }
+    }
+
+    fn has_open_account(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint.entry_with_position().is_some_and(|it| it.position < self.known_end.highest())
+            && checkpoint.deleted_backlog().is_none()
+    }
+
+    /// Whether the account must stay open, because a part of its backlog may have been copied.
+    pub fn awaits_count_of_copies(&self, checkpoint: &MirrorCheckpoint) -> bool {
+        checkpoint.may_have_unacked_copies && self.has_open_account(checkpoint)
+    }
+
+    /// Forgets the known end, because nothing up to it is left to be copied under this name.
+    pub fn drop_backlog(&mut self) {
+        self.known_end = KnownEnd::default();
+        self.has_dropped_backlog = true;
+    }
+
+    /// Closes the account of a topic whose name another one has taken, once the loss is certain.
+    pub fn close_account_of_replaced_log(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+    ) -> Flow {
+        let waited = ctx.now.mono.since(*self.replaced_since.get_or_insert(ctx.now.mono));
+        if self.is_renamed(checkpoint) {
+            self.drop_backlog();
+        } else if self.awaits_count_of_copies(checkpoint) {
+            return Break(FeedTransition::Recheck);
+        } else if self.has_open_account(checkpoint) && waited < self.rename_delay() {
+            let detail = "the upstream topic was replaced; looking for it under another name";
+            return report_and_recheck(reason::RESUMING, detail.into());
+        }
+        self.close_account(checkpoint, ctx, LogEnding::Replaced);
+        Continue(())
+    }
+
+    /// Reports the logs that have begun and ended while the feed was not copying.
+    pub fn report_later_logs(&mut self, checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>) {
+        if !self.later_logs.has_ended_logs() {
+            return;
+        }
+        let delay = if ctx.draining { Duration::ZERO } else { self.rename_delay() };
+        while let Some(log) = self.later_logs.take_lost(ctx.now.mono, &self.renamed_topics, delay) {
+            let cause = "upstream began another log, and removed it before its copy had begun";
+            // After a crash, a later log of the same topic has copied messages too.
+            let (kind, code) =
+                match log.topic_created_at == checkpoint.state_entry().upstream_created_at {
+                    true => (LossKind::Suspected, "possible_gap"),
+                    false => (LossKind::Skipped, "gap"),
+                };
+            checkpoint.report_loss(ctx, kind, code, log.message_count, cause);
+        }
+        ctx.request_turn_at(self.later_logs.has_ended_logs().then_some(ctx.now.mono + delay));
     }
 
     /// Records the known messages that were not copied as a gap, so that they are no longer lag.
@@ -175,6 +319,14 @@ impl UpstreamHistory {
         ctx: &mut Ctx<'_>,
         end: u64,
     ) {
+        // Discovery reports a rename before it confirms a deletion.
+        if self.absence.is_routine() && !self.absence.is_topic_deleted {
+            return;
+        }
+        self.later_logs.handle_deleted(ctx.now.mono);
+        if self.awaits_count_of_copies(checkpoint) {
+            return;
+        }
         let ending = match self.has_other_log(checkpoint) {
             true if self.known_end.has_log_ended() => LogEnding::Purged,
             true => LogEnding::Replaced,
@@ -231,11 +383,18 @@ impl UpstreamHistory {
         let is_waiting = matches!(own.status, Status::Starting | Status::Degraded);
         // Without a majority, the node may be one that has returned with an empty disk.
         let is_credible = self.absence.is_topic_deleted || self.evidence(clusters).is_current();
-        if !is_waiting || !is_credible || !self.absence.is_routine() {
+        let is_removed = self.followed_removal_at().is_some();
+        if !is_waiting || !is_credible || !(is_removed || self.absence.is_routine()) {
             return own;
         }
-        let detail = describe_deleted(&self.topic);
+        let detail = match is_removed {
+            true => {
+                format!("partition {} of upstream {} was removed", self.partition_id, self.topic)
+            }
+            false => describe_deleted(&self.topic),
+        };
         let (reason, detail) = match lag {
+            0 if is_removed => (reason::RUNNING, String::new()),
             0 => (reason::UPSTREAM_DELETED, detail),
             _ => (reason::DELETED_UNCOPIED, format!("{detail} with {lag} messages not copied")),
         };
@@ -261,6 +420,7 @@ impl UpstreamHistory {
     pub fn restart_grace_periods(&mut self) {
         self.log_too_short_since = None;
         self.older_topic_seen_since = None;
+        self.replaced_since = None;
         self.absence.restart();
     }
 
@@ -286,7 +446,7 @@ impl UpstreamHistory {
 
     /// The time up to which upstream has had no such partition, and so no new message.
     pub fn absent_at(&self, clusters: &KnownClusters) -> Option<Millis> {
-        let at = self.absence.confirmed_at()?;
+        let at = self.absence.confirmed_at().or(self.followed_removal_at())?;
         self.evidence(clusters).date_absence(&self.topic, self.partition_id, at)
     }
 
@@ -378,6 +538,9 @@ impl UpstreamHistory {
             Some(MissingPart::Topic) if self.absence.is_discovered => {
                 Break(FeedTransition::AwaitTopic(detail))
             }
+            Some(MissingPart::Partition) if self.follows_changes => {
+                Break(FeedTransition::AwaitTopic(detail))
+            }
             Some(MissingPart::Topic) => retry_later(reason::TOPIC_GONE, detail),
             Some(MissingPart::Partition) => retry_later(reason::PARTITION_REMOVED, detail),
             _ => retry_later(reason::WAITING_UPSTREAM, detail),
@@ -446,6 +609,17 @@ impl UpstreamHistory {
         self.apply_on_history_changed(checkpoint, reason::HISTORY_LOST, detail, cause)
     }
 
+    /// Stops the feed, because the policy `follow` could copy messages twice.
+    pub fn refuse_change<T>(&mut self, checkpoint: &MirrorCheckpoint, why: &str) -> Flow<T> {
+        self.new_copy_cause = None;
+        let (change, cause) = match self.is_replaced(checkpoint) {
+            true => ("is another topic than the one that was copied", None),
+            false => ("has lost messages that were copied", Some(StopCause::HistoryLost)),
+        };
+        let detail = format!("upstream {} {change}, and {why}", self.topic);
+        Break(FeedTransition::Fail { reason: reason::HISTORY_FORKED, detail, cause })
+    }
+
     /// Applies `on_history_changed`: stops the feed, or makes the next resume start a new copy.
     pub fn apply_on_history_changed(
         &mut self,
@@ -454,10 +628,10 @@ impl UpstreamHistory {
         detail: String,
         cause: Option<StopCause>,
     ) -> Flow {
-        match self.plan.on_history_changed {
-            OnHistoryChanged::Fail => return Break(FeedTransition::Fail { reason, detail, cause }),
-            OnHistoryChanged::Restart => self.new_copy_cause = Some(NewCopyCause::HistoryChanged),
+        if self.plan.on_history_changed == OnHistoryChanged::Fail && !self.follows_changes {
+            return Break(FeedTransition::Fail { reason, detail, cause });
         }
+        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
         checkpoint.record_epoch_cause(detail);
         Continue(())
     }

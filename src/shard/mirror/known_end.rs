@@ -103,6 +103,10 @@ impl KnownEnd {
         self.has_log_ended && self.highest() == 0
     }
 
+    pub fn has_shrunk(&self) -> bool {
+        self.before_shrinking > 0
+    }
+
     pub fn highest(&self) -> u64 {
         self.confirmed.max(self.before_shrinking)
     }

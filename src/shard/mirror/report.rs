@@ -52,7 +52,13 @@ impl<'a> FeedReport<'a> {
         let is_absent = history.absent_at(clusters).is_some();
         let has_other_log = !self.is_copying && history.has_other_log(checkpoint);
         let gap = checkpoint.deleted_backlog().filter(|_| !self.is_copying);
-        if history.absence.is_topic_deleted && checkpoint.entry_with_position().is_none() {
+        let is_removed =
+            history.followed_removal_at().is_some_and(|at| history.absence.has_lasted(at));
+        if history.awaits_count_of_copies(checkpoint) && is_absent {
+            Some(history.known_end.highest())
+        } else if (history.absence.is_topic_deleted || is_removed)
+            && checkpoint.entry_with_position().is_none()
+        {
             // The provisioner reports the backlog of a copy that has not begun.
             Some(checkpoint.position())
         } else if has_other_log {

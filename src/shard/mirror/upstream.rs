@@ -9,6 +9,7 @@ use std::ops::Range;
 use super::checkpoint::MirrorCheckpoint;
 use super::copying::throttle::Throttle;
 use super::history::UpstreamHistory;
+use super::stage::FeedStage;
 use crate::batch::{FeedId, Fingerprint};
 use crate::commit::policy::Backoff;
 use crate::config::InitialOffset;
@@ -138,6 +139,38 @@ impl Upstream {
         if std::mem::replace(&mut self.previous_cursor, cursor) != cursor && has_queued_records {
             self.history.known_end.confirm_by_read(self.reader.end());
         }
+    }
+
+    /// Reports the backlogs of the logs whose end no poll shows, in whichever `stage` the feed is.
+    pub(super) fn close_ended_accounts(
+        &mut self,
+        checkpoint: &mut MirrorCheckpoint,
+        ctx: &mut Ctx<'_>,
+        stage: FeedStage,
+    ) {
+        let has_resumed = matches!(stage, FeedStage::Copying | FeedStage::Saving(_));
+        if has_resumed && self.is_topic_verified && self.reader.not_ready_since().is_none() {
+            self.history.handle_copying(ctx.now.mono);
+        }
+        if !has_resumed
+            && self.history.is_renamed(checkpoint)
+            && self.highest_known_end() > checkpoint.position()
+        {
+            self.history.drop_backlog();
+            checkpoint.mark_changed(ctx);
+        }
+        if std::mem::take(&mut self.history.has_dropped_backlog) {
+            self.reader.forget_end_above(checkpoint.position());
+        }
+        if !ctx.draining {
+            // A lookup that is in flight may yet show the partition.
+            if !has_resumed && stage != FeedStage::Resuming && self.history.is_deleted(ctx) {
+                let end = self.highest_known_end();
+                self.history.close_account_of_absent_log(checkpoint, ctx, end);
+            }
+            self.history.report_purge_without_anchor(checkpoint, ctx);
+        }
+        self.history.report_later_logs(checkpoint, ctx);
     }
 
     /// Forgets what the reader knows of the log that was copied before.

@@ -145,8 +145,8 @@ impl ScheduledFeed {
                 {
                     loss.last_cause = format!("{}, because {cause}", loss.last_cause);
                 }
-                let suspected = feed.take_suspected_loss().map(LedgerChange::Record);
-                out.extend(change.into_iter().chain(suspected).map(Box::new).map(report));
+                let others = feed.take_unreported_losses().into_iter().map(LedgerChange::Record);
+                out.extend(change.into_iter().chain(others).map(Box::new).map(report));
             }
             AnyFeed::Routed(feed) => {
                 let changes = feed.take_new_losses().into_iter().map(LedgerChange::Record);

@@ -81,6 +81,12 @@ variants! {
         "if nothing was ever copied, run `tidegate state reset --config <config> --source \
          <source> --topic <topic>`<start>",
         "swap them back and <reload>";
+    /// [`HISTORY_CHANGED`] of a log that the policy `follow` cannot prove to be new.
+    HISTORY_FORKED = HISTORY_CHANGED,
+        "<topic> on <from> has changed, and copying it from its start could repeat messages" =>
+        "after a crash or a failover, continue where both sides agree: run `tidegate state rebuild \
+         --config <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
+         auto`<start>";
     /// This and the next one are for a new topic whose polls a deleted topic still answers.
     UPSTREAM_REMOVING = WAITING_UPSTREAM,
         "<from> still returns messages that were deleted there" =>

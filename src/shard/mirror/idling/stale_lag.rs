@@ -143,8 +143,29 @@ impl StaleLagLookups {
                 }
             }
         }
+        Self::account_for_lookup(cx, feeds, Some(info));
         if !self.queued_requests.is_empty() {
             self.next_turn_at = self.next_turn_at.min(cx.now + IDLE_REQUEST_RETRY_DELAY);
+        }
+    }
+
+    /// Shows a lookup to those `feeds` of its topic that do not copy, and gives them a turn if a
+    /// log may have ended.
+    pub fn account_for_lookup(
+        cx: &mut IdleMonitorCtx<'_>,
+        feeds: &[FeedId],
+        info: Option<&TopicInfo>,
+    ) {
+        for id in feeds {
+            let feed = cx.feeds.mirror_mut(*id).map(|feed| feed.as_idle_feed_view());
+            let Some(IdleFeedView { parts, is_copying: false, .. }) = feed else { continue };
+            let history = &mut parts.upstream.history;
+            if !history.absence.is_topic_deleted
+                && info.is_none_or(|info| info.created_at == history.topic_created_at())
+            {
+                history.account_for_lookup(cx.now, cx.conns, &parts.checkpoint, info);
+                cx.ready_feeds.extend(history.may_have_ended().then_some(*id));
+            }
         }
     }
 

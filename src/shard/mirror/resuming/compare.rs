@@ -14,6 +14,7 @@ use std::ops::ControlFlow::Continue;
 use super::tail::{DestinationLogTail, Hole};
 use crate::batch::{Fingerprint, OffsetMap, TopicName, target};
 use crate::iggy_wire::{PollFrom, Polled, Record};
+use crate::ingest::anchor::begins_with;
 use crate::ingest::history::{end_of_empty_reply, end_of_log_read, end_of_reply, fingerprint};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
 use crate::shard::mirror::history::UpstreamHistory;
@@ -77,6 +78,8 @@ pub(crate) struct LogTailComparison {
     compares_only_last_message: bool,
     /// Offsets and fingerprints of the destination's last messages, ascending.
     destination_tail: Vec<(u64, Fingerprint)>,
+    /// A difference between the logs, while upstream is polled for the last saved message.
+    unexplained_difference: Option<String>,
 }
 
 impl LogTailComparison {
@@ -97,6 +100,7 @@ impl LogTailComparison {
             map: checkpoint.map().clone(),
             compares_only_last_message: is_last_only,
             destination_tail: Vec::new(),
+            unexplained_difference: None,
         };
         let expected_end = checkpoint.expected_destination_end().unwrap_or(0);
         let outcome = match tail.hole {
@@ -218,9 +222,18 @@ impl LogTailComparison {
             RequestPurpose::CompareDownstream => {
                 self.handle_destination_messages(checkpoint, polled, &records)?
             }
-            RequestPurpose::CompareUpstream => {
-                self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?
-            }
+            RequestPurpose::CompareUpstream => match self.unexplained_difference.take() {
+                Some(detail) => explain_by_anchor(checkpoint, polled, &records, detail),
+                None => {
+                    let outcome =
+                        self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?;
+                    if history.follows_changes {
+                        self.poll_anchor_if_diverged(checkpoint, outcome)
+                    } else {
+                        outcome
+                    }
+                }
+            },
             _ if !self.lacks_only_copied_message(checkpoint) => {
                 self.check_saved_fingerprint(checkpoint, &records)
             }
@@ -236,6 +249,28 @@ impl LogTailComparison {
             }
         };
         Continue(self.start_next_part(checkpoint, outcome))
+    }
+
+    /// After a crash of the daemon or the destination, the compared messages may not include the
+    /// saved one. Only that message shows whether it is upstream that has changed.
+    fn poll_anchor_if_diverged(
+        &mut self,
+        checkpoint: &MirrorCheckpoint,
+        outcome: ComparisonOutcome,
+    ) -> ComparisonOutcome {
+        let has_moved =
+            self.upstream_end_offset != checkpoint.position() && self.tail.hole.is_none();
+        match (outcome, checkpoint.state_entry().last) {
+            (ComparisonOutcome::Diverged(detail), Some(anchor)) if has_moved => {
+                self.unexplained_difference = Some(detail);
+                ComparisonOutcome::poll(
+                    RequestPurpose::CompareUpstream,
+                    PollFrom::Offset(anchor.offset),
+                    1,
+                )
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     /// Takes the destination's last messages and polls upstream for the same ones.
@@ -475,6 +510,24 @@ impl LogTailComparison {
         let detail =
             format!("the destination returned nothing below its end {}", self.compared_end_offset);
         retry_later(reason::DESTINATION_NOT_READY, detail)
+    }
+}
+
+/// Decides which side has changed, from upstream's reply to a poll for the last saved message.
+fn explain_by_anchor(
+    checkpoint: &MirrorCheckpoint,
+    polled: &Polled,
+    records: &[Record],
+    detail: String,
+) -> ComparisonOutcome {
+    let is_gone = checkpoint.state_entry().last.is_some_and(|anchor| {
+        begins_with(records, anchor.offset, anchor.fingerprint) == Some(false)
+            || polled.current_offset < anchor.offset
+    });
+    if is_gone {
+        ComparisonOutcome::OtherHistory(detail)
+    } else {
+        ComparisonOutcome::Diverged(detail)
     }
 }
 

@@ -31,6 +31,8 @@ use crate::time::Millis;
 enum KeptCopyStep {
     #[default]
     LookingUp,
+    /// The destination counts messages beyond the position. The first is polled to rule out a hole.
+    CountingUnacked(Arc<TopicInfo>),
     CheckingAcks(Arc<TopicInfo>),
     /// The last message of an exact copy is lost for this cause, and the newest one that is left is
     /// being searched for.
@@ -53,13 +55,21 @@ impl KeptCopyCheck {
     pub fn is_due(&self, copy: &CopyState<'_>, ctx: &Ctx<'_>) -> bool {
         let now = ctx.now.mono;
         let history = &copy.history;
-        let is_deleted = history.is_deleted(ctx) && !copy.is_new_copy();
+        let is_deleted = history.is_deleted(ctx);
+        if (is_deleted || history.is_replaced(copy.checkpoint))
+            && history.awaits_count_of_copies(copy.checkpoint)
+        {
+            return true;
+        }
+        let is_deleted = is_deleted && !copy.is_new_copy();
         let has_ended = is_deleted
             || history.known_end.is_closed() && !copy.is_new_copy()
             || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
         let is_time =
             if history.absence.is_topic_deleted { !self.is_done } else { now >= self.due };
-        has_ended && is_time && copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
+        let has_acks = copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
+            && !history.is_renamed(copy.checkpoint);
+        has_ended && is_time && (has_acks || keeps_removed_partition(copy, ctx))
     }
 
     /// Begins a check. The feed looks up the copy, and has borrowed memory as for a resume.
@@ -85,8 +95,46 @@ impl KeptCopyCheck {
             return Break(FeedTransition::Recheck);
         }
         let Some(info) = info.filter(|info| info.created_at == created_at) else {
+            copy.checkpoint.may_have_unacked_copies = false;
             return self.finish();
         };
+        let end = info.partition(copy.config.partition).map_or(0, |row| row.end());
+        let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(end);
+        if !copy.history.awaits_count_of_copies(copy.checkpoint) {
+            return self.check_acks(copy, ctx, purge_detector, info);
+        } else if end <= expected_end {
+            return self.finish_count(copy.checkpoint);
+        }
+        self.step = KeptCopyStep::CountingUnacked(info.clone());
+        Continue(PartitionQuery::single_message(
+            RequestPurpose::CompareSaved,
+            PollFrom::Offset(expected_end),
+        ))
+    }
+
+    /// Lets the feed close its account, after which the acks are checked.
+    fn finish_count(&mut self, checkpoint: &mut MirrorCheckpoint) -> Flow<PartitionQuery> {
+        checkpoint.may_have_unacked_copies = false;
+        self.due = Millis(0);
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    fn check_acks(
+        &mut self,
+        copy: &mut CopyState<'_>,
+        ctx: &mut Ctx<'_>,
+        purge_detector: &mut PurgeDetector,
+        info: &Arc<TopicInfo>,
+    ) -> Flow<PartitionQuery> {
+        if keeps_removed_partition(copy, ctx) && info.partitions_count <= copy.config.partition {
+            // Both sides have removed the partition, so one that is added again starts afresh.
+            let created_at = copy.history.topic_created_at();
+            copy.history.drop_backlog();
+            copy.checkpoint.record_epoch_cause("both clusters have removed the partition".into());
+            copy.checkpoint.mark_outdated_gaps(created_at);
+            copy.checkpoint.start_copy(0, 0, created_at, info.created_at);
+            copy.checkpoint.save_before_send(ctx);
+        }
         let checkpoint = &mut *copy.checkpoint;
         checkpoint.retain_acks(|partition, _| partition < info.partitions_count);
         let first = checkpoint.newest_ack_below(0, u64::MAX);
@@ -112,6 +160,13 @@ impl KeptCopyCheck {
     ) -> Flow<PartitionQuery> {
         match &mut self.step {
             KeptCopyStep::LookingUp => return Break(FeedTransition::ResumeAgain),
+            KeptCopyStep::CountingUnacked(info) => {
+                let first = records_of(polled)?.first().map(Record::first_offset);
+                if first == copy.checkpoint.expected_destination_end() {
+                    adopt_unacked_copies(copy, ctx, info);
+                }
+                return self.finish_count(copy.checkpoint);
+            }
             KeptCopyStep::CheckingAcks(info) => {
                 let is_one_node = copy.destination.is_one_node(ctx);
                 let may_have_crashed = !purge_detector.rules_out_server_crash(is_one_node);
@@ -174,6 +229,26 @@ impl KeptCopyCheck {
     fn finish(&mut self) -> Flow<PartitionQuery> {
         self.is_done = true;
         Break(FeedTransition::ResumeAgain)
+    }
+}
+
+/// Whether the policy `follow` keeps a position in the copy of a removed partition.
+fn keeps_removed_partition(copy: &CopyState<'_>, ctx: &Ctx<'_>) -> bool {
+    copy.history.followed_removal_at().is_some()
+        && copy.history.is_deleted(ctx)
+        && !copy.config.is_balanced()
+        && copy.checkpoint.expected_destination_end() > Some(0)
+}
+
+/// Moves the position past the messages of the known backlog that the destination holds.
+fn adopt_unacked_copies(copy: &mut CopyState<'_>, ctx: &mut Ctx<'_>, info: &TopicInfo) {
+    let map = copy.checkpoint.map();
+    let end = info.partition(copy.config.partition).map(|row| row.end());
+    if let Some(end) = end.min(map.downstream(copy.history.known_end.highest()))
+        && let Some(position) = map.upstream(end).filter(|it| *it > copy.checkpoint.position())
+    {
+        copy.checkpoint.adopt_compared_position(ctx, position, end, None);
+        copy.checkpoint.mark_changed(ctx);
     }
 }
 

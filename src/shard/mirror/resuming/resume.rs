@@ -10,14 +10,16 @@
 //! gives the upstream position. An unexpected end is accepted only if it lasts; see `end_check`.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::ack_check::AckCheck;
 use super::compare::{ComparisonOutcome, LogTailComparison};
 use super::end_check::{DestinationEndCheck, ExpectedEnd};
 use super::leader_discovery::{self, LeaderSearch};
-use super::locate::{CopyStart, StartOffsetSearch, StartOffsetSearchStep};
+use super::locate::{StartOffsetSearch, StartOffsetSearchStep};
 use super::new_topic::{self, NewTopicWait};
+use super::overlap::{OverlapCheck, OverlapOutcome};
 use super::poison;
 use super::purge::PurgeDetector;
 use super::query_failure::{handle_failed_query, is_lookup, unexpected_reply};
@@ -30,11 +32,10 @@ use crate::shard::cluster::nodes::Nodes;
 use crate::shard::cluster::quorum::Shown;
 use crate::shard::event::{ConnId, Failure};
 use crate::shard::mirror::checkpoint::MirrorCheckpoint;
-use crate::shard::mirror::copy_state::CopyState;
+use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::copying::read_back::AckedSample;
 use crate::shard::mirror::destination::Destination;
 use crate::shard::mirror::history::{NewCopyCause, describe_older_topic};
-use crate::shard::mirror::known_end::KnownEnd;
 use crate::shard::mirror::parts::{
     FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, report_and_recheck, retry_later,
 };
@@ -61,7 +62,9 @@ enum ResumeStep {
     CheckingAcks(Arc<TopicInfo>),
     Searching(LeaderSearch),
     ReadingTail(TailSearch),
-    Locating(StartOffsetSearch),
+    CheckingOverlap(Box<OverlapCheck>, StartOffsetSearch),
+    /// The new copy will repeat the upstream offsets in the range.
+    Locating(StartOffsetSearch, Range<u64>),
     Comparing(LogTailComparison),
 }
 
@@ -129,7 +132,8 @@ impl Resume {
 
     /// The bytes to borrow for the replies of the next attempt.
     pub fn query_bytes(&self, parts: &MirrorFeedComponents) -> u64 {
-        self.query_size.bytes_to_borrow(&parts.checkpoint)
+        let may_search = parts.upstream.history.is_following_change();
+        if may_search { u64::MAX } else { self.query_size.bytes_to_borrow(&parts.checkpoint) }
     }
 
     /// Whether the feed has seen a sign that the two logs differ, which no resume has ruled out.
@@ -141,8 +145,11 @@ impl Resume {
     }
 
     /// Whether a stop has already told the operator that the destination's copy is not intact.
-    pub fn has_reported_copy(&self) -> bool {
-        self.unresolved_stop.as_ref().is_some_and(|stop| stop.cause != StopCause::HistoryLost)
+    /// Status no longer shows a divergence once the topic `is_deleted`.
+    pub fn has_reported_copy(&self, is_deleted: bool) -> bool {
+        let is_diverged = |stop: &UnresolvedStop| matches!(stop.cause, StopCause::Diverged(_));
+        self.has_stopped_for_lost_destination()
+            || (!is_deleted && self.unresolved_stop.as_ref().is_some_and(is_diverged))
     }
 
     pub fn awaits_roster(&self) -> bool {
@@ -357,19 +364,33 @@ impl Resume {
                 search.handle_reply(polled)?;
                 self.continue_tail_search(copy, ctx, search)
             }
-            ResumeStep::Locating(mut search) => {
-                match search.handle_reply(copy.history, ctx, polled)? {
-                    StartOffsetSearchStep::Poll(from) => {
-                        self.continue_start_offset_search(search, from)
+            ResumeStep::CheckingOverlap(mut check, search) => {
+                match check.handle_reply(copy, ctx.now.mono, polled)? {
+                    OverlapOutcome::Poll(query) => {
+                        self.step = ResumeStep::CheckingOverlap(check, search);
+                        Continue(ResumeAction::Query(query))
                     }
+                    OverlapOutcome::Repeats(repeats) => {
+                        self.locate(search.first_poll(), search, repeats)
+                    }
+                    OverlapOutcome::Refused(why) => {
+                        copy.history.refuse_change(copy.checkpoint, &why)
+                    }
+                }
+            }
+            ResumeStep::Locating(mut search, repeats) => {
+                match search.handle_reply(copy.history, ctx, polled)? {
+                    StartOffsetSearchStep::Poll(from) => self.locate(from, search, repeats),
                     StartOffsetSearchStep::Found(start) => {
-                        let is_unanchored =
-                            start.offset > 0 && start.message_before_start.is_none();
-                        let flow = self.start_copy(copy, ctx, start, search.destination_end_offset);
-                        if is_unanchored {
-                            copy.history.known_end.set_backlog_head(polled);
-                        }
-                        flow
+                        let end = search.destination_end_offset;
+                        let target = CopyTarget {
+                            created_at: self.destination_created_at,
+                            end,
+                            messages_appended_after_loss: self.messages_appended_after_loss,
+                            repeats,
+                        };
+                        copy.start_copy(ctx, start, target, polled);
+                        self.finish(end).map_break(|_| FeedTransition::CopyStarted(end))
                     }
                 }
             }
@@ -625,6 +646,11 @@ impl Resume {
         let first = tail.hole.and_then(Hole::log_start_offset);
         self.end_check.restart();
         self.messages_appended_after_loss = end - first.unwrap_or(0);
+        let is_reported = self.has_reported_copy(false);
+        if !is_reported && self.is_same_topic(copy) && self.may_have_crashed(copy.destination, ctx)
+        {
+            copy.report_lost_earlier_logs(ctx, end);
+        }
         if copy.is_new_copy() {
             return self.begin_start_offset_search(copy, end);
         }
@@ -719,16 +745,22 @@ impl Resume {
         let CopyState { config, checkpoint, history, .. } = copy;
         let search =
             StartOffsetSearch::new(config, checkpoint, history, end, self.is_same_topic(copy))?;
-        let from = search.first_poll();
-        self.continue_start_offset_search(search, from)
+        let Some((check, query)) =
+            OverlapCheck::begin(copy, end, self.query_size.exceeds_reserve())
+        else {
+            return self.locate(search.first_poll(), search, 0..0);
+        };
+        self.step = ResumeStep::CheckingOverlap(Box::new(check), search);
+        Continue(ResumeAction::Query(query))
     }
 
-    fn continue_start_offset_search(
+    fn locate(
         &mut self,
-        search: StartOffsetSearch,
         from: PollFrom,
+        search: StartOffsetSearch,
+        repeats: Range<u64>,
     ) -> Flow<ResumeAction> {
-        self.step = ResumeStep::Locating(search);
+        self.step = ResumeStep::Locating(search, repeats);
         Continue(ResumeAction::Query(PartitionQuery::single_message(RequestPurpose::Locate, from)))
     }
 
@@ -737,36 +769,6 @@ impl Resume {
         copy.checkpoint
             .entry_with_position()
             .is_some_and(|entry| entry.downstream_created_at == self.destination_created_at)
-    }
-
-    fn start_copy(
-        &mut self,
-        copy: &mut CopyState<'_>,
-        ctx: &Ctx<'_>,
-        at: CopyStart,
-        end: u64,
-    ) -> Flow<ResumeAction> {
-        let upstream = copy.history.topic_created_at();
-        let CopyStart { offset: start, message_before_start: anchor, forgotten_position } = at;
-        copy.history.forget_short_log();
-        if copy.history.new_copy_cause.take() == Some(NewCopyCause::Refill)
-            && copy.checkpoint.state_entry().upstream_created_at == upstream
-        {
-            copy.checkpoint.restart_after_destination_loss(
-                ctx,
-                start,
-                end,
-                self.messages_appended_after_loss,
-                self.destination_created_at,
-            );
-        } else {
-            copy.history.known_end = KnownEnd::default();
-            copy.checkpoint.mark_outdated_gaps(upstream);
-            copy.checkpoint.start_copy(start, end, upstream, self.destination_created_at);
-            copy.checkpoint.set_message_before_start(anchor);
-            copy.checkpoint.record_gap_of_reset(ctx, forgotten_position);
-        }
-        self.finish(end).map_break(|_| FeedTransition::CopyStarted(end))
     }
 
     fn begin_comparison(
