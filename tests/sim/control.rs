@@ -18,7 +18,7 @@ use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
 use crate::control::saved::{SavedSource, mirror_start, misplaced_topics, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::cluster::view::ClusterView;
-use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
+use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::pipeline::Pipeline;
@@ -67,9 +67,9 @@ struct Source {
     lines: [Line; 2],
     /// The last node has refused a change or left a call unanswered: the next one is the leader.
     wants_leader: [bool; 2],
-    /// By side, the node that the latest view has in use.
-    nodes_in_use: [Option<Arc<str>>; 2],
-    /// By side, whether the connection was opened before that node was chosen.
+    /// By side, the node of the latest connection.
+    places: [Option<Place>; 2],
+    /// By side, whether the connection leads to another node than the view has in use.
     is_outdated: [bool; 2],
     /// The upstream partitions that have got a feed.
     found: BTreeSet<(TopicName, u32)>,
@@ -187,7 +187,7 @@ impl Control {
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
-                nodes_in_use: [None, None],
+                places: [None, None],
                 is_outdated: [false; 2],
                 found: BTreeSet::new(),
                 unsent: Default::default(),
@@ -307,8 +307,8 @@ impl Control {
     /// Takes a new view of the cluster on one side of the mirrors.
     pub fn handle_view(&mut self, side: usize, view: &ClusterView) {
         for source in &mut self.sources {
-            source.is_outdated[side] |= source.nodes_in_use[side] != view.in_use;
-            source.nodes_in_use[side].clone_from(&view.in_use);
+            let known = view.node_in_use().zip(source.places[side].as_ref());
+            source.is_outdated[side] |= known.is_some_and(|(node, place)| !node.is_at(place));
             if let Some(machine) = &mut source.machine
                 && side == Side::Upstream as usize
             {
@@ -422,7 +422,10 @@ impl Control {
                 }
                 return self.begin(world, index);
             }
-            Input::ConnUp { conn, .. } => source.lines[conn.0 as usize] = Line::Up,
+            Input::ConnUp { conn, place, .. } => {
+                source.lines[conn.0 as usize] = Line::Up;
+                source.places[conn.0 as usize] = Some(place);
+            }
             Input::ConnDown { conn, cause } => {
                 let side = conn.0 as usize;
                 if std::mem::replace(&mut source.lines[side], Line::Down) == Line::Dialling {
