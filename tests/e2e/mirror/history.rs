@@ -92,9 +92,18 @@ fn another_history_stops_the_copy_and_leaves_the_destination_alone() {
 
 #[test]
 fn another_history_is_copied_behind_the_old_one_when_told_so() {
+    assert_copied_behind_the_old_history("restart");
+}
+
+#[test]
+fn a_history_of_new_messages_is_followed() {
+    assert_copied_behind_the_old_history("follow");
+}
+
+fn assert_copied_behind_the_old_history(policy: &str) {
     let pair = Pair::start();
     each(&possible_cases(), |case| {
-        let (rig, mut daemon) = changed(&pair, case, "restart");
+        let (rig, mut daemon) = changed(&pair, case, policy);
         rig.ends_at(&mut daemon, 0, 100 + case.messages);
         let feed = eventually(limit(), "the position", || {
             daemon.feed(&rig.topic, 0).filter(|feed| feed["position"] == case.messages)
