@@ -43,6 +43,7 @@ pub(crate) async fn examine<'a>(
         moving: Some(&moving),
         mode,
     };
+    let rules = Rules { follows: options.follows_history, ..rules };
     let rules = rules.with_standalone(&options.standalone_consumers);
     let copies = &RefCell::new(copies);
     let scope = SyncScope { upstream: up, destination: down, copies, is_cancelled: &|| false };

@@ -29,6 +29,10 @@ pub(crate) struct CutoverConcern {
     pub kind: &'static str,
     /// What was seen, and what to do.
     pub detail: String,
+    /// How many consumer groups an `offsets` entry is about. Without it, the entry only says that
+    /// a cluster or a topic cannot be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    groups: Option<usize>,
     /// What the entry is about, if its detail has values that change between checks.
     #[serde(skip)]
     subject: Option<String>,
@@ -50,7 +54,7 @@ pub(crate) struct CutoverReadiness {
 
 impl CutoverReadiness {
     pub fn add(&mut self, is_obstacle: bool, kind: &'static str, detail: String) {
-        self.list(is_obstacle).push(CutoverConcern { kind, detail, subject: None });
+        self.list(is_obstacle).push(CutoverConcern { kind, detail, groups: None, subject: None });
     }
 
     /// Adds an obstacle or a warning about `subject`. The subject identifies the entry, so it does
@@ -62,7 +66,12 @@ impl CutoverReadiness {
         subject: String,
         detail: String,
     ) {
-        self.list(is_obstacle).push(CutoverConcern { kind, detail, subject: Some(subject) });
+        self.list(is_obstacle).push(CutoverConcern {
+            kind,
+            detail,
+            groups: None,
+            subject: Some(subject),
+        });
     }
 
     fn list(&mut self, is_obstacle: bool) -> &mut Vec<CutoverConcern> {
@@ -71,6 +80,10 @@ impl CutoverReadiness {
 
     pub fn obstacle(&mut self, kind: &'static str, detail: String) {
         self.add(true, kind, detail);
+    }
+
+    pub fn offsets_obstacle(&mut self, groups: Option<usize>, detail: String) {
+        self.obstacles.push(CutoverConcern { kind: kind::OFFSETS, detail, groups, subject: None });
     }
 
     pub fn warn(&mut self, kind: &'static str, detail: String) {
@@ -100,6 +113,7 @@ impl CutoverReadiness {
                     short.push(CutoverConcern {
                         kind: same[0].kind,
                         detail,
+                        groups: None,
                         subject: Some(String::new()),
                     });
                 }

@@ -185,6 +185,7 @@ pub(super) struct Readiness {
 pub(super) struct Concern {
     pub kind: Text,
     pub detail: Text,
+    pub groups: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -176,13 +176,16 @@ fn durability_warning(source: &Source) -> Option<String> {
 fn readiness(source: &Source) -> Option<String> {
     let lists =
         [("obstacle", &source.readiness.obstacles), ("warning", &source.readiness.warnings)];
-    // Every mirror has the first warning, and the other two only repeat an outage.
+    // Every mirror has the first warning, and the other two only repeat an outage, unless they are
+    // about particular groups.
     let hidden: &[&str] = match problems::has_outage(source) {
         true => &[kind::STANDALONE_CONSUMERS, kind::OFFSETS, kind::CHECK_FAILED],
         false => &[kind::STANDALONE_CONSUMERS],
     };
     let lines = lists.into_iter().flat_map(|(label, list)| {
-        let shown = list.iter().filter(move |concern| !hidden.contains(&&*concern.kind));
+        let shown = list
+            .iter()
+            .filter(move |concern| concern.groups > 0 || !hidden.contains(&&*concern.kind));
         shown.map(move |concern| format!("\n  {label} ({}): {}", concern.kind, concern.detail))
     });
     let lines: String = lines.collect();

@@ -126,7 +126,16 @@ impl Copies {
 
     /// Whether what was translated in `epoch` still holds.
     pub(super) fn is_current(&self, topic: &TopicPlan, partition: u32, epoch: u64) -> bool {
-        let copied = self.0.get(topic).and_then(|it| it.get(&partition)?.as_ref());
-        copied.is_some_and(|copied| copied.epoch == epoch)
+        self.in_epoch(topic, partition, epoch).is_some()
+    }
+
+    /// The partition as it is now, unless it has left `epoch` or cannot be relied on.
+    pub(super) fn in_epoch(
+        &self,
+        topic: &TopicPlan,
+        partition: u32,
+        epoch: u64,
+    ) -> Option<&CopiedPartition> {
+        self.0.get(topic)?.get(&partition)?.as_ref().filter(|copied| copied.epoch == epoch)
     }
 }

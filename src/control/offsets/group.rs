@@ -1,4 +1,4 @@
-//! Advances the offsets of one consumer group, or of one standalone consumer, at the destination.
+//! Moves the offsets of one consumer group, or of one standalone consumer, at the destination.
 //!
 //! ```text
 //! create ─▶ compare all ─▶ join ─▶ identify ─▶ read all ─▶ count members ─▶ store all ─▶ leave
@@ -10,12 +10,13 @@
 //! offsets need no membership.
 
 use super::pass::{JoinedGroup, OffsetSyncPass, PassInterruption};
+use super::receipts::{OffsetKey, Receipts};
 use super::report::{GroupReport, Move, OffsetSyncOutcome, describe};
 use crate::admin_client::{AdminError, BUSY_PAUSES, ClusterAdmin, MAX_IN_FLIGHT, side_by_side};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
-use crate::iggy_wire::ServerError;
+use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::management::{Call, Consumer};
 
 /// The groups that are synced at once where joins and leaves go one after another. A real consumer
@@ -38,6 +39,8 @@ pub(super) struct WantedOffset {
     pub offset: Option<u64>,
     /// A greater offset would skip a message. Otherwise the consumer has read beyond the copy.
     pub is_exact: bool,
+    /// Upstream has shown no offset, so the consumer belongs at the start of the present history.
+    pub is_absent_upstream: bool,
 }
 
 /// What happens to an offset that is greater than the wanted one.
@@ -46,6 +49,8 @@ pub(super) enum IfAhead {
     Refuse,
     Keep,
     Rewind,
+    /// It is rewound if the sync has stored it, and refused otherwise.
+    Follow,
 }
 
 /// Why the remaining offsets of a group are not moved.
@@ -73,8 +78,13 @@ struct Postponed {
 pub(super) struct GroupSync<'a, A> {
     pub pass: &'a OffsetSyncPass<'a, A>,
     pub topic: &'a TopicPlan,
-    /// Of the destination topic.
-    pub created_at: u64,
+    /// The destination topic.
+    pub copy: &'a TopicInfo,
+    pub receipts: Receipts,
+    /// Upstream does not have the group.
+    pub is_orphan: bool,
+    /// The destination keeps external offsets for the group.
+    pub may_be_external: bool,
     pub if_ahead: IfAhead,
     /// The group had members at the destination, so its offsets are only compared.
     pub has_members: bool,
@@ -89,9 +99,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         let turns = if is_serial { MAX_IN_FLIGHT / SERIAL_GROUPS } else { 1 };
         let _turn = pass.group_turns.acquire_many(turns as u32).await;
         let synced = self.sync(wanted).await;
-        if matches!(self.report.consumer, Consumer::Group(_)) {
-            pass.leave(&self.membership()).await;
-        }
+
         let outcome = match synced {
             Ok(()) => OffsetSyncOutcome::Synced,
             Err(GroupStop::GaveUp(outcome)) => outcome,
@@ -113,53 +121,65 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             return Ok(());
         }
         if self.report.is_new {
-            self.create().await?;
+            self.pass.create_group(&self.topic.downstream, &self.report.consumer.name()).await?;
+        }
+        if self.is_orphan && self.follow_deletion().await? {
+            return Ok(());
         }
         // These reads take turns with the stores, or a store would wait behind thousands of them
         // after its offset was checked.
-        let (pass, mut differing) = (self.pass, Vec::new());
+        let mut compared = Vec::new();
         for part in wanted.chunks(MAX_IN_FLIGHT) {
-            let _turn = pass.store_turns.acquire_many(part.len() as u32).await;
-            differing.extend(self.differing(part).await?);
+            let _turn = self.pass.store_turns.acquire_many(part.len() as u32).await;
+            compared.extend(self.compare(part).await?);
         }
-        if differing.is_empty() {
-            Ok(())
-        } else if self.has_members {
-            Err(GroupStop::GaveUp(OffsetSyncOutcome::Active))
-        } else if is_dry {
+        if self.may_follow_back(&compared).await? && self.confirm_absent_offsets(&compared).await {
+            self.if_ahead = IfAhead::Follow;
+        }
+        let mut differing = compared.clone();
+        differing.retain(|(wanted, stored)| self.must_move(*wanted, *stored));
+        if self.has_members && !differing.is_empty() {
+            return Err(GroupStop::GaveUp(OffsetSyncOutcome::Active));
+        }
+        if self.has_members || is_dry {
             self.report.moves.extend(differing.iter().map(|(wanted, from)| wanted.moved(*from)));
-            Ok(())
-        } else {
-            self.move_offsets(differing.into_iter().map(|(wanted, _)| wanted).collect()).await
+            return Ok(());
         }
+        let moves: Vec<_> = differing.into_iter().map(|(wanted, _)| wanted).collect();
+        let announced = self.announce(&compared, &moves).await?;
+        if moves.is_empty() {
+            return Ok(());
+        }
+        let moved = self.move_offsets(moves.clone()).await;
+        if matches!(self.report.consumer, Consumer::Group(_)) {
+            self.pass.leave(&self.membership()).await;
+        }
+        if self.report.moves.len() == moves.len() {
+            self.write_receipts(&[&announced]).await?;
+        }
+        moved
     }
 
-    async fn create(&self) -> Result<(), PassInterruption> {
-        let JoinedGroup { topic: TopicName { stream, topic }, group } = self.membership();
-        let create = Call::CreateGroup { stream, topic, group };
-        match self.pass.request(self.pass.scope.destination.call(&create)).await {
-            Err(PassInterruption::Failed(error))
-                if error.refusal().is_some_and(ServerError::is_exists) =>
-            {
-                Ok(())
-            }
-            created => created.map(drop),
-        }
-    }
-
-    /// Reads the offsets at the destination. Returns those that must move, each with its value.
-    async fn differing(
-        &mut self,
+    /// Returns each offset with its value at the destination.
+    async fn compare(
+        &self,
         wanted: &[WantedOffset],
     ) -> Result<Vec<(WantedOffset, Option<u64>)>, PassInterruption> {
-        let read = self.pass.request_each(wanted, async |wanted| {
-            let consumer = self.report.consumer.of_kind(wanted.is_external);
+        let keys: Vec<_> = wanted.iter().map(|wanted| wanted.key()).collect();
+        Ok(wanted.iter().copied().zip(self.read_offsets(&keys).await?).collect())
+    }
+
+    /// Reads the consumer's offsets at the destination.
+    pub async fn read_offsets(
+        &self,
+        keys: &[OffsetKey],
+    ) -> Result<Vec<Option<u64>>, PassInterruption> {
+        let read = self.pass.request_each(keys, async |key| {
+            let consumer = self.report.consumer.of_kind(key.is_external);
             let destination = self.pass.scope.destination;
-            destination.offset(&self.topic.downstream, wanted.partition, consumer).await
+            destination.offset(&self.topic.downstream, key.partition, consumer).await
         });
-        let stored = read.await?;
-        let both = wanted.iter().copied().zip(stored);
-        Ok(both.filter(|(wanted, stored)| self.must_move(*wanted, *stored)).collect())
+        read.await
     }
 
     /// A store that is refused for a moment begins again with its read, because a consumer may
@@ -191,7 +211,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     async fn identify(&self) -> Result<(), GroupStop> {
         let lookup = self.pass.scope.destination.topic(&self.topic.downstream);
         match self.pass.request(lookup).await? {
-            Some(info) if info.created_at == self.created_at => Ok(()),
+            Some(info) if info.created_at == self.copy.created_at => Ok(()),
             _ => {
                 let why = "destination: the topic was replaced".to_owned();
                 Err(GroupStop::GaveUp(OffsetSyncOutcome::Failed(why)))
@@ -206,7 +226,8 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     ) -> Result<(), GroupStop> {
         let pass = self.pass;
         let _turn = pass.store_turns.acquire_many(part.len() as u32).await;
-        let mut moves = self.differing(part).await?;
+        let mut moves = self.compare(part).await?;
+        moves.retain(|(wanted, stored)| self.must_move(*wanted, *stored));
         if moves.iter().any(|(wanted, _)| self.needs_membership(*wanted)) {
             match self.members().await? {
                 0 => {
@@ -287,12 +308,13 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
 
     /// Records an offset that is ahead and stays so.
     fn must_move(&mut self, wanted: WantedOffset, stored: Option<u64>) -> bool {
-        if stored <= wanted.offset || !wanted.is_exact {
+        if !wanted.is_passed_by(stored) {
             return stored < wanted.offset;
         }
         match self.if_ahead {
             IfAhead::Rewind => return true,
-            IfAhead::Refuse => self.report.note(OffsetSyncOutcome::Ahead),
+            IfAhead::Follow if self.receipts.explain(wanted.key(), stored) => return true,
+            IfAhead::Follow | IfAhead::Refuse => self.report.note(OffsetSyncOutcome::Ahead),
             IfAhead::Keep => {}
         }
         self.report.ahead.push(wanted.moved(stored));
@@ -313,6 +335,15 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
 }
 
 impl WantedOffset {
+    pub fn key(self) -> OffsetKey {
+        OffsetKey { partition: self.partition, is_external: self.is_external }
+    }
+
+    /// Whether a consumer with this offset at the destination would skip a message.
+    pub fn is_passed_by(self, stored: Option<u64>) -> bool {
+        self.is_exact && stored > self.offset
+    }
+
     fn moved(self, from: Option<u64>) -> Move {
         Move { partition: self.partition, from, to: self.offset }
     }

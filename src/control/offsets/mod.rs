@@ -4,10 +4,15 @@
 //! them through the offset maps ([`copies`]), and advances the destination's group where that is
 //! needed and allowed ([`group`]). [`OffsetSyncRounds`] keeps the results of the passes that
 //! [`task`] repeats in the daemon.
+//!
+//! Under `on_history_changed = "follow"` a pass also rewinds and deletes groups ([`follow`]), if
+//! their [`receipts`] show that nobody else has written them.
 
 mod copies;
+mod follow;
 mod group;
 mod pass;
+mod receipts;
 mod report;
 mod rounds;
 pub(super) mod task;
@@ -19,6 +24,7 @@ pub(crate) use self::copies::Copies;
 use self::group::IfAhead;
 pub(crate) use self::pass::SyncScope;
 use self::pass::{OffsetSyncPass, PassMemory};
+pub(crate) use self::receipts::is_receipt;
 pub(crate) use self::report::Report;
 pub(crate) use self::rounds::OffsetSyncRounds;
 use crate::admin_client::ClusterAdmin;
@@ -37,6 +43,10 @@ pub(crate) struct Rules {
     pub is_dry: bool,
     /// It moves a consumer that is ahead at the destination back to upstream's position.
     pub rewinds: bool,
+    /// It rewinds or deletes a consumer as upstream has, if only the sync has written it.
+    pub follows: bool,
+    /// The copies advance during the pass, so it waits briefly for one that a consumer has passed.
+    pub awaits_copies: bool,
     /// The names of the consumers that may be ahead, and stay so.
     pub kept: Vec<String>,
     pub standalone: Vec<Consumer>,

@@ -22,8 +22,11 @@ use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin, MAX_IN_FLIG
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::control::provision::Side;
+use crate::iggy_wire::ServerError;
 use crate::iggy_wire::management::Call;
 
+/// The refusals that mean that there is no such group.
+const NO_SUCH_GROUP: [u32; 2] = [5000, 5003];
 /// The refusals of a leave that mean that there is no such group or member.
 const NOT_A_MEMBER: [u32; 3] = [5000, 5003, 5006];
 
@@ -68,6 +71,8 @@ pub(super) struct OffsetSyncPass<'a, A> {
     pub group_turns: Semaphore,
     /// Bounds the offsets between their last read and their store, which keeps that time short.
     pub store_turns: Semaphore,
+    /// Whether topics still wait for their copies. That ends once one has waited in vain.
+    pub awaits_copies: Cell<bool>,
     /// Why the pass has ended early. The first cause stands for those that follow from it.
     problem: std::cell::OnceCell<String>,
 }
@@ -80,6 +85,7 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
             memory,
             group_turns: Semaphore::new(MAX_IN_FLIGHT),
             store_turns: Semaphore::new(2 * MAX_IN_FLIGHT),
+            awaits_copies: Cell::new(rules.awaits_copies),
             problem: std::cell::OnceCell::new(),
         }
     }
@@ -146,6 +152,43 @@ impl<'a, A: ClusterAdmin> OffsetSyncPass<'a, A> {
             Some(self.request(request(item)).await.inspect_err(|_| has_failed.set(true)))
         });
         answers.await.into_iter().flatten().collect()
+    }
+
+    /// Creates a group at the destination, unless it exists.
+    pub async fn create_group(
+        &self,
+        topic: &TopicName,
+        name: &str,
+    ) -> Result<(), PassInterruption> {
+        let TopicName { stream, topic } = topic.clone();
+        let create = Call::CreateGroup { stream, topic, group: name.into() };
+        match self.request(self.scope.destination.call(&create)).await {
+            Err(PassInterruption::Failed(error))
+                if error.refusal().is_some_and(ServerError::is_exists) =>
+            {
+                Ok(())
+            }
+            created => created.map(drop),
+        }
+    }
+
+    /// Deletes receipts at the destination, unless another member has done so.
+    pub async fn delete_receipts(
+        &self,
+        topic: &TopicName,
+        names: &[String],
+    ) -> Result<(), PassInterruption> {
+        let is_gone =
+            |error: ServerError| error.is_not_found() || NO_SUCH_GROUP.contains(&error.code);
+        let deleted = self.request_each(names, async |name| {
+            let TopicName { stream, topic } = topic.clone();
+            let delete = Call::DeleteGroup { stream, topic, group: name.as_str().into() };
+            match self.scope.destination.call(&delete).await {
+                Err(error) if error.refusal().is_some_and(is_gone) => Ok(()),
+                deleted => deleted.map(drop),
+            }
+        });
+        deleted.await.map(drop)
     }
 
     /// [`OffsetSyncPass::leave`] must follow, also if this fails.

@@ -1,5 +1,6 @@
 //! The result of one pass of the offset sync, and the messages that describe its failures.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::admin_client::AdminError;
@@ -21,6 +22,8 @@ pub(crate) struct Report {
     pub has_shorter_copy: bool,
     /// Why groups are missing from the report: a cluster or a topic could not be read.
     pub problems: Vec<String>,
+    /// The upstream topics whose consumers were not all compared with the destination.
+    pub unexamined: BTreeSet<TopicName>,
 }
 
 /// A copy with more partitions than its upstream topic.
@@ -29,8 +32,8 @@ pub(crate) struct WiderCopy {
     pub topic: TopicName,
     /// Upstream's and the destination's.
     pub counts: (u32, u32),
-    /// A consumer has messages left to read.
-    pub has_unread: bool,
+    /// A consumer has messages left to read, and the mirror does not follow removed partitions.
+    pub is_obstacle: bool,
 }
 
 /// One group or standalone consumer of one topic. In a dry run it says what would be done.
@@ -96,6 +99,21 @@ impl GroupReport {
         )
     }
 
+    /// What to do about a consumer that is ahead. Only the first step helps before a disaster.
+    fn ahead_advice(&self) -> String {
+        let what = if matches!(self.consumer, Consumer::Group(_)) { "it" } else { "its offsets" };
+        format!(
+            "if no client has moved there and upstream is still reachable, delete {what} at the \
+             destination now, and the next sync stores upstream's position. Otherwise `tidegate \
+             cutover --rewind-groups` sets it to that position, which also needs upstream, and \
+             `--keep-group NAME` accepts it"
+        )
+    }
+
+    fn is_about_the_same(&self, other: &GroupReport) -> bool {
+        self.topic == other.topic && self.consumer == other.consumer
+    }
+
     /// Keeps the worse outcome.
     pub(super) fn note(&mut self, outcome: OffsetSyncOutcome) {
         self.outcome = outcome.max(self.outcome.clone());
@@ -110,13 +128,43 @@ impl Report {
         self.wider.extend(other.wider);
         self.has_shorter_copy |= other.has_shorter_copy;
         self.problems.extend(other.problems);
+        self.unexamined.extend(other.unexamined);
+    }
+
+    /// Keeps what an `earlier` pass has found in the topics that this one could not examine.
+    pub(super) fn carry_over(&mut self, earlier: Report) {
+        for known in earlier.groups {
+            let is_finding = known.outcome > OffsetSyncOutcome::Behind || known.unread_missing > 0;
+            if !is_finding || !self.unexamined.contains(&known.topic) {
+                continue;
+            }
+            match self.groups.iter_mut().find(|it| it.is_about_the_same(&known)) {
+                None => self.groups.push(known),
+                Some(_) if matches!(known.outcome, OffsetSyncOutcome::Failed(_)) => {}
+                Some(group) => *group = known,
+            }
+        }
+        for known in earlier.orphans.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
+            if !self.orphans.iter().any(|it| it.is_about_the_same(&known)) {
+                self.orphans.push(known);
+            }
+        }
+        for known in earlier.wider.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
+            if self.wider.iter().all(|it| it.topic != known.topic) {
+                self.wider.push(known);
+            }
+        }
     }
 
     /// The problems, then the failed groups. Names are escaped.
     pub fn failures(&self) -> impl Iterator<Item = String> {
+        self.problems.iter().cloned().chain(self.failed_groups())
+    }
+
+    fn failed_groups(&self) -> impl Iterator<Item = String> {
         let failed =
             self.groups.iter().filter(|it| matches!(it.outcome, OffsetSyncOutcome::Failed(_)));
-        self.problems.iter().cloned().chain(failed.map(GroupReport::to_string))
+        failed.map(GroupReport::to_string)
     }
 
     pub fn counts(&self) -> OffsetCounts {
@@ -143,12 +191,12 @@ impl Report {
         let advice = "stop its members there, or delete the group there if no member is running \
                       and upstream is still reachable to supply its offsets again";
         let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
-        let failures: Vec<String> = self.failures().chain(active).collect();
-        if !failures.is_empty() {
-            report.obstacle(
-                kind::OFFSETS,
-                format!("offsets are not synced ({})", list(&failures, "; ")),
-            );
+        let unsynced: Vec<String> = self.failed_groups().chain(active).collect();
+        for (causes, groups) in [(&self.problems, None), (&unsynced, Some(unsynced.len()))] {
+            if !causes.is_empty() {
+                let detail = format!("offsets are not synced ({})", list(causes, "; "));
+                report.offsets_obstacle(groups, detail);
+            }
         }
         let behind: Vec<String> = with(OffsetSyncOutcome::Behind).map(GroupReport::name).collect();
         if !behind.is_empty() {
@@ -160,8 +208,7 @@ impl Report {
         }
         for group in &self.groups {
             if group.outcome == OffsetSyncOutcome::Ahead {
-                let fix = "`tidegate cutover --rewind-groups` sets it to upstream's position, and \
-                           `--keep-group NAME` accepts it";
+                let fix = group.ahead_advice();
                 let seen = group.ahead_text();
                 let detail = format!("{seen}, and would skip messages: {fix}");
                 report.add_about(true, kind::GROUP_AHEAD, group.name(), detail);
@@ -187,14 +234,15 @@ impl Report {
             );
             report.warn(kind::GROUP_ONLY_AT_DESTINATION, detail);
         }
-        for WiderCopy { topic, counts: (up, down), has_unread } in &self.wider {
+        for WiderCopy { topic, counts: (up, down), is_obstacle } in &self.wider {
             let detail = format!(
                 "the partition count of {} differs, with {down} partitions at the destination and \
                  {up} upstream, so a key's new messages can overtake its unread ones: let the \
-                 consumers read to the end upstream, or delete the extra partitions",
+                 consumers read to the end upstream, or delete the extra partitions if nobody \
+                 needs their messages",
                 topic.to_string().escape_debug()
             );
-            report.add(*has_unread, kind::PARTITION_COUNT, detail);
+            report.add(*is_obstacle, kind::PARTITION_COUNT, detail);
         }
         report
     }

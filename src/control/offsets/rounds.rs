@@ -24,6 +24,8 @@ struct RoundResults {
     figures: OffsetFigures,
     condition: Option<Condition>,
     checked: RepeatedCheck,
+    /// The last report, with the earlier findings that it could not check.
+    known: Report,
 }
 
 impl OffsetSyncRounds {
@@ -67,14 +69,13 @@ impl OffsetSyncRounds {
         results.figures.rounds += 1;
         let stored = report.groups.iter().map(|group| group.moves.len() as u64);
         results.figures.stored += stored.sum::<u64>();
-        if is_cut.get() { Vec::new() } else { results.update(&report, now()) }
+        if is_cut.get() { Vec::new() } else { results.update(report, now()) }
     }
 }
 
 impl RoundResults {
     /// Takes the report of a whole pass, and returns the new entries of the readiness report.
-    fn update(&mut self, report: &Report, now: Now) -> Vec<CutoverConcern> {
-        self.figures.groups = report.counts();
+    fn update(&mut self, mut report: Report, now: Now) -> Vec<CutoverConcern> {
         let completed_at = report.problems.is_empty().then_some(now.wall.0);
         self.figures.completed_at = completed_at.or(self.figures.completed_at);
         let mut failures = report.failures();
@@ -86,6 +87,9 @@ impl RoundResults {
             let fresh = condition(reason::OFFSETS_NOT_SYNCED, detail, now);
             Condition { since: self.condition.as_ref().map_or(fresh.since, |it| it.since), ..fresh }
         });
-        self.checked.update(report.readiness(), completed_at)
+        report.carry_over(std::mem::take(&mut self.known));
+        self.known = report;
+        self.figures.groups = self.known.counts();
+        self.checked.update(self.known.readiness(), completed_at)
     }
 }

@@ -28,7 +28,9 @@ pub(in crate::control) struct OffsetSync {
 impl OffsetSync {
     /// `None` if the mirror does not sync offsets.
     pub fn new(options: &MirrorOptions) -> Option<OffsetSync> {
-        let rules = Rules::default().with_standalone(&options.standalone_consumers);
+        let rules =
+            Rules { follows: options.follows_history, awaits_copies: true, ..Rules::default() };
+        let rules = rules.with_standalone(&options.standalone_consumers);
         Some(OffsetSync {
             copies: RefCell::default(),
             rounds: OffsetSyncRounds::new(rules),

@@ -16,6 +16,8 @@ use crate::iggy_wire::{Reply, Request, TopicInfo};
 use crate::shard::event::{CallError, Failure};
 use crate::time::Now;
 
+mod following;
+
 type Ending = Result<Answer, CallError>;
 
 const SIDES: [Side; 2] = [Side::Upstream, Side::Downstream];
@@ -137,7 +139,10 @@ impl Servers {
                 let created_at = 1 + u64::from(self.is_replaced[side as usize]);
                 return Ok(Answer::Plain(Reply::Topic(Some(topic_info(created_at)))));
             }
-            Call::CreateGroup { .. } => _ = self.g(side),
+            Call::CreateGroup { group, .. } => {
+                self.groups[side as usize].entry(group.to_string()).or_default();
+            }
+            Call::DeleteGroup { group, .. } => _ = self.groups[side as usize].remove(&*group),
             Call::JoinGroup { .. } => self.g(side).is_joined = true,
             Call::LeaveGroup { .. } => self.g(side).is_joined = false,
             Call::StoreOffset { .. } if !self.g(side).is_joined => return refused(5009),
@@ -312,6 +317,46 @@ fn an_offset_ahead_of_the_copy_is_capped_and_finished_later() {
 }
 
 #[test]
+fn a_group_that_reads_live_traffic_is_behind_only_if_the_copy_does_not_reach_it() {
+    for (position, behind) in [(5, 0), (4, 1)] {
+        let rounds = OffsetSyncRounds::new(Rules { awaits_copies: true, ..Rules::default() });
+        let live = copies(1, 2);
+        let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
+        Servers::new().serve(&live, usize::MAX, round, |_, _, _| {
+            live.swap(&copies(1, position));
+            None
+        });
+        assert_eq!(rounds.figures().groups.behind, behind);
+    }
+}
+
+#[test]
+fn an_outage_or_a_stopped_feed_keeps_the_known_obstacles() {
+    for (offset, consumers) in [(11, 1), (17, 0)] {
+        let mut servers = Servers::new();
+        let rounds = rounds();
+        let copies = copies(1, 10);
+        *servers.g(Side::Downstream) = Group { offset: Some(offset), consumers, is_joined: false };
+        servers.round(&rounds, &copies, usize::MAX);
+        let known = rounds.checked().report().obstacles;
+        for lost in SIDES {
+            let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
+            servers.serve(&copies, usize::MAX, round, |_, side, _| {
+                (side == lost).then_some(Err(CallError::Failed(Failure::TimedOut)))
+            });
+            assert!(rounds.checked().report().obstacles.contains(&known[0]));
+        }
+        let stopped = RefCell::new(Copies::default());
+        stopped.borrow_mut().set(plan(0), 0, None);
+        servers.round(&rounds, &stopped, usize::MAX);
+        assert_eq!(rounds.checked().report().obstacles, known);
+        servers.groups[1].clear();
+        servers.round(&rounds, &copies, usize::MAX);
+        assert!(rounds.checked().report().obstacles.is_empty());
+    }
+}
+
+#[test]
 fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
     let (mut servers, rounds, many) = (Servers::default(), rounds(), copies(100, 10));
     (0..2).for_each(|_| servers.round(&rounds, &many, usize::MAX));
@@ -414,7 +459,10 @@ fn large_pass(cancel_after: usize) -> (Report, usize) {
                     Answer::Groups((0..5).map(group).collect())
                 }
                 Call::Offset { .. } => Answer::Offset((side == 0).then_some(4)),
-                Call::Plain(_) => Answer::Plain(Reply::Topic(Some(topic_info(1)))),
+                Call::Plain(_) => {
+                    let info = TopicInfo { partitions_count: 12, ..topic_info(1) };
+                    Answer::Plain(Reply::Topic(Some(info)))
+                }
                 Call::JoinGroup { topic, group, .. } => {
                     assert!(joined.insert((topic, group)));
                     Answer::Done

@@ -1,11 +1,13 @@
 //! Syncs the offsets of one topic: reads those of all its consumers upstream, compares them with
-//! the destination's, and advances the destination's where needed.
+//! the destination's, and moves the destination's where needed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::copies::{CopiedPartition, Translated};
 use super::group::{GroupSync, IfAhead, WantedOffset};
 use super::pass::{OffsetSyncPass, PassInterruption};
+use super::receipts::{self, Receipts};
 use super::report::{GroupReport, OffsetSyncOutcome, Report, WiderCopy, describe};
 use crate::admin_client::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::batch::TopicName;
@@ -19,6 +21,9 @@ const OWN_PREFIX: &str = "tidegate.";
 /// The most groups of one topic that are moved at once. Each may store an offset in the same
 /// partition, and a replicated partition of 0.9 queues only so many writes.
 const GROUPS_AT_ONCE: usize = 32;
+/// How often a topic looks whether its copy has reached the consumers, and the pause before a look.
+const COPY_LOOKS: usize = 20;
+const COPY_PAUSE: Duration = Duration::from_millis(100);
 
 struct UpstreamGroup {
     report: GroupReport,
@@ -51,7 +56,7 @@ enum TopicStop {
 pub(super) struct TopicSync<'a, A> {
     pass: &'a OffsetSyncPass<'a, A>,
     topic: &'a TopicPlan,
-    /// As they were before any offset was read.
+    /// Each is of the epoch that it had before any offset was read.
     partitions: Vec<(u32, Option<CopiedPartition>)>,
     groups: Vec<UpstreamGroup>,
     upstream_groups: BTreeSet<String>,
@@ -77,7 +82,11 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     /// to have nothing to report about it. If it `was_plain` lately, only consumers are a reason to
     /// ask the destination.
     pub async fn run(mut self, was_plain: bool) -> (Report, bool) {
-        let outcome = match self.sync(was_plain).await {
+        let synced = self.sync(was_plain).await;
+        if synced.is_err() {
+            self.report.unexamined.insert(self.topic.upstream.clone());
+        }
+        let outcome = match synced {
             Ok(()) => OffsetSyncOutcome::Synced,
             Err(TopicStop::GaveUp(outcome)) => outcome,
             Err(TopicStop::Interrupted(_, PassInterruption::PassEnded)) => {
@@ -112,8 +121,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             groups => groups?,
         };
         self.handle_groups(groups);
+        let has_feeds = !self.partitions.is_empty();
+        let is_halted = has_feeds && self.copied().next().is_none();
         self.read_offsets().await?;
-        let is_halted = !self.partitions.is_empty() && self.copied().next().is_none();
         if is_halted || (was_plain && self.groups.is_empty()) {
             return Err(TopicStop::GaveUp(OffsetSyncOutcome::Behind));
         }
@@ -122,16 +132,43 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         let copy = self.identify(Side::Downstream).await?;
         self.has_seen_destination = true;
         self.compare_topics(&original, &copy);
-        if self.partitions.is_empty() {
+        if has_feeds && self.partitions.is_empty() {
+            // Upstream has removed all the partitions that this member copies.
+            return Ok(());
+        }
+        if self.copied().next().is_none() {
             return Err(TopicStop::GaveUp(OffsetSyncOutcome::Behind));
         }
-        let there = self.list_groups(Side::Downstream).await?;
+        self.handle_shortened_logs(&original);
+        let mut there = self.list_groups(Side::Downstream).await?;
+        self.delete_unowned_receipts(&mut there).await?;
         self.handle_members(&there);
         let groups = std::mem::take(&mut self.groups);
-        let advance = async |group| self.advance(group, &copy).await;
+        let advance = async |group| self.advance(group, &copy, &there).await;
         let advanced = side_by_side_at_most(GROUPS_AT_ONCE, groups, advance).await;
+        if advanced.iter().any(Option::is_none) {
+            self.report.unexamined.insert(self.topic.upstream.clone());
+        }
         self.groups = advanced.into_iter().flatten().collect();
         Ok(())
+    }
+
+    /// Deletes the receipts of consumers that are gone, or all if the pass does not keep them
+    /// current, and takes them out of the destination's groups.
+    async fn delete_unowned_receipts(&self, there: &mut Vec<GroupInfo>) -> Result<(), TopicStop> {
+        let rules = self.pass.rules;
+        let mut owners = Vec::new();
+        if rules.follows {
+            owners.extend(there.iter().map(|group| Consumer::Group(group.name.as_str().into())));
+            owners.extend_from_slice(&rules.standalone);
+        }
+        let unowned = receipts::unowned(there, &owners);
+        there.retain(|group| !unowned.contains(&group.name));
+        if rules.is_dry {
+            return Ok(());
+        }
+        let deleted = self.pass.delete_receipts(&self.topic.downstream, &unowned).await;
+        deleted.map_err(|why| TopicStop::Interrupted(Side::Downstream, why))
     }
 
     async fn list_groups(&self, side: Side) -> Result<Vec<GroupInfo>, TopicStop> {
@@ -150,6 +187,13 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         }
         let answers = self.pass.request_each(&reads, async |read| self.read_offset(read).await);
         let answers = answers.await.map_err(|why| TopicStop::Interrupted(Side::Upstream, why))?;
+        let mut furthest = vec![0; self.partitions.len()];
+        for (read, answer) in reads.iter().zip(&answers) {
+            let next =
+                answer.flatten().map_or(0, |it| it.saturating_add(u64::from(!read.is_external)));
+            furthest[read.partition] = next.max(furthest[read.partition]);
+        }
+        self.await_copies(&furthest).await;
         for (read, answer) in reads.into_iter().zip(answers) {
             let (id, copied) = &mut self.partitions[read.partition];
             if answer.is_none() {
@@ -159,6 +203,29 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             group.handle_offset(*id, copied.as_ref(), read.is_external, answer.flatten());
         }
         Ok(())
+    }
+
+    /// Waits briefly until each partition is copied up to its offset in `furthest`. A consumer of
+    /// live traffic is always beyond the position that a feed has last reported.
+    async fn await_copies(&mut self, furthest: &[u64]) {
+        let scope = self.pass.scope;
+        for _ in 0..COPY_LOOKS {
+            let mut is_reached = true;
+            for ((id, copied), next) in self.partitions.iter_mut().zip(furthest) {
+                let copies = scope.copies.borrow();
+                if let Some(copied) = copied.as_mut().filter(|it| it.position < *next)
+                    && let Some(newer) = copies.in_epoch(self.topic, *id, copied.epoch)
+                {
+                    copied.clone_from(newer);
+                    is_reached &= copied.position >= *next;
+                }
+            }
+            if is_reached || !self.pass.awaits_copies.get() || (scope.is_cancelled)() {
+                return;
+            }
+            scope.upstream.sleep(COPY_PAUSE).await;
+        }
+        self.pass.awaits_copies.set(false);
     }
 
     /// `None` if upstream lacks the partition, which its feed reports.
@@ -172,9 +239,12 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     }
 
     /// Looks the topic up, and fails unless it is the one that the copies belong to.
-    async fn identify(&self, side: Side) -> Result<TopicInfo, TopicStop> {
+    async fn identify(&mut self, side: Side) -> Result<TopicInfo, TopicStop> {
         let info = self.pass.request(self.pass.cluster(side).topic(self.name(side))).await;
         let info = info.map_err(|why| TopicStop::Interrupted(side, why))?;
+        if let (Side::Upstream, Some(original)) = (side, &info) {
+            self.forget_partitions_from(original.partitions_count);
+        }
         let seen = info.as_ref().map(|info| info.created_at);
         let known =
             |copied: &CopiedPartition| [copied.created_at.0, copied.created_at.1][side as usize];
@@ -186,8 +256,41 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         info.ok_or(TopicStop::GaveUp(OffsetSyncOutcome::Behind))
     }
 
-    /// Moves one consumer in the destination topic `copy`. `None` if the pass has ended first.
-    async fn advance(&self, mut group: UpstreamGroup, copy: &TopicInfo) -> Option<UpstreamGroup> {
+    /// Leaves out the partitions that upstream has removed. Their offsets at the destination stay.
+    fn forget_partitions_from(&mut self, count: u32) {
+        self.partitions.retain(|(id, _)| *id < count);
+        for group in &mut self.groups {
+            group.wanted.retain(|wanted| wanted.partition < count);
+        }
+    }
+
+    /// Keeps consumers from counting as ahead in a log that ends below the copy's position. An
+    /// empty log has nothing to skip. Any other may be a new history, which the map does not fit.
+    fn handle_shortened_logs(&mut self, original: &TopicInfo) {
+        let shortened = self.copied().filter_map(|(id, copied)| {
+            let end = original.partition(id)?.end();
+            (end < copied.position && (end == 0 || self.pass.rules.follows)).then_some((id, end))
+        });
+        let ends: BTreeMap<u32, u64> = shortened.collect();
+        for group in &mut self.groups {
+            for wanted in &mut group.wanted {
+                let Some(end) = ends.get(&wanted.partition) else { continue };
+                wanted.is_exact = false;
+                if *end > 0 {
+                    group.report.note(OffsetSyncOutcome::Behind);
+                }
+            }
+        }
+    }
+
+    /// Moves one consumer in the destination topic `copy`, which has the groups `there`. `None` if
+    /// the pass has ended first.
+    async fn advance(
+        &self,
+        mut group: UpstreamGroup,
+        copy: &TopicInfo,
+        there: &[GroupInfo],
+    ) -> Option<UpstreamGroup> {
         // A partition that retention has emptied takes no offset, and needs none.
         let is_emptied = |wanted: &WantedOffset| {
             let row = copy.partition(wanted.partition).filter(|row| row.messages_count == 0);
@@ -198,10 +301,14 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             true => IfAhead::Keep,
             false => self.pass.rules.if_ahead(&group.report.consumer),
         };
+        let is_group = matches!(group.report.consumer, Consumer::Group(_));
         let sync = GroupSync {
             pass: self.pass,
             topic: self.topic,
-            created_at: copy.created_at,
+            copy,
+            receipts: Receipts::of(&group.report.consumer, there),
+            is_orphan: group.is_orphan,
+            may_be_external: is_group && there.iter().any(|it| it.may_be_external),
             if_ahead,
             has_members: group.has_members,
             report: group.report,
@@ -267,9 +374,11 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             }
         }
         if down.partitions_count > up.partitions_count {
-            let (topic, counts) =
-                (self.topic.upstream.clone(), (up.partitions_count, down.partitions_count));
-            self.report.wider.push(WiderCopy { topic, counts, has_unread });
+            self.report.wider.push(WiderCopy {
+                topic: self.topic.upstream.clone(),
+                counts: (up.partitions_count, down.partitions_count),
+                is_obstacle: has_unread && !self.pass.rules.follows,
+            });
         }
     }
 
@@ -285,9 +394,12 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
                 let why = "destination: server 0.9 cannot keep the offsets of Kafka groups";
                 group.report.note(OffsetSyncOutcome::Failed(why.to_owned()));
             }
-            group.wanted.retain(|it| {
-                !(it.is_external && lacks_external) && (members.is_some() || it.offset.is_some())
-            });
+            group.wanted.retain(|it| !(it.is_external && lacks_external));
+            if group.report.is_new {
+                // It has no offset to delete, but a receipt must show that the sync has created it.
+                let needs_receipt = self.pass.rules.follows;
+                group.wanted.retain(|it| it.offset.is_some() || (needs_receipt && !it.is_external));
+            }
         }
         for GroupInfo { name, members, .. } in there {
             if *members == 0
@@ -296,10 +408,14 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             {
                 let mut group = self.group(Consumer::Group(name.as_str().into()));
                 for (id, copied) in self.copied() {
-                    let (epoch, is_external, is_exact) = (copied.epoch, false, true);
-                    let none =
-                        WantedOffset { partition: id, epoch, is_external, offset: None, is_exact };
-                    group.wanted.push(none);
+                    group.wanted.push(WantedOffset {
+                        partition: id,
+                        epoch: copied.epoch,
+                        is_external: false,
+                        offset: None,
+                        is_exact: true,
+                        is_absent_upstream: true,
+                    });
                 }
                 self.groups.push(UpstreamGroup { is_orphan: true, ..group });
             }
@@ -356,6 +472,7 @@ impl UpstreamGroup {
             is_external,
             offset,
             is_exact,
+            is_absent_upstream: stored.is_none(),
         });
     }
 }

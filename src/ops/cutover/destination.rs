@@ -9,6 +9,7 @@ use crate::admin_client::{
 };
 use crate::batch::TopicName;
 use crate::config::{MirrorPlan, TopicPlan};
+use crate::control::offsets::is_receipt;
 use crate::control::provision::mark::is_mark;
 use crate::iggy_wire::management::Call;
 use crate::iggy_wire::{PollFrom, Record};
@@ -51,12 +52,17 @@ pub(super) async fn remove_marks(
     Ok(marked.await?.into_iter().sum())
 }
 
+/// The marks of a topic, and the receipts of its offset sync.
 async fn marks(down: &AdminClient, name: &TopicName) -> Result<Vec<String>, AdminError> {
     let groups = match down.groups(name).await {
         Err(error) if error.is_not_found() => Vec::new(),
         groups => groups?,
     };
-    Ok(groups.into_iter().map(|group| group.name).filter(|name| is_mark(name)).collect())
+    Ok(groups
+        .into_iter()
+        .map(|group| group.name)
+        .filter(|name| is_mark(name) || is_receipt(name))
+        .collect())
 }
 
 /// Without upstream, compares the last copy in each partition with its saved fingerprint, and
@@ -88,6 +94,10 @@ async fn last_copy(down: &AdminClient, entry: &FeedState) -> Result<VerifyVerdic
         let why = format!("the topic on {} was deleted or recreated", down.key());
         return Ok(VerifyVerdict::Different(MessageDifference::of_topic(why)));
     };
+    if *partition >= info.partitions_count && entry.position == 0 {
+        // The partition was removed on both clusters.
+        return Ok(VerifyVerdict::NothingToCompare);
+    }
     let log = down.partition(name, *partition, &info).await?;
     if let Some(surplus) = surplus(&log, entry).await? {
         return Ok(VerifyVerdict::Different(surplus));

@@ -437,7 +437,13 @@ impl LastOffsetSync {
 
 /// What a daemon's status tells about the offsets once upstream is gone.
 pub(super) fn last_sync(source: &Value) -> String {
-    let when = match source["consumer_offsets"]["last_round"].as_str() {
+    let offsets = &source["consumer_offsets"];
+    let unsynced = ["groups_behind", "groups_active", "groups_ahead", "groups_failed"];
+    let has_unsynced = unsynced.iter().any(|count| offsets[*count].as_u64() > Some(0));
+    let when = match offsets["last_round"].as_str() {
+        Some(time) if has_unsynced => {
+            format!("were last synced at {time}, but not for every group")
+        }
         Some(time) => format!("were last synced at {time}"),
         None => "were never synced, or not since the daemon's last start".to_owned(),
     };
@@ -451,8 +457,10 @@ pub(super) fn last_readiness(source: &Value) -> Vec<String> {
         return vec!["users, permissions and groups that are ahead cannot be compared".to_owned()];
     };
     let lists = ["obstacles", "warnings"].into_iter().filter_map(|it| report[it].as_array());
-    // These two only repeat that upstream is gone.
-    let is_news = |it: &&Value| it["kind"] != kind::OFFSETS && it["kind"] != kind::CHECK_FAILED;
+    // These two only repeat that upstream is gone, unless they are about particular groups.
+    let is_news = |it: &&Value| {
+        it["groups"].is_u64() || (it["kind"] != kind::OFFSETS && it["kind"] != kind::CHECK_FAILED)
+    };
     let details = lists.flatten().filter(is_news).filter_map(|it| it["detail"].as_str());
     details.map(|detail| format!("as of {at}, {detail}")).collect()
 }

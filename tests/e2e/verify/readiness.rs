@@ -71,6 +71,29 @@ fn a_group_that_is_ahead_is_refused_until_it_is_rewound_or_kept() {
 }
 
 #[test]
+fn rewinds_and_deletions_are_followed_after_a_restart_unless_a_consumer_has_moved() {
+    let mut rig = standby(&Pair::start(), 30);
+    rig.config = rig.config.clone().source("on_history_changed", "follow");
+    let [mut up, mut down] = sessions(&rig);
+    let topic = &rig.topic;
+    ["replay", "gone", "moved"].iter().for_each(|group| up.commit(topic, group, 0, 19));
+    let daemon = rig.mirror();
+    eventually(LIMIT, "three groups", || {
+        when(daemon.status()?["sources"][0]["consumer_offsets"]["groups_synced"] == 3)
+    });
+    daemon.stop();
+    ["replay", "gone", "moved"].iter().for_each(|group| up.delete(topic, group));
+    up.commit(topic, "replay", 0, 4);
+    down.commit(topic, "moved", 0, 25);
+
+    let daemon = rig.mirror();
+    shown(&daemon, "warnings", (1, "group_only_at_destination"));
+    assert_eq!(["replay", "moved"].map(|it| down.offset(topic, it, 0)), [Some(4), Some(25)]);
+    rig.says(&CUTOVER, 0, &["1 of 1"]);
+    assert_eq!(down.list(topic), ["moved", "replay"].map(|name| (name.to_owned(), 0)));
+}
+
+#[test]
 fn kafka_groups_and_named_consumers_continue_at_their_next_message() {
     for down in [ServerVersion::V0_10, ServerVersion::V0_9] {
         let versions = Versions { up: ServerVersion::V0_10, down };
