@@ -77,6 +77,17 @@ pub(crate) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> 
     combine(group, &source.info.key, Some(&part(group, source, now, 1)), now.wall)
 }
 
+/// Only the newest gap and the newest repeat are reported, which keeps the report small.
+fn feed_excerpt(feed: &Value) -> Value {
+    let mut excerpt = condition_with(feed, &FEED_FIELDS);
+    for name in ["recent_gaps", "recent_repeats"] {
+        if let Some(newest) = feed[name].as_array().and_then(|records| records.last()) {
+            excerpt[name] = vec![newest.clone()].into();
+        }
+    }
+    excerpt
+}
+
 fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usize) -> MemberPart {
     let urgency = |at: &usize| {
         let (feed, status) = (&source.feeds[*at], source.feeds[*at].snapshot.condition.status);
@@ -87,13 +98,16 @@ fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usiz
         )
     };
     let mut feeds: Vec<usize> = (0..source.feeds.len()).collect();
-    feeds.sort_by_cached_key(|at| std::cmp::Reverse(urgency(at)));
+    feeds.sort_by_cached_key(|at| {
+        let feed = &source.feeds[*at].snapshot;
+        std::cmp::Reverse((urgency(at), feed.gaps.len() + feed.repeats.len()))
+    });
     let behind = feeds.iter().take_while(|at| urgency(at) != (false, false, 0)).count();
     feeds.truncate(behind.max(QUIET_FEEDS).min(most_feeds));
     let all = serde_json::to_value(source_report_with(source, now, feeds.iter().copied()));
     let mut status = condition_with(&all.unwrap_or_default(), &SOURCE_FIELDS);
     for feed in status["feeds"].as_array_mut().into_iter().flatten() {
-        *feed = condition_with(feed, &FEED_FIELDS);
+        *feed = feed_excerpt(feed);
     }
     status["findings"].as_array_mut().into_iter().for_each(|it| it.truncate(MAX_FINDINGS));
     let own = group.members.iter().find(|member| member.is_self);

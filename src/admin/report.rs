@@ -170,6 +170,8 @@ struct TotalsReport {
     errors: u64,
     gaps: u64,
     gap_messages: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gap_records: Option<usize>,
     resets: u64,
 }
 
@@ -388,6 +390,7 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
         errors: totals.errors,
         gaps: totals.gaps,
         gap_messages: is_mirror.then_some(totals.gap_messages),
+        gap_records: is_mirror.then(|| source.feeds.iter().map(|it| it.snapshot.gaps.len()).sum()),
         resets: totals.resets,
     }
 }

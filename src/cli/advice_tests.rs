@@ -92,6 +92,7 @@ fn configurations() -> Vec<toml::Table> {
             let source = sources.iter_mut().next().unwrap().1.as_table_mut().unwrap();
             source.remove("stream");
             source.remove("topic");
+            source.remove("on_history_changed");
             if let Some(list) = source.get_mut("subscriptions") {
                 *list = "it = [{ filter = 'a' }]".parse::<toml::Table>().unwrap()["it"].clone();
             }
@@ -116,7 +117,8 @@ fn check_command(kind: &str, is_running: bool, step: &str) -> Result<(), String>
     parsed.map_err(|it| it.to_string())?;
     let has = |words: &str| words.split(' ').any(|it| step.contains(it));
     let faults = [
-        (kind != "iggy" && has("rebuild cutover failback --topic"), "is only for a mirror"),
+        (kind != "iggy" && has("rebuild cutover failback --refill"), "is only for a mirror"),
+        (!kind.starts_with("iggy") && has("--topic"), "needs an upstream topic"),
         (kind != "postgres_cdc" && has("--accept-gap abandon"), "is only for a capture"),
         (has("--yes") && has("reset --accept-tail abandon"), "destroys data unasked"),
         (is_running && step.starts_with("tidegate run"), "fails beside the daemon"),
@@ -199,6 +201,14 @@ fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
     }
     assert!(wrong.is_empty(), "{}", Vec::from_iter(wrong).join("\n"));
     assert_eq!(seen.len(), NAMED.len() + VARIANTS.len());
+}
+
+#[test]
+fn no_advice_names_a_policy_that_could_later_repeat_or_skip_messages_of_another_topic() {
+    let policy = Regex::new(r#"= "(restart|refill|append|skip)""#).unwrap();
+    for (name, reason) in NAMED.iter().chain(VARIANTS) {
+        assert!(!policy.is_match(reason.advice), "{name}");
+    }
 }
 
 #[test]

@@ -19,6 +19,7 @@ use super::report;
 use crate::batch::TopicName;
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::state::forget::{EntrySelection, RemovedEntry};
+use crate::ops::state::recopy::{RecopyMode, RecopyRequest};
 use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
 use crate::ops::state::saved::{Location, SavedState};
 use crate::ops::state::{self, check_source, load};
@@ -40,7 +41,7 @@ pub(super) enum StateAction {
     Show(ShowArgs),
     /// Make the next start treat a source, a topic or a partition as new. Resetting a whole source
     /// renames its state files
-    Reset(ResetArgs),
+    Reset(ResetCommand),
     /// Rebuild positions from the destination after a state file was lost or the two sides
     /// diverged, or set the position of a partition
     Rebuild(rebuild::RebuildArgs),
@@ -84,6 +85,26 @@ pub struct ResetArgs {
     pub json: bool,
 }
 
+/// All arguments of `tidegate state reset`. The released struct cannot grow.
+#[derive(Debug, Args)]
+pub(super) struct ResetCommand {
+    #[command(flatten)]
+    released: ResetArgs,
+    /// Copy the topic from upstream's first message, after whatever the destination holds. Messages
+    /// that both sides have are repeated
+    #[arg(long, requires = "topic", conflicts_with = "refill")]
+    append: bool,
+    /// Copy the topic from upstream's first message, where the destination has lost its copy
+    #[arg(long, requires = "topic")]
+    refill: bool,
+}
+
+impl ResetCommand {
+    fn recopy_mode(&self) -> Option<RecopyMode> {
+        self.append.then_some(RecopyMode::Append).or(self.refill.then_some(RecopyMode::Refill))
+    }
+}
+
 /// Arguments of `tidegate state export`.
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
@@ -105,7 +126,7 @@ impl StateAction {
     pub fn run(&self, json: bool) -> Exit {
         let result = match self {
             Self::Show(args) => show(args),
-            Self::Reset(args) => reset(args),
+            Self::Reset(args) => reset(&args.released, args.recopy_mode()),
             Self::Rebuild(args) => rebuild::run(args),
             Self::Export(args) => export(args),
         };
@@ -298,7 +319,7 @@ fn feed_details(feed: &FeedReport) -> String {
     text
 }
 
-pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, CommandError> {
+pub(crate) fn reset(args: &ResetArgs, mode: Option<RecopyMode>) -> Result<Exit, CommandError> {
     let request = ResetRequest {
         config: &args.config,
         source: args.source.clone(),
@@ -309,10 +330,17 @@ pub(crate) fn reset(args: &ResetArgs) -> Result<Exit, CommandError> {
         operator: &Terminal { yes: args.yes, json: args.json },
         connect: &|| SourceHandle::connect(&args.source, &args.config, &DaemonFlags::default()),
     };
+    if let Some((selection, mode)) = request.selection.zip(mode) {
+        let removed = RecopyRequest { reset: &request, selection, mode }.run()?;
+        print_removed(args, selection, &removed, "at upstream's first message");
+        return Ok(Exit::Ok);
+    }
     match state::reset::reset(&request)? {
         ResetOutcome::NothingSaved => print_set_aside(args, &[], "no saved positions"),
         ResetOutcome::Source { aside, next_start } => print_set_aside(args, &aside, next_start),
-        ResetOutcome::Part { selection, removed } => print_removed(args, selection, &removed),
+        ResetOutcome::Part { selection, removed } => {
+            print_removed(args, selection, &removed, "as new")
+        }
     }
     Ok(Exit::Ok)
 }
@@ -328,7 +356,12 @@ fn print_set_aside(args: &ResetArgs, aside: &[(String, String)], conclusion: &st
     report::out(&format!("{}: {conclusion}", args.source));
 }
 
-fn print_removed(args: &ResetArgs, selection: EntrySelection<'_>, removed: &[RemovedEntry]) {
+fn print_removed(
+    args: &ResetArgs,
+    selection: EntrySelection<'_>,
+    removed: &[RemovedEntry],
+    start: &str,
+) {
     if args.json {
         let removed: Vec<_> = removed.iter().map(removed_json).collect();
         return report::out(&json!({"source": args.source, "removed": removed}).to_string());
@@ -337,7 +370,7 @@ fn print_removed(args: &ResetArgs, selection: EntrySelection<'_>, removed: &[Rem
         report::out(&format!("removed {line}"));
     }
     report::out(&format!(
-        "{}: {} starts as new; everything else keeps its position",
+        "{}: {} starts {start}; everything else keeps its position",
         args.source,
         selection.text()
     ));

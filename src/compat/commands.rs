@@ -177,7 +177,7 @@ impl StateCommand {
 pub fn run_state(command: &StateCommand) -> Exit {
     let result = match command {
         StateCommand::Show(args) => state::show(args),
-        StateCommand::Reset(args) => state::reset(args),
+        StateCommand::Reset(args) => state::reset(args, None),
         StateCommand::Rebuild(args) => state::rebuild::run(args),
     };
     crate::cli::report::exit_or_fail(command.json(), result)

@@ -30,7 +30,7 @@ use super::exit::{CommandError, Exit};
 use super::operator::Operator;
 use super::running_source::ConnectToDaemon;
 use super::state::forget::{self, EntrySelection};
-use super::state::local_source::LocalSource;
+use super::state::local_source::{IfRunning, LocalSource};
 use super::state::saved::load_config;
 use super::state::shared_source::EtcdSource;
 use super::state::store::{StateStore, written_direction};
@@ -78,7 +78,9 @@ fn lock<'a>(
     connect: ConnectToDaemon<'_>,
 ) -> Result<(StateStore<'a>, StateFiles), CommandError> {
     let Some(mut source) = EtcdSource::open(plan, &args.source)? else {
-        let source = LocalSource::lock(plan, &args.source, connect)?;
+        let names_position = args.partition.is_some() && !args.accept_tail.is_empty();
+        let if_running = if names_position { IfRunning::Interrupt } else { IfRunning::Refuse };
+        let source = LocalSource::lock_with(plan, &args.source, connect, if_running)?;
         let files = source.read()?;
         return Ok((StateStore::Directory(Box::new(source)), files));
     };

@@ -1,11 +1,12 @@
 //! A mirror's control file. It holds the start offsets of partitions that have no position yet, and
 //! the stops that need an operator. The control thread writes it, and removes it when it is empty.
 //!
-//! Four other facts are stored as starts with special names. A source with patterns records when
+//! Other facts are stored as starts with special names. A source with patterns records when
 //! it first listed upstream, because topics created later start at their first message. After a
 //! reset or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
 //! direction is recognized as a recovery. A reset also records the positions that it forgets, so
 //! that a later start beyond them becomes a gap. A deleted topic is marked once it is retired.
+//! A partition is marked while it waits for the new copy that an operator has ordered.
 //!
 //! It has the header of a state file with a version of its own, and a postcard body.
 
@@ -37,7 +38,7 @@ pub(crate) struct ControlState {
 }
 
 /// An upstream topic as it was first seen.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TopicStart {
     /// When it was first looked up or a start above 0 was fixed, in microseconds since the epoch.
     pub seen_at: u64,
@@ -61,6 +62,39 @@ impl TopicStart {
 
     pub fn is_imported(&self) -> bool {
         self.initial_offset == Self::IMPORTED
+    }
+}
+
+/// An operator's order to copy a partition from upstream's first message. It says which messages of
+/// the destination the copy may follow, and it ends when the partition has a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recopy {
+    /// `on_nonempty_destination` applies.
+    IntoEmpty,
+    /// The copy follows what is left in the destination topic with this creation time.
+    AfterRemains(u64),
+    AfterAnything,
+}
+
+impl Recopy {
+    pub fn may_append_to(self, created_at: u64) -> bool {
+        self == Recopy::AfterAnything || self == Recopy::AfterRemains(created_at)
+    }
+
+    fn encode(self) -> u64 {
+        match self {
+            Recopy::IntoEmpty => 0,
+            Recopy::AfterRemains(created_at) => created_at,
+            Recopy::AfterAnything => u64::MAX,
+        }
+    }
+
+    fn decode(stored: u64) -> Recopy {
+        match stored {
+            0 => Recopy::IntoEmpty,
+            u64::MAX => Recopy::AfterAnything,
+            created_at => Recopy::AfterRemains(created_at),
+        }
     }
 }
 
@@ -163,6 +197,15 @@ fn forgotten(upstream: &TopicName) -> TopicPair {
     (TopicName::new("", "forgotten"), upstream.clone())
 }
 
+/// The key of the start that has a [`Recopy`] in place of each offset.
+pub(crate) fn recopy_key(upstream: &TopicName) -> TopicPair {
+    (TopicName::new("", "recopy"), upstream.clone())
+}
+
+pub(crate) fn is_recopy(topic: &TopicPair) -> bool {
+    *topic == recopy_key(&topic.1)
+}
+
 /// A retired topic is saved as a start under this reserved key. The `seen_at` of that start is the
 /// time of the retirement.
 fn retirement(upstream: &TopicName) -> TopicPair {
@@ -174,7 +217,7 @@ pub(crate) fn is_retirement(topic: &TopicPair) -> bool {
 }
 
 /// Whether this entry of `starts` is not a start, but what remains of a topic: the positions that
-/// a reset has forgotten, or the mark of a retired topic.
+/// a reset has forgotten, the orders to copy it again, or the mark of a retired topic.
 pub(crate) fn is_remnant((upstream, _): &TopicPair) -> bool {
     upstream.stream.is_empty() && !upstream.topic.is_empty()
 }
@@ -209,6 +252,27 @@ impl ControlState {
     ) -> Option<u64> {
         let start = self.starts.get(&forgotten(upstream))?;
         start.offsets.get(&partition).copied().filter(|_| start.seen_at == created_at)
+    }
+
+    pub fn recopy(&self, upstream: &TopicName, partition: u32) -> Option<Recopy> {
+        let orders = self.starts.get(&recopy_key(upstream))?;
+        orders.offsets.get(&partition).copied().map(Recopy::decode)
+    }
+
+    pub fn add_recopy(&mut self, upstream: &TopicName, partition: u32, order: Recopy) {
+        let orders = self.starts.entry(recopy_key(upstream)).or_default();
+        orders.offsets.insert(partition, order.encode());
+    }
+
+    /// Withdraws the orders for the selected upstream partitions.
+    pub fn cancel_recopies(&mut self, is_selected: impl Fn(&TopicName, u32) -> bool) {
+        self.starts.retain(|topic, orders| {
+            if !is_recopy(topic) {
+                return true;
+            }
+            orders.offsets.retain(|partition, _| !is_selected(&topic.1, *partition));
+            !orders.offsets.is_empty()
+        });
     }
 
     /// When a deleted upstream topic was retired.
@@ -270,10 +334,12 @@ impl ControlState {
         topics.filter(|(upstream, _)| !upstream.stream.is_empty())
     }
 
-    /// Forgets the start of a partition, and its position before a reset. Returns whether it had
+    /// Forgets the start of a partition, and what a reset has left of it. Returns whether it had
     /// either.
     pub fn remove_start(&mut self, topic: &TopicPair, partition: u32) -> bool {
-        self.remove_offset(topic, partition) | self.remove_offset(&forgotten(&topic.0), partition)
+        self.remove_offset(topic, partition)
+            | self.remove_offset(&forgotten(&topic.0), partition)
+            | self.remove_offset(&recopy_key(&topic.0), partition)
     }
 
     fn remove_offset(&mut self, topic: &TopicPair, partition: u32) -> bool {

@@ -35,7 +35,7 @@ const RESTART_SERVICE: &str = "restart the daemon with `<systemctl> restart <uni
 const START_SERVICE: &str = " between `<systemctl> stop <unit>` and `<systemctl> start <unit>`";
 /// Each placeholder with its text for a daemon that takes commands, for one that systemd runs, and
 /// for any other.
-const STEPS: [(&str, [&str; 3]); 7] = [
+const STEPS: [(&str, [&str; 3]); 5] = [
     // Only a reload applies a changed file, and only a restart ends an error without one.
     ("<apply>", ["<reload> and <restart>", RESTART_SERVICE, RESTART_DAEMON]),
     ("<restart>", [RESTART_SOURCE, RESTART_SERVICE, RESTART_DAEMON]),
@@ -49,12 +49,9 @@ const STEPS: [(&str, [&str; 3]); 7] = [
             ACCEPT_AT_START,
         ],
     ),
-    // After `tidegate state` for a source in `Error`; around it for one that runs.
+    // This follows a `tidegate state` command.
     ("<start>", ["", START_SERVICE, START]),
-    ("<pause>", ["pause the source with `tidegate pause --config <config> <source>`, ", "", ""]),
-    ("<resume>", [RESUME, START_SERVICE, START]),
 ];
-const RESUME: &str = ", and resume it with `tidegate resume --config <config> <source>`";
 const ACCEPT_GAP: &str = "<restart --accept-gap>";
 const NEEDS_ADMIN: &str = " (that command needs listen and token in [admin])";
 
@@ -208,9 +205,7 @@ impl Advisor {
             // A command locks the state in etcd, and a running group accepts no gap.
             let accept = format!("{ACCEPT_AT_START} after all members have stopped");
             text = text.replace(ACCEPT_GAP, &accept);
-            text = ["<start>", "<pause>", "<resume>"]
-                .iter()
-                .fold(text, |text, it| text.replace(it, ""));
+            text = text.replace("<start>", "");
         }
         let takes_commands = self.has_admin && !self.is_stopped;
         text = STEPS.iter().fold(text, |text, (placeholder, [live, of_service, other])| {

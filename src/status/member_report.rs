@@ -273,6 +273,9 @@ fn totals(parts: &[&MemberPart], is_complete: bool, now: UnixMicros) -> Value {
     for name in ["messages", "bytes", "errors", "gaps", "resets"] {
         totals[name] = sum(all(name).filter_map(Value::as_u64)).into();
     }
+    if !parts.is_empty() && all("gap_records").all(Value::is_number) {
+        totals["gap_records"] = sum(all("gap_records").filter_map(Value::as_u64)).into();
+    }
     for name in ["messages_per_second", "bytes_per_second"] {
         totals[name] = ((floats(name).fold(0.0, |a, b| a + b) * 10.0).round() / 10.0).into();
     }

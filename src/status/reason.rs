@@ -4,6 +4,9 @@
 //! one that loses data says so and comes last. A remedy after `if Mirror` is offered only to that
 //! [`Audience`]. [`super::advice`] explains the placeholders.
 //!
+//! A remedy may name a policy of a mirror only if that is safe for every topic at any later time.
+//! Otherwise it gives one command for one topic, which works beside a running daemon.
+//!
 //! The tables of `docs/reference/reasons.md` are generated from the comments, so a link in a
 //! comment starts at that page. `tests/golden/findings.md` is generated from the other texts.
 
@@ -127,11 +130,9 @@ reasons! {
         "one message is larger than <to> accepts" =>
         "raise message_bus.max_message_size on <to>, or the limit of its proxy, to at least the \
          size of that message; the daemon retries",
-        "skip the message, which <to> then never gets: <pause>run `tidegate state rebuild \
-         --config <config> --source <source> --topic <topic> --partition <partition> \
-         --accept-tail <position+1>`<resume>",
-        "skip all such messages, which <to> then never gets: set `on_bad_record = \"skip\"` in \
-         [sources.<source>] and <reload>";
+        "skip the message, which <to> then never gets: run `tidegate state rebuild --config \
+         <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
+         <position+1>`<start>";
     /// The buffers are too small for all partitions. The daemon no longer reports this, and the
     /// constant remains for programs that name it.
     BUFFERS_SHORT = Running "buffers_short",
@@ -268,7 +269,7 @@ reasons! {
     /// this persists, read `detail`.
     RESUMING = Starting "resuming";
     /// The upstream topic or partition is missing, or its log is shorter than before.
-    /// [Reset](../guides/recovery.md#reset-a-position) a partition that was removed.
+    /// With `on_history_changed = "follow"`, a removed partition is no fault.
     WAITING_UPSTREAM = Degraded "waiting_upstream",
         "<from> lacks the topic or the partition, or has fewer messages in it than before" =>
         "wait if <from> is still starting; the daemon retries",
@@ -300,11 +301,9 @@ reasons! {
         "wait if that node lags behind its cluster; the daemon moves to a current node when it \
          reaches one",
         "start the silent nodes of <from>, list every node in addresses, and <reload>",
-        "if you know that the topic was purged or restored, and no majority can be reached, \
-         append its messages to the old copy: set \
-         `on_nonempty_destination = \"append\"` in [sources.<source>] and <reload>, then \
-         <pause>run `tidegate state reset --config <config> --source <source> --topic <topic> \
-         --partition <partition>`<resume>";
+        "if you know that the topic was purged, and no majority can be reached, append its \
+         messages to the old copy: run `tidegate state reset --config <config> --source <source> \
+         --topic <topic> --partition <partition> --append`<start>";
     /// The [patterns](../guides/mirror.md#mirror-a-whole-cluster) match no upstream topic.
     NO_TOPICS = Running "no_topics",
         "no topic on <from> matches the patterns" =>
@@ -370,8 +369,8 @@ reasons! {
     DESTINATION_EMPTY = Running "destination_empty",
         "the copy on <to> shows no messages" =>
         "no action is needed if retention removed the messages, or if the configured node lags",
-        "to copy an emptied topic again, <pause>run `tidegate state reset --config <config> \
-         --source <source> --topic <topic>`<resume>";
+        "to copy an emptied topic again, run `tidegate state reset --config <config> --source \
+         <source> --topic <topic> --refill`<start>";
     /// [`max_bytes_per_second`](delivery.md#the-bandwidth-limit) delays a partition with a backlog.
     THROTTLED = Running "throttled",
         "the bandwidth limit delays the copy, and no message is lost" =>
@@ -404,20 +403,28 @@ reasons! {
     /// or `from` and `to` were [swapped](cutover.md#fail-back). `detail` says which.
     HISTORY_CHANGED = Error "history_changed",
         "the topic on <from> is not the one that was copied" =>
-        if Mirror "if it holds the same messages, as after a failover, continue where both sides \
-         agree: run `tidegate state rebuild --config <config> --source <source> --accept-tail \
-         auto`<start>",
-        "if the topic was recreated and all its messages are new, copy them after the old ones: \
-         set `on_history_changed = \"restart\"` in [sources.<source>] and <reload>";
+        if ExactCopy "if it holds the same messages, as after a failover, continue where both \
+         sides agree: run `tidegate state rebuild --config <config> --source <source> \
+         --accept-tail auto`<start>",
+        if ExactCopy "if the topic was recreated, copy its messages after the old ones, now and \
+         whenever that repeats none: set `on_history_changed = \"follow\"` in [sources.<source>] \
+         and <reload>",
+        if InexactCopy "if the topic was recreated, copy all of its messages, which repeats any \
+         that were copied before: run `tidegate state reset --config <config> --source <source> \
+         --topic <topic> --append`<start>";
     /// The upstream topic was purged or [lost its
     /// tail](../guides/recovery.md#after-an-upstream-crash), and `on_history_changed` is `fail`.
     HISTORY_LOST = Error "history_changed",
         "<from> has lost messages of <topic> that were already copied" =>
-        "after a crash, continue where both sides agree: run `tidegate state rebuild --config \
-         <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
-         auto`<start>",
-        "after a purge, copy all of its messages: set `on_history_changed = \"restart\"` in \
-         [sources.<source>] and <reload>";
+        if ExactCopy "after a crash, continue where both sides agree: run `tidegate state \
+         rebuild --config <config> --source <source> --topic <topic> --partition <partition> \
+         --accept-tail auto`<start>",
+        if ExactCopy "after a purge, or if the partition was removed and added again, copy the \
+         new messages after the old ones, now and whenever that repeats none: set \
+         `on_history_changed = \"follow\"` in [sources.<source>] and <reload>",
+        if InexactCopy "copy all messages of the partition, which repeats none after a purge, \
+         and the surviving ones after a crash: run `tidegate state reset --config <config> \
+         --source <source> --topic <topic> --partition <partition> --append`<start>";
     /// The destination partition differs from what the mirror copied. Possible causes include
     /// another producer, a send that was stored later than `settle`, and a [frozen
     /// member](groups.md#a-process-that-is-frozen-past-its-lease). No setting overrides this error.
@@ -440,11 +447,11 @@ reasons! {
         "<restart>, after which the source reads its position from <to>; please report this \
          error with the log before it";
     /// The destination topic was deleted, replaced or purged, and `on_destination_lost` is `fail`.
-    /// A [reset](../guides/recovery.md#reset-a-position) also ends the error.
+    /// One command [copies the topic again](../guides/recovery.md#copy-a-topic-again).
     DESTINATION_LOST = Error "destination_lost",
         "the copy of <topic> on <to> was deleted, replaced or purged" =>
-        "copy everything that <from> still has: set `on_destination_lost = \"refill\"` in \
-         [sources.<source>] and <reload>",
+        "copy everything that <from> still has: run `tidegate state reset --config <config> \
+         --source <source> --topic <topic> --refill`<start>",
         "restore the copy from a backup, and run `tidegate state rebuild --config <config> \
          --source <source> --topic <topic> --yes`<start>";
     /// The destination has messages but no position is saved, and `on_nonempty_destination` is
@@ -453,8 +460,9 @@ reasons! {
         "the topic on <to> already has messages, and no position is saved" =>
         "<outside-group>if this mirror wrote them, run `tidegate state rebuild --config \
          <config> --source <source> --yes`<start>",
-        "if nothing else writes there any more, write after them: set `on_nonempty_destination \
-         = \"append\"` in [sources.<source>] and <reload>",
+        "if <from> has none of those messages, and nothing else writes there any more, copy the \
+         whole partition after them: run `tidegate state reset --config <config> --source \
+         <source> --topic <topic> --partition <partition> --append`<start>",
         "purge the topic on <to>, which loses those messages, and <restart>";
     /// A [message](delivery.md#bad-records) is corrupt, too large for a frame, refused for its
     /// content, or never acked while others are, and `on_bad_record` is `fail`.
@@ -462,9 +470,7 @@ reasons! {
         "the message at offset <position> on <from> cannot be copied" =>
         "skip it, so that <to> never gets it: run `tidegate state rebuild --config <config> \
          --source <source> --topic <topic> --partition <partition> --accept-tail \
-         <position+1>`<start>",
-        "skip all such messages, so that <to> never gets them: set `on_bad_record = \"skip\"` \
-         in [sources.<source>] and <reload>";
+         <position+1>`<start>";
     /// The mirror is set to skip bad messages, but more than 100 in a row are bad.
     BAD_RECORDS = Error "bad_record",
         "so many consecutive messages fail that the fault is probably not in the messages" =>

@@ -59,6 +59,8 @@ pub(super) fn of_mirror(config: &Config, plan: &MirrorPlan) -> SourceRemedies {
     all.add_cluster(config, &plan.to.key, TO);
     all.allow(Audience::Mirror, true);
     all.allow(Audience::Standby, matches!(plan.partitions, Partitions::Preserve));
+    all.allow(Audience::ExactCopy, plan.partitions == Partitions::Preserve);
+    all.allow(Audience::InexactCopy, plan.partitions == Partitions::Balanced);
     all.templates.extend(generic().templates);
     all.clusters = Some(ClusterNames::of(plan));
     all
@@ -73,6 +75,7 @@ pub(super) fn of_routed(config: &Config, plan: &RoutedPlan) -> SourceRemedies {
     }
     all.add_cluster(config, &plan.delivery.to.key, TO);
     all.allow(Audience::Routed, true);
+    all.allow(Audience::InexactCopy, plan.mirror().is_some());
     all.allow(Audience::Polled, plan.source.capabilities().lag_unit == Some(LagUnit::Rows));
     let after_reset = match (plan.capture(), plan.http()) {
         (Some(_), _) => "the capture continues at its slot, and repeats some rows",
@@ -113,7 +116,11 @@ pub(super) fn generic() -> SourceRemedies {
         ("<raise-size-limit>", ""),
     ];
     let templates = all.map(|(placeholder, template)| (placeholder, template.to_owned())).into();
-    SourceRemedies { templates, audiences: vec![Audience::Mirror], clusters: None }
+    SourceRemedies {
+        templates,
+        audiences: vec![Audience::Mirror, Audience::ExactCopy],
+        clusters: None,
+    }
 }
 
 fn set_default(plan: &DeliveryPlan) -> String {

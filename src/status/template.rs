@@ -16,6 +16,10 @@ pub(crate) enum Audience {
     Routed,
     /// A mirror that keeps its partitions, and can therefore be cut over.
     Standby,
+    /// A mirror that can compare its copy with upstream, as a rebuild does.
+    ExactCopy,
+    /// A mirror that cannot, because it is balanced or routed.
+    InexactCopy,
     /// A source that reads the present rows at a restart, so that a corrected row takes effect.
     Polled,
     /// A source that reads through a gateway.

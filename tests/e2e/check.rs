@@ -278,7 +278,7 @@ fn a_filled_destination_without_saved_positions_is_judged_by_its_policy() {
     let [subject, seen, _, advice] = Checked::of(&home, &config).only(1);
     assert_eq!(subject, format!("sources.mirror: {topic}"));
     assert_eq!(seen, "partition 0 ends at offset 1 and there is no saved position");
-    assert!(advice.contains("on_nonempty_destination = \"append\""), "{advice}");
+    assert!(advice.contains("--partition 0 --append`"), "{advice}");
     assert!(advice.contains("tidegate state rebuild"), "{advice}");
     Checked::of(&home, &config.clone().source("on_nonempty_destination", "append"))
         .notes("the copy is appended after that");
@@ -296,7 +296,7 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
     brokers.up.purge(&topic.stream, &topic.topic).expect("a topic");
     let [_, seen, _, advice] = Checked::of(&home, &config).only(1);
     assert!(seen.contains("partition 0 ends at offset 0, below the saved position 20"), "{seen}");
-    assert!(advice.contains("on_history_changed = \"restart\""), "{advice}");
+    assert!(advice.contains("on_history_changed = \"follow\""), "{advice}");
     assert!(advice.contains("tidegate state rebuild"), "{advice}");
 
     brokers.up.recreate(&topic.stream, &topic.topic).expect("a topic");
@@ -319,7 +319,7 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
     brokers.down.recreate(&topic.stream, &topic.topic).expect("a topic");
     let [_, seen, _, advice] = Checked::of(&home, &config).only(1);
     assert!(seen.contains("messages were copied to a topic created at"), "{seen}");
-    assert!(advice.contains("on_destination_lost = \"refill\""), "{advice}");
+    assert!(advice.contains("--refill`"), "{advice}");
     down.delete_topic(&topic);
     let [_, seen, ..] = Checked::of(&home, &config).only(1);
     assert_eq!(seen, "does not exist on cluster down");

@@ -10,7 +10,7 @@ use tidegate::iggy_wire::record::encode_header;
 use tidegate::loopback::{Crash, Message};
 
 use crate::support::stage::limit;
-use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Loopbacks, Pair, Versions};
+use crate::support::{ADMIN_TOKEN, Advice, Authority, Daemon, Home, Loopbacks, Pair, Versions};
 use crate::support::{eventually, throughout, unique_topic, when};
 
 const POLL: u32 = 100;
@@ -230,6 +230,27 @@ fn outages_holes_pauses_and_a_purge_over_tls() {
     daemon.stop();
     let daemon = rig.start(&format!("{ROUTE}\non_history_changed = 'restart'"));
     rig.wait_for(2000);
+    daemon.stop();
+}
+
+#[test]
+fn the_advice_after_a_purge_or_a_recreation_applies_once() {
+    let rig = Rig::new(&Pair::start());
+    let mut daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
+    rig.write(0, 0..10);
+    rig.wait_for(10);
+    for (is_purge, numbers) in [(true, 10..30), (false, 30..60)] {
+        if is_purge {
+            rig.pair.up.purge(&rig.topic);
+        } else {
+            rig.pair.up.delete_topic(&rig.topic);
+            rig.pair.up.create_topic(&rig.topic, 2);
+        }
+        rig.write(0, numbers.clone());
+        let advice = Advice::of(&source_with(&daemon, "history_changed"));
+        daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+        rig.wait_for(numbers.end as usize);
+    }
     daemon.stop();
 }
 

@@ -134,7 +134,7 @@ export function summary(source) {
     ["Retention headroom (estimate)", estimate(totals.retention_headroom_seconds, duration, "no limit in sight")],
     ["Limited by", bottleneck && [html("code", {}, bottleneck.reason), " ", prose(bottleneck.detail)]],
     ["To go faster", bottleneck?.advice && prose(bottleneck.advice)],
-    ["Gaps", count(totals.gaps)],
+    ["Gaps", count(totals.gap_records ?? totals.gaps)],
     ["Resets", count(totals.resets)],
     ["Slot", capture?.slot],
     ["Retained WAL", capture?.wal && bytes(capture.wal.retained_bytes)],

@@ -11,6 +11,7 @@ mod client;
 mod commands;
 #[cfg(test)]
 mod fixture;
+mod gaps;
 mod group;
 mod handle;
 mod lag;

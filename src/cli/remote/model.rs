@@ -204,6 +204,8 @@ pub(super) struct Totals {
     pub messages: u64,
     pub messages_per_second: f64,
     pub gaps: u64,
+    /// The gaps of a mirror that its partitions still have a record of.
+    pub gap_records: Option<u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -237,6 +239,17 @@ pub(super) struct Feed {
     #[serde(flatten)]
     pub backlog: Backlog,
     pub messages_per_second: f64,
+    pub recent_gaps: Vec<OffsetRange>,
+    pub recent_repeats: Vec<OffsetRange>,
+}
+
+/// The upstream offsets of a gap or a repeat.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct OffsetRange {
+    pub first: u64,
+    pub last: u64,
+    pub found_at: Text,
 }
 
 /// The lag of a mirror or of a feed in time and bytes. A capture has only the bytes.

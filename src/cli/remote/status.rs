@@ -9,7 +9,7 @@ use super::client::DaemonClient;
 use super::model::{Condition, Report, Source, Units};
 use super::tables::{self, TextTable};
 use super::target::TargetArgs;
-use super::{Error, nodes, problems, snapshots, wait};
+use super::{Error, gaps, nodes, problems, snapshots, wait};
 use crate::cli::{Exit, report};
 use crate::config::value;
 use crate::status::Status;
@@ -118,6 +118,7 @@ fn text(status: &Report, sources: &[Source], mut details: Option<TextTable>) -> 
         let Condition { reason, detail, advice, .. } = source.bottleneck.as_ref()?;
         Some(format!("{} is limited by {reason}: {detail}\n  to do: {advice}", source.key))
     }));
+    blocks.extend(sources.iter().flat_map(|source| gaps::blocks(status, source)));
     blocks.extend(sources.iter().filter_map(durability_warning));
     blocks.extend(sources.iter().filter_map(readiness));
     blocks.extend(super::reload::refusal(status.daemon.last_reload.as_ref()));

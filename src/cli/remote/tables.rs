@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount};
 
+use super::gaps;
 use super::lag::{Lag, Unit};
 use super::model::{Backlog, Destination, Feed, Report, Source, Units};
 use super::problems::is_standby;
@@ -28,7 +29,7 @@ pub(super) fn sources(report: &Report, sources: &[Source]) -> TextTable {
             figure(rate(source.totals.messages_per_second)),
             figure(Lag::of(report, source).to_string()),
             source.totals.messages.to_string(),
-            source.totals.gaps.to_string(),
+            gaps::count(source).to_string(),
         ];
         row.extend(report.group.as_ref().map(|_| match source.units {
             Some(Units { owned, total, .. }) => format!("{owned} of {total}"),

@@ -82,7 +82,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let reset_grace = section.interval_or("reset_grace", Duration::from_secs(60));
     let verify_checksums = section.boolean_or("verify_checksums", true);
     let on_offset_expired = policy(section, "on_offset_expired", &OFFSET_EXPIRED);
-    let on_history_changed = policy(section, "on_history_changed", &HISTORY_CHANGED);
+    let on_history_changed = read_history_policy(section);
     let on_missing_upstream = policy(section, "on_missing_upstream", &MISSING_UPSTREAM);
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
     let (from, topics) = (from?.1?, topics?);
@@ -120,6 +120,19 @@ fn refuse_mirror_keys(section: &Section<'_>) -> Option<()> {
         }
     }
     result
+}
+
+fn read_history_policy(section: &Section<'_>) -> OnHistoryChanged {
+    let key = "on_history_changed";
+    let written = section.value(key).and_then(|value| value.get_ref().as_str());
+    if !written.is_some_and(|word| word.eq_ignore_ascii_case("follow")) {
+        return policy(section, key, &HISTORY_CHANGED);
+    }
+    let seen = "\"follow\" needs an exact copy to compare with, which a mirror with transforms or \
+                routing does not make";
+    let advice = "remove the key; status then gives a command for each topic that changes";
+    section.fail(key, words(seen, "\"fail\" or \"restart\"", advice));
+    OnHistoryChanged::Fail
 }
 
 fn read_topics(section: &Section<'_>, keeps_topics: bool) -> Option<Vec<TopicPlan>> {

@@ -158,6 +158,7 @@ impl ControlRecords {
                     start.found?.0,
                     partition,
                 ),
+                recopy: self.state.recopy(&name.upstream, partition),
                 fixed_at_micros: start.seen_at,
                 is_from_iggy_connector: start.is_imported(),
                 is_from_timestamp: self.start_time.is_some() && !start.is_imported(),
@@ -202,7 +203,10 @@ impl ControlRecords {
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(id));
         let rows = info.partitions.iter();
         let rows = rows.filter(|row| !topic.added.contains(&row.id) && !is_fixed(&row.id));
-        let is_timed = |row: &&PartitionInfo| self.start_time.is_some() && row.id < first_count;
+        let is_recopied = |id| self.state.recopy(&topic.name.upstream, id).is_some();
+        let is_timed = |row: &&PartitionInfo| {
+            self.start_time.is_some() && row.id < first_count && !is_recopied(row.id)
+        };
         let (timed, rows): (Vec<_>, Vec<&PartitionInfo>) = rows.partition(is_timed);
         let is_first_sight = !timed.is_empty() && known.is_none_or(|start| start.found.is_none());
         let offsets = rows.into_iter().map(|row| {
@@ -211,7 +215,7 @@ impl ControlRecords {
             let offset = match self.initial {
                 // It was not there at the first lookup, so all its messages came after the start.
                 _ if row.id >= first_count && known.is_some() => 0,
-                _ if row.id >= first_count => earliest,
+                _ if row.id >= first_count || is_recopied(row.id) => earliest,
                 InitialOffset::Earliest => earliest,
                 InitialOffset::Latest => row.end(),
                 InitialOffset::At(offset) => offset.max(earliest),

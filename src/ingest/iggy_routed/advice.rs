@@ -5,8 +5,10 @@ use crate::iggy_wire::ServerError;
 use crate::iggy_wire::grants::Right;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
+use crate::status::advice::AdviceNames;
 use crate::status::outcomes::MessageOutcome;
-use crate::status::reason;
+use crate::status::problem::Problem;
+use crate::status::reason::{self, Reason};
 
 pub(super) fn refusal(name: &TopicName, error: ServerError) -> SourceError {
     if !error.is_unauthorized() {
@@ -15,6 +17,17 @@ pub(super) fn refusal(name: &TopicName, error: ServerError) -> SourceError {
     let [read, poll] =
         [Right::ReadTopic, Right::Poll].map(|it| it.grant(&name.stream, &name.topic));
     SourceError::Retry(reason::UNAUTHORIZED, format!("reading {name} needs {read}, and {poll}"))
+}
+
+/// A problem whose advice names the topic, and the partition if it concerns only one.
+pub(super) fn problem_in(
+    topic: &TopicName,
+    partition: Option<u32>,
+    reason: Reason,
+    detail: String,
+) -> Problem {
+    let names = AdviceNames::default().with("topic", topic).with_some("partition", partition);
+    Problem { reason, detail, advice: Some(names.fill_all(reason.advice)) }
 }
 
 pub(super) fn describe_hole(from: u64, to: u64) -> String {

@@ -32,6 +32,7 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 use self::advice::describe_hole;
 use self::io::{LinkAnswer, LinkRequest};
 pub(super) use self::position::import;
+pub(crate) use self::position::rewound;
 use self::position::{FORMAT, MirrorPosition, PartitionCursor};
 use self::upstream::{AnswerEffect, PolledPage, UpstreamRequest, UpstreamSession};
 use self::watch::UpstreamWatch;
@@ -216,8 +217,8 @@ impl RoutedMirror {
         if matches!(step, UpstreamRequest::Lookup(_)) && self.upstream.has_looked_up_all() {
             self.watch.watch(&self.plan.topics, self.upstream.partition_count());
         }
-        if let Some((reason, detail)) = self.upstream.obstacle(cx.now.mono) {
-            cx.request(Action::Report(reason, detail));
+        if let Some(problem) = self.upstream.obstacle(cx.now.mono) {
+            cx.request(Action::ReportProblem(problem));
         } else if matches!(step, UpstreamRequest::Poll(..)) {
             cx.request(Action::Report(reason::RUNNING, String::new()));
             if !self.has_moved && self.sealed.is_empty() {

@@ -9,7 +9,7 @@ use crate::batch::TopicName;
 use crate::config::{InitialOffset, ROUTED_MIRROR, RoutedMirrorPlan};
 use crate::iggy_wire::{MessageView, TopicInfo};
 use crate::ingest::history::fingerprint;
-use crate::ingest::source::CheckpointFormat;
+use crate::ingest::source::{CheckpointError, CheckpointFormat};
 use crate::statefile::routed::Checkpoint;
 
 pub(super) const FORMAT: CheckpointFormat = CheckpointFormat { kind: ROUTED_MIRROR, version: 1 };
@@ -144,6 +144,25 @@ impl fmt::Display for MirrorPosition {
         }
         Ok(())
     }
+}
+
+/// The checkpoint that reads a partition, or whatever topic has this name, from its first message.
+pub(crate) fn rewound(
+    saved: &Checkpoint,
+    name: &TopicName,
+    partition: Option<u32>,
+) -> Result<Checkpoint, CheckpointError> {
+    let mut position: MirrorPosition = FORMAT.decode(saved)?;
+    let place = position.place(name);
+    let topic = &mut position.topics[place];
+    if let Some(partition) = partition {
+        topic.partitions.insert(partition, PartitionCursor::default());
+    } else {
+        topic.is_started = true;
+        topic.created_at = None;
+        topic.partitions.clear();
+    }
+    Ok(position.checkpoint())
 }
 
 /// The checkpoint that continues at the offsets of Iggy's connector.

@@ -273,7 +273,9 @@ impl Rig {
             self.ack();
             match result {
                 Ok(()) => {}
-                Err(SourceError::BadMessage(reason, _)) => return Some(reason.code),
+                Err(error) if matches!(error.kind(), SourceError::BadMessage(..)) => {
+                    return Some(error.into_problem().reason.code);
+                }
                 Err(error) => panic!("{error:?}"),
             }
         }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::advice::{describe_hole, refusal, report};
+use super::advice::{describe_hole, problem_in, refusal, report};
 use super::follow::{Follow, FollowProgress};
 use super::io::LinkAnswer;
 use super::partition::{PartitionReader, PollOutcome, PollPlan, PollReply};
@@ -27,7 +27,8 @@ use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::source::SourceError;
 use crate::ingest::watcher::TopicChange;
-use crate::status::reason::{self, Reason};
+use crate::status::problem::Problem;
+use crate::status::reason;
 use crate::time::{Millis, UnixMicros};
 
 /// The limit on an ordinary reply. A topic with a thousand partitions takes a tenth of it.
@@ -360,22 +361,23 @@ impl UpstreamSession {
     }
 
     /// The first topic or partition that is waited for.
-    pub fn obstacle(&self, now: Millis) -> Option<(Reason, String)> {
+    pub fn obstacle(&self, now: Millis) -> Option<Problem> {
         self.topics.iter().enumerate().find_map(|(index, topic)| {
             if let Some(absence) = &topic.absence {
-                return Some((reason::WAITING_UPSTREAM, absence.clone()));
+                return Some((reason::WAITING_UPSTREAM, absence.clone()).into());
             }
             let mut partitions = topic.partitions.iter().enumerate();
             let (id, since) = partitions.find_map(|(id, it)| Some((id, it.short_since?)))?;
             if topic.partitions[id].deleted_topic_seen_since.is_some() {
                 let detail = self.about(index, id as u32, "the polled log is not its own");
-                return Some((reason::UPSTREAM_REMOVING, detail));
+                return Some((reason::UPSTREAM_REMOVING, detail).into());
             }
-            let is_recent = now.since(since) < self.plan.reset_grace;
-            let reason =
-                if is_recent { reason::WAITING_UPSTREAM } else { reason::ROUTED_UPSTREAM_BEHIND };
             let name = self.name(index);
-            Some((reason, format!("{name} partition {id} does not return the position's offset")))
+            let detail = format!("{name} partition {id} does not return the position's offset");
+            if now.since(since) < self.plan.reset_grace {
+                return Some((reason::WAITING_UPSTREAM, detail).into());
+            }
+            Some(problem_in(name, None, reason::ROUTED_UPSTREAM_BEHIND, detail))
         })
     }
 
@@ -590,7 +592,7 @@ impl UpstreamSession {
         if saved.created_at != Some(info.created_at) {
             if let Some(known) = saved.created_at {
                 let detail = self.describe_other(index, info.created_at, known);
-                self.allow_restart(cx, reason::HISTORY_CHANGED, detail)?;
+                self.allow_restart(cx, problem_in(&name, None, reason::HISTORY_CHANGED, detail))?;
                 saved.partitions.clear();
                 self.topics[index].partitions.clear();
             }
@@ -739,7 +741,9 @@ impl UpstreamSession {
             }
             PollOutcome::Lost(why) => why,
         };
-        self.allow_restart(cx, reason::ROUTED_HISTORY_LOST, self.about(topic, id, &lost))?;
+        let detail = self.about(topic, id, &lost);
+        let problem = problem_in(self.name(topic), Some(id), reason::ROUTED_HISTORY_LOST, detail);
+        self.allow_restart(cx, problem)?;
         *self.partition(topic, id) = PartitionReader::default();
         // The topic may have been replaced, so it is looked up before the next poll.
         self.topics[topic].lookup_at = cx.now.mono;
@@ -776,15 +780,11 @@ impl UpstreamSession {
     }
 
     /// Applies `on_history_changed`.
-    fn allow_restart(
-        &self,
-        cx: &mut SourceCtx<'_>,
-        reason: Reason,
-        detail: String,
-    ) -> Result<(), SourceError> {
+    fn allow_restart(&self, cx: &mut SourceCtx<'_>, problem: Problem) -> Result<(), SourceError> {
         if self.plan.on_history_changed == OnHistoryChanged::Fail {
-            return Err(SourceError::BadMessage(reason, detail));
+            return Err(SourceError::of(SourceError::BadMessage, problem));
         }
+        let Problem { reason, detail, .. } = problem;
         let text = format!("{}: {detail}; the copy restarts at the first message", reason.code);
         report(cx, (reason.code, 1), text);
         cx.request(Action::NewEpoch);

@@ -97,7 +97,13 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
             .for_each(|all| all.retain(|it| is_known(it) && !unused.contains(&it.upstream)));
         let saved = saved.as_deref();
         let control = files.control(&listed.key).without_superseded(saved.unwrap_or(&[]));
-        validate::source(&selected.plan, &inventory, saved, &control, running, &mut findings);
+        let facts = validate::MirrorFacts {
+            inventory: &inventory,
+            control: &control,
+            running,
+            follows_history: options.follows_history,
+        };
+        validate::source(&selected.plan, saved, facts, &mut findings);
     }
     for source in &plan.routed {
         findings.extend(upstream_findings(source, &inventory, running));

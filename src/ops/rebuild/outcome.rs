@@ -337,8 +337,8 @@ impl RebuildOutcome {
             let ClusterNames { from, to } = &self.clusters;
             self.detail = format!("{to} is empty; the saved state says that it ends at {known}");
             self.advice = format!(
-                "restore it, or set on_destination_lost; or name the next offset of {from} to copy \
-                 with --accept-tail"
+                "restore it, or reset the topic with --refill; or name the next offset of {from} \
+                 to copy with --accept-tail"
             );
             return;
         }

@@ -62,8 +62,11 @@ impl EntrySelection<'_> {
     }
 
     pub(super) fn covers(&self, feed: &FeedState) -> bool {
-        self.names(&feed.upstream)
-            && self.partition.is_none_or(|partition| partition == feed.partition)
+        self.has_partition(&feed.upstream, feed.partition)
+    }
+
+    pub(super) fn has_partition(&self, upstream: &TopicName, partition: u32) -> bool {
+        self.names(upstream) && self.partition.is_none_or(|selected| selected == partition)
     }
 }
 

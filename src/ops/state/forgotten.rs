@@ -16,7 +16,7 @@ use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::reset::ResetRecord;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{ControlState, is_remnant};
+use crate::statefile::control::{ControlState, is_recopy, is_remnant};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::RESET_SHARD;
 use crate::statefile::{SourceState, StateFile, StateFiles};
@@ -62,6 +62,9 @@ pub(super) fn with_positions(
     if config.mirrors.iter().any(|mirror| *mirror.key == *source) {
         let earlier = files.control(source).starts.into_iter();
         state.starts.extend(earlier.filter(|(topic, _)| is_remnant(topic)));
+        state.cancel_recopies(|upstream, partition| {
+            selection.is_none_or(|selection| selection.has_partition(upstream, partition))
+        });
         let mut entries = newest_feeds(files.usable());
         entries.retain(|entry| selection.is_none_or(|selection| selection.covers(entry)));
         entries.iter().for_each(|entry| state.add_forgotten_position(entry));
@@ -87,6 +90,11 @@ pub(super) fn write_shared(
     let put = |(unit, record): &(Unit, Record)| {
         Write::Put(Key::State(unit.clone()), record.encode(), None)
     };
-    source.write(records.iter().map(put).collect())?;
+    let is_cancelled = |topic| is_recopy(topic) && !state.starts.contains_key(topic);
+    let units = source.view.records_of(&key).map(|(unit, _)| unit);
+    let cancelled = units.filter(|unit| unit.topic.as_ref().is_some_and(is_cancelled));
+    let deletions = cancelled.map(|unit| Write::Delete(Key::State(unit.clone())));
+    let writes = records.iter().map(put).chain(deletions).collect();
+    source.write(writes)?;
     Ok(records.into_iter().map(|(unit, _)| unit).collect())
 }

@@ -15,6 +15,14 @@ use crate::shard::driver::files::LockError;
 use crate::statefile::StateFiles;
 use crate::statefile::inspect::is_source_key;
 
+/// What a command does if the source is neither paused nor stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfRunning {
+    Refuse,
+    /// The daemon stops the source until the command ends.
+    Interrupt,
+}
+
 pub(crate) struct LocalSource<'a> {
     pub dir: &'a Path,
     key: &'a str,
@@ -28,6 +36,15 @@ impl<'a> LocalSource<'a> {
         config: &'a Config,
         key: &'a str,
         connect: ConnectToDaemon<'_>,
+    ) -> Result<LocalSource<'a>, CommandFailure> {
+        LocalSource::lock_with(config, key, connect, IfRunning::Refuse)
+    }
+
+    pub fn lock_with(
+        config: &'a Config,
+        key: &'a str,
+        connect: ConnectToDaemon<'_>,
+        if_running: IfRunning,
     ) -> Result<LocalSource<'a>, CommandFailure> {
         let dir = &*config.daemon.state_dir;
         let file = source_lock::path(dir, key);
@@ -47,7 +64,7 @@ impl<'a> LocalSource<'a> {
             (Exit::State, format!("{held}. The command cannot work beside that process: {why}"))
         };
         let daemon = connect().map_err(refused)?;
-        if daemon.is_running().map_err(refused)? {
+        if daemon.is_running().map_err(refused)? && if_running == IfRunning::Refuse {
             let advice = format!("Or run `tidegate pause {key}` first, as the source is running");
             return Err((Exit::State, format!("{held}. {advice}; nothing was changed")));
         }

@@ -3,7 +3,7 @@
 //! A source keeps its state either in `state_dir` ([`local_source`]) or, if a group of daemons
 //! shares it, in etcd ([`shared_source`], [`records`]). [`saved`] reads both places without a lock,
 //! and [`store`] changes either under the lock. [`reset`] and [`export`] are the commands of those
-//! names.
+//! names, and [`recopy`] is the reset with `--append` or `--refill`.
 #![allow(clippy::disallowed_methods, reason = "an operator's commands, no shard runs")]
 
 pub(crate) mod control;
@@ -11,6 +11,7 @@ pub(crate) mod export;
 pub(crate) mod forget;
 mod forgotten;
 pub(crate) mod local_source;
+pub(crate) mod recopy;
 pub(crate) mod records;
 pub(crate) mod reset;
 pub(crate) mod saved;

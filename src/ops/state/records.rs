@@ -56,11 +56,17 @@ pub(crate) fn rebuild<'e>(
         new.set_entry(&source.key, entry.clone(), None, wall().0);
         values.insert(record::of_entry(&source.key, entry), Some(new.encode()));
     }
+    let removed: Vec<&FeedState> = removed.collect();
+    for old in &removed {
+        // Only the position shows that an order to copy the partition again was carried out.
+        values.insert(Unit::of_topic(&source.key, control::recopy_key(&old.upstream), None), None);
+    }
     let writes = values.into_iter().map(|(unit, value)| match value {
         Some(value) => Write::Put(Key::State(unit), value, None),
         None => Write::Delete(Key::State(unit)),
     });
-    let removed = removed.map(|old| Write::Delete(Key::State(record::of_entry(&source.key, old))));
+    let removed =
+        removed.iter().map(|old| Write::Delete(Key::State(record::of_entry(&source.key, old))));
     let writes = writes.chain(removed).collect();
     source.write(writes)?;
     Ok(aside)

@@ -107,7 +107,7 @@ fn write_control(
 }
 
 /// Keeps the next start from taking the position in `import_state` for the one that is reset.
-fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError> {
+pub(super) fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError> {
     let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
     let Some(path) = plan.imports.get(source) else { return Ok(()) };
     let marker = crate::control::import::mark(dir, source).map_err(|error| {
@@ -266,7 +266,7 @@ fn selected(source: &EtcdSource<'_>, selection: EntrySelection<'_>) -> Vec<Unit>
     source.view.records_of(&source.key).map(|(unit, _)| unit).filter(covers).cloned().collect()
 }
 
-fn delete(source: &mut EtcdSource<'_>, units: Vec<Unit>) -> Result<(), CommandError> {
+pub(super) fn delete(source: &mut EtcdSource<'_>, units: Vec<Unit>) -> Result<(), CommandError> {
     source.write(units.into_iter().map(|unit| Write::Delete(Key::State(unit))).collect())?;
     Ok(source.complete()?)
 }

@@ -2,7 +2,7 @@
 
 use crate::config::{BadRecordPolicy, MaxConnections};
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::StopCause;
+use crate::statefile::control::{Recopy, StopCause};
 use crate::statefile::held_topics::TopicHold;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -68,6 +68,8 @@ pub(crate) struct SavedStartOffset {
     pub offset: u64,
     /// The position in the same topic that a reset has forgotten. A start beyond it leaves a gap.
     pub forgotten_position: Option<u64>,
+    /// Set if an operator has ordered a copy from the first message.
+    pub recopy: Option<Recopy>,
     /// When `offset` was fixed, by the daemon's clock, in microseconds.
     pub fixed_at_micros: u64,
 }

@@ -55,15 +55,15 @@ variants! {
          <source> --topic <topic> --yes`<start>; if that changes no position, also run `tidegate \
          restart --config <config> <source>`<needs-admin>",
         "copy the topic again, which loses the messages that <from> no longer has unless you \
-         save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
-         [sources.<source>] and <reload>";
+         save them first: delete the topic on <to>, and run `tidegate state reset --config \
+         <config> --source <source> --topic <topic> --refill`<start>";
     /// The same for a mirror with balanced partitions, whose state cannot be rebuilt.
     UNREADABLE_BALANCED_COPY = DIVERGED,
         "the files of <to> are damaged, as after a full disk, and later messages would be \
          unreadable too" =>
         "copy the topic again, which loses the messages that <from> no longer has unless you \
-         save them first: delete the topic on <to>, set `on_destination_lost = \"refill\"` in \
-         [sources.<source>] and <reload>",
+         save them first: delete the topic on <to>, and run `tidegate state reset --config \
+         <config> --source <source> --topic <topic> --refill`<start>",
         "restore <to> from a backup, and <restart>";
     /// [`NONEMPTY_DESTINATION`] of a topic that is marked as the copy of another one.
     OTHER_MIRROR = NONEMPTY_DESTINATION,
@@ -84,9 +84,12 @@ variants! {
     /// [`HISTORY_CHANGED`] of a log that the policy `follow` cannot prove to be new.
     HISTORY_FORKED = HISTORY_CHANGED,
         "<topic> on <from> has changed, and copying it from its start could repeat messages" =>
-        "after a crash or a failover, continue where both sides agree: run `tidegate state rebuild \
-         --config <config> --source <source> --topic <topic> --partition <partition> --accept-tail \
-         auto`<start>";
+        if ExactCopy "after a crash or a failover, continue where both sides agree: run \
+         `tidegate state rebuild --config <config> --source <source> --topic <topic> --partition \
+         <partition> --accept-tail auto`<start>",
+        "if all its messages are new, or you accept repeats, copy the whole partition after the \
+         old messages: run `tidegate state reset --config <config> --source <source> --topic \
+         <topic> --partition <partition> --append`<start>";
     /// This and the next one are for a new topic whose polls a deleted topic still answers.
     UPSTREAM_REMOVING = WAITING_UPSTREAM,
         "<from> still returns messages that were deleted there" =>
@@ -97,8 +100,11 @@ variants! {
     /// [`WAITING_UPSTREAM`] for a partition that its topic no longer has.
     PARTITION_REMOVED = WAITING_UPSTREAM,
         "partition <partition> was removed on <from>, and <to> keeps its copy" =>
-        "to forget its position, <pause>run `tidegate state reset --config <config> --source \
-         <source> --topic <topic> --partition <partition>`<resume>";
+        if ExactCopy "accept that partitions are removed and added again: set \
+         `on_history_changed = \"follow\"` in [sources.<source>] and <reload>",
+        "to forget its position, and copy the partition after the old messages if it is added \
+         again, run `tidegate state reset --config <config> --source <source> --topic <topic> \
+         --partition <partition> --append`<start>";
     /// [`WAITING_UPSTREAM`] for a topic that the mirror has seen before.
     TOPIC_GONE = WAITING_UPSTREAM,
         "<from> no longer has <topic>, and <to> keeps what was copied" =>
@@ -108,23 +114,27 @@ variants! {
     /// [`DESTINATION_LOST`] of a mirror with balanced partitions, whose state cannot be rebuilt.
     BALANCED_COPY_LOST = DESTINATION_LOST,
         "the copy of <topic> on <to> was deleted, replaced or purged" =>
-        "copy everything that <from> still has: set `on_destination_lost = \"refill\"` in \
-         [sources.<source>] and <reload>",
+        "copy everything that <from> still has: run `tidegate state reset --config <config> \
+         --source <source> --topic <topic> --refill`<start>",
         "restore the copy from a backup, and <restart>";
     /// This and the next three are for a routed mirror, whose state cannot be rebuilt.
     ROUTED_HISTORY_LOST = HISTORY_LOST,
         "the topic on <from> was purged, or lost messages in a crash" =>
-        "copy all messages of the partition, which may repeat some: set `on_history_changed = \
-         \"restart\"` in [sources.<source>] and <reload>";
+        "copy all messages of the partition, which repeats none after a purge, and the surviving \
+         ones after a crash: run `tidegate state reset --config <config> --source <source> \
+         --topic <topic> --partition <partition> --append`<start>",
+        "do that for all partitions at once, which also repeats the messages of those that have \
+         lost none: run `tidegate state reset --config <config> --source <source> --topic \
+         <topic> --append`<start>";
     ROUTED_UPSTREAM_BEHIND = UPSTREAM_BEHIND,
         "a node of <from> lacks the partition, or has fewer messages in it than before, and no \
          majority of the nodes confirms that" =>
         "wait if that node lags behind its cluster; the daemon moves to a current node when it \
          reaches one",
         "start the silent nodes of <from>, list every node in addresses, and <reload>",
-        "if you know that the topic was purged, and no majority can be reached, copy all topics \
-         again, which repeats messages: <pause>run \
-         `tidegate state reset --config <config> --source <source>`<resume>";
+        "if you know that the topic was purged, and no majority can be reached, copy all of its \
+         messages, which may repeat some: run `tidegate state reset --config <config> --source \
+         <source> --topic <topic> --append`<start>";
     ROUTED_MISSING_UPSTREAM = MISSING_UPSTREAM,
         "<from> lacks a topic that the source reads" =>
         "create the topic on <from>, then <restart>",

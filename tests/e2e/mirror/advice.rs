@@ -217,6 +217,10 @@ fn advice_starts_a_mirror_whose_upstream_was_missing() {
 /// Carries out the first remedy of PARTITION_REMOVED.
 #[test]
 fn advice_forgets_a_partition_that_was_removed_upstream() {
+    each(&["", "forget"], |words| remove_and_add_a_partition(words));
+}
+
+fn remove_and_add_a_partition(words: &str) {
     let pair = Pair::start();
     let rig = rig(&pair, 2);
     let mut daemon = copy(&rig, 20);
@@ -230,12 +234,64 @@ fn advice_forgets_a_partition_that_was_removed_upstream() {
         daemon.feed(&rig.topic, 1).filter(|feed| text(&feed["advice"]).contains("removed"))
     });
     assert_eq!(finding(&rig)["advice"], feed["advice"]);
-    let mut daemon = Advice::of(&feed).follow(&rig.home, Some(daemon), None).expect("a daemon");
+    let mut daemon =
+        Advice::of(&feed).choose(words).follow(&rig.home, Some(daemon), None).expect("a daemon");
     ready(&mut daemon);
     rig.write(0, 20..30);
     rig.ends_at(&mut daemon, 0, 30);
     assert_eq!(rig.down_end(1), 20);
+    rig.pair.up.add_partitions(&rig.topic, 1);
+    rig.write(1, 100..105);
+    rig.ends_at(&mut daemon, 1, 25);
     daemon.stop();
+}
+
+/// Runs `state reset` for the rig's topic, and returns its output.
+#[track_caller]
+fn reset(rig: &Rig, flags: &[&str]) -> String {
+    let config = rig.home.config_file().display().to_string();
+    let topic = rig.topic.to_string();
+    let command =
+        ["state", "reset", "--config", &config, "--source", "mirror", "--topic", &topic, "--yes"];
+    let (code, out, err) = rig.home.run(&[&command[..], flags].concat());
+    assert_eq!(code, 0, "{out}{err}");
+    out
+}
+
+#[test]
+fn an_append_copies_one_running_partition_from_its_first_message_and_applies_once() {
+    let mut rig = rig(&Pair::start(), 2);
+    copy(&rig, 20).stop();
+    rig.set(|config| config.source("initial_offset", "latest"));
+    let mut daemon = rig.start();
+    ready(&mut daemon);
+    let said = reset(&rig, &["--partition", "1", "--append"]);
+    assert!(said.contains("reached offset 20") && said.contains("is repeated"), "{said}");
+    rig.ends_at(&mut daemon, 1, 40);
+    daemon.stop();
+    assert_eq!(rig.down_end(0), 20);
+
+    reset(&rig, &["--partition", "1"]);
+    rig.reason(&mut rig.start(), 1, "nonempty_destination");
+}
+
+#[test]
+fn a_refill_stops_at_a_copy_that_is_intact() {
+    let rig = rig(&Pair::start(), 1);
+    let mut daemon = copy(&rig, 20);
+    reset(&rig, &["--refill"]);
+    rig.reason(&mut daemon, 0, "nonempty_destination");
+    assert_eq!(rig.down_end(0), 20);
+}
+
+#[test]
+fn check_only_warns_of_a_purge_that_the_mirror_follows() {
+    let rig = rig(&Pair::start(), 1).with(|it| it.source("on_history_changed", "follow"));
+    copy(&rig, 20).stop();
+    rig.pair.up.purge(&rig.topic);
+    let config = rig.home.config_file().display().to_string();
+    let (code, out, err) = rig.home.run(&["check", "--json", "--config", &config]);
+    assert!(code == 0 && out.contains("nothing if all its messages are new"), "{out}{err}");
 }
 
 #[test]

@@ -33,6 +33,7 @@ fn each_key_without_a_meaning_is_refused_with_the_reason() {
     for (keys, expected) in [
         (format!("{ONE}partitions = 'preserve'"), "is the partition key"),
         (format!("{ONE}sync_consumer_offsets = true"), "no map of offsets"),
+        (format!("{ONE}on_history_changed = 'follow'"), "needs an exact copy"),
         (format!("{ONE}topic_prefix = 'x'"), "topic_prefix next to transforms.route"),
         (ONE.replace("'t'", "'t', to_topic = 'x'"), "to_topic next to transforms.route"),
         (ONE.replace("'t'", "'*'"), "list the topics one by one"),

@@ -19,7 +19,6 @@ use crate::iggy_wire::TopicInfo;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::exit::Exit;
 use crate::ops::finding::Finding;
-use crate::statefile::control::ControlState;
 use crate::statefile::{FeedState, StateFiles};
 
 /// What happens to a destination topic.
@@ -86,7 +85,14 @@ pub(crate) async fn ask(
     let control = files.control(&plan.key).without_superseded(&saved);
     let mut preview = Preview::new(plan, &options, &saved, &control);
     let by_topic = by_topic(&saved);
-    let facts = DryRunInput { plan, inventory: &inventory, control: &control, running };
+    let follows_history = options.follows_history;
+    let mirror = validate::MirrorFacts {
+        inventory: &inventory,
+        control: &control,
+        running,
+        follows_history,
+    };
+    let facts = DryRunInput { plan, mirror };
     let mut topics = Vec::new();
     for name in &plan.topics {
         let entries = by_topic.get(&(&name.upstream, &name.downstream));
@@ -115,14 +121,12 @@ pub(crate) async fn ask(
 
 struct DryRunInput<'a> {
     plan: &'a MirrorPlan,
-    inventory: &'a Inventory,
-    control: &'a ControlState,
-    running: bool,
+    mirror: validate::MirrorFacts<'a>,
 }
 
 impl<'a> DryRunInput<'a> {
     fn found(&self, cluster: &str, name: &TopicName) -> Option<&'a TopicInfo> {
-        match self.inventory.reached(cluster)?.topics.get(name)? {
+        match self.mirror.inventory.reached(cluster)?.topics.get(name)? {
             TopicLookup::Found(info) => Some(info),
             _ => None,
         }
@@ -143,7 +147,8 @@ impl<'a> DryRunInput<'a> {
             let is_purged = it.is_unwritten() && entries.iter().any(|it| it.counters.messages > 1);
             it.created_at != entry.downstream_created_at || is_purged
         });
-        let restarts = self.plan.on_history_changed == OnHistoryChanged::Restart;
+        let restarts = self.plan.on_history_changed == OnHistoryChanged::Restart
+            || self.mirror.follows_history;
         let refills = self.plan.on_destination_lost == OnDestinationLost::Refill;
         let is_allowed = (restarts || !is_replaced) && (refills || !is_lost);
         (is_replaced || is_lost) && is_allowed && !entry.is_reversed(up.created_at)
@@ -152,8 +157,7 @@ impl<'a> DryRunInput<'a> {
     /// Everything but the amounts.
     fn dry_run(&self, name: &TopicPlan, entries: &[&'a FeedState], syncs: bool) -> TopicDryRun {
         let mut findings: Vec<Finding> = Vec::new();
-        let seen = (self.inventory, self.control, self.running);
-        validate::topic(self.plan, name, Some(entries.to_vec()), seen, &mut findings);
+        validate::topic(self.plan, name, Some(entries.to_vec()), self.mirror, &mut findings);
         let problem = findings.into_iter().find(|it| it.class.is_wrong());
         let problem = problem.filter(|_| !self.starts_over(name, entries)).map(|it| {
             let topic = it.subject.split_once(": ").map_or("", |(_, topic)| topic);

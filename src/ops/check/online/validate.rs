@@ -134,16 +134,23 @@ fn site_advice(up: Duration, down: Duration) -> Option<String> {
     })
 }
 
+/// What is known about a mirror besides its plan and its positions.
+#[derive(Clone, Copy)]
+pub(super) struct MirrorFacts<'a> {
+    pub inventory: &'a Inventory,
+    pub control: &'a ControlState,
+    pub running: bool,
+    pub follows_history: bool,
+}
+
 /// Checks one source. `saved` holds its positions, or `None` if it would not start.
 pub(super) fn source(
     source: &MirrorPlan,
-    inventory: &Inventory,
     saved: Option<&[FeedState]>,
-    control: &ControlState,
-    running: bool,
+    facts: MirrorFacts<'_>,
     findings: &mut Vec<Finding>,
 ) {
-    let round_trip = |key: &str| inventory.reached(key).map(|answers| answers.round_trip);
+    let round_trip = |key: &str| facts.inventory.reached(key).map(|answers| answers.round_trip);
     if let Some((up, down)) = round_trip(&source.from.key).zip(round_trip(&source.to.key)) {
         let note = |seen| Finding::note(format!("sources.{}", source.key), seen);
         findings.extend(site_advice(up, down).map(note));
@@ -151,7 +158,7 @@ pub(super) fn source(
     let mut by_topic = by_topic(saved.unwrap_or_default());
     for name in &source.topics {
         let entries = by_topic.remove(&(&name.upstream, &name.downstream)).unwrap_or_default();
-        topic(source, name, saved.map(|_| entries), (inventory, control, running), findings);
+        topic(source, name, saved.map(|_| entries), facts, findings);
     }
     for feed in by_topic.into_values().flatten() {
         if feed.partition == 0 {
@@ -172,15 +179,16 @@ pub(super) fn topic(
     source: &MirrorPlan,
     topic: &TopicPlan,
     entries: Option<Vec<&FeedState>>,
-    (inventory, control, running): (&Inventory, &ControlState, bool),
+    facts: MirrorFacts<'_>,
     findings: &mut Vec<Finding>,
 ) {
-    let (up, down) = (inventory.reached(&source.from.key), inventory.reached(&source.to.key));
+    let up = facts.inventory.reached(&source.from.key);
+    let down = facts.inventory.reached(&source.to.key);
     let before = findings.len();
-    let mut validator = TopicValidator { source, topic, up, down, entries, running, findings };
+    let mut validator = TopicValidator { source, topic, up, down, entries, facts, findings };
     validator.all();
-    if validator.findings[before..].iter().all(|it| it.class == Class::Note) {
-        validator.saved_stops(control);
+    if validator.findings[before..].iter().all(|it| !it.class.is_wrong()) {
+        validator.saved_stops(facts.control);
     }
 }
 
@@ -191,7 +199,7 @@ struct TopicValidator<'a> {
     down: Option<&'a ClusterAnswers>,
     /// Saved entries of this topic; `None` when the source would not start.
     entries: Option<Vec<&'a FeedState>>,
-    running: bool,
+    facts: MirrorFacts<'a>,
     findings: &'a mut Vec<Finding>,
 }
 
@@ -244,6 +252,13 @@ impl<'a> TopicValidator<'a> {
         let stops = control.stops.range((pair.clone(), Some(0))..=(pair, Some(u32::MAX)));
         for ((_, partition), stop) in stops {
             let reason = match stop.cause {
+                _ if self.facts.follows_history && stop.reason == reason::HISTORY_CHANGED.code => {
+                    // Without a daemon, the stop may date from before the policy was set.
+                    if !self.facts.running {
+                        continue;
+                    }
+                    reason::HISTORY_FORKED
+                }
                 Some(StopCause::Diverged(divergence)) => {
                     divergence_reason(divergence, source.partitions == Partitions::Balanced)
                 }
@@ -320,27 +335,28 @@ impl<'a> TopicValidator<'a> {
                  after the old one (on_history_changed = \"restart\")"
             }
         };
-        let mut known = self.saved().into_iter().map(|feed| feed.upstream_created_at);
+        let mut saved = self.saved();
+        saved.retain(|feed| !self.facts.follows_history || feed.partition < info.partitions_count);
+        let mut known = saved.iter().map(|feed| feed.upstream_created_at);
         if let Some(known) = known.find(|known| *known != info.created_at) {
             let seen = format!(
                 "was created at {}, the saved positions belong to a topic created at {}",
                 UnixMicros(info.created_at),
                 UnixMicros(known)
             );
-            return self.wrong(&self.topic.upstream, seen, "the topic that was copied", policy);
+            return self.history_changed(seen, "the topic that was copied", policy.into());
         }
-        let mut partitions = self.saved().into_iter().map(|feed| feed.partition);
+        let mut partitions = saved.iter().map(|feed| feed.partition);
         if let Some(partition) = partitions.find(|it| *it >= info.partitions_count) {
             let seen =
                 format!("has no partition {partition} any more, for which a position is saved");
             let advice = about(partition, reason::PARTITION_REMOVED.advice);
             self.wrong(&self.topic.upstream, seen, "every partition that was copied", advice);
         }
-        if self.running {
+        if self.facts.running {
             // A running daemon moves the positions during the check.
             return;
         }
-        let saved = self.saved();
         let log = |feed: &FeedState| self.up?.logs.get(&log_at(feed)).copied();
         let logs: Vec<(&FeedState, ObservedLog)> =
             saved.iter().filter_map(|feed| Some((*feed, log(feed)?))).collect();
@@ -358,7 +374,7 @@ impl<'a> TopicValidator<'a> {
                  it was purged, or lost messages, or its server is starting"
             );
             let advice = about(partition, self.lost_history());
-            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
+            self.history_changed(seen, "the log that was copied", advice);
         }
         let other = logs.iter().find_map(|(feed, log)| {
             let last = feed.last?;
@@ -372,8 +388,21 @@ impl<'a> TopicValidator<'a> {
                  was copied from: it lost messages that were copied, in a crash or a purge"
             );
             let advice = about(partition, self.lost_history());
-            self.wrong(&self.topic.upstream, seen, "the log that was copied", advice);
+            self.history_changed(seen, "the log that was copied", advice);
         }
+    }
+
+    /// Under `"follow"` this is only a warning, because it takes the daemon's comparison of both
+    /// logs to tell whether the copy goes on.
+    fn history_changed(&mut self, seen: String, expected: &str, advice: AdviceTemplate) {
+        if !self.facts.follows_history {
+            return self.wrong(&self.topic.upstream, seen, expected, advice);
+        }
+        let advice = "nothing if all its messages are new: they are copied after the old ones \
+                      (on_history_changed = \"follow\"); otherwise the partition stops, and status \
+                      says what to do";
+        let subject = self.subject(&self.topic.upstream);
+        self.findings.push(Finding::new(Class::Warning, subject, seen, expected, advice));
     }
 
     fn lost_history(&self) -> &'static str {
@@ -440,11 +469,15 @@ impl<'a> TopicValidator<'a> {
             return;
         }
         let has_entry = |partition| entries.iter().any(|feed| feed.partition == partition);
+        let is_accepted = |partition| {
+            let order = self.facts.control.recopy(&self.topic.upstream, partition);
+            order.is_some_and(|order| order.may_append_to(info.created_at))
+        };
         let filled: Vec<(u32, u64)> = info
             .partitions
             .iter()
             .filter(|row| row.messages_count > 0 || row.current_offset > 0)
-            .filter(|row| !has_entry(row.id))
+            .filter(|row| !has_entry(row.id) && !is_accepted(row.id))
             .map(|row| (row.id, row.current_offset + 1))
             .collect();
         let Some((partition, end)) = filled.first().copied() else { return };
@@ -469,7 +502,7 @@ impl<'a> TopicValidator<'a> {
                     None => (seen, reason::NONEMPTY_DESTINATION),
                 };
                 let expected = "an empty destination, or the state file of the copy that filled it";
-                self.wrong(&self.topic.downstream, seen, expected, reason.advice);
+                self.wrong(&self.topic.downstream, seen, expected, about(partition, reason.advice));
             }
         }
     }

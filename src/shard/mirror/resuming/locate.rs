@@ -64,18 +64,17 @@ pub(crate) enum StartOffsetSearchStep {
 }
 
 impl StartOffsetSearch {
-    /// Stops the feed if the destination has messages that nothing explains. With `is_same_topic`,
-    /// the feed has copied to this destination topic before, so its messages are the old copy or a
-    /// batch that was appended after a purge.
+    /// Stops the feed if the destination has messages that nothing explains. With `may_append`,
+    /// an operator has accepted them, or the feed has copied to this destination topic before, so
+    /// that they are the old copy or a batch that was appended after a purge.
     pub fn new(
         config: &FeedConfig,
         checkpoint: &MirrorCheckpoint,
         history: &UpstreamHistory,
         end: u64,
-        is_same_topic: bool,
+        may_append: bool,
     ) -> Flow<StartOffsetSearch> {
-        let is_known =
-            is_same_topic || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
+        let is_known = may_append || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
         let is_foreign = end > 0 && !config.is_balanced() && !is_known;
         if is_foreign && config.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
@@ -247,8 +246,8 @@ fn fixed_start_unless_purged(
     Continue(if is_short || is_younger { 0 } else { fixed.offset })
 }
 
-/// The `initial_offset` that applies to this copy. A partition that was added later, a refill and a
-/// new history all start at the first message, whatever is configured.
+/// The `initial_offset` that applies to this copy. A partition that was added later, a refill, a
+/// new history and a copy that an operator has ordered all start at the first message.
 fn initial_offset(
     config: &FeedConfig,
     checkpoint: &MirrorCheckpoint,
@@ -258,7 +257,8 @@ fn initial_offset(
         checkpoint.state_entry().first_count.is_some_and(|count| config.partition >= count);
     let (start, created_at) = (history.fixed_start, history.topic_created_at());
     let is_replaced = start.is_some_and(|start| start.topic_created_at < created_at);
-    if is_late || is_replaced || history.new_copy_cause.is_some() {
+    let is_ordered = start.is_some_and(|start| start.recopy.is_some());
+    if is_late || is_replaced || is_ordered || history.new_copy_cause.is_some() {
         InitialOffset::Earliest
     } else if start
         .is_some_and(|start| start.is_from_timestamp && start.topic_created_at == created_at)

@@ -743,8 +743,10 @@ impl Resume {
 
     fn begin_start_offset_search(&mut self, copy: &CopyState<'_>, end: u64) -> Flow<ResumeAction> {
         let CopyState { config, checkpoint, history, .. } = copy;
-        let search =
-            StartOffsetSearch::new(config, checkpoint, history, end, self.is_same_topic(copy))?;
+        let order = history.fixed_start.and_then(|start| start.recopy);
+        let may_append = self.is_same_topic(copy)
+            || order.is_some_and(|order| order.may_append_to(self.destination_created_at));
+        let search = StartOffsetSearch::new(config, checkpoint, history, end, may_append)?;
         let Some((check, query)) =
             OverlapCheck::begin(copy, end, self.query_size.exceeds_reserve())
         else {
