@@ -165,6 +165,11 @@ impl AdminCommands {
         }
     }
 
+    /// Whether a cutover holds the source, or a marker that cannot be read.
+    pub fn is_cut_over(&self, source: &str) -> bool {
+        self.paused.borrow().get(source).is_some_and(Option::is_some)
+    }
+
     /// Findings for cutovers, unreadable markers, and pauses that some shard does not show yet.
     pub fn pause_findings(&self, shards: &[ShardStatus], now: Now) -> Vec<SourceFinding> {
         let finding = |(source, unknown): (&SourceKey, &Option<Condition>)| {

@@ -61,8 +61,9 @@ impl MirrorFeeds {
         self.retired.contains(&feed)
     }
 
-    pub fn retired_count(&self) -> usize {
-        self.retired.len()
+    /// The topic of each retired feed.
+    pub fn retired_topics(&self) -> impl Iterator<Item = usize> {
+        self.retired.iter().filter_map(|feed| self.topic_of(*feed))
     }
 
     /// The shard and id of each feed of a topic.

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use super::retirement::TopicMarks;
 use super::store::LeaseId;
 use super::{Eligibility, Unit, View};
 use crate::batch::SourceKey;
@@ -48,7 +49,9 @@ pub(super) fn moves<'a>(
     sources: impl Iterator<Item = RunningSource<'a>>,
     is_released: impl Fn(&Unit) -> bool,
 ) -> Moves {
-    let mut pools: BTreeMap<(Vec<LeaseId>, bool), UnitPool<'a>> = BTreeMap::new();
+    // The second pool of each pair has the partitions of retired topics, which cause no load.
+    let mut pools: BTreeMap<(Vec<LeaseId>, bool), [UnitPool<'a>; 2]> = BTreeMap::new();
+    let marks = TopicMarks::of(view);
     let mut moves = Moves::default();
     for RunningSource { source, digest, mut has } in sources {
         let agreeing = view.agreeing(source, digest);
@@ -56,16 +59,18 @@ pub(super) fn moves<'a>(
         let best = candidates.iter().map(|(_, eligibility)| *eligibility).min().unwrap_or_default();
         let fittest = candidates.iter().filter(|it| it.1 == best && best != Eligibility::Untested);
         let members: Vec<LeaseId> = fittest.map(|(id, _)| *id).collect();
-        let pool = pools.entry((members.clone(), best != Eligibility::Unable)).or_default();
-        pool.loads.resize(members.len(), 0);
-        let (first_free, mut has_rival) = (pool.free.len(), !view.may_claim(me, source, digest));
+        let pair = pools.entry((members.clone(), best != Eligibility::Unable)).or_default();
+        pair.iter_mut().for_each(|pool| pool.loads.resize(members.len(), 0));
+        let first_free = pair.each_ref().map(|pool| pool.free.len());
+        let mut has_rival = !view.may_claim(me, source, digest);
         for (unit, slot) in view.units_of(source) {
             let owner = slot.owner.map(|(_, id)| id);
             has_rival |= owner.is_some_and(|id| agreeing.binary_search(&id).is_err());
-            if slot.record.is_none() || !has(unit) {
+            if slot.record.is_none() || !has(unit) || marks.is_discarded(unit) {
                 moves.releases.extend((owner == Some(me)).then(|| unit.clone()));
                 continue;
             }
+            let pool = &mut pair[usize::from(marks.has_ended(unit))];
             match owner.and_then(|id| members.binary_search(&id).ok()) {
                 Some(place) => pool.loads[place] += 1,
                 None => pool.free.push((unit, owner.is_none())),
@@ -74,9 +79,12 @@ pub(super) fn moves<'a>(
         }
         // Another configuration runs, or a member that has withdrawn the source still has units.
         if has_rival && !UnitSabotage::ClaimBesideRival.is_on() {
-            pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
+            for (pool, first_free) in pair.iter_mut().zip(first_free) {
+                pool.free[first_free..].iter_mut().for_each(|(_, is_free)| *is_free = false);
+            }
         }
     }
+    let pools = pools.into_iter().flat_map(|(key, pair)| pair.map(|pool| (key.clone(), pool)));
     for ((members, can_run), mut pool) in pools {
         let Ok(place) = members.binary_search(&me) else { continue };
         let quotas = quotas(&pool.loads, pool.free.len());

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::assignments::{AssignmentStage, Assignments};
 use super::balance::{self, RunningSource};
 use super::offer::{Obstacle, Offer, OfferStage};
+use super::retirement::Edit;
 use super::session::LeaseSession;
 use super::store::{LeaseId, MAX_OPERATIONS, Reply, Request, Revision, Txn, Write};
 use super::values::{Hold, MemberInfo, Profile};
@@ -134,6 +135,13 @@ impl Member {
     pub fn register(&mut self, view: &View, unit: Unit, record: &Record) {
         if let Some(offer) = self.offers.get_mut(&unit.source) {
             offer.register(view, unit, record);
+        }
+    }
+
+    /// Tries once to make this write for a running mirror.
+    pub fn edit(&mut self, edit: Edit) {
+        if let Some(offer) = self.offers.get_mut(&edit.unit.source) {
+            offer.edits.insert(edit.unit.clone(), edit);
         }
     }
 

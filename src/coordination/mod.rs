@@ -20,6 +20,7 @@ mod member;
 mod offer;
 pub(crate) mod record;
 mod report;
+pub(crate) mod retirement;
 mod session;
 pub(crate) mod store;
 pub(crate) mod values;

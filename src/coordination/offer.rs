@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::eligibility::EligibilityTracker;
 use super::ledger_queue::LedgerQueue;
+use super::retirement::{self, Edit};
 use super::store::{MAX_BYTES, MAX_OPERATIONS, Revision, Txn, Write};
 use super::values::{Header, Hold, OfferInfo};
 use super::{Key, Record, Unit, View};
@@ -78,6 +79,8 @@ pub(crate) struct Offer {
     pub(super) wanted_hold: Option<Hold>,
     /// The records to create, unless another member does so first.
     new_records: BTreeMap<Unit, Bytes>,
+    /// The writes for deleted topics and partitions. Each is tried once.
+    pub(super) edits: BTreeMap<Unit, Edit>,
     /// This process moves its own state to etcd.
     is_adopted: bool,
 }
@@ -106,6 +109,7 @@ impl Offer {
             hold: Hold::None,
             wanted_hold: None,
             new_records: BTreeMap::new(),
+            edits: BTreeMap::new(),
             is_adopted: false,
         }
     }
@@ -159,6 +163,7 @@ impl Offer {
         let is_own = matches!(&self.local, LocalState::Own(records, _) if !records.is_empty());
         (self.stage, self.local) = (OfferStage::Running(edits), LocalState::Cache);
         self.new_records.clear();
+        self.edits.clear();
         if self.topics.is_none() {
             self.register(view, Unit::of_source(&self.source), &Record::default());
         }
@@ -191,7 +196,7 @@ impl Offer {
                 Header { hold: self.wanted_hold.clone()?, ..header.clone() }
             }
             (None, Some(header)) if self.stage == OfferStage::Running(header.edits) => {
-                return self.create_records(view);
+                return self.create_records(view).or_else(|| self.poll_edit(view));
             }
             _ => return None,
         };
@@ -203,6 +208,12 @@ impl Offer {
         let header = view.header(&self.source)?;
         let losses = self.ledger_queue.poll_write(&header.losses)?;
         Some(self.header_txn(view, &Header { losses, ..header.clone() }))
+    }
+
+    fn poll_edit(&mut self, view: &View) -> Option<Txn> {
+        let mut edits = std::iter::from_fn(|| self.edits.pop_first());
+        let txn = edits.find_map(|(_, edit)| edit.into_txn(view));
+        txn.or_else(|| retirement::poll_deletion(view, &self.source))
     }
 
     fn header_txn(&self, view: &View, header: &Header) -> Txn {

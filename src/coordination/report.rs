@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use super::retirement::TopicMarks;
 use super::store::LeaseId;
 use super::{Hold, Member, Unit, View};
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 
 pub(crate) fn report(group: &str, member: &Member, view: &View) -> GroupStatus {
+    let marks = TopicMarks::of(view);
     let mut unowned = Vec::new();
     for source in member.sources() {
         let free = member.units(view, source).filter(|(_, owner)| owner.is_none());
-        free.for_each(|(unit, _)| add(&mut unowned, unit));
+        free.filter(|(unit, _)| !marks.has_ended(unit))
+            .for_each(|(unit, _)| add(&mut unowned, unit));
     }
     let held =
         view.headers.keys().filter(|key| view.header(key).is_some_and(|it| it.hold != Hold::None));
@@ -28,7 +31,8 @@ pub(crate) fn report(group: &str, member: &Member, view: &View) -> GroupStatus {
 
 pub(crate) fn members_of(view: &View, me: Option<LeaseId>) -> Vec<MemberStatus> {
     let mut owned: BTreeMap<LeaseId, Vec<Owned>> = BTreeMap::new();
-    for (unit, slot) in view.units() {
+    let marks = TopicMarks::of(view);
+    for (unit, slot) in view.units().filter(|(unit, _)| !marks.has_ended(unit)) {
         if let Some((_, id)) = slot.owner {
             add(owned.entry(id).or_default(), unit);
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::store::{Entry, LeaseId, Revision, Update};
 use super::values::{Header, MemberInfo, OfferInfo};
 use super::{Eligibility, Key, Unit};
-use crate::batch::SourceKey;
+use crate::batch::{SourceKey, TopicName};
 
 #[derive(Debug, Default)]
 pub(crate) struct View {
@@ -109,6 +109,18 @@ impl View {
     pub fn units_of(&self, source: &SourceKey) -> impl Iterator<Item = (&Unit, &UnitKeys)> {
         let units = self.units.range(Unit::of_source(source)..);
         units.take_while(move |(unit, _)| unit.source == *source)
+    }
+
+    /// The units of a source that have this upstream topic.
+    pub fn units_copied_from<'a>(
+        &'a self,
+        source: &'a SourceKey,
+        upstream: TopicName,
+    ) -> impl Iterator<Item = (&'a Unit, &'a UnitKeys)> {
+        let first = Unit::of_topic(source, (upstream.clone(), TopicName::new("", "")), None);
+        self.units.range(first..).take_while(move |(unit, _)| {
+            unit.source == *source && unit.topic.as_ref().is_some_and(|it| it.0 == upstream)
+        })
     }
 
     /// The encoded records of a source.

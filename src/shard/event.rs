@@ -15,7 +15,7 @@ use crate::batch::{FeedId, SourceKey};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_event::*;
-use crate::config::{CapturePlan, MirrorPlan};
+use crate::config::{CapturePlan, MirrorPlan, TopicPlan};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::management::{Answer, Call};
@@ -69,6 +69,8 @@ pub(crate) enum Input {
     /// The entries of a mirror's state file on this shard, sent before any of its feeds is added.
     /// Every save includes them, so that a partition without a running feed keeps its position.
     Carry { plan: Arc<MirrorPlan>, generation: u64, entries: Vec<FeedState> },
+    /// Drop the entries of this topic that have no running feed, because the group discards them.
+    ForgetTopic(SourceKey, Box<TopicPlan>),
     /// Start this mirror feed.
     AddFeed(Box<FeedSpec>),
     /// Start this routed source. After a removal, the spec must come from the latest state file.

@@ -208,7 +208,7 @@ pub(crate) fn is_recopy(topic: &TopicPair) -> bool {
 
 /// A retired topic is saved as a start under this reserved key. The `seen_at` of that start is the
 /// time of the retirement.
-fn retirement(upstream: &TopicName) -> TopicPair {
+pub(crate) fn retirement(upstream: &TopicName) -> TopicPair {
     (TopicName::new("", "retired"), upstream.clone())
 }
 

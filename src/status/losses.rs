@@ -15,6 +15,11 @@ use crate::time::UnixMicros;
 /// The most entries of a ledger that name a subject. Older ones are summed up by their reason.
 const MAX_SUBJECTS: usize = 32;
 
+/// How many shared losses a ledger recognizes, and for how many microseconds. A later report is
+/// counted again.
+const MAX_SHARED_LOSSES: usize = 1024;
+const SHARED_LOSS_MICROS: u64 = 600_000_000;
+
 /// The classes of losses, each of which has its own alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -71,6 +76,9 @@ pub(crate) struct Loss {
     /// would copy them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stranded_on: Option<String>,
+    /// Identifies a loss that several members of a group may report. A ledger counts it once.
+    #[serde(skip)]
+    pub shared_id: Option<u64>,
 }
 
 /// The [`Loss::subject`] for an upstream partition of a mirror.
@@ -90,6 +98,7 @@ impl Loss {
             last_at: now.0,
             last_cause: printable(cause),
             stranded_on: None,
+            shared_id: None,
         }
     }
 
@@ -152,6 +161,18 @@ pub(crate) struct LossLedger {
     pub last_number: u64,
     /// In the order of their numbers.
     pub losses: Vec<Loss>,
+    /// The latest losses that had a [`Loss::shared_id`], whether or not they are acknowledged.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    shared: Vec<SharedLoss>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SharedLoss {
+    id: u64,
+    /// The highest count that a member has reported.
+    count: u64,
+    /// The time of the latest report, in Unix microseconds.
+    at: u64,
 }
 
 impl LossLedger {
@@ -180,7 +201,22 @@ impl LossLedger {
         }
     }
 
-    pub fn record(&mut self, loss: Loss) {
+    /// Notes a member's report of a shared loss. Returns how many of its messages are new.
+    fn count_once(&mut self, id: u64, count: u64, at: u64) -> u64 {
+        self.shared.retain(|it| at.saturating_sub(it.at) < SHARED_LOSS_MICROS);
+        let known = self.shared.extract_if(.., |it| it.id == id).next().map_or(0, |it| it.count);
+        self.shared.insert(0, SharedLoss { id, count: count.max(known), at });
+        self.shared.truncate(MAX_SHARED_LOSSES);
+        count.saturating_sub(known)
+    }
+
+    pub fn record(&mut self, mut loss: Loss) {
+        if let Some(id) = loss.shared_id.take() {
+            loss.count = self.count_once(id, loss.count, loss.last_at);
+            if loss.count == 0 {
+                return;
+            }
+        }
         self.last_number = self.last_number.saturating_add(1);
         self.insert(Loss { number: self.last_number, ..loss });
         let has_subject = |loss: &Loss| !loss.subject.is_empty();

@@ -44,12 +44,25 @@ pub(crate) struct ListingResult {
     pub(super) failure: Option<ListingProblem>,
 }
 
+/// What a listing shows of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ListedTopic {
+    pub created_at: u64,
+    pub partitions: u32,
+}
+
+impl ListedTopic {
+    pub fn of(info: &TopicInfo) -> ListedTopic {
+        ListedTopic { created_at: info.created_at, partitions: info.partitions_count }
+    }
+}
+
 #[derive(Clone, Default)]
 struct ListedStream {
     created_at: u64,
     /// The number of all its topics. `None` if it has to be listed.
     count: Option<usize>,
-    matching: Vec<TopicName>,
+    matching: BTreeMap<TopicName, ListedTopic>,
     /// The latest creation time of any of its topics.
     newest: u64,
     listed_in: u64,
@@ -108,11 +121,22 @@ impl TopicListing {
 
     /// The matching topics, by stream.
     pub fn topics(&self) -> impl Iterator<Item = &TopicName> {
-        self.streams.values().flat_map(|stream| &stream.matching)
+        self.streams.values().flat_map(|stream| stream.matching.keys())
     }
 
     pub fn shows(&self, topic: &TopicName) -> bool {
-        self.streams.get(&topic.stream).is_some_and(|it| it.matching.binary_search(topic).is_ok())
+        self.get(topic).is_some()
+    }
+
+    pub fn get(&self, topic: &TopicName) -> Option<ListedTopic> {
+        self.streams.get(&topic.stream)?.matching.get(topic).copied()
+    }
+
+    /// Makes the next pass list this stream, even if it looks unchanged.
+    pub(super) fn mark_changed(&mut self, stream: &str) {
+        if let Some(stream) = self.streams.get_mut(stream) {
+            stream.count = None;
+        }
     }
 
     /// The latest creation time of a topic in the listed streams, or 0.
@@ -157,10 +181,9 @@ impl TopicListing {
         let stream = self.streams.entry(name.clone()).or_default();
         let full =
             |it: &TopicInfo| TopicName { stream: name.clone(), topic: it.name.as_str().into() };
-        let matches = |topic: &TopicName| self.selection.matching(topic).is_some();
-        stream.matching = topics.iter().map(full).filter(matches).collect();
+        let all = topics.iter().map(|it| (full(it), ListedTopic::of(it)));
+        stream.matching = all.filter(|(name, _)| self.selection.matching(name).is_some()).collect();
         self.unmatched_exclusions.retain(|it| !topics.iter().any(|topic| it.matches(&full(topic))));
-        stream.matching.sort_unstable();
         stream.newest = topics.iter().map(|it| it.created_at).max().unwrap_or(0);
         (stream.count, stream.listed_in) = (Some(topics.len()), self.pass);
     }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 pub(crate) use self::destinations::{Destinations, is_same_cluster};
 use self::listing::ListingProblem;
-pub(crate) use self::listing::{ListingResult, TopicListing};
+pub(crate) use self::listing::{ListedTopic, ListingResult, TopicListing};
 use crate::batch::TopicName;
 use crate::commit::policy::Backoff;
 use crate::config::exclusions::advice_for_unmatched;
@@ -53,6 +53,11 @@ pub(crate) struct Discovery {
     topics: BTreeMap<TopicName, Discovered>,
     /// How many of those the latest pass has shown.
     present_count: usize,
+    /// The name of each topic of that pass, by its creation time. It is `None` for a time that two
+    /// topics have had at once.
+    names: BTreeMap<u64, Option<TopicName>>,
+    /// The streams that the next pass lists even if they look unchanged.
+    changed_streams: BTreeSet<Arc<str>>,
     refused: Vec<Refusal>,
     due: Millis,
     backoff: Backoff,
@@ -125,6 +130,8 @@ impl Discovery {
             topics: BTreeMap::new(),
             present_count: 0,
             evidence: Evidence::default(),
+            names: BTreeMap::new(),
+            changed_streams: BTreeSet::new(),
             refused: Vec::new(),
             due: now.mono,
             backoff: Backoff::new(plan.retry_interval, plan.max_retry_interval),
@@ -176,6 +183,7 @@ impl Discovery {
     pub fn handle_missing(&mut self, now: Now, upstream: &TopicName) {
         if let Some(topic) = self.topics.get_mut(upstream).filter(|it| it.absent_since.is_none()) {
             topic.absent_since = Some(now.mono);
+            self.changed_streams.insert(upstream.stream.clone());
             self.due = self.due.min(now.mono + self.plan.reset_grace);
         }
     }
@@ -189,7 +197,37 @@ impl Discovery {
         // Only a call of `hurry` during the listing sets it again.
         self.due = Millis::NEVER;
         self.began_at.get_or_insert(now.wall);
-        Some(self.listing.clone())
+        let mut listing = self.listing.clone();
+        for stream in std::mem::take(&mut self.changed_streams) {
+            listing.mark_changed(&stream);
+        }
+        Some(listing)
+    }
+
+    /// Makes the next pass list this stream, in which a topic may have been renamed.
+    pub fn list_again(&mut self, stream: &Arc<str>) {
+        self.changed_streams.insert(stream.clone());
+    }
+
+    /// What the latest pass has shown under this name.
+    pub fn listed(&self, upstream: &TopicName) -> Option<ListedTopic> {
+        self.listing.get(upstream)
+    }
+
+    /// The added topic that the latest pass has shown with this creation time.
+    pub fn name_of(&self, created_at: u64) -> Option<&TopicPlan> {
+        let upstream = self.names.get(&created_at)?.as_ref()?;
+        self.topics.get(upstream).map(|topic| &topic.name)
+    }
+
+    fn index_names(&mut self) {
+        let before = std::mem::take(&mut self.names);
+        for name in self.listing.topics() {
+            let Some(ListedTopic { created_at, .. }) = self.listing.get(name) else { continue };
+            let is_ambiguous =
+                self.names.contains_key(&created_at) || before.get(&created_at) == Some(&None);
+            self.names.insert(created_at, (!is_ambiguous).then(|| name.clone()));
+        }
     }
 
     /// Records that the current pass uses a listing that was requested at this earlier time.
@@ -249,6 +287,7 @@ impl Discovery {
         if is_complete && vanished.is_none() {
             self.listed_at = Some(began_at);
         }
+        self.index_names();
         self.refused.clear();
         self.present_count = self.topics().filter(|(_, is_shown)| *is_shown).count();
         changes.added = shown.iter().filter_map(|name| self.admit(name, destinations)).collect();

@@ -16,7 +16,7 @@ mod probe;
 pub(crate) mod reports;
 mod shared_source;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -38,6 +38,7 @@ use crate::config::{Config, CoordinationPlan};
 use crate::coordination::store::{Reply, Revision};
 use crate::coordination::{
     EligibilityEvidence, Hold, Member, Output, Profile, Record, SaveId, Unit, View, record, report,
+    retirement,
 };
 use crate::shard::driver::notify::Notify;
 use crate::shard::driver::wake::listen;
@@ -232,10 +233,20 @@ impl GroupTask {
         self.member.borrow().has_unsaved_ledger(source)
     }
 
-    /// Shares where the copies of a topic begin. The first member to do so decides.
-    pub fn register(&self, source: &SourceKey, topic: &TopicPair, start: &TopicStart) {
+    pub fn view(&self) -> Ref<'_, View> {
+        self.view.borrow()
+    }
+
+    pub fn edit(&self, edit: retirement::Edit) {
+        self.update(|member| member.edit(edit));
+    }
+
+    /// Shares where the copies of a topic's first `count` partitions begin. The first member to do
+    /// so decides.
+    pub fn register(&self, source: &SourceKey, topic: &TopicPair, start: &TopicStart, count: u32) {
         let view = self.view.borrow();
         let records = record::of_start(source, topic, start).into_iter();
+        let records = records.filter(|(unit, _)| unit.partition.is_none_or(|id| id < count));
         for (unit, record) in records.filter(|(unit, _)| view.record_revision(unit) == 0) {
             self.update(|member| member.register(&view, unit, &record));
         }
@@ -369,6 +380,16 @@ impl GroupTask {
         let Reply::Watched(Ok(update)) = reply else {
             return self.update(|member| member.handle_reply(now, reply));
         };
+        for entry in &update.entries {
+            let Some((source, upstream)) = retirement::discarded_by(&entry.key) else { continue };
+            let Some(mirror) = control.mirror(source).filter(|it| !it.ending.is_set()) else {
+                continue;
+            };
+            match entry.value {
+                Some(_) => mirror.handle_discarding(control, control.clock.now(), upstream),
+                None => mirror.handle_discarded(control.clock.now()),
+            }
+        }
         let mut view = self.view.borrow_mut();
         // A read may show reports that are as old as their leases.
         let age = if update.is_complete { self.lease } else { Duration::ZERO };

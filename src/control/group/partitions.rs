@@ -48,9 +48,25 @@ impl OwnedPartitions {
         self.found.get(partition).filter(|_| !has_waited).map(|feed| feed.topic)
     }
 
-    pub fn take_changed(&mut self) -> Vec<PartitionChange> {
+    /// The owned partitions that the provisioner has not found.
+    pub fn unfound(&self) -> impl Iterator<Item = (&PartitionKey, &Record)> {
+        let unfound =
+            self.waiting.iter().filter(|(partition, _)| !self.found.contains_key(partition));
+        unfound.map(|(partition, record)| (partition, &**record))
+    }
+
+    pub fn forget_topic(&mut self, topic: &TopicPlan) {
+        self.found.retain(|(name, _), _| name != topic);
+    }
+
+    /// A partition whose topic `is_forgotten` waits until it is found in a new topic.
+    pub fn take_changed(
+        &mut self,
+        is_forgotten: impl Fn(&TopicPlan) -> bool,
+    ) -> Vec<PartitionChange> {
         let change = |partition: PartitionKey| {
-            let Some(found) = self.found.get(&partition) else {
+            let Some(found) = self.found.get(&partition).filter(|_| !is_forgotten(&partition.0))
+            else {
                 return self
                     .waiting
                     .contains_key(&partition)
@@ -65,7 +81,15 @@ impl OwnedPartitions {
             // The record may be from a newer destination topic, or the lookup from an older one.
             let downstream_created_at =
                 saved.as_ref().map_or(found.downstream_created_at, |it| it.downstream_created_at);
-            let feed = NewFeed { saved, first_count, downstream_created_at, ..found.clone() };
+            let upstream_created_at =
+                saved.as_ref().map_or(found.upstream_created_at, |it| it.upstream_created_at);
+            let feed = NewFeed {
+                saved,
+                first_count,
+                upstream_created_at,
+                downstream_created_at,
+                ..found.clone()
+            };
             Some(PartitionChange::Start(partition.0, Box::new(feed), record))
         };
         std::mem::take(&mut self.changed).into_iter().filter_map(change).collect()

@@ -16,6 +16,7 @@ use crate::control::placement::Placement;
 use crate::control::saved::{SavedSource, refuse_routed_entries};
 use crate::control::sources::{self, RoutedStart, StartFailure};
 use crate::control::{Control, RoutedSource, held_topics, losses, provision};
+use crate::coordination::retirement::TopicMarks;
 use crate::coordination::{Hold, LocalState, Member, Offer, Record, TopicFilter, View, record};
 use crate::shard::admin_command::{Reopen, ReopenCommand};
 use crate::shard::driver::clock::wall;
@@ -174,7 +175,9 @@ impl SharedSource {
             }
         }
         let unreadable = |why| (reason::STATE_UNREADABLE, why);
-        let all = record::join(&self.key, view.records_of(&self.key)).map_err(unreadable)?;
+        let marks = TopicMarks::of(view);
+        let records = view.records_of(&self.key).filter(|(unit, _)| !marks.is_discarded(unit));
+        let all = record::join(&self.key, records).map_err(unreadable)?;
         let mut files = StateFiles::default();
         all.add_to(&self.key, &mut files);
         refuse_routed_entries(&files).map_err(unreadable)?;

@@ -66,6 +66,8 @@ impl TopicChecks {
 pub(super) struct Checks {
     plan: Arc<MirrorPlan>,
     sync_topic_options: Option<bool>,
+    /// Whether the feeds continue with a topic that has replaced theirs.
+    copies_successors: bool,
     /// When each topic was last seen empty that has waited for a mark and has no feeds yet.
     held: BTreeMap<TopicPlan, UnixMicros>,
     skipped: TopicNotes,
@@ -78,6 +80,8 @@ pub(super) struct Checks {
 impl Checks {
     pub fn new(plan: Arc<MirrorPlan>, options: &MirrorOptions) -> Checks {
         Checks {
+            copies_successors: options.follows_history
+                || plan.on_history_changed == OnHistoryChanged::Restart,
             plan,
             sync_topic_options: options.sync_topic_options,
             held: BTreeMap::new(),
@@ -120,6 +124,8 @@ impl Checks {
         let written = info.partitions.iter().filter(|row| row.end() > 0).map(|row| row.id);
         let (checks, is_refused) = (&mut topic.checks, !accepts_other_messages(&self.plan));
         let is_foreign = |id: &u32| !topic.added.contains(id) || checks.foreign.contains(id);
+        // Another member of a group may have begun a copy before this one has found it.
+        let written = written.filter(|id| !topic.positioned.contains(id));
         checks.foreign = written.filter(|id| is_refused && is_foreign(id)).collect();
         checks.loop_guard.handle_destination(info);
         let found = topic.upstream.as_ref().map(|upstream| differences(upstream, info));
@@ -172,7 +178,8 @@ impl Checks {
         let (info, (_, seen_at)) = (topic.upstream.as_ref()?, topic.checks.first_seen?);
         let is_new = info.created_at.saturating_add(CLOCK_SLACK) > now.wall.0;
         let is_empty = info.partitions.iter().all(|row| row.end() == 0);
-        let may_be_copy = topic.is_discovered && topic.added.is_empty() && is_new && is_empty;
+        let is_unknown = topic.added.is_empty() && !topic.was_copied_before_rename;
+        let may_be_copy = topic.is_discovered && is_unknown && is_new && is_empty;
         Some(seen_at + self.plan.from.request_timeout).filter(|at| may_be_copy && now.mono < *at)
     }
 
@@ -233,7 +240,7 @@ impl Checks {
         let is_replaced = copied != topic.upstream.as_ref().map(|info| info.created_at);
         if !self.sync_topic_options.unwrap_or(topic.is_discovered) {
             Some("sync_topic_options is off")
-        } else if is_replaced && self.plan.on_history_changed != OnHistoryChanged::Restart {
+        } else if is_replaced && !self.copies_successors {
             Some("the upstream topic was replaced")
         } else if !topic.checks.foreign.is_empty() {
             Some("the destination holds other messages")

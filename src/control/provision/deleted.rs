@@ -1,11 +1,11 @@
 //! Follows each discovered topic from its deletion upstream until it returns or is forgotten.
 //!
 //! ```text
-//! Closing ─ its feeds have no lag ─▶ Retired ─ over the limit ─────────────────▶ Forgotten
+//! Closing ─ its feeds have no lag ─▶ Retired ─ no copy, or over the limit ─────▶ Forgotten
 //!                                       └─ listed again ─▶ Returned ─ no copy ──▶ Forgotten
 //! ```
 //!
-//! A retired topic is not looked up, and status does not show it. Only its saved positions remain,
+//! A retired topic has no rounds, and status does not show it. Only its saved positions remain,
 //! so that `on_history_changed` applies if its name returns. A forgotten topic has no positions
 //! either, and is discovered as a new one.
 
@@ -20,7 +20,6 @@ use crate::config::TopicPlan;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
-use crate::status::losses::Loss;
 use crate::status::reason;
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -29,6 +28,10 @@ use crate::time::{Millis, Now, UnixMicros};
 pub(crate) const MAX_RETIRED_PARTITIONS: usize = 2048;
 /// No topic is forgotten sooner, because upstream may only have been started with the wrong data.
 const MIN_RETIRED_TIME: Duration = Duration::from_secs(3600);
+
+/// The least time between two lookups of a retired topic's copy. With many such topics it is
+/// longer, so that they cause one lookup a second on average.
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
 enum DeletionStage {
@@ -95,11 +98,20 @@ impl DeletedTopics {
     /// The latest lookup of the new topic that has taken the name of a retired one, as long as no
     /// feed reports its messages.
     pub fn successor<'a>(&self, topic: &'a ProvisionedTopic) -> Option<&'a TopicInfo> {
-        let DeletionStage::Returned { deleted_created_at, .. } = self.stages.get(&topic.name)?
-        else {
-            return None;
-        };
-        topic.upstream.as_ref().filter(|info| info.created_at != *deleted_created_at)
+        let deleted_created_at = self.predecessor(&topic.name)?;
+        topic.upstream.as_ref().filter(|info| info.created_at != deleted_created_at)
+    }
+
+    /// The creation time of the retired topic, if its name has returned and its feeds are dormant.
+    pub fn predecessor(&self, name: &TopicPlan) -> Option<u64> {
+        match self.stages.get(name)? {
+            DeletionStage::Returned { deleted_created_at, .. } => Some(*deleted_created_at),
+            _ => None,
+        }
+    }
+
+    pub fn is_forgotten(&self, name: &TopicPlan) -> bool {
+        self.stages.get(name) == Some(&DeletionStage::Forgotten)
     }
 
     /// Continues with a topic that an earlier run has retired.
@@ -107,43 +119,56 @@ impl DeletedTopics {
         self.stages.insert(name.clone(), DeletionStage::Retired(retired_at));
     }
 
-    /// Handles a topic that upstream's listings have lacked for `reset_grace`. Returns the loss in
-    /// the partitions whose copy has not begun, because only a feed with a position records a gap.
+    /// Handles a topic that upstream's listings have lacked for `reset_grace`.
     pub fn handle_deleted(
         &mut self,
         now: Now,
         topic: &mut ProvisionedTopic,
         rounds: &mut ProvisionRounds,
-    ) -> Option<Loss> {
-        let TopicPlan { upstream, downstream } = &topic.name;
-        let detail = describe_deleted(upstream);
-        let count = rounds.records.unstarted_backlog(topic, self.successor(topic).is_some());
-        let cause = format!("{detail} before its copy to {downstream} had begun");
-        let loss = Loss::new("gap", &upstream.to_string(), count, &cause, now.wall);
-        topic.shown_ends.clear();
-        topic.counted_created_at = topic.upstream.as_ref().map_or(0, |info| info.created_at);
+    ) {
+        topic.has_missed_copy = false;
         if let Some(stage) = self.stages.get_mut(&topic.name) {
-            let DeletionStage::Returned { retired_at, .. } = *stage else { return None };
-            *stage = DeletionStage::Retired(retired_at);
-            return (count > 0).then_some(loss);
+            if let DeletionStage::Returned { retired_at, .. } = *stage {
+                *stage = DeletionStage::Retired(retired_at);
+            }
+            return;
         }
-        let text = format!("{detail}; the destination keeps {downstream}");
+        let detail = describe_deleted(&topic.name.upstream);
+        let text = format!("{detail}; the destination keeps {}", topic.name.downstream);
         rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(true));
         self.stages.insert(topic.name.clone(), DeletionStage::Closing(BTreeSet::new()));
-        // Every member of a group would report the same loss, so its finding stays instead.
-        let stays_finding = count > 0 && topic.added.is_empty() && rounds.sharing.is_some();
-        let reason =
-            if stays_finding { reason::DELETED_UNCOPIED } else { reason::UPSTREAM_DELETED };
-        topic.condition.update(reason, detail, now);
-        if topic.added.is_empty() && self.may_forget(topic, rounds) {
+        topic.condition.update(reason::UPSTREAM_DELETED, detail, now);
+        if topic.added.is_empty() && self.may_forget(topic) {
             self.forget(topic, rounds);
         }
-        (count > 0 && !stays_finding && !topic.is_held).then_some(loss)
+    }
+
+    /// Takes the lookup of a retired topic's copy, or `None` if it has failed. A server that is
+    /// starting may lack the copy, so the topic is forgotten only after a second lookup.
+    pub fn handle_copy_check(
+        &mut self,
+        now: Now,
+        topic: &mut ProvisionedTopic,
+        lookup: Option<Option<&TopicInfo>>,
+        rounds: &mut ProvisionRounds,
+    ) {
+        let is_other = |copy: &TopicInfo| copy.created_at != topic.downstream_created_at;
+        let is_gone =
+            lookup.is_some_and(|copy| copy.is_none_or(is_other)) && self.may_forget(topic);
+        let pause = match is_gone {
+            true => rounds.plan.reset_grace.max(rounds.link(Side::Downstream).settle()),
+            false => COPY_CHECK_INTERVAL.max(Duration::from_secs(self.stages.len() as u64)),
+        };
+        topic.step = ProvisionStep::FindUpstream;
+        topic.copy_check_at = now.mono + pause;
+        if std::mem::replace(&mut topic.has_missed_copy, is_gone) && is_gone {
+            self.forget(topic, rounds);
+        }
     }
 
     /// Handles a deleted topic that upstream lists again.
-    pub fn handle_returned(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {
+    pub fn handle_returned(&mut self, topic: &mut ProvisionedTopic, rounds: &mut ProvisionRounds) {
         if let Some(retired_at) = self.retired_at(&topic.name) {
             let deleted_created_at =
                 topic.upstream.as_ref().map_or(topic.saved_upstream, |it| it.created_at);
@@ -168,11 +193,11 @@ impl DeletedTopics {
         rounds: &mut ProvisionRounds,
     ) -> bool {
         let is_kept = copy.is_some_and(|it| it.created_at == topic.downstream_created_at);
-        let keeps_positions = is_kept || topic.is_reversed() || !self.may_forget(topic, rounds);
+        let keeps_positions = is_kept || topic.is_reversed() || !self.may_forget(topic);
         let Some(DeletionStage::Returned { copy_missing_since, .. }) =
             self.stages.get_mut(&topic.name)
         else {
-            return !self.has_no_rounds(&topic.name);
+            return true;
         };
         let settle = rounds.link(Side::Downstream).settle();
         let settles_at = *copy_missing_since.get_or_insert(now.mono) + settle;
@@ -230,7 +255,7 @@ impl DeletedTopics {
             partitions += topic.added.len();
             let is_old =
                 Duration::from_micros(now.wall.0.saturating_sub(since.0)) >= MIN_RETIRED_TIME;
-            if partitions > MAX_RETIRED_PARTITIONS && is_old && self.may_forget(topic, rounds) {
+            if partitions > MAX_RETIRED_PARTITIONS && is_old && self.may_forget(topic) {
                 self.forget(topic, rounds);
             }
         }
@@ -243,17 +268,24 @@ impl DeletedTopics {
         self.stages.extract_if(.., is_gone).map(|(name, _)| name).collect()
     }
 
-    /// The positions of a shared source are in etcd, where only a command removes them.
-    fn may_forget(&self, topic: &ProvisionedTopic, rounds: &ProvisionRounds) -> bool {
-        rounds.sharing.is_none() && !topic.is_held && !self.misplaced.contains(&topic.name.upstream)
+    fn may_forget(&self, topic: &ProvisionedTopic) -> bool {
+        !topic.is_held && !self.misplaced.contains(&topic.name.upstream)
     }
 
-    fn forget(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {
+    pub fn forget(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {
+        if self.is_forgotten(&topic.name) {
+            return;
+        }
         self.stages.insert(topic.name.clone(), DeletionStage::Forgotten);
         rounds.tell_feeds(topic, &MirrorEvent::Forget);
+        if let Some(sharing) = &mut rounds.sharing {
+            sharing.forgotten.push(topic.name.clone());
+            sharing.discarding.insert(topic.name.clone());
+        }
     }
 
-    fn revive(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {
+    fn revive(&mut self, topic: &mut ProvisionedTopic, rounds: &mut ProvisionRounds) {
+        topic.positioned.iter().for_each(|partition| topic.account.hand_over(*partition));
         self.stages.remove(&topic.name);
         rounds.records.set_retired(&topic.name.upstream, None);
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(false));

@@ -14,10 +14,13 @@
 //! The upstream lookups of new topics come first, because they fix where each copy starts.
 //! The first round of a discovered topic precedes the periodic rounds of the others.
 
+mod account;
 mod checks;
 pub(crate) mod deleted;
+mod endings;
 mod in_flight;
 mod link;
+mod listed;
 mod loop_guard;
 pub(crate) mod mark;
 mod option_sync;
@@ -25,6 +28,7 @@ pub mod options;
 mod output;
 pub(crate) mod preview;
 mod records;
+mod renames;
 mod round;
 mod sharing;
 mod start_time;
@@ -41,6 +45,7 @@ use std::sync::Arc;
 
 use self::checks::Checks;
 use self::deleted::DeletedTopics;
+use self::endings::Endings;
 use self::in_flight::{TopicRequest, TopicRequests};
 pub use self::output::{NewFeed, Next, Notice, Output, Side};
 pub(crate) use self::output::{NextCall, Unstarted};
@@ -49,9 +54,9 @@ use self::round::ProvisionRounds;
 pub(crate) use self::sharing::Sharing;
 #[cfg(test)]
 pub(crate) use self::tests::plan as sample_plan;
-use self::topic::{CLOCK_SLACK, ProvisionStep, ProvisionedTopic};
+use self::topic::{ProvisionStep, ProvisionedTopic};
 use self::watched::{WatchedReplies, has_same_counts};
-use super::discovery::{Destinations, Discovery, DiscoveryChanges, ListingResult, TopicListing};
+use super::discovery::{Destinations, Discovery};
 use super::placement::discovered_number;
 use crate::batch::{FeedId, TopicName};
 use crate::commit::policy::Backoff;
@@ -64,12 +69,10 @@ use crate::sabotage::UnitSabotage;
 use crate::shard::event::{CallError, FeedSpec, RequestError};
 use crate::shard::mirror::event::MirrorEvent;
 use crate::shard::mirror::history::describe_deleted;
-use crate::shard::snapshot::{CopyVerdict, FeedSnapshot, SourceFinding};
+use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::HeldTopics;
-use crate::status::losses::Loss;
-use crate::status::problem::TO_DO;
 use crate::status::{Condition, Status, condition, reason};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -84,6 +87,7 @@ pub struct Provisioner {
     /// The discovered topics whose first round has not ended.
     fresh: VecDeque<TopicPlan>,
     deleted: DeletedTopics,
+    endings: Endings,
     /// The indexes of forgotten topics, which new ones take over.
     free_indexes: Vec<usize>,
     rounds: ProvisionRounds,
@@ -95,6 +99,8 @@ pub struct Provisioner {
     watched: WatchedReplies,
     /// Set while the operator has paused the source.
     paused: Option<Condition>,
+    /// Whether that pause is a cutover, after which upstream's messages are not to be copied.
+    is_cut_over: bool,
 }
 
 impl Provisioner {
@@ -134,6 +140,7 @@ impl Provisioner {
             discovery: None,
             fresh: VecDeque::new(),
             deleted: DeletedTopics::default(),
+            endings: Endings::default(),
             free_indexes: Vec::new(),
             rounds: ProvisionRounds::new(plan.clone(), records, seed),
             due: Vec::new(),
@@ -141,8 +148,10 @@ impl Provisioner {
             in_flight: TopicRequests::default(),
             watched: WatchedReplies::new(options.idle_pace, plan.discovery_interval),
             paused: None,
+            is_cut_over: false,
         };
         provisioner.rounds.checks = Some(Checks::new(plan.clone(), options));
+        provisioner.rounds.follows_history = options.follows_history;
         provisioner.add_topics(now, &plan.topics, saved, false);
         provisioner
     }
@@ -169,137 +178,6 @@ impl Provisioner {
         self.add_topics(now, &resumed, saved, true);
         self.deleted.misplaced = misplaced;
         self.discovery = Some(discovery);
-    }
-
-    /// The listing to refresh upstream, if one is due. [`Provisioner::handle_listed`] must follow.
-    pub(crate) fn poll_listing(&mut self, now: Now) -> Option<TopicListing> {
-        let mut listing = self.active_discovery()?.poll_listing(now)?;
-        let is_mirrored = |name: &TopicName| copies_of(&self.topics, name).next().is_some();
-        for (stream, valid_at, topics) in self.watched.current_listings(now, is_mirrored) {
-            self.discovery.as_mut()?.antedate_pass(valid_at.wall);
-            listing.use_listed(stream, topics);
-        }
-        Some(listing)
-    }
-
-    pub(crate) fn listing_due(&mut self) -> Millis {
-        self.active_discovery().map_or(Millis::NEVER, |discovery| discovery.due())
-    }
-
-    /// Takes the replies of the mirror's watcher, which replace requests of periodic rounds.
-    pub(crate) fn watched_replies(&mut self) -> &mut WatchedReplies {
-        &mut self.watched
-    }
-
-    /// A paused source still lists once, to fix which topics `initial_offset` applies to.
-    fn active_discovery(&mut self) -> Option<&mut Discovery> {
-        let records = &self.rounds.records;
-        let fixes_start = !records.starts_at_earliest() && records.first_listing().is_none();
-        self.discovery.as_mut().filter(|_| self.paused.is_none() || fixes_start)
-    }
-
-    /// Adds the topics of a listing, and follows those that are deleted. Returns what the deleted
-    /// topics have lost in partitions whose copy had not begun.
-    pub(crate) fn handle_listed(
-        &mut self,
-        now: Now,
-        listed: ListingResult,
-        destinations: &mut Destinations,
-    ) -> Vec<Loss> {
-        self.drop_forgotten_topics(destinations);
-        let Some(discovery) = self.discovery.as_mut() else { return Vec::new() };
-        discovery.handle_listed(now, listed);
-        let Some(changes) = discovery.poll_changes(now, destinations) else {
-            // After a failure, the next connection may lead to another server.
-            self.rounds.links[Side::Upstream as usize].several = None;
-            return Vec::new();
-        };
-        for (seen, advice) in discovery.take_unmatched_exclusions() {
-            let text = format!("{seen}{TO_DO}{advice}");
-            self.rounds.outputs.push(Output::Notice(Notice::Unusual(text)));
-        }
-        let DiscoveryChanges { added, deleted: changed, seen } = changes;
-        self.add_topics(now, &added, &[], true);
-        if let (Some((began_at, newest)), None) = (seen, self.rounds.records.first_listing()) {
-            // A topic that is newer than all of these is a new one, however upstream's clock lags.
-            let at = began_at.min(UnixMicros(newest.saturating_add(CLOCK_SLACK)));
-            self.rounds.records.handle_first_listing(at);
-        }
-        let mut losses = Vec::new();
-        for (name, is_deleted) in changed {
-            let Some(topic) = self.topics.get_mut(&name) else { continue };
-            if is_deleted {
-                self.watched.forget_topic(&name.upstream);
-                losses.extend(self.deleted.handle_deleted(now, topic, &mut self.rounds));
-                continue;
-            }
-            self.deleted.handle_returned(topic, &mut self.rounds);
-            if !self.in_flight.has(topic) && !topic.step.changes_something() {
-                topic.due = now.mono;
-            }
-        }
-        self.deleted.retire(now, &self.topics, &mut self.rounds);
-        self.drop_forgotten_topics(destinations);
-        self.watched.set_topic_count(self.topics.len() - self.deleted.len());
-        losses
-    }
-
-    /// Drops the forgotten topics that have no feed and no request left.
-    fn drop_forgotten_topics(&mut self, destinations: &mut Destinations) {
-        let is_unused = |name: &TopicPlan| {
-            let topic = &self.topics[name];
-            topic.remote == topic.added && !self.in_flight.has(topic)
-        };
-        for name in self.deleted.take_forgotten(is_unused) {
-            self.free_indexes.extend(self.topics.remove(&name).map(|topic| topic.index));
-            [&mut self.unseen, &mut self.fresh]
-                .into_iter()
-                .for_each(|it| it.retain(|it| *it != name));
-            self.due.retain(|(_, it)| *it != name);
-            self.rounds.records.forget_topic(&name);
-            self.rounds.checks.iter_mut().for_each(|checks| checks.handle_missing(&name));
-            self.discovery.iter_mut().for_each(|it| it.forget(&name, destinations));
-        }
-    }
-
-    /// Takes the report of a feed, whose topic has this index. The feed is retired if its topic is
-    /// deleted and its copy has all that it will ever get.
-    pub(crate) fn handle_feed(
-        &mut self,
-        now: Now,
-        topic: usize,
-        feed: &FeedSnapshot,
-        verdict: Option<&CopyVerdict>,
-    ) {
-        let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
-        let is_missing = feed.condition.reason == reason::UPSTREAM_DELETED.code;
-        if is_missing && !self.deleted.has_dormant_feeds(&topic.name) {
-            self.discovery.iter_mut().for_each(|it| it.handle_missing(now, &feed.upstream));
-        }
-        match verdict {
-            Some(CopyVerdict::CompleteAt(_)) if is_missing => {
-                self.deleted.handle_closed(topic, feed.partition, &mut self.rounds)
-            }
-            Some(CopyVerdict::CompleteAt(_)) => {}
-            Some(CopyVerdict::NotBegun) => {
-                topic.record_shown_end(feed.partition, feed.upstream_end)
-            }
-            Some(CopyVerdict::InDoubt) | None => _ = topic.shown_ends.remove(&feed.partition),
-        }
-    }
-
-    /// Takes the end offset that status shows for a partition that has no feed yet.
-    pub(crate) fn handle_shown_end(&mut self, topic: usize, partition: u32, end: u64) {
-        self.topic(topic).into_iter().for_each(|(topic, _)| topic.record_shown_end(partition, end));
-    }
-
-    /// Records that a shard has dropped a feed.
-    pub(crate) fn handle_dropped(&mut self, now: Now, topic: usize, partition: u32) {
-        self.set_local(topic, partition, false);
-        // The next listing ends a forgotten topic, and finds its successor.
-        if self.deleted.may_hide_messages() {
-            self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
-        }
     }
 
     /// Adds topics, and the feeds of their entries in `saved`.
@@ -491,7 +369,7 @@ impl Provisioner {
 
     /// What the feeds of a topic have been told for good. A feed that starts later needs it too.
     pub(crate) fn lasting_events(&self, topic: usize) -> impl Iterator<Item = MirrorEvent> + use<> {
-        let ProvisionedTopic { condition, checks, is_discovered, .. } =
+        let ProvisionedTopic { condition, checks, is_discovered, bearers, .. } =
             &self.topics[&self.names[topic]];
         let other_mirror = checks.other_mirror.clone().map(Some).map(MirrorEvent::OtherMirror);
         let loop_detail = (condition.reason == reason::ECHO.code).then(|| condition.detail.clone());
@@ -502,7 +380,8 @@ impl Provisioner {
         let discovered = is_discovered.then_some(MirrorEvent::Discovered);
         let events =
             [loop_detail.map(MirrorEvent::LoopDetected), discovered, deleted, other_mirror];
-        events.into_iter().flatten()
+        let renames: Vec<_> = bearers.renamed().map(MirrorEvent::Renamed).collect();
+        renames.into_iter().chain(events.into_iter().flatten())
     }
 
     /// Looks for a topic or its new partitions now, because another member has found them.
@@ -598,7 +477,9 @@ impl Provisioner {
     /// A retired topic with a feed on this daemon, if all its feeds are retired. A member of a
     /// group would then have nothing to show, and would appear to be starting.
     fn only_retired_units(&self) -> Option<(&TopicName, UnixMicros)> {
-        let mut local = self.topics.values().filter(|it| it.remote.len() < it.added.len());
+        let is_unit =
+            |it: &&ProvisionedTopic| it.remote.len() < it.added.len() && !it.is_retired_in_etcd;
+        let mut local = self.topics.values().filter(is_unit);
         let first = local.next()?;
         let since = self.deleted.retired_at(&first.name)?;
         local
@@ -606,8 +487,8 @@ impl Provisioner {
             .then_some((&first.name.upstream, since))
     }
 
-    /// Pauses or resumes the source. While it is paused, the only request is the lookup that fixes
-    /// an `initial_offset`. Afterwards every topic starts again from its lookups.
+    /// Pauses or resumes the source. While it is paused, it only looks at upstream, to fix an
+    /// `initial_offset` and to count uncopied logs. Afterwards every round begins again.
     pub fn rest(&mut self, now: Now, paused: bool) {
         match (paused, &self.paused) {
             (true, None) => self.paused = Some(condition(reason::PAUSED, String::new(), now)),
@@ -740,12 +621,17 @@ impl Provisioner {
     /// [`Provisioner::next`] with the calls of the checks. It may be called while requests are in
     /// flight, and then returns one for another topic.
     pub(crate) fn next_call(&mut self, now: Now) -> NextCall {
-        let listing_due = self.listing_due();
+        let wake_at = self.listing_due().min(self.endings.next_due(now.mono));
         loop {
             match self.next_topic(now.mono) {
                 Ok((key, _)) if self.use_watched_lookup(now, &key) => {}
                 Ok((key, request)) => return self.ask(key, request),
-                Err(until) => return NextCall::Sleep(until.min(listing_due)),
+                Err(until) => {
+                    return match self.poll_sweep(now.mono) {
+                        Ok(key) => self.ask(key, TopicRequest::default()),
+                        Err(sweep_at) => NextCall::Sleep(until.min(wake_at).min(sweep_at)),
+                    };
+                }
             }
         }
     }
@@ -757,7 +643,9 @@ impl Provisioner {
         // A topic without feeds may be waiting for its first message, or for its start.
         let is_settled = !topic.added.is_empty() || self.rounds.is_skipped(key);
         let known = topic.upstream.as_ref().filter(|_| is_settled && topic.awaits_periodic_round());
-        let Some(known) = known else { return false };
+        let Some(known) = known.filter(|_| !self.deleted.has_dormant_feeds(key)) else {
+            return false;
+        };
         let watched = self.watched.current_lookup(now, (&key.upstream, known), topic.round_at);
         let Some((valid_at, info)) = watched else { return false };
         if has_same_counts(info, known) && now.mono < topic.round_at + self.watched.silent_pause() {
@@ -773,6 +661,14 @@ impl Provisioner {
 
     /// When the topic's next request may be made.
     fn ready_at(&self, topic: &ProvisionedTopic) -> Millis {
+        if self.deleted.retired_at(&topic.name).is_some()
+            && !topic.is_held
+            && !self.in_flight.has(topic)
+        {
+            // Until upstream has been listed, the topic may be back.
+            let is_listed = self.discovery.as_ref().is_some_and(|it| it.listed_at().is_some());
+            return if is_listed { topic.copy_check_at } else { Millis::NEVER };
+        }
         let has_no_rounds = topic.is_held || self.deleted.has_no_rounds(&topic.name);
         if topic.step == ProvisionStep::Ended || has_no_rounds || self.in_flight.has(topic) {
             return Millis::NEVER;
@@ -828,14 +724,17 @@ impl Provisioner {
 
     fn ask(&mut self, key: TopicPlan, request: TopicRequest) -> NextCall {
         let topic = self.topics.get_mut(&key).expect("a topic of this source");
-        if topic.step == ProvisionStep::CreateTopic && self.rounds.catalogue.is_none() {
+        let is_retired = self.deleted.retired_at(&key).is_some();
+        if is_retired {
+            topic.step = ProvisionStep::FindDownstream;
+        } else if topic.step == ProvisionStep::CreateTopic && self.rounds.catalogue.is_none() {
             // Another topic has lost the connection since the options were asked for.
             topic.step = ProvisionStep::AskOptions;
         }
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.
         let needs_settle = side == Side::Downstream || topic.step.changes_something();
-        let is_roster = needs_settle && self.rounds.link(side).several.is_none();
+        let is_roster = needs_settle && !is_retired && self.rounds.link(side).several.is_none();
         let roster = is_roster.then_some(Call::Plain(Request::ClusterMetadata));
         let call = roster.unwrap_or_else(|| topic.call(self.rounds.catalogue.as_ref()));
         self.in_flight.insert(topic, TopicRequest { is_roster, ..request });
@@ -866,14 +765,36 @@ impl Provisioner {
         // A topic whose lookup fails waits behind the others.
         let is_answered = matches!(answer, Ok(Answer::Plain(Reply::Topic(_))));
         self.unseen.extend(unseen.filter(|_| !is_answered));
-        if let (ProvisionStep::FindDownstream, Ok(Answer::Plain(Reply::Topic(copy)))) =
-            (topic.step, &answer)
-            && !self.deleted.handle_destination(now, topic, copy.as_ref(), &mut self.rounds)
-        {
-            return;
+        let lookup = match &answer {
+            Ok(Answer::Plain(Reply::Topic(info))) => Some(info.as_ref()),
+            _ => None,
+        };
+        let copy = lookup.filter(|_| topic.step == ProvisionStep::FindDownstream);
+        if self.deleted.has_no_rounds(key) {
+            return self.deleted.handle_copy_check(now, topic, copy, &mut self.rounds);
         }
+        if let Some(copy) = copy
+            && self.deleted.predecessor(key).is_some()
+        {
+            let goes_on = self.deleted.handle_destination(now, topic, copy, &mut self.rounds);
+            if self.rounds.sharing.is_some() && self.deleted.predecessor(key).is_none() {
+                // The group learns of the decision after the next listing.
+                self.discovery.iter_mut().for_each(|discovery| discovery.hurry(now));
+            }
+            if !goes_on {
+                return;
+            }
+        }
+        if let Some(info) = lookup.filter(|_| is_upstream) {
+            self.compare_lookup(now, key, info);
+            self.update_account(now, key, info);
+        }
+        let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.handle_answer(now, topic, request.is_roster, answer);
         self.rounds.records.handle_topic(topic);
+        if let Some(start) = self.rounds.records.start_of(key) {
+            topic.account.set_starts(start);
+        }
         if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
             // The loss in a failover counts from this lookup.
             topic.due = topic.due.min(now.mono + self.plan.discovery_interval);

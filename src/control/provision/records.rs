@@ -18,7 +18,7 @@ use crate::statefile::FeedState;
 use crate::statefile::control::{
     ControlState, Stop, StopCause, TopicPair, TopicStart, is_retirement,
 };
-use crate::status::{Condition, Status, reason};
+use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
 pub(crate) struct ControlRecords {
@@ -272,28 +272,6 @@ impl ControlRecords {
     /// Records since when a topic is retired, or with `None` that it is not.
     pub(super) fn set_retired(&mut self, upstream: &TopicName, since: Option<UnixMicros>) {
         self.has_leftovers |= self.state.set_retired(upstream, since.map(|time| time.0));
-    }
-
-    /// The number of known messages in those partitions of this daemon whose copy has not begun.
-    /// That includes a partition whose feed has stopped because the topic was replaced, and all of
-    /// them if the topic `is_successor` of a retired one.
-    pub(super) fn unstarted_backlog(&self, topic: &ProvisionedTopic, is_successor: bool) -> u64 {
-        let info = topic.upstream.as_ref().filter(|it| it.created_at != topic.counted_created_at);
-        let Some(info) = info else { return 0 };
-        let backlog = |row: &PartitionInfo| {
-            let shown_end = topic.shown_ends.get(&row.id).copied().unwrap_or(0);
-            let stop = self.state.stops.get(&(pair(&topic.name), Some(row.id)));
-            let has_stopped = stop.is_some_and(|it| it.reason == reason::HISTORY_CHANGED.code);
-            if is_successor || (has_stopped && info.created_at != topic.first_created_at) {
-                return Some(row.messages_count + shown_end.saturating_sub(row.end()));
-            }
-            // A feed that has a position records its own gap, and shows no end here.
-            let end =
-                if topic.added.contains(&row.id) { shown_end } else { shown_end.max(row.end()) };
-            end.checked_sub(*self.start_of(&topic.name)?.offsets.get(&row.id)?)
-        };
-        let local = info.partitions.iter().filter(|row| !topic.remote.contains(&row.id));
-        local.filter_map(backlog).sum()
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {

@@ -25,7 +25,9 @@ use crate::time::Now;
 
 /// The state that the rounds of all topics share.
 pub(super) struct ProvisionRounds {
-    plan: Arc<MirrorPlan>,
+    pub plan: Arc<MirrorPlan>,
+    /// Whether the source has `on_history_changed = "follow"`.
+    pub follows_history: bool,
     rng: fastrand::Rng,
     /// Indexed by [`Side`].
     pub links: [ClusterReachability; 2],
@@ -51,6 +53,7 @@ impl ProvisionRounds {
             [Side::Upstream, Side::Downstream].map(|side| ClusterReachability::new(&plan, side));
         ProvisionRounds {
             plan,
+            follows_history: false,
             rng: fastrand::Rng::with_seed(seed),
             links,
             catalogue: None,
@@ -322,7 +325,9 @@ impl ProvisionRounds {
             }
         }
         let is_balanced = self.plan.partitions == Partitions::Balanced;
-        if fails_on_loss && let Some(detail) = topic.lost(info, !is_old && !is_balanced) {
+        if fails_on_loss
+            && let Some(detail) = topic.lost(info, !is_old && !is_balanced, self.follows_history)
+        {
             let reason = destination_lost_reason(&self.plan);
             return self.retry(now, topic, reason, detail);
         }
@@ -398,6 +403,9 @@ impl ProvisionRounds {
                 self.outputs.push(topic.add(partition, None, upstream_created_at, created_at));
             }
         }
+        let rows = topic.upstream.iter().flat_map(|info| &info.partitions);
+        let rows = rows.filter(|row| self.follows_history && row.id < partitions);
+        topic.supplied.extend(rows.map(|row| (row.id, row.created_at)));
         self.answer_feeds(topic, Ok(created_at));
         topic.downstream_created_at = created_at;
         topic.found_at = topic.watched_at.or(Some(now.wall));

@@ -3,7 +3,7 @@
 //! Several members may safely send the same request, with one exception. Adding partitions is not
 //! idempotent, so only the owner of the topic's partition 0 does it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::config::TopicPlan;
@@ -15,6 +15,12 @@ pub(crate) struct Sharing {
     led: BTreeMap<TopicPlan, Millis>,
     /// The topics whose starts are fixed, until the host has shared them.
     pub fixed: Vec<TopicPlan>,
+    /// The topics that were forgotten, until the host has told the shards.
+    pub forgotten: Vec<TopicPlan>,
+    /// The forgotten topics whose records may still be in etcd.
+    pub discarding: BTreeSet<TopicPlan>,
+    /// The forgotten topics that the provisioner no longer has, until the host has dropped them.
+    pub dropped: Vec<TopicPlan>,
 }
 
 impl Sharing {

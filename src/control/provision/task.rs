@@ -3,6 +3,8 @@
 //! It first writes the state files of feeds that moved to another shard. Until that succeeds, the
 //! source has no feeds and its old files are unchanged.
 
+mod shared_topics;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -44,7 +46,7 @@ use crate::shard::pipeline::source::save_failure_condition;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::statefile::SourceState;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::{ControlState, whole_source};
+use crate::statefile::control::ControlState;
 use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::status::failover::FailoverLoss;
 use crate::status::losses::LedgerChange;
@@ -323,7 +325,9 @@ impl MirrorTask {
         let (Some((partitions, generation)), now) = (&self.shared, control.clock.now()) else {
             return;
         };
-        for change in partitions.borrow_mut().take_changed() {
+        let changes =
+            partitions.borrow_mut().take_changed(|name| machine.deleted.is_forgotten(name));
+        for change in changes {
             let (name, partition) = match change {
                 PartitionChange::Start(name, feed, record) => {
                     let (Record { control: shared, file }, partition) = (*record, feed.partition);
@@ -331,6 +335,7 @@ impl MirrorTask {
                     let shared = shared.without_superseded(feed.saved.as_slice());
                     let recalled = machine.records().adopt(&name, partition, &shared);
                     machine.set_local(feed.topic, partition, true);
+                    feed.saved.iter().for_each(|entry| machine.handle_shared_entry(&name, entry));
                     self.add_feed(control, machine, (*feed, recalled, acks), *generation);
                     (name, partition)
                 }
@@ -370,18 +375,6 @@ impl MirrorTask {
         Some(Unit::of_topic(&self.plan.key, (name.upstream, name.downstream), Some(partition)))
     }
 
-    /// Gives the group the starts that the provisioner has fixed.
-    fn share_starts(&self, control: &Control, machine: &mut Provisioner) {
-        let (Some(group), Some(sharing)) = (&control.group, machine.sharing()) else { return };
-        let fixed = std::mem::take(&mut sharing.fixed).into_iter();
-        let starts = &machine.records().state().starts;
-        for topic in fixed.map(|it| (it.upstream, it.downstream)).chain([whole_source()]) {
-            if let Some(start) = starts.get(&topic) {
-                group.register(&self.plan.key, &topic, start);
-            }
-        }
-    }
-
     /// Hands a new feed to its shard, after its part of the control file.
     fn add_feed(
         &self,
@@ -404,6 +397,20 @@ impl MirrorTask {
         }
         self.policies.introduce(control, shard, id);
         control.send(shard, Input::AddFeed(Box::new(spec)));
+    }
+
+    fn send_events(&self, control: &Control, machine: &mut Provisioner) {
+        for (key, event) in machine.take_events() {
+            if let Some((shard, id)) = self.feeds.borrow_mut().address(key, &event) {
+                control.shards.send(shard, Input::Mirror(id, event));
+            }
+        }
+        let forgotten = machine.sharing().iter_mut().flat_map(|it| it.forgotten.drain(..));
+        for name in forgotten {
+            control
+                .shards
+                .broadcast(|| Input::ForgetTopic(self.plan.key.clone(), Box::new(name.clone())));
+        }
     }
 
     fn to_feeds(&self, control: &Control, topic: usize, message: impl Fn(FeedId) -> Input) {
@@ -445,8 +452,8 @@ impl MirrorTask {
             unstarted.is_unconfirmed = true;
             status.add_discovery_time(&self.plan.key, None);
         }
-        (unstarted.awaited_topics, unstarted.retired_partitions) =
-            (machine.awaited_topic_count(), feeds.retired_count());
+        unstarted.awaited_topics = machine.awaited_topic_count();
+        unstarted.retired_partitions = self.retired_unit_count(control, machine, &feeds);
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));
         self.save_records(control, machine);
         if let Some(offsets) = &self.offsets {
@@ -648,6 +655,7 @@ async fn provision(
             let mut machine = source.machine.borrow_mut();
             let machine = machine.as_mut().expect("the task has made its provisioner");
             let now = control.clock.now();
+            machine.is_cut_over = control.commands.is_cut_over(&source.plan.key);
             if let Some(listing) = machine.poll_listing(now) {
                 let listed = listing.refresh(&clusters[Side::Upstream as usize]);
                 in_flight.push(listed.map(Completion::Listed).boxed_local());
@@ -732,16 +740,19 @@ fn complete(control: &Control, source: &MirrorTask, completion: Completion) {
                 let feeds = statuses.iter().flat_map(|status| &status.shard.feeds);
                 machine.copied(source.feeds.borrow().copied(feeds));
             }
+            source.read_shared_positions(control, machine, &topic);
             machine.handle_answer(now, &topic, answer);
         }
         Completion::Similar(found) => machine.typos().handle_similar(found),
         Completion::Listed(listed) => {
+            source.read_shared_topics(control, machine);
             let losses = machine.handle_listed(now, listed, &mut control.destinations.borrow_mut());
             for loss in losses {
                 control.handle_loss(&source.plan.key, LedgerChange::Record(loss));
             }
             // The listing may have added a held topic.
             machine.hold(now, &source.held.borrow().0);
+            source.write_shared_topics(control, machine);
         }
     }
 }
@@ -760,10 +771,9 @@ pub(crate) async fn await_logouts(control: &Control) {
 
 /// Performs the provisioner's outputs.
 fn carry_out(control: &Control, source: &MirrorTask, machine: &mut Provisioner, generation: u64) {
-    for (key, event) in machine.take_events() {
-        if let Some((shard, id)) = source.feeds.borrow_mut().address(key, &event) {
-            control.shards.send(shard, Input::Mirror(id, event));
-        }
+    source.send_events(control, machine);
+    for loss in machine.take_losses(control.clock.now()) {
+        control.handle_loss(&source.plan.key, LedgerChange::Record(loss));
     }
     let outputs = machine.take_outputs();
     // Other changes of the findings appear with the next regular publication.

@@ -1,5 +1,6 @@
 //! The provisioner against a model of two clusters.
 
+mod accounts;
 mod echoes;
 mod first_start;
 mod fleet;

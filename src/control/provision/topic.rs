@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use super::account::Account;
 use super::checks::TopicChecks;
 use super::loop_guard::LoopGuardStep;
+use super::renames::NameBearers;
 use super::start_time::StartQuery;
 use super::{NewFeed, Output, Side, options};
 use crate::batch::{FeedId, TopicName};
@@ -48,13 +50,22 @@ pub(super) struct ProvisionedTopic {
     /// before the last addition.
     pub grow_at: Millis,
     pub upstream: Option<TopicInfo>,
-    /// The end offsets that status has shown for partitions whose copy had not begun. They can be
-    /// newer than `upstream`, because no round is made while the destination is down.
-    pub shown_ends: BTreeMap<u32, u64>,
-    /// The creation time of the latest deleted upstream topic whose backlog has been reported.
-    pub counted_created_at: u64,
-    /// The creation time of the upstream topic that the feeds were started for.
-    pub first_created_at: u64,
+    pub bearers: NameBearers,
+    /// Whether the source has copied the upstream topic under another name.
+    pub was_copied_before_rename: bool,
+    pub account: Account,
+    /// Since when lookups show that a log of the account has ended, while that is in doubt.
+    pub ending_shown_since: Option<Millis>,
+    /// The partitions in which a feed has a position, on whichever member.
+    pub positioned: BTreeSet<u32>,
+    /// The creation time of each upstream partition when a round last found its destination.
+    pub supplied: BTreeMap<u32, u64>,
+    /// When the copy is looked up next, if the topic is retired.
+    pub copy_check_at: Millis,
+    /// Whether the latest of those lookups has not found the copy.
+    pub has_missed_copy: bool,
+    /// Whether the group had marked the topic as retired at the latest listing.
+    pub is_retired_in_etcd: bool,
     /// This round's lookup of the destination while its checks run, and whether it may be stale.
     pub destination: Option<(TopicInfo, bool)>,
     /// The sum of the destination's end offsets at the latest lookup.
@@ -180,9 +191,15 @@ impl ProvisionedTopic {
             quiet_until: Millis(0),
             grow_at: Millis(0),
             upstream: None,
-            shown_ends: BTreeMap::new(),
-            counted_created_at: 0,
-            first_created_at: 0,
+            bearers: NameBearers::default(),
+            was_copied_before_rename: false,
+            account: Account::default(),
+            ending_shown_since: None,
+            positioned: BTreeSet::new(),
+            supplied: BTreeMap::new(),
+            copy_check_at: Millis(0),
+            has_missed_copy: false,
+            is_retired_in_etcd: false,
             destination: None,
             destination_ends: 0,
             checks: TopicChecks::default(),
@@ -287,7 +304,8 @@ impl ProvisionedTopic {
         self.seen_created_at = self.downstream_created_at;
         self.has_begun = true;
         self.saved_upstream = self.saved_upstream.max(entry.upstream_created_at);
-        self.first_created_at = self.saved_upstream;
+        self.bearers.insert(entry.upstream_created_at);
+        self.positioned.insert(entry.partition);
         self.added.insert(entry.partition);
         if entry.last.is_some() || entry.counters.messages > 0 {
             self.copied.insert(entry.partition);
@@ -297,7 +315,10 @@ impl ProvisionedTopic {
     /// An earlier run has looked this topic up.
     pub fn recall(&mut self, start: &TopicStart) {
         match start.found {
-            Some((_, count)) => self.known_count = self.known_count.or(Some(count)),
+            Some((created_at, count)) => {
+                self.bearers.insert(created_at);
+                self.known_count = self.known_count.or(Some(count));
+            }
             None => self.missing_at = Some(UnixMicros(start.seen_at)),
         }
     }
@@ -344,17 +365,9 @@ impl ProvisionedTopic {
         if self.saved_count.is_none() {
             self.known_count.get_or_insert(count);
         }
-        self.shown_ends.clear();
-        if self.added.is_empty() {
-            self.first_created_at = info.created_at;
-        }
+        self.bearers.insert(info.created_at);
         (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
         (self.destination, self.watched_at, self.is_missing) = (None, None, false);
-    }
-
-    pub fn record_shown_end(&mut self, partition: u32, end: u64) {
-        let shown = self.shown_ends.entry(partition).or_default();
-        *shown = end.max(*shown);
     }
 
     /// Whether the next step is the first of a round that nothing but the time has made due.
@@ -450,9 +463,19 @@ impl ProvisionedTopic {
         !std::mem::replace(&mut self.is_gone, true) && !self.added.is_empty()
     }
 
+    /// Whether upstream is known to have the very partition that was copied. Before the first
+    /// round, that is known only of the partitions that were created with the topic.
+    fn has_original(&self, partition: u32) -> bool {
+        let Some(info) = &self.upstream else { return false };
+        let first = info.partition(0).filter(|_| info.created_at == self.saved_upstream);
+        let copied = self.supplied.get(&partition).copied().or(first.map(|row| row.created_at));
+        info.partition(partition).is_some_and(|row| Some(row.created_at) == copied)
+    }
+
     /// Describes what the destination has lost, if anything. `counts` tells whether its partition
-    /// count is current and relevant.
-    pub fn lost(&self, info: &TopicInfo, counts: bool) -> Option<String> {
+    /// count is current and relevant. If the source `follows_history`, an operator may delete the
+    /// copy of a partition that upstream has removed.
+    pub fn lost(&self, info: &TopicInfo, counts: bool, follows_history: bool) -> Option<String> {
         let name = &self.name.downstream;
         let (now_at, known) = (info.created_at, self.downstream_created_at);
         if known != 0 && known != now_at {
@@ -464,7 +487,9 @@ impl ProvisionedTopic {
             ));
         }
         let have = info.partitions_count;
-        let gone: Vec<String> = self.copied.range(have..).map(u32::to_string).collect();
+        let gone =
+            self.copied.range(have..).filter(|id| !follows_history || self.has_original(**id));
+        let gone: Vec<String> = gone.map(u32::to_string).collect();
         (counts && !gone.is_empty()).then(|| {
             let gone = gone.join(", ");
             format!(

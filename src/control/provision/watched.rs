@@ -60,6 +60,10 @@ impl WatchedReplies {
         self.has_many_topics = count > FEW_TOPICS;
     }
 
+    pub(super) fn forget_listing(&mut self, stream: &str) {
+        self.listings.remove(stream);
+    }
+
     pub(super) fn forget_topic(&mut self, name: &TopicName) {
         self.lookups.remove(name);
     }

@@ -198,7 +198,11 @@ impl Feeds {
             return feed.handle_event(event);
         }
         let early_mirror_events = self.early_mirror_events.entry(id).or_default();
-        if early_mirror_events.iter().all(|earlier| discriminant(earlier) != discriminant(&event)) {
+        let is_repeated = |earlier: &MirrorEvent| match event {
+            MirrorEvent::Renamed(_) => *earlier == event,
+            _ => discriminant(earlier) == discriminant(&event),
+        };
+        if !early_mirror_events.iter().any(is_repeated) {
             early_mirror_events.push(event);
         }
     }

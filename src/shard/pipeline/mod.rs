@@ -280,6 +280,9 @@ impl Pipeline {
                 self.find_or_add_mirror_source(&plan, generation)
                     .keep_entries_without_feed(entries);
             }
+            Input::ForgetTopic(key, topic) => {
+                self.sources.entry(key).and_modify(|source| source.forget_topic(&topic));
+            }
             Input::AddFeed(spec) => self.add_feed(now, *spec, out),
             Input::AddRouted(spec) => self.add_routed(now, *spec, out),
             Input::AddCapture(spec) => self.add_routed(now, RoutedFeedSpec::from(*spec), out),

@@ -10,6 +10,7 @@ use super::context::Ctx;
 use super::feeds::{AnyFeed, Feeds};
 use crate::batch::{FeedId, SourceKey, TopicName};
 use crate::commit::lane::Lane;
+use crate::config::TopicPlan;
 use crate::fanout::send_limit::SendLimit;
 use crate::shard::event::{FeedSpec, Output, SaveError};
 use crate::shard::mirror::copying::bottleneck::{
@@ -96,6 +97,15 @@ impl ShardSource {
             next_turn_at: None,
             reply_verification: None,
         }
+    }
+
+    /// Drops what the former feeds of a topic have left.
+    pub fn forget_topic(&mut self, topic: &TopicPlan) {
+        let is_kept = |(upstream, downstream, _): &(TopicName, TopicName, u32)| {
+            *upstream != topic.upstream || *downstream != topic.downstream
+        };
+        self.mirror_entries_without_feed.retain(|key, _| is_kept(key));
+        self.acks_without_feed.retain(|key, _| is_kept(key));
     }
 
     /// If a save is due, collects the entries of all feeds into one state file and asks the driver

@@ -13,6 +13,25 @@ fn total(ledger: &LossLedger) -> u64 {
 }
 
 #[test]
+fn a_loss_that_several_members_report_counts_once_even_after_its_acknowledgement() {
+    let golden = include_str!("../../../tests/golden/state/v1.shared_losses");
+    let report = |count, at| Loss { shared_id: Some(7), ..gap(0, count, at) };
+    let mut ledger = LossLedger::default();
+    for count in [28, 30, 29] {
+        ledger.record(report(count, 10));
+    }
+    assert_eq!(total(&ledger), 30);
+    ledger.apply(&LedgerChange::Acknowledge(2));
+    assert_eq!(serde_json::to_string(&ledger).unwrap(), golden);
+
+    let mut ledger: LossLedger = serde_json::from_str(golden).unwrap();
+    ledger.record(report(30, 20));
+    assert!(ledger.losses.is_empty());
+    ledger.record(report(30, 20 + SHARED_LOSS_MICROS));
+    assert_eq!(total(&ledger), 30);
+}
+
+#[test]
 fn the_format_is_frozen() {
     let mut ledger = LossLedger::default();
     ledger.record(gap(0, 5, 10));

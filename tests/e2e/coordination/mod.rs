@@ -4,6 +4,7 @@
 //! runs out. The other tests have a lease that outlasts them.
 
 mod changes;
+mod deleted;
 mod faults;
 mod frozen;
 mod losses;

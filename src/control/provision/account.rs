@@ -1,0 +1,203 @@
+//! Counts the known messages of the logs that no feed would report as lost: those in which no feed
+//! has a position, and those that have taken the name of a retired topic.
+//!
+//! However such a log ends, [`Account::close`] takes its backlog out of the account. Only lookups
+//! are compared, so a purge goes unnoticed if the log has regained its length by the next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use twox_hash::XxHash3_64;
+
+use crate::config::TopicPlan;
+use crate::iggy_wire::{PartitionInfo, TopicInfo};
+use crate::statefile::control::TopicStart;
+use crate::status::losses::{Loss, LossKind};
+use crate::time::UnixMicros;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ending {
+    Deleted,
+    /// Another topic has taken the name.
+    Replaced,
+    /// The log has become shorter.
+    Purged,
+    /// The partition with this id and creation time is gone.
+    Removed(u32, u64),
+}
+
+/// Where the backlog of a log begins when it enters an account.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BacklogStart {
+    /// At the start that follows from `initial_offset`.
+    Configured,
+    FirstMessage,
+    /// At the log's present end, because a feed has accounted for the log before.
+    End,
+}
+
+#[derive(Debug)]
+struct UncopiedLog {
+    partition_created_at: u64,
+    /// The first offset to copy, once that is fixed.
+    start: Option<u64>,
+    /// The end offset at the latest lookup.
+    end: u64,
+    /// The end offset that status has shown since.
+    shown_end: u64,
+}
+
+/// The uncopied logs under one upstream name.
+#[derive(Debug, Default)]
+pub(super) struct Account {
+    topic_created_at: u64,
+    logs: BTreeMap<u32, UncopiedLog>,
+    /// Whether a log has ended. Every later one is copied from its first message.
+    has_had_ending: bool,
+    /// How many purges of this topic have been seen.
+    purges: u64,
+}
+
+/// The messages that one ending has taken.
+#[derive(Debug)]
+pub(super) struct EndedBacklog {
+    pub topic_created_at: u64,
+    pub ending: Ending,
+    /// The number of messages, by partition.
+    pub counts: BTreeMap<u32, u64>,
+    earlier_purges: u64,
+}
+
+impl Account {
+    pub fn is_empty(&self) -> bool {
+        self.logs.is_empty()
+    }
+
+    pub fn topic_created_at(&self) -> u64 {
+        self.topic_created_at
+    }
+
+    /// The partitions whose logs a lookup no longer shows, by the way in which they have ended.
+    pub fn endings(&self, info: Option<&TopicInfo>) -> BTreeMap<Ending, BTreeSet<u32>> {
+        let mut endings: BTreeMap<Ending, BTreeSet<u32>> = BTreeMap::new();
+        for (&id, log) in &self.logs {
+            let removed = Ending::Removed(id, log.partition_created_at);
+            let ending = match (info, info.and_then(|info| info.partition(id))) {
+                (None, _) => Ending::Deleted,
+                (Some(info), _) if info.created_at != self.topic_created_at => Ending::Replaced,
+                (Some(info), _) if info.partitions_count <= id => removed,
+                (_, Some(row)) if row.created_at != log.partition_created_at => removed,
+                (_, Some(row)) if row.end() < log.end => Ending::Purged,
+                _ => continue,
+            };
+            endings.entry(ending).or_default().insert(id);
+        }
+        endings
+    }
+
+    /// Takes out the logs that a lookup no longer shows, and returns their backlogs.
+    pub fn close(&mut self, info: Option<&TopicInfo>) -> Vec<EndedBacklog> {
+        let mut ended = Vec::new();
+        for (ending, partitions) in self.endings(info) {
+            let logs = self.logs.extract_if(.., |id, _| partitions.contains(id));
+            let counts = logs.map(|(id, log)| (id, log.backlog())).collect();
+            ended.push(EndedBacklog {
+                topic_created_at: self.topic_created_at,
+                ending,
+                counts,
+                earlier_purges: self.purges,
+            });
+            self.has_had_ending = true;
+            self.purges += u64::from(ending == Ending::Purged);
+        }
+        ended
+    }
+
+    /// Takes these `rows` of a lookup, which [`Account::close`] must have seen.
+    pub fn update<'a>(
+        &mut self,
+        topic_created_at: u64,
+        rows: impl Iterator<Item = &'a PartitionInfo>,
+        from: BacklogStart,
+    ) {
+        if std::mem::replace(&mut self.topic_created_at, topic_created_at) != topic_created_at {
+            self.purges = 0;
+        }
+        for row in rows {
+            let end = row.end();
+            let start = match (self.logs.get(&row.id), from) {
+                (Some(known), _) => known.start,
+                (None, BacklogStart::End) => Some(end),
+                (None, BacklogStart::Configured) if !self.has_had_ending => None,
+                (None, _) => Some(end.saturating_sub(row.messages_count)),
+            };
+            let log =
+                UncopiedLog { partition_created_at: row.created_at, start, end, shown_end: 0 };
+            self.logs.insert(row.id, log);
+        }
+    }
+
+    /// Takes the starts that the provisioner has fixed.
+    pub fn set_starts(&mut self, fixed: &TopicStart) {
+        for (id, log) in &mut self.logs {
+            log.start = log.start.or(fixed.offsets.get(id).copied());
+        }
+    }
+
+    /// Takes an end offset from status. After an ending, it may be that of the former log.
+    pub fn record_shown_end(&mut self, partition: u32, end: u64) {
+        if let Some(log) = self.logs.get_mut(&partition).filter(|_| !self.has_had_ending) {
+            log.shown_end = log.shown_end.max(end);
+        }
+    }
+
+    /// Leaves the log of this partition to its feed.
+    pub fn hand_over(&mut self, partition: u32) {
+        self.logs.remove(&partition);
+    }
+}
+
+impl UncopiedLog {
+    fn backlog(&self) -> u64 {
+        self.start.map_or(0, |start| self.end.max(self.shown_end).saturating_sub(start))
+    }
+}
+
+impl EndedBacklog {
+    /// Whether the topic may still exist under another name.
+    pub fn may_be_renamed(&self) -> bool {
+        matches!(self.ending, Ending::Deleted | Ending::Replaced)
+    }
+
+    /// The [`Loss::shared_id`], which is the same on every member that has seen this ending.
+    pub fn shared_id(&self, name: &TopicPlan) -> u64 {
+        let part = match self.ending {
+            Ending::Deleted | Ending::Replaced => "topic".to_owned(),
+            Ending::Purged => format!("purge {}", self.earlier_purges),
+            Ending::Removed(id, created_at) => format!("partition {id} {created_at}"),
+        };
+        let text =
+            format!("{part} {} {} {}", self.topic_created_at, name.upstream, name.downstream);
+        XxHash3_64::oneshot(text.as_bytes())
+    }
+
+    /// The loss to report, if the logs had messages. No poll has confirmed a purge, so that is only
+    /// suspected.
+    pub fn loss(&self, name: &TopicPlan, now: UnixMicros) -> Option<Loss> {
+        let TopicPlan { upstream, downstream } = name;
+        let event = match self.ending {
+            Ending::Deleted => "was deleted".to_owned(),
+            Ending::Replaced => "was replaced".to_owned(),
+            Ending::Purged => "was purged or lost its tail".to_owned(),
+            Ending::Removed(id, _) => format!("lost partition {id}"),
+        };
+        let (kind, reason) = match self.ending {
+            Ending::Purged => (LossKind::Suspected, "possible_gap"),
+            _ => (LossKind::Skipped, "gap"),
+        };
+        let count = self.counts.values().copied().fold(0, u64::saturating_add);
+        let cause =
+            format!("upstream topic {upstream} {event} before its copy to {downstream} had begun");
+        (count > 0)
+            .then(|| Loss { kind, ..Loss::new(reason, &upstream.to_string(), count, &cause, now) })
+    }
+}

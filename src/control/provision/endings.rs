@@ -1,0 +1,205 @@
+//! Keeps the [accounts](super::account) of a source's topics current, and reports their losses.
+//!
+//! Rounds supply the lookups. While a pause or the destination holds the rounds up, a *sweep*
+//! repeats the upstream lookup of each topic that has an uncopied log.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::account::{Account, BacklogStart, EndedBacklog, Ending};
+use super::topic::{ProvisionStep, ProvisionedTopic};
+use super::{Provisioner, Side};
+use crate::config::TopicPlan;
+use crate::iggy_wire::TopicInfo;
+use crate::ingest::evidence::Evidence;
+use crate::statefile::FeedState;
+use crate::status::losses::Loss;
+use crate::time::{Millis, Now, UnixMicros};
+
+/// The pause between two sweeps, and what each topic of a sweep adds to it.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_MILLIS_PER_TOPIC: u64 = 10;
+
+/// A feed that reports its first position this soon after an ending may have copied the ended log.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+
+/// An ended backlog that a rename or a feed's report may still show to be no loss.
+struct PendingLoss {
+    name: TopicPlan,
+    backlog: EndedBacklog,
+    found_at: Now,
+    /// The partitions whose feeds may have had a position that they had not reported yet.
+    unreported: BTreeSet<u32>,
+    awaits_listing: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Endings {
+    pending: Vec<PendingLoss>,
+    /// The topics that the current sweep has yet to look up.
+    sweep: Vec<TopicPlan>,
+    next_sweep_at: Millis,
+}
+
+impl Endings {
+    /// Records that a listing which began at this time has been searched for renames.
+    pub fn handle_listed(&mut self, began_at: UnixMicros) {
+        for loss in &mut self.pending {
+            loss.awaits_listing &= began_at < loss.found_at.wall;
+        }
+    }
+
+    /// When a loss stops waiting for the reports of feeds.
+    pub fn next_due(&self, now: Millis) -> Millis {
+        let times = self.pending.iter().map(|loss| loss.found_at.mono + REPORT_DELAY);
+        times.filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
+    }
+
+    /// Records that the feed of a partition has reported a position.
+    pub fn handle_position(&mut self, name: &TopicPlan, partition: u32) {
+        for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
+            if loss.unreported.remove(&partition) {
+                loss.backlog.counts.remove(&partition);
+            }
+        }
+    }
+}
+
+impl Provisioner {
+    /// Takes a lookup of upstream that the provisioner has made itself. The watcher's lookups may
+    /// be older than an earlier one, which would look like a purge.
+    pub(super) fn update_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        if self.deleted.contains(name) || !self.is_conclusive(now, name, info) {
+            return;
+        }
+        self.close_account(now, name, info);
+        let Some((topic, info)) = self.topics.get_mut(name).zip(info) else { return };
+        let deleted_created_at = self.deleted.predecessor(name);
+        let from = match deleted_created_at {
+            Some(created_at) if created_at == info.created_at => BacklogStart::End,
+            Some(_) => BacklogStart::FirstMessage,
+            None => BacklogStart::Configured,
+        };
+        let rows = info.partitions.iter();
+        let rows =
+            rows.filter(|row| deleted_created_at.is_some() || !topic.positioned.contains(&row.id));
+        topic.account.update(info.created_at, rows, from);
+    }
+
+    /// Whether the endings that a lookup shows can be believed. A server that is starting may lack
+    /// a topic, and a node of a cluster may lag, so their replies must last for `reset_grace`.
+    fn is_conclusive(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) -> bool {
+        let Some(topic) = self.topics.get_mut(name) else { return false };
+        let evidence = &self.rounds.evidence;
+        let grace = self.plan.reset_grace;
+        let since = topic.ending_shown_since.unwrap_or(now.mono);
+        let has_lasted = now.mono >= since + grace;
+        let is_conclusive = match info {
+            _ if topic.account.endings(info).is_empty() => true,
+            Some(info) if info.created_at > topic.account.topic_created_at() => true,
+            Some(_) => has_lasted || matches!(evidence, Evidence::OneNode),
+            // Discovery decides when its topics count as deleted.
+            None if topic.is_discovered => false,
+            None => has_lasted && evidence.confirms_absence(&name.upstream, 0, since, grace),
+        };
+        topic.ending_shown_since = (!is_conclusive).then_some(since);
+        is_conclusive
+    }
+
+    /// Closes the account of each log that `info` no longer shows.
+    pub(super) fn close_account(&mut self, now: Now, name: &TopicPlan, info: Option<&TopicInfo>) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        // A cutover reports what it leaves behind, and a skipped copy is not to be copied.
+        if topic.is_held || self.is_cut_over || self.rounds.is_skipped(name) {
+            topic.account = Account::default();
+        }
+        // In a group, etcd has a feed's position before the feed sends anything.
+        let awaits_feeds = info.is_some() && self.rounds.sharing.is_none();
+        for backlog in topic.account.close(info) {
+            let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
+            self.endings.pending.push(PendingLoss {
+                name: name.clone(),
+                found_at: now,
+                unreported: unreported.copied().collect(),
+                awaits_listing: backlog.ending == Ending::Replaced && self.discovery.is_some(),
+                backlog,
+            });
+        }
+    }
+
+    /// Takes a position that some member of the group has saved in etcd.
+    pub(super) fn handle_shared_entry(&mut self, name: &TopicPlan, entry: &FeedState) {
+        let Some(topic) = self.topics.get_mut(name) else { return };
+        let is_first = topic.positioned.insert(entry.partition);
+        if is_first || entry.upstream_created_at == topic.account.topic_created_at() {
+            topic.account.hand_over(entry.partition);
+        }
+        topic.bearers.insert(entry.upstream_created_at);
+        self.find_renames(name);
+    }
+
+    /// Returns the losses that have become certain in logs whose copy had not begun.
+    pub(crate) fn take_losses(&mut self, now: Now) -> Vec<Loss> {
+        self.endings.pending.retain(|PendingLoss { name, backlog, .. }| {
+            let is_renamed =
+                |it: &ProvisionedTopic| it.bearers.is_renamed(backlog.topic_created_at);
+            !(backlog.may_be_renamed() && self.topics.get(name).is_some_and(is_renamed))
+        });
+        let is_due = |loss: &mut PendingLoss| {
+            let is_reported =
+                loss.unreported.is_empty() || now.mono >= loss.found_at.mono + REPORT_DELAY;
+            is_reported && !loss.awaits_listing
+        };
+        let is_shared = self.rounds.sharing.is_some();
+        let loss = |PendingLoss { name, backlog, .. }: PendingLoss| {
+            let shared_id = is_shared.then(|| backlog.shared_id(&name));
+            Some(Loss { shared_id, ..backlog.loss(&name, now.wall)? })
+        };
+        self.endings.pending.extract_if(.., is_due).filter_map(loss).collect()
+    }
+
+    /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.
+    pub(super) fn poll_sweep(&mut self, now: Millis) -> Result<TopicPlan, Millis> {
+        let is_held_up =
+            self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
+        // The released interface, which has no checks, cannot report a loss either.
+        if !is_held_up
+            || self.is_cut_over
+            || self.rounds.checks.is_none()
+            || self.in_flight.is_full()
+        {
+            return Err(Millis::NEVER);
+        }
+        let retry_at = self.rounds.link(Side::Upstream).retry_at;
+        if now < retry_at {
+            return Err(retry_at);
+        }
+        if self.endings.sweep.is_empty() && now >= self.endings.next_sweep_at {
+            let due = self.topics.values().filter(|topic| self.needs_sweep(now, topic));
+            self.endings.sweep = due.map(|topic| topic.name.clone()).collect();
+            let extra = SWEEP_MILLIS_PER_TOPIC * self.endings.sweep.len() as u64;
+            self.endings.next_sweep_at = now + SWEEP_INTERVAL + Duration::from_millis(extra);
+        }
+        while let Some(name) = self.endings.sweep.pop() {
+            if self.topics.get(&name).is_some_and(|topic| self.needs_sweep(now, topic)) {
+                self.topics
+                    .entry(name.clone())
+                    .and_modify(|it| it.step = ProvisionStep::FindUpstream);
+                return Ok(name);
+            }
+        }
+        Err(self.endings.next_sweep_at)
+    }
+
+    fn needs_sweep(&self, now: Millis, topic: &ProvisionedTopic) -> bool {
+        let listed_count = self.listed(&topic.name).map_or(0, |it| it.partitions as usize);
+        let has_uncopied_log = !topic.account.is_empty()
+            || (self.lists_now() && topic.positioned.len() < listed_count)
+            || self.deleted.predecessor(&topic.name).is_some();
+        let is_copied = !topic.is_held
+            && topic.step != ProvisionStep::Ended
+            && !self.rounds.is_skipped(&topic.name)
+            && !self.deleted.contains(&topic.name);
+        has_uncopied_log && is_copied && !self.in_flight.has(topic) && now >= topic.quiet_until
+    }
+}

@@ -1,0 +1,86 @@
+//! Recognizes a renamed topic by its creation time, which a rename does not change.
+//!
+//! The topic is copied anew under its new name. If that copy begins at the first message, the
+//! backlog under the old name is no loss.
+
+use super::Provisioner;
+use crate::config::TopicPlan;
+use crate::shard::mirror::event::MirrorEvent;
+
+/// How many of the topics that have had one name are remembered.
+const MAX_BEARERS: usize = 8;
+
+struct Bearer {
+    created_at: u64,
+    is_renamed: bool,
+}
+
+/// The latest upstream topics that have had one name, the newest first.
+#[derive(Default)]
+pub(super) struct NameBearers(Vec<Bearer>);
+
+impl NameBearers {
+    pub fn insert(&mut self, created_at: u64) {
+        if created_at != 0 && self.0.iter().all(|known| known.created_at != created_at) {
+            self.0.insert(0, Bearer { created_at, is_renamed: false });
+            self.0.truncate(MAX_BEARERS);
+        }
+    }
+
+    pub fn set_renamed(&mut self, created_at: u64, is_renamed: bool) {
+        if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
+            bearer.is_renamed = is_renamed;
+        }
+    }
+
+    pub fn is_renamed(&self, created_at: u64) -> bool {
+        self.renamed().any(|it| it == created_at)
+    }
+
+    /// The creation times of those that are copied under another name now.
+    pub fn renamed(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().filter(|it| it.is_renamed).map(|it| it.created_at)
+    }
+}
+
+impl Provisioner {
+    /// Tells the feeds of `name` which of its topics the latest listing shows under another name.
+    pub(super) fn find_renames(&mut self, name: &TopicPlan) {
+        let Some((topic, discovery)) = self.topics.get(name).zip(self.discovery.as_ref()) else {
+            return;
+        };
+        let rename = |bearer: &Bearer| {
+            let new_name = discovery.name_of(bearer.created_at)?;
+            (!bearer.is_renamed && new_name != name).then(|| (bearer.created_at, new_name.clone()))
+        };
+        let renames: Vec<_> = topic.bearers.0.iter().filter_map(rename).collect();
+        let had_feeds = !topic.added.is_empty();
+        for (created_at, new_name) in renames {
+            if self.take_over(&new_name, created_at, had_feeds)
+                && let Some(topic) = self.topics.get_mut(name)
+            {
+                topic.bearers.set_renamed(created_at, true);
+                self.rounds.tell_feeds(topic, &MirrorEvent::Renamed(created_at));
+            }
+        }
+    }
+
+    /// Prepares the copy of a topic under its new name. Returns whether that copy begins at the
+    /// first message.
+    fn take_over(&mut self, name: &TopicPlan, created_at: u64, had_feeds: bool) -> bool {
+        let Some(topic) = self.topics.get_mut(name) else { return false };
+        if topic.is_held || self.rounds.is_skipped(name) {
+            return false;
+        }
+        topic.was_copied_before_rename |= had_feeds;
+        if self.rounds.follows_history && topic.upstream.is_none() && topic.added.is_empty() {
+            topic.start_at_earliest();
+            self.rounds.records.forget_start(name);
+        }
+        // `initial_offset` applies only to the first topic that is copied under a name.
+        let is_later = topic.bearers.0.last().is_some_and(|first| first.created_at != created_at);
+        self.rounds.records.starts_at_earliest()
+            || topic.first_count() == 0
+            || (is_later && !topic.positioned.is_empty())
+    }
+}

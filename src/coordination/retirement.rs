@@ -1,0 +1,187 @@
+//! Retires and discards the records of a mirrored topic that upstream has deleted.
+//!
+//! Each of the two has a *mark*, which is a record under a reserved name. The partitions of a
+//! retired topic no longer count as units. They keep an owner, because only a feed can notice that
+//! the copy has lost messages, but they are balanced apart from the units.
+//!
+//! The partitions of a discarded topic are released. Any member then deletes their records, and
+//! the marks last, so that no new copy begins beside an old position.
+
+use std::collections::BTreeSet;
+
+use super::store::{MAX_OPERATIONS, Revision, Txn, Write};
+use super::view::UnitKeys;
+use super::{Key, Record, Unit, View};
+use crate::batch::{SourceKey, TopicName};
+use crate::statefile::FeedState;
+use crate::statefile::control::{self, TopicPair};
+
+/// The reserved name of a discarded topic's mark. That record is empty, so no export carries it.
+const DISCARDED: &str = "discarded";
+
+fn retirement_mark(source: &SourceKey, upstream: &TopicName) -> Unit {
+    Unit::of_topic(source, control::retirement(upstream), None)
+}
+
+fn discard_mark(source: &SourceKey, upstream: &TopicName) -> Unit {
+    Unit::of_topic(source, (TopicName::new("", DISCARDED), upstream.clone()), None)
+}
+
+/// The source and the upstream topic, if `key` is the mark of a discarded topic.
+pub(crate) fn discarded_by(key: &Key) -> Option<(&SourceKey, &TopicName)> {
+    let Key::State(Unit { source, topic: Some((name, upstream)), .. }) = key else { return None };
+    (name.stream.is_empty() && *name.topic == *DISCARDED).then_some((source, upstream))
+}
+
+/// The marked topics of all sources.
+#[derive(Default)]
+pub(crate) struct TopicMarks<'a> {
+    retired: BTreeSet<(&'a SourceKey, &'a TopicName)>,
+    discarded: BTreeSet<(&'a SourceKey, &'a TopicName)>,
+}
+
+impl<'a> TopicMarks<'a> {
+    pub fn of(view: &'a View) -> TopicMarks<'a> {
+        let mut marks = TopicMarks::default();
+        let (retired, _) = control::retirement(&TopicName::new("", ""));
+        for source in view.headers.keys() {
+            marks.retired.extend(marked(view, source, retired.clone()).map(|it| (source, it)));
+            let discarded = marked(view, source, TopicName::new("", DISCARDED));
+            marks.discarded.extend(discarded.map(|it| (source, it)));
+        }
+        marks
+    }
+
+    pub fn is_discarded(&self, unit: &Unit) -> bool {
+        unit.topic.as_ref().is_some_and(|(name, _)| self.discarded.contains(&(&unit.source, name)))
+    }
+
+    /// Whether the unit's topic is retired or discarded.
+    pub fn has_ended(&self, unit: &Unit) -> bool {
+        let is_retired = |(name, _): &TopicPair| self.retired.contains(&(&unit.source, name));
+        unit.topic.as_ref().is_some_and(is_retired) || self.is_discarded(unit)
+    }
+}
+
+/// The upstream topics that have a mark under this reserved name.
+fn marked<'a>(
+    view: &'a View,
+    source: &'a SourceKey,
+    name: TopicName,
+) -> impl Iterator<Item = &'a TopicName> {
+    view.units_copied_from(source, name).filter_map(|(unit, _)| Some(&unit.topic.as_ref()?.1))
+}
+
+/// A write of one record, which is given up if a record that it was decided from has changed.
+#[derive(Debug)]
+pub(crate) struct Edit {
+    pub(super) unit: Unit,
+    /// `None` deletes the record.
+    record: Option<Record>,
+    decided_from: Vec<(Unit, Revision)>,
+}
+
+impl Edit {
+    pub(super) fn into_txn(self, view: &View) -> Option<Txn> {
+        let mut conditions = vec![view.header_condition(&self.unit.source)];
+        for (unit, revision) in self.decided_from {
+            if view.record_revision(&unit) != revision {
+                return None;
+            }
+            conditions.push((Key::State(unit), revision));
+        }
+        let write = match self.record {
+            Some(record) => Write::Put(Key::State(self.unit), record.encode(), None),
+            None => Write::Delete(Key::State(self.unit)),
+        };
+        Some(Txn { conditions, writes: vec![write] })
+    }
+}
+
+/// What etcd has of one topic.
+pub(crate) struct SharedTopic<'a> {
+    pub view: &'a View,
+    pub source: &'a SourceKey,
+    pub topic: TopicPair,
+}
+
+impl SharedTopic<'_> {
+    fn records(&self) -> impl Iterator<Item = (&Unit, &[u8])> {
+        let units = self.view.units_copied_from(self.source, self.topic.0.clone());
+        let units = units.filter(|(unit, _)| unit.topic.as_ref() == Some(&self.topic));
+        units.filter_map(|(unit, keys)| Some((unit, &*keys.record.as_ref()?.1)))
+    }
+
+    pub fn has_records(&self) -> bool {
+        self.records().next().is_some()
+    }
+
+    /// The positions of its partitions.
+    pub fn entries(&self) -> Vec<FeedState> {
+        let records = self.records().filter_map(|(unit, bytes)| Record::read(unit, bytes).ok());
+        records.filter_map(|record| record.entry().cloned()).collect()
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.view.record_revision(&retirement_mark(self.source, &self.topic.0)) != 0
+    }
+
+    pub fn is_discarded(&self) -> bool {
+        self.view.record_revision(&discard_mark(self.source, &self.topic.0)) != 0
+    }
+
+    /// Marks the topic as retired since this time, unless it has a mark or no records.
+    pub fn retire(&self, since: u64) -> Option<Edit> {
+        if self.is_retired() || self.is_discarded() || !self.has_records() {
+            return None;
+        }
+        let mut record = Record::default();
+        record.control.set_retired(&self.topic.0, Some(since));
+        Some(self.mark(retirement_mark(self.source, &self.topic.0), record))
+    }
+
+    /// Removes that mark, if the topic has it.
+    pub fn revive(&self) -> Option<Edit> {
+        self.is_retired().then(|| self.remove(retirement_mark(self.source, &self.topic.0)))
+    }
+
+    /// Begins to discard the topic's records, unless that has begun.
+    pub fn discard(&self) -> Option<Edit> {
+        let mark = discard_mark(self.source, &self.topic.0);
+        (!self.is_discarded()).then(|| self.mark(mark, Record::default()))
+    }
+
+    /// Removes the record of a partition that this member owns, and that has no position.
+    pub fn remove_start(&self, partition: u32) -> Edit {
+        self.remove(Unit::of_topic(self.source, self.topic.clone(), Some(partition)))
+    }
+
+    fn mark(&self, unit: Unit, record: Record) -> Edit {
+        let units = self.records().map(|(unit, _)| unit).take(MAX_OPERATIONS / 2).chain([&unit]);
+        let decided_from = units.map(|it| (it.clone(), self.view.record_revision(it))).collect();
+        Edit { unit, record: Some(record), decided_from }
+    }
+
+    fn remove(&self, unit: Unit) -> Edit {
+        let decided_from = vec![(unit.clone(), self.view.record_revision(&unit))];
+        Edit { unit, record: None, decided_from }
+    }
+}
+
+/// The next deletion of records of a discarded topic whose partitions have all been released.
+pub(super) fn poll_deletion(view: &View, source: &SourceKey) -> Option<Txn> {
+    let units_of = |upstream: &TopicName| view.units_copied_from(source, upstream.clone());
+    let is_free = |(_, keys): (&Unit, &UnitKeys)| keys.owner.is_none();
+    let mut discarded = marked(view, source, TopicName::new("", DISCARDED));
+    let upstream = discarded.find(|upstream| units_of(upstream).all(is_free))?;
+    let mark = discard_mark(source, upstream);
+    let is_marked = (Key::State(mark.clone()), view.record_revision(&mark));
+    let mut txn =
+        Txn { conditions: vec![view.header_condition(source), is_marked], writes: vec![] };
+    let units = units_of(upstream).map(|(unit, _)| unit.clone());
+    for unit in units.chain([retirement_mark(source, upstream), mark]).take(MAX_OPERATIONS - 2) {
+        txn.conditions.push((Key::Owner(unit.clone()), 0));
+        txn.writes.push(Write::Delete(Key::State(unit)));
+    }
+    Some(txn)
+}
