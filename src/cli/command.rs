@@ -6,8 +6,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::{
     Exit, check, config_command, cutover, dead_letters, failback, gateway, help, iggy_connectors,
-    log, loopback, manual, plan, plugin, remote, report, route, run, source_argument, state, tail,
-    verify,
+    log, loopback, manual, plan, plugin, prune, remote, report, route, run, source_argument, state,
+    tail, verify,
 };
 use crate::config::{self, Config, LogFormat};
 use crate::{bench, demo};
@@ -58,6 +58,8 @@ enum TopLevelCommand {
     /// Run a plug-in for the daemon
     #[command(hide = true)]
     PluginHost(plugin::HostArgs),
+    /// List the copies of topics that were deleted upstream, and remove them
+    Prune(prune::PruneArgs),
     #[command(flatten)]
     Remote(remote::RemoteCommand),
     /// Ask where a message of a routed source would go
@@ -128,6 +130,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
         TopLevelCommand::Man(args) => manual::man(&args, command_line()),
         TopLevelCommand::Plan(args) => plan::run(&args),
         TopLevelCommand::PluginHost(args) => plugin::host(&args, level),
+        TopLevelCommand::Prune(args) => report::exit_or_fail(json, prune::run(&args)),
         TopLevelCommand::Remote(command) => command.run(json),
         TopLevelCommand::Route(route::RouteAction::Explain(args)) => {
             route::print_explanation(&args, route::sample_of(matches))

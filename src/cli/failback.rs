@@ -25,6 +25,9 @@ pub(super) struct FailbackArgs {
     /// Reverse the mirror although some partitions or topics will not be copied
     #[arg(long)]
     force: bool,
+    /// Copy deleted topics and purged messages back, even with on_history_changed = "follow"
+    #[arg(long)]
+    restore_deleted: bool,
     /// How long the old primary must have had no new messages
     #[arg(long, value_name = "DURATION", value_parser = value::duration, default_value = "5s")]
     quiet_period: Duration,
@@ -41,6 +44,7 @@ pub(super) fn run(args: &FailbackArgs) -> Exit {
         source: args.source.clone(),
         dry_run: args.dry_run,
         force: args.force,
+        restore_deleted: args.restore_deleted,
         quiet_period: args.quiet_period,
         is_quiet: args.json,
         connect: &|| SourceHandle::connect(&args.source, &args.config, &args.daemon),

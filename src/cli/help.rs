@@ -13,7 +13,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["config init", "check", "run", "status"]),
     ("Look at messages", &["tail", "topics", "dead-letters", "route explain"]),
     ("Operate a running daemon", &["top", "pause", "resume", "restart", "reload", "snapshot"]),
-    ("Compare clusters and fail over", &["plan", "verify", "cutover", "failback"]),
+    ("Compare clusters and fail over", &["plan", "verify", "cutover", "failback", "prune"]),
     ("Recover", &["state", "abandon-batch", "acknowledge"]),
     (
         "Set up",
@@ -89,6 +89,13 @@ const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
         &[
             ("Compare both clusters after a cutover; change nothing", "failback dr --dry-run"),
             ("Make the old primary follow the new one", "failback dr"),
+        ],
+    ),
+    (
+        "prune",
+        &[
+            ("List the copies of deleted topics; change nothing", "prune dr --dry-run"),
+            ("Remove one of them", "prune dr --topic shop/export"),
         ],
     ),
     ("snapshot", &[("Send the rows of a table again", "snapshot shop --table public.orders")]),

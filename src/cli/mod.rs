@@ -25,6 +25,7 @@ mod manual_tests;
 mod panics;
 mod plan;
 mod plugin;
+mod prune;
 mod remote;
 pub mod report;
 pub mod route;

@@ -76,6 +76,7 @@ mod tests {
             ("acknowledge", ""),
             ("cutover", ""),
             ("failback", ""),
+            ("prune", ""),
             ("pause", ""),
             ("restart", ""),
             ("resume", ""),

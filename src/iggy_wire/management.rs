@@ -143,7 +143,7 @@ pub(crate) enum Call {
     SetGrants { user: Arc<str>, grants: Grants },
     /// Only a benchmark deletes a stream, and only one that it has created.
     DeleteStream { stream: Arc<str> },
-    /// The same for a topic.
+    /// Only a benchmark and `tidegate prune` delete a topic.
     DeleteTopic { stream: Arc<str>, topic: Arc<str> },
     /// → [`Answer::QueryBody`]: the statistics of the node.
     Stats,

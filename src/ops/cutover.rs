@@ -35,7 +35,7 @@ use super::running_source::ConnectToDaemon;
 use super::state::shared_source::EtcdSource;
 use super::tail::export::ExportCommand;
 use super::verify::{self, SavedEntries, VerifyScope, VerifyStart};
-use super::{readiness, text};
+use super::{old_copies, readiness, text};
 use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin};
 use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::control::offsets::Rules;
@@ -222,6 +222,14 @@ impl Cutover<'_> {
     }
 
     fn finish(&mut self) -> Result<(), CommandFailure> {
+        let copies = self.deleted.iter().map(|topic| &topic.downstream).collect();
+        let kept =
+            self.connections.run(async |both| old_copies::describe(&both.down, copies).await);
+        self.summary.warnings.extend(kept);
+        if self.config.mirror_options(&self.source.key).follows_history {
+            // A mark that stays tells a failback that the topic was deleted before the cutover.
+            self.topics.retain(|topic| !self.deleted.contains(topic));
+        }
         let marked = match self.args.dry_run {
             true => self.count_marked(),
             false => {

@@ -9,12 +9,14 @@
 //! is repeated, wherever it ended, never reverses the mirror twice.
 #![allow(clippy::disallowed_methods, reason = "an operator's command, no shard runs")]
 
+mod deletions;
 mod summary;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use self::deletions::DeletionSearch;
 use self::summary::{FailbackObstacle, FailbackStage, FailbackSummary, Uncopied};
 use super::clusters::with_clusters;
 use super::exit::{CommandError, Exit};
@@ -34,8 +36,12 @@ use crate::batch::Direction;
 use crate::config::{
     Config, ConfigErrors, MirrorPlan, OnNonemptyDestination, TopicPlan, direction,
 };
+use crate::control::cut_over::Pauses;
+use crate::shard::driver::files::FileFaults;
 use crate::statefile::StateFiles;
+use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
+use crate::time::UnixMicros;
 
 /// How long the member on this machine may take to learn the direction, and between two looks.
 const MEMBER_LIMIT: Duration = Duration::from_secs(10);
@@ -47,6 +53,7 @@ pub(crate) struct FailbackRequest<'a> {
     pub source: String,
     pub dry_run: bool,
     pub force: bool,
+    pub restore_deleted: bool,
     pub quiet_period: Duration,
     /// No progress is shown.
     pub is_quiet: bool,
@@ -98,7 +105,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         Some(StateStore::Etcd(source)) => source.files(),
         None => verify::read_state(config, key)?.0,
     };
-    let (source, decided) = compare(args, config, &all, summary)?;
+    let (source, mut decided, control) = compare(args, config, &all, summary)?;
     if standing.failback.is_none() && decided.is_of_this_direction() {
         let why = format!(
             "the saved positions are those of a copy {wanted}, so from and to have been swapped \
@@ -128,6 +135,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     let Some(mut store) = store.filter(|_| is_accepted) else { return Ok(()) };
     store.begin_failback(key, &wanted)?;
     summary.progress = FailbackStage::Begun;
+    decided.save_remnants(key, &control, &mut store)?;
     decided.save(config, &source, &mut store)?;
     store.hold_topics(key, &summary.left_behind)?;
     store.finish_failback(key)?;
@@ -164,13 +172,13 @@ fn lock<'a>(
 }
 
 /// Does what `state rebuild --accept-tail auto` does before it saves. Also returns the source with
-/// every topic listed.
+/// every topic listed, and its new control file.
 fn compare(
     args: &FailbackRequest<'_>,
     config: &Config,
     all: &StateFiles,
     summary: &mut FailbackSummary,
-) -> Result<(MirrorPlan, PlannedRebuild), CommandError> {
+) -> Result<(MirrorPlan, PlannedRebuild, ControlState), CommandError> {
     let rebuild = RebuildRequest {
         config: args.config.clone(),
         source: args.source.clone(),
@@ -201,11 +209,63 @@ fn compare(
         .collect();
     decided.forget_deleted(&found.deleted);
     decided.forget_deleted(&missing);
+    let control = handle_deletions(args, config, all, &mut decided, summary)?;
     summary.handle_outcomes(&decided.outcomes);
     summary.handle_refused(&found.refused);
     summary.uncopied.extend(uncopied);
     summary.handle_missing(&source.from.key, &missing);
-    Ok((source, decided))
+    Ok((source, decided, control))
+}
+
+/// Reports what the old primary had deleted, and leaves it out of the copy unless it is to be
+/// restored. Returns the new control file.
+fn handle_deletions(
+    args: &FailbackRequest<'_>,
+    config: &Config,
+    all: &StateFiles,
+    decided: &mut PlannedRebuild,
+    summary: &mut FailbackSummary,
+) -> Result<ControlState, CommandError> {
+    let source = verify::exact_mirror(config, &args.source).map_err(|why| (Exit::Usage, why))?;
+    let options = config.mirror_options(&source.key);
+    let restores = args.restore_deleted || !options.follows_history;
+    let control = all.control(&source.key);
+    let deletions = with_clusters(config, source, async |clusters| {
+        let search = DeletionSearch {
+            clusters,
+            selection: &options.selection,
+            listed: &source.topics,
+            outcomes: &decided.outcomes,
+            control: &control,
+            cut_over_at: cutover_time(config, &source.key, all),
+            restores,
+        };
+        search.run().await
+    });
+    let deletions = deletions.map_err(|error| peer(error.to_string()))?;
+    for deletion in &deletions.partitions {
+        let is_its = |it: &RebuildOutcome| {
+            it.partition == Some(deletion.partition) && it.upstream == deletion.topic
+        };
+        let Some(index) = decided.outcomes.iter().position(is_its) else { continue };
+        decided.outcomes[index].detail = deletion.describe(&source.to.key, restores);
+        if let Some((last, _)) = deletion.last.filter(|_| !restores) {
+            decided.start_after(index, last);
+        }
+    }
+    decided.add_entries(deletions.entries);
+    summary.handle_deletions(&deletions.partitions, restores);
+    Ok(deletions.control)
+}
+
+/// When the cutover has written its marker. Elsewhere in a group, the last save stands in for that.
+fn cutover_time(config: &Config, key: &str, all: &StateFiles) -> UnixMicros {
+    let marker = Pauses::new(&config.daemon.state_dir, &FileFaults::default()).cutover_marker(key);
+    let marked = std::fs::metadata(marker).and_then(|file| file.modified()).ok();
+    let marked = marked.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let marked = marked.and_then(|age| u64::try_from(age.as_micros()).ok());
+    let saved = all.of(key).usable().map(|file| file.saved_at).max();
+    UnixMicros(marked.or(saved).unwrap_or(0))
 }
 
 /// The partitions of the old primary that the old direction selects, and that have no copy.

@@ -1,5 +1,5 @@
 //! The logic of the operator's commands: [`check`], [`plan`], [`verify`], [`cutover`],
-//! [`failback`], [`rebuild`], [`state`], [`dead_letters`] and [`tail`].
+//! [`failback`], [`prune`], [`rebuild`], [`state`], [`dead_letters`] and [`tail`].
 //!
 //! An operation takes a request, decides, acts and returns its result, which the command line
 //! prints. It asks questions through [`operator`], and reaches a running daemon through
@@ -17,8 +17,10 @@ pub(crate) mod exit;
 pub(crate) mod failback;
 pub(crate) mod finding;
 pub(crate) mod message_output;
+pub(crate) mod old_copies;
 pub(crate) mod operator;
 pub(crate) mod plan;
+pub(crate) mod prune;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;
 pub(crate) mod route_mapping;

@@ -35,15 +35,16 @@ use super::state::saved::load_config;
 use super::state::shared_source::EtcdSource;
 use super::state::store::{StateStore, written_direction};
 use super::state::{SetAside, control, records, set_aside};
-use crate::batch::{Direction, SourceKey};
+use crate::batch::{Direction, OffsetMap, SourceKey};
 use crate::config::{Config, MirrorPlan, OnNonemptyDestination, Partitions, TopicPlan};
 use crate::control::placement::{Placement, first_topics};
 use crate::control::sizing::Sizing;
 use crate::coordination::{Key, Unit};
 use crate::shard::driver::clock::wall;
 use crate::shard::pipeline::gap_reporter::loss_of_last_gap;
+use crate::statefile::control::ControlState;
 use crate::statefile::inspect::{FoundFile, file_name, newest_feeds};
-use crate::statefile::{FeedState, SourceState, StateFiles};
+use crate::statefile::{FeedState, LastMessage, SourceState, StateFiles};
 
 /// Which positions to rebuild. The fields are the flags of `tidegate state rebuild`.
 pub(crate) struct RebuildRequest {
@@ -137,6 +138,8 @@ pub(crate) struct PlannedRebuild {
     pub outcomes: Vec<RebuildOutcome>,
     /// The files to write.
     states: Vec<SourceState>,
+    /// New entries that belong to no outcome.
+    added: Vec<FeedState>,
 }
 
 impl PlannedRebuild {
@@ -185,7 +188,7 @@ impl PlannedRebuild {
         let mut states = rewrite(&source.key, &files, &saved, entries, home, now);
         let removed: Vec<_> = outcomes.iter().filter_map(RebuildOutcome::removed).collect();
         forget::remove(&mut states, &files, &removed, now);
-        Ok(PlannedRebuild { clusters, files, outcomes, states })
+        Ok(PlannedRebuild { clusters, files, outcomes, states, added: Vec::new() })
     }
 
     /// Removes the positions of these topics, in either direction. The daemon would otherwise wait
@@ -205,6 +208,48 @@ impl PlannedRebuild {
                 let outcome = RebuildOutcome::of(looked, &self.clusters, topic, Some(entry), now);
                 self.outcomes.push(outcome);
             }
+        }
+    }
+
+    /// Lets the copy of the outcome at `index` begin after the upstream message `last`.
+    pub(crate) fn start_after(&mut self, index: usize, last: LastMessage) {
+        let RebuildOutcome { entry: Some(entry), end: Some(end), .. } = &mut self.outcomes[index]
+        else {
+            return;
+        };
+        let mut planned = self.states.iter_mut().flat_map(|state| &mut state.feeds);
+        let Some(planned) = planned.find(|planned| **planned == *entry) else { return };
+        let bytes =
+            u64::from(last.fingerprint.payload_len) + u64::from(last.fingerprint.headers_len);
+        entry.position = last.offset + 1;
+        entry.deltas = OffsetMap::starting(entry.position, *end).pieces().to_vec();
+        entry.last = (bytes < lookup::ANCHOR_REPLY).then_some(last);
+        planned.clone_from(entry);
+    }
+
+    /// Adds the entries of partitions that have none. The daemon moves them to their shards.
+    pub(crate) fn add_entries(&mut self, entries: Vec<FeedState>) {
+        if let Some(state) = self.states.first_mut() {
+            state.feeds.extend_from_slice(&entries);
+            self.added.extend(entries);
+        }
+    }
+
+    /// Saves a control file that differs only in its remnants, before the positions.
+    pub(crate) fn save_remnants(
+        &mut self,
+        key: &str,
+        new: &ControlState,
+        store: &mut StateStore<'_>,
+    ) -> Result<(), CommandError> {
+        match store {
+            StateStore::Directory(source) => {
+                control::write(source.dir, &self.files, key, new)
+                    .map_err(|why| (Exit::State, why))?;
+                self.files = source.read()?.of(key);
+                Ok(())
+            }
+            StateStore::Etcd(source) => records::replace_remnants(source, new),
         }
     }
 
@@ -261,6 +306,7 @@ impl PlannedRebuild {
                     records::remember(plan, source)?;
                 }
                 let entries = outcomes.iter().filter_map(|outcome| outcome.entry.as_ref());
+                let entries = entries.chain(&self.added);
                 let removed = outcomes.iter().filter_map(RebuildOutcome::removed);
                 let aside = records::rebuild(dir, source, entries, removed)?;
                 (Vec::from_iter((!topics.is_empty()).then(|| keys_name(source))), aside)

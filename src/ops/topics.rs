@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::clusters::MirrorClusters;
+use super::old_copies;
 use super::state::saved::SavedState;
 use crate::admin_client::{AdminError, ClusterAdmin, or_refusal, try_side_by_side};
 use crate::batch::SourceKey;
@@ -30,6 +31,8 @@ pub(crate) struct DiscoveredTopics {
     /// The matching topics that are skipped, because their messages came from the destination
     /// cluster. A topic with a saved position is never skipped.
     pub copies: Vec<(TopicPlan, Origin)>,
+    /// The copies of deleted topics that a failback has left upstream, and that are not in use.
+    pub leftovers: Vec<TopicPlan>,
     /// The entries of `exclude` that match no topic, each as a description and as advice.
     pub unmatched_exclusions: Vec<(String, String)>,
 }
@@ -48,9 +51,14 @@ pub(crate) async fn discover(
     plan: &MirrorPlan,
     clusters: &MirrorClusters,
 ) -> Result<DiscoveredTopics, AdminError> {
-    let (refused, deleted, copies, unmatched_exclusions) = Default::default();
-    let mut topics =
-        DiscoveredTopics { plan: plan.clone(), refused, deleted, copies, unmatched_exclusions };
+    let mut topics = DiscoveredTopics {
+        plan: plan.clone(),
+        refused: Vec::new(),
+        deleted: Vec::new(),
+        copies: Vec::new(),
+        leftovers: Vec::new(),
+        unmatched_exclusions: Vec::new(),
+    };
     // Saved topics only decide who wins at a limit or in a conflict, so they may be missing.
     let files = SavedState::read(config).unwrap_or_default().files;
     let Some((mut discovery, mut destinations)) = resume(config, plan, &files) else {
@@ -86,6 +94,18 @@ pub(crate) async fn discover(
             None => topics.deleted.push(topic.clone()),
         }
     }
+    let control = files.control(&plan.key);
+    let discovered = topics.plan.topics.iter().skip(plan.topics.len());
+    let unstarted = discovered.filter(|it| !begun.contains(&(&it.upstream, &it.downstream)));
+    let leftovers = try_side_by_side(unstarted, async |topic| {
+        let name = &topic.upstream;
+        let Some(leftover) = control.leftover(name) else { return Ok(None) };
+        let Some(info) = clusters.up.topic(name).await? else { return Ok(None) };
+        let is_unused = old_copies::is_unused(&clusters.up, name, &info, leftover).await?;
+        Ok(is_unused.then(|| topic.clone()))
+    });
+    topics.leftovers = leftovers.await?.into_iter().flatten().collect();
+    topics.plan.topics.retain(|topic| !topics.leftovers.contains(topic));
     topics.refused = discovery.refused().to_vec();
     topics.unmatched_exclusions = discovery.take_unmatched_exclusions();
     Ok(topics)

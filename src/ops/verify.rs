@@ -22,10 +22,11 @@ use self::read::{SourceVerifier, VerifyJob};
 use super::clusters::{ClusterNames, MirrorClusters, MirrorConnections};
 use super::exit::{CommandFailure, Exit};
 use super::state::saved::SavedState;
-use super::topics;
+use super::{old_copies, topics};
 use crate::admin_client::{ClusterAdmin, try_side_by_side};
 use crate::batch::TopicName;
 use crate::config::{Config, MirrorPlan, Partitions, TopicPlan};
+use crate::statefile::control::ControlState;
 use crate::statefile::inspect::newest_feeds;
 use crate::statefile::{FeedState, StateFiles};
 
@@ -142,14 +143,11 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
     match topics::discover(config, source, clusters).await {
         Ok(found) => {
-            let control = files.control(&source.key);
-            let retired =
-                found.deleted.iter().filter(|it| control.retired_at(&it.upstream).is_some());
-            let deleted = found.routinely_deleted().iter().chain(retired);
-            let deleted = deleted.filter(|it| wanted.is_none() && all.remove(it)).count();
-            let skipped =
-                format!("{deleted} topics are skipped, because upstream has deleted them");
-            problems.extend((deleted > 0).then_some((Exit::Ok, skipped)));
+            if wanted.is_none() {
+                let control = files.control(&source.key);
+                let notes = skip_deleted(clusters, &found, &control, &mut all).await;
+                problems.extend(notes.into_iter().map(|note| (Exit::Ok, note)));
+            }
             all.extend(found.plan.topics);
             for (topic, _) in &found.copies {
                 all.remove(topic);
@@ -196,6 +194,27 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     let clusters = ClusterNames::of(source);
     let source = source.key.clone();
     Some(Verified { source, clusters, outcomes, problems, refused_messages, sole_nodes: vec![] })
+}
+
+/// Takes the deleted topics out of `all`. Returns the lines that name them and their copies.
+async fn skip_deleted(
+    clusters: &MirrorClusters,
+    found: &topics::DiscoveredTopics,
+    control: &ControlState,
+    all: &mut BTreeSet<TopicPlan>,
+) -> Vec<String> {
+    let retired = found.deleted.iter().filter(|it| control.retired_at(&it.upstream).is_some());
+    let deleted = found.routinely_deleted().iter().chain(retired);
+    let copies: Vec<_> = deleted.filter(|it| all.remove(it)).map(|it| &it.downstream).collect();
+    let mut notes = Vec::new();
+    if let count @ 1.. = copies.len() {
+        notes.push(format!("{count} topics are skipped, because upstream has deleted them"));
+    }
+    notes.extend(old_copies::describe(&clusters.down, copies).await);
+    all.retain(|topic| !found.leftovers.contains(topic));
+    let leftovers = found.leftovers.iter().map(|topic| &topic.upstream).collect();
+    notes.extend(old_copies::describe(&clusters.up, leftovers).await);
+    notes
 }
 
 pub(crate) fn refusal_text(refusal: &topics::Refusal) -> String {

@@ -51,7 +51,7 @@ pub(crate) struct TopicStart {
 }
 
 impl TopicStart {
-    /// In place of an `initial_offset`, for offsets that come from `import_state`.
+    /// In place of an `initial_offset`, for offsets that come from `import_state` or a leftover.
     const IMPORTED: &str = "imported";
 
     /// The topic's creation time is 0 until it is first seen. `initial_offset` applies to none of
@@ -217,7 +217,7 @@ pub(crate) fn is_retirement(topic: &TopicPair) -> bool {
 }
 
 /// Whether this entry of `starts` is not a start, but what remains of a topic: the positions that
-/// a reset has forgotten, the orders to copy it again, or the mark of a retired topic.
+/// a reset has forgotten, the orders to copy it again, the mark of a retired topic, or a leftover.
 pub(crate) fn is_remnant((upstream, _): &TopicPair) -> bool {
     upstream.stream.is_empty() && !upstream.topic.is_empty()
 }

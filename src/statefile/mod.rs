@@ -13,6 +13,7 @@ pub mod format;
 pub(crate) mod guarded;
 pub(crate) mod held_topics;
 pub mod inspect;
+pub(crate) mod leftover;
 pub(crate) mod markers;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod model_disk;

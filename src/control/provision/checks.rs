@@ -20,6 +20,7 @@ use crate::iggy_wire::management::Answer;
 use crate::iggy_wire::{ServerError, TopicInfo};
 use crate::shard::event::Failure;
 use crate::shard::snapshot::SourceFinding;
+use crate::statefile::leftover::Leftover;
 use crate::status::condition;
 use crate::status::reason::{self, Reason};
 use crate::time::{Millis, Now, UnixMicros};
@@ -71,6 +72,8 @@ pub(super) struct Checks {
     /// When each topic was last seen empty that has waited for a mark and has no feeds yet.
     held: BTreeMap<TopicPlan, UnixMicros>,
     skipped: TopicNotes,
+    /// The copies of deleted topics that a failback has left upstream, while nobody writes to them.
+    unused: BTreeSet<TopicPlan>,
     differing: TopicNotes,
     /// A server has refused a step for the marks, and that is logged.
     has_warned: bool,
@@ -85,6 +88,7 @@ impl Checks {
             plan,
             sync_topic_options: options.sync_topic_options,
             held: BTreeMap::new(),
+            unused: BTreeSet::new(),
             skipped: TopicNotes::new(reason::COPY_SKIPPED),
             differing: TopicNotes::new(reason::OPTIONS_DIFFER),
             has_warned: false,
@@ -98,7 +102,7 @@ impl Checks {
 
     /// Whether a pattern has matched this topic, which is a copy from the destination cluster.
     pub fn is_skipped(&self, name: &TopicPlan) -> bool {
-        self.skipped.has(name)
+        self.skipped.has(name) || self.unused.contains(name)
     }
 
     /// A message that was appended before this time is in no topic that waits for a mark.
@@ -110,6 +114,7 @@ impl Checks {
     pub fn handle_missing(&mut self, name: &TopicPlan) {
         self.held.remove(name);
         self.skipped.remove(name);
+        self.unused.remove(name);
         self.differing.remove(name);
     }
 
@@ -168,8 +173,48 @@ impl Checks {
                 CheckOutcome::Ask(ProvisionStep::FindUpstream)
             }
             LoopGuardDecision::Pass if topic.destination.is_some() => self.poll_options(now, topic),
-            LoopGuardDecision::Pass => poll_start(now, topic, records, next_round),
+            LoopGuardDecision::Pass => match records.leftover(topic) {
+                Some(leftover) => match leftover.partition_to_probe(upstream) {
+                    Some(row) => {
+                        let query = StartQuery::new(row, leftover.appended_before);
+                        CheckOutcome::Ask(ProvisionStep::FindStart(query))
+                    }
+                    None => self.apply_leftover(now, topic, &leftover, records),
+                },
+                None if self.unused.remove(&topic.name) => {
+                    CheckOutcome::Ask(ProvisionStep::FindUpstream)
+                }
+                None => poll_start(now, topic, records, next_round),
+            },
         }
+    }
+
+    /// Skips the unused copy of a deleted topic, and starts any other topic after its leftover.
+    fn apply_leftover(
+        &mut self,
+        now: Now,
+        topic: &ProvisionedTopic,
+        leftover: &Leftover,
+        records: &mut ControlRecords,
+    ) -> CheckOutcome {
+        let Some(info) = &topic.upstream else { return CheckOutcome::Pass };
+        let name = &topic.name.upstream;
+        if topic.added.is_empty() && leftover.is_unused_topic(info) {
+            self.held.remove(&topic.name);
+            records.forget_start(&topic.name);
+            if self.unused.insert(topic.name.clone()) {
+                let text = format!("{name} is skipped: it is the copy of a deleted topic");
+                self.notices.push(Notice::Done(text));
+            }
+            let next_round = now.mono + self.plan.discovery_interval;
+            return CheckOutcome::Wait(next_round, reason::RUNNING, String::new());
+        }
+        if self.unused.remove(&topic.name) {
+            let text = format!("{name} is in use again, so its new messages are copied");
+            self.notices.push(Notice::Unusual(text));
+        }
+        records.start_after(leftover, topic, info, now.wall);
+        CheckOutcome::Pass
     }
 
     /// A copy is marked right after its creation and before its first message. A pattern therefore
@@ -272,6 +317,10 @@ impl Checks {
                         Some(CheckOutcome::Ask(ProvisionStep::FindStart(query)))
                     }
                     StartTimeProgress::Found(offset) => {
+                        if let Some(mut leftover) = records.leftover(topic) {
+                            leftover.handle_probe(query.partition, offset);
+                            return Some(self.apply_leftover(now, topic, &leftover, records));
+                        }
                         records.fix_starts(topic, &[(query.partition, offset)], now.wall);
                         None
                     }

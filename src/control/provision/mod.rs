@@ -19,6 +19,7 @@ mod checks;
 pub(crate) mod deleted;
 mod endings;
 mod in_flight;
+mod leftover;
 mod link;
 mod listed;
 mod loop_guard;
@@ -298,7 +299,11 @@ impl Provisioner {
     /// Whether a topic that is copied from `upstream` has feeds for fewer than `count` partitions.
     pub(crate) fn has_unfound_partitions(&self, upstream: &TopicName, count: u32) -> bool {
         let mut copies = copies_of(&self.topics, upstream);
-        copies.any(|topic| !topic.is_held && topic.added.len() < count as usize)
+        copies.any(|topic| {
+            !topic.is_held
+                && !self.rounds.is_skipped(&topic.name)
+                && topic.added.len() < count as usize
+        })
     }
 
     /// Takes the latest comparison of upstream's nodes.
@@ -317,7 +322,8 @@ impl Provisioner {
         let mut covered_at = majority.as_of?;
         for (name, topic) in majority.topics.iter().filter(|(name, _)| !is_left_out(name)) {
             let is_unlisted = self.discovery.as_ref().is_some_and(|it| it.has_overlooked(name));
-            let copies = copies_of(&self.topics, name).filter(|copy| !copy.is_held);
+            let copies = copies_of(&self.topics, name)
+                .filter(|copy| !copy.is_held && !self.rounds.is_skipped(&copy.name));
             let found = if is_unlisted { Some(0) } else { copies.map(|it| it.added.len()).min() };
             if let Some(unfound) = found.and_then(|count| topic.partitions.get(count))
                 && !UnitSabotage::UnfoundPartitionIgnored.is_on()

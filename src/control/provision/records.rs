@@ -18,6 +18,7 @@ use crate::statefile::FeedState;
 use crate::statefile::control::{
     ControlState, Stop, StopCause, TopicPair, TopicStart, is_retirement,
 };
+use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
 
@@ -199,6 +200,9 @@ impl ControlRecords {
         info: &TopicInfo,
         now: UnixMicros,
     ) {
+        if let Some(leftover) = self.leftover(topic) {
+            return self.start_after(&leftover, topic, info, now);
+        }
         let (known, first_count) = (self.start_of(&topic.name), topic.first_count());
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(id));
         let rows = info.partitions.iter();
@@ -226,6 +230,39 @@ impl ControlRecords {
         if !offsets.is_empty() || is_first_sight {
             self.fix_starts(topic, &offsets, now);
         }
+    }
+
+    /// The leftover in the topic's latest lookup, as long as it decides where some copy starts. A
+    /// deleted topic that `include` lists is copied whole.
+    pub(super) fn leftover(&self, topic: &ProvisionedTopic) -> Option<Leftover> {
+        let info = topic.upstream.as_ref()?;
+        let unstarted = info.partitions.iter().find(|row| !topic.added.contains(&row.id))?;
+        let leftover = self.state.leftover(&topic.name.upstream)?;
+        let applies = leftover.created_at == info.created_at
+            && leftover.ends.range(unstarted.id..).next().is_some()
+            && (topic.is_discovered || leftover.kind == LeftoverKind::Messages);
+        applies.then_some(leftover)
+    }
+
+    /// Lets each partition without a feed start after the leftover.
+    pub(super) fn start_after(
+        &mut self,
+        leftover: &Leftover,
+        topic: &ProvisionedTopic,
+        info: &TopicInfo,
+        now: UnixMicros,
+    ) {
+        let mut offsets = leftover.starts(info);
+        offsets.retain(|partition, _| !topic.added.contains(partition));
+        if self.start_of(&topic.name).is_some_and(|it| it.is_imported() && it.offsets == offsets) {
+            return;
+        }
+        let start = TopicStart {
+            found: Some((info.created_at, 0)),
+            ..TopicStart::imported(offsets, now.0)
+        };
+        self.state.starts.insert(pair(&topic.name), start);
+        self.is_unsaved = true;
     }
 
     /// The next partition whose start has to be found by this time.

@@ -30,7 +30,7 @@ pub(super) async fn patterns(
     selection: &Selection,
     found: &DiscoveredTopics,
 ) -> Vec<String> {
-    let skipped = found.copies.iter().map(|(topic, _)| topic);
+    let skipped = found.copies.iter().map(|(topic, _)| topic).chain(&found.leftovers);
     let planned = found.plan.topics.iter().chain(&found.deleted).chain(skipped);
     let refused = found.refused.iter().map(|refusal| &refusal.upstream);
     let known: Vec<&TopicName> =

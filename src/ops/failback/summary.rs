@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
+use super::deletions::Deletion;
 use crate::batch::{Direction, TopicName};
 use crate::config::TopicPlan;
 use crate::ops::consumer_restart::ConsumerRestart;
@@ -63,6 +64,8 @@ pub(crate) struct FailbackSummary {
     /// The outcomes of the rebuild, as text and as JSON.
     table: String,
     partitions: Vec<Value>,
+    /// What the old primary had deleted, as JSON.
+    deleted: Vec<Value>,
     pub uncopied: Vec<Uncopied>,
     /// The listed topics whose messages only the old primary has. They count as cut over to it,
     /// because the reversed mirror would otherwise wait for them for ever.
@@ -133,6 +136,27 @@ impl FailbackSummary {
                 first.name(),
             );
             self.obstacles.push((FailbackObstacle::NoAgreement, why));
+        }
+    }
+
+    pub fn handle_deletions(&mut self, deletions: &[Deletion], is_restored: bool) {
+        self.deleted.extend(deletions.iter().map(|deletion| {
+            json!({
+                "topic": topic_json(&deletion.topic),
+                "partition": deletion.partition,
+                "kind": deletion.kind.as_str(),
+                "start": deletion.offsets.start,
+                "end": deletion.offsets.end,
+                "restored": is_restored,
+            })
+        }));
+        let effect = match is_restored {
+            true => "copies that back",
+            false => "leaves that out, unless it is run with --restore-deleted",
+        };
+        if let count @ 1.. = deletions.len() {
+            let what = format!("{count} partitions hold what the old primary had deleted");
+            self.warnings.push(format!("{what}; the failback {effect}"));
         }
     }
 
@@ -238,6 +262,7 @@ impl FailbackSummary {
             "from": self.direction.as_ref().map(|it| &it.from),
             "to": self.direction.as_ref().map(|it| &it.to),
             "partitions": self.partitions,
+            "deleted": self.deleted,
             "only_old_primary": uncopied.collect::<Vec<_>>(),
             "obstacles": obstacles.collect::<Vec<_>>(),
             "consumer_restart": restart.map(|(it, way)| it.json(&way.from, &way.to)),

@@ -33,7 +33,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(250);
 /// The interval between progress lines of a long search.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// The largest reply with the message before a new position. A larger one may have been skipped.
-const ANCHOR_REPLY: u64 = 1 << 20;
+pub(super) const ANCHOR_REPLY: u64 = 1 << 20;
 
 /// The partitions to search, and what is known of them.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +70,7 @@ pub(crate) enum LookupAnswer {
     NoUpstreamTopic(Option<u32>),
     /// A former upstream no longer has the topic or the partition of this entry.
     Absent(Box<FeedState>),
-    /// A former destination no longer has the discovered topic of this entry.
+    /// A former destination no longer has the discovered topic or the partition of this entry.
     Deleted(Box<FeedState>),
     Searched(Box<Searched>),
 }
@@ -257,7 +257,7 @@ fn examinations<'a>(
     let is_absent = |old: &&FeedState| {
         (&old.downstream, &old.upstream) == (&topic.upstream, &topic.downstream)
             && old.is_reversed(up.created_at)
-            && old.partition >= count
+            && old.partition >= count.min(up.partitions_count)
             && only.is_none_or(|only| only == old.partition)
             && wanted.accept.is_empty()
     };
@@ -266,7 +266,10 @@ fn examinations<'a>(
         Examination::Done(PartitionLookup {
             topic: index,
             partition: Some(old.partition),
-            answer: LookupAnswer::Absent(Box::new(old.clone())),
+            answer: match old.partition < up.partitions_count {
+                true => LookupAnswer::Absent(Box::new(old.clone())),
+                false => LookupAnswer::Deleted(Box::new(old.clone())),
+            },
         })
     }));
     let Some(down) = down else {

@@ -44,7 +44,7 @@ pub(crate) struct RebuildOutcome {
     pub gap: Option<Gap>,
     repeats: Option<Repeat>,
     /// An explanation for the operator, or nothing.
-    detail: String,
+    pub detail: String,
     /// What to do about it.
     advice: String,
     /// Possible values of the next upstream offset to copy.

@@ -38,6 +38,24 @@ pub(crate) fn remember(plan: &Config, source: &mut EtcdSource<'_>) -> Result<(),
     Ok(())
 }
 
+/// Makes the source's [remnants](control::is_remnant) those of `new`.
+pub(crate) fn replace_remnants(
+    source: &mut EtcdSource<'_>,
+    new: &ControlState,
+) -> Result<(), CommandError> {
+    let key = source.key.clone();
+    let old = source.files().control(&key);
+    let changed = new.starts.iter().filter(|(topic, start)| {
+        control::is_remnant(topic) && old.starts.get(topic) != Some(start)
+    });
+    let changed = changed.flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let puts = changed.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
+    let gone =
+        old.starts.keys().filter(|it| control::is_remnant(it) && !new.starts.contains_key(it));
+    let deletes = gone.map(|it| Write::Delete(Key::State(Unit::of_topic(&key, it.clone(), None))));
+    Ok(source.write(puts.chain(deletes).collect())?)
+}
+
 /// Writes the rebuilt entries, and removes the records of `removed` and those that cannot be read.
 pub(crate) fn rebuild<'e>(
     dir: &Path,

@@ -326,7 +326,9 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
             (0, 1) if expires => 1,
             (start, _) => start,
         };
-        let up = lacking.original.then(|| start(&originals, span.to, upstream_expires));
+        // A feed takes the purge of a sole message for retention, whatever the topic's options are.
+        let is_sole = self.entry.position == 1;
+        let up = lacking.original.then(|| start(&originals, span.to, upstream_expires || is_sole));
         let down =
             lacking.copy.then(|| start(&copies, span.downstream(span.to), destination_expires));
         // A retention that was raised since may have removed the message on both sides. That does

@@ -153,6 +153,11 @@ impl SourceVerifier<'_> {
     ) -> Result<VerifyOutcome, AdminError> {
         let FeedState { upstream, downstream, partition, .. } = entry;
         let MirrorClusters { up, down } = self.clusters;
+        let is_removed =
+            infos.original.as_ref().is_some_and(|it| *partition >= it.partitions_count);
+        if is_removed && self.config.mirror_options(&self.source.key).follows_history {
+            return Ok(VerifyOutcome::of_entry(entry, VerifyVerdict::NothingToCompare));
+        }
         let (original, copy) = match identify(entry, infos, self.source) {
             Ok(both) => both,
             Err(verdict) => return Ok(VerifyOutcome::of_entry(entry, verdict)),

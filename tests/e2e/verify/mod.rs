@@ -1,6 +1,7 @@
 //! `tidegate verify` and `tidegate cutover` with the real binary.
 
 mod cutover;
+mod deleted;
 mod distance;
 mod failback;
 mod group;

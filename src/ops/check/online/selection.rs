@@ -70,11 +70,15 @@ impl Selected {
         // This comes first, so that a topic that is created meanwhile does not seem left out.
         let patterns = options.selection.patterns.iter().map(|include| include.pattern.clone());
         let mut left_out = matching(&Vec::from_iter(patterns), &clusters.up).await?;
-        let DiscoveredTopics { plan, refused, deleted, copies, unmatched_exclusions } =
+        let DiscoveredTopics { plan, refused, deleted, copies, leftovers, unmatched_exclusions } =
             topics::discover(config, &self.plan, clusters).await?;
         let skipped =
             copies.iter().map(|(topic, origin)| (topic.upstream.clone(), self.why(origin)));
         self.skipped = skipped.collect();
+        for topic in leftovers {
+            left_out.remove(&topic.upstream);
+            self.skipped.push((topic.upstream, "is the copy of a deleted topic".into()));
+        }
         let taken =
             plan.topics.iter().chain(copies.iter().map(|(it, _)| it)).map(|it| &it.upstream);
         for name in taken.chain(refused.iter().map(|it| &it.upstream)) {

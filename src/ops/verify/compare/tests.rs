@@ -308,6 +308,7 @@ fn a_sole_message_may_have_expired() {
     let mut mirror = Mirror::of(1);
     mirror.up.expire(1);
     assert_eq!(mirror.equal(ALL), MessageTally { expired: 1, ..MessageTally::default() });
+    assert_eq!(mirror.equal(CompareOptions { upstream_expires: false, ..ALL }).expired, 1);
     mirror.down.expire(1);
     assert_eq!(mirror.equal(ALL).expired, 1);
     let strict = CompareOptions { destination_expires: false, ..ALL };

@@ -185,8 +185,9 @@ impl StartOffsetSearch {
     ) -> StartOffsetSearchStep {
         // The message before the start is polled only once. It is not copied, so a failure to read
         // it must not keep the feed waiting.
+        let is_given = history.fixed_start.is_some_and(|start| start.is_from_iggy_connector);
         if offset > 0
-            && self.initial_offset != InitialOffset::Earliest
+            && (is_given || self.initial_offset != InitialOffset::Earliest)
             && !std::mem::replace(&mut history.tried_message_before_start, true)
         {
             self.start_awaiting_prior_message = Some(offset);

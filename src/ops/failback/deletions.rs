@@ -1,0 +1,314 @@
+//! Finds what the old primary had deleted and the new primary still holds, and keeps it from being
+//! copied back.
+//!
+//! A partition that both clusters have gets a position after the deleted messages. For any other,
+//! a [`Leftover`] is saved. At the next failback, the leftover of a deleted topic is at the
+//! destination again, and gets positions like any retired topic.
+//!
+//! Only what the mirror has seen deleted counts, because the old primary must get back whatever it
+//! has lost in a disaster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use crate::admin_client::{AdminError, ClusterAdmin, or_refusal, try_side_by_side};
+use crate::batch::{OffsetMap, TopicName, target};
+use crate::config::TopicPlan;
+use crate::config::selection::Selection;
+use crate::control::provision::mark;
+use crate::iggy_wire::TopicInfo;
+use crate::ops::clusters::MirrorClusters;
+use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
+use crate::ops::rebuild::outcome::RebuildOutcome;
+use crate::statefile::control::{ControlState, is_retirement};
+use crate::statefile::leftover::{Leftover, LeftoverKind};
+use crate::statefile::{FeedState, LastMessage};
+use crate::time::UnixMicros;
+
+/// The creation time for the original of a leftover. Every real topic is newer.
+const UNKNOWN_CREATION: u64 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeletionKind {
+    Topic,
+    Partition,
+    /// The partition was purged or recreated.
+    History,
+}
+
+impl DeletionKind {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DeletionKind::Topic => "topic",
+            DeletionKind::Partition => "partition",
+            DeletionKind::History => "history",
+        }
+    }
+}
+
+/// The deleted messages that one partition of the new primary holds.
+pub(crate) struct Deletion {
+    pub kind: DeletionKind,
+    pub topic: TopicName,
+    pub partition: u32,
+    pub offsets: Range<u64>,
+    /// The last of these messages, and its append time.
+    pub last: Option<(LastMessage, UnixMicros)>,
+    /// The number of offsets that follow them.
+    pub later: u64,
+}
+
+impl Deletion {
+    /// What was deleted on the `old` primary, and what the reversed mirror does about it.
+    pub fn describe(&self, old: &str, is_restored: bool) -> String {
+        let Range { start, end } = self.offsets;
+        let cause = match self.kind {
+            DeletionKind::Topic => "the topic was deleted or renamed",
+            DeletionKind::Partition => "the partition was removed",
+            DeletionKind::History => "the partition was purged or recreated",
+        };
+        let messages = match end - start {
+            0 => "no old messages".to_owned(),
+            count => format!("{count} old messages (offsets {start} to {})", end - 1),
+        };
+        let effect = match (is_restored, self.kind, self.later) {
+            (true, DeletionKind::History, _) => format!("{old} gets them again"),
+            (true, ..) => format!("the mirror creates it again on {old}, and copies all of it"),
+            (false, DeletionKind::Topic, 0) => {
+                "it is not copied back, unless a client writes new ones".to_owned()
+            }
+            (false, _, 0) => "only new ones are copied back".to_owned(),
+            (false, _, later) => format!("only the {later} later ones are copied back"),
+        };
+        format!("{cause} on {old}, and its copy has {messages}; {effect}")
+    }
+}
+
+/// What a failback saves so that the deletions last.
+pub(super) struct Deletions {
+    pub partitions: Vec<Deletion>,
+    /// The control file of the new direction.
+    pub control: ControlState,
+    /// The positions of the leftovers that are at the destination again.
+    pub entries: Vec<FeedState>,
+}
+
+pub(super) struct DeletionSearch<'a> {
+    /// In the new direction, like `selection`, `listed` and `outcomes`.
+    pub clusters: &'a MirrorClusters,
+    pub selection: &'a Selection,
+    pub listed: &'a [TopicPlan],
+    pub outcomes: &'a [RebuildOutcome],
+    pub control: &'a ControlState,
+    /// The old direction has copied nothing after this time.
+    pub cut_over_at: UnixMicros,
+    /// The deleted messages are copied back, so they are only reported.
+    pub restores: bool,
+}
+
+/// A topic whose positions the failback turns around.
+struct ReversedTopic<'a> {
+    /// Each with the entry of the old direction.
+    outcomes: Vec<(&'a RebuildOutcome, &'a FeedState)>,
+    copy: TopicInfo,
+    original: Option<TopicInfo>,
+}
+
+impl ReversedTopic<'_> {
+    /// Whether the old primary still has the topic that was copied last.
+    fn has_survived(&self) -> bool {
+        let created_at = self.original.as_ref().map(|info| info.created_at);
+        self.outcomes.iter().any(|(_, old)| Some(old.upstream_created_at) == created_at)
+    }
+
+    /// How a partition of a topic that was not deleted has lost messages, and where those end in
+    /// the copy.
+    fn deleted_part(&self, old: &FeedState) -> (DeletionKind, u64) {
+        let survivor = self.original.as_ref().filter(|_| self.has_survived());
+        match survivor.map(|info| info.partition(old.partition)) {
+            Some(None) => (DeletionKind::Partition, copy_end(old)),
+            // A feed cannot tell the purge of a sole message from retention.
+            Some(Some(row)) if row.end() == 0 && old.position == 1 => {
+                (DeletionKind::History, copy_end(old))
+            }
+            _ => {
+                let first = old.deltas.first().filter(|piece| piece.from_upstream == 0);
+                (DeletionKind::History, first.map_or(0, target))
+            }
+        }
+    }
+
+    /// The record for the partitions that get no position, if they need one.
+    fn leftover(&self, deletions: &[Deletion], is_deleted: bool) -> Option<Leftover> {
+        let count = self.original.as_ref().map_or(0, |info| info.partitions_count);
+        let absent = || deletions.iter().filter(|it| it.partition >= count);
+        let newest = absent().filter_map(|it| it.last).map(|(_, time)| time.0).max();
+        let kind = match is_deleted {
+            false if newest.is_none() => return None,
+            false => LeftoverKind::Messages,
+            true if self.outcomes.iter().all(|(_, old)| has_only_copies(old)) => {
+                LeftoverKind::Topic
+            }
+            true => LeftoverKind::MixedTopic,
+        };
+        Some(Leftover {
+            kind,
+            created_at: self.copy.created_at,
+            ends: absent().map(|it| (it.partition, it.offsets.end)).collect(),
+            appended_before: UnixMicros(newest.unwrap_or(0) + 1),
+        })
+    }
+}
+
+impl DeletionSearch<'_> {
+    pub async fn run(&self) -> Result<Deletions, AdminError> {
+        let mut all = self.review_leftovers().await?;
+        all.control.starts.retain(|topic, _| !is_retirement(topic));
+        let topics = self.reversed_topics().await?;
+        // A cluster that has none of its topics left has lost its data.
+        let has_survivors = topics.iter().any(ReversedTopic::has_survived);
+        let examined = try_side_by_side(&topics, async |topic| {
+            let is_deleted = has_survivors && self.was_deleted(topic).await?;
+            let deletions = self.read_deletions(topic, is_deleted).await?;
+            Ok((topic.leftover(&deletions, is_deleted), deletions))
+        });
+        for (topic, (leftover, deletions)) in topics.iter().zip(examined.await?) {
+            let (_, old) = topic.outcomes[0];
+            all.control.set_leftover(&old.upstream, None);
+            all.control.set_leftover(&old.downstream, leftover.filter(|_| !self.restores));
+            let matters = |it: &Deletion| it.kind != DeletionKind::History || it.last.is_some();
+            all.partitions.extend(deletions.into_iter().filter(matters));
+        }
+        Ok(all)
+    }
+
+    /// Drops the saved leftovers whose topics are gone, and gives positions to those that are at
+    /// the destination from now on.
+    async fn review_leftovers(&self) -> Result<Deletions, AdminError> {
+        let MirrorClusters { up, down } = self.clusters;
+        let leftovers = self.control.leftovers();
+        let old_selection = self.selection.reversed();
+        let positioned = self.outcomes.iter().filter(|outcome| outcome.partition.is_some());
+        let positioned: BTreeSet<_> = positioned.map(|outcome| &outcome.downstream).collect();
+        let reviews = try_side_by_side(&leftovers, async |(name, leftover)| {
+            let is_its_topic = |info: &TopicInfo| info.created_at == leftover.created_at;
+            let Some(info) = down.topic(name).await?.filter(is_its_topic) else {
+                let exists = up.topic(name).await?.as_ref().is_some_and(is_its_topic);
+                return Ok((exists && !self.restores, Vec::new()));
+            };
+            let is_unused = !positioned.contains(name)
+                && old_copies::is_unused(down, name, &info, leftover.clone()).await?;
+            let old = old_selection.matching(name).filter(|_| is_unused);
+            Ok((true, old.map(|old| entries_of(leftover, &old, &info)).unwrap_or_default()))
+        });
+        let mut all = Deletions {
+            partitions: Vec::new(),
+            control: self.control.clone(),
+            entries: Vec::new(),
+        };
+        for (name, (is_kept, entries)) in leftovers.keys().zip(reviews.await?) {
+            if !is_kept {
+                all.control.set_leftover(name, None);
+            }
+            all.entries.extend(entries);
+        }
+        Ok(all)
+    }
+
+    async fn reversed_topics(&self) -> Result<Vec<ReversedTopic<'_>>, AdminError> {
+        let mut by_name: BTreeMap<_, Vec<(&RebuildOutcome, &FeedState)>> = BTreeMap::new();
+        for outcome in self.outcomes {
+            if let Some(old) = &outcome.replaced {
+                let names = (&outcome.upstream, &outcome.downstream);
+                by_name.entry(names).or_default().push((outcome, old));
+            }
+        }
+        let MirrorClusters { up, down } = self.clusters;
+        let topics = try_side_by_side(by_name, async |((copy, original), mut outcomes)| {
+            let Some(copy) = up.topic(copy).await? else { return Ok(None) };
+            let original = down.topic(original).await?;
+            outcomes.retain(|(_, old)| {
+                old.downstream_created_at == copy.created_at
+                    && old.partition < copy.partitions_count
+            });
+            Ok((!outcomes.is_empty()).then_some(ReversedTopic { outcomes, copy, original }))
+        });
+        Ok(topics.await?.into_iter().flatten().collect())
+    }
+
+    /// Whether the topic was deleted before the cutover. If it was not retired by then, the cutover
+    /// has left the mark on its copy. An interrupted failback has replaced both by a leftover.
+    async fn was_deleted(&self, topic: &ReversedTopic<'_>) -> Result<bool, AdminError> {
+        let (_, old) = topic.outcomes[0];
+        if topic.original.is_some() || self.listed.iter().any(|it| it.upstream == old.downstream) {
+            return Ok(false);
+        }
+        let is_recorded = self.control.leftover(&old.downstream).is_some_and(|leftover| {
+            let is_covered =
+                |old: &FeedState| leftover.ends.get(&old.partition) >= Some(&copy_end(old));
+            leftover.kind != LeftoverKind::Messages
+                && leftover.created_at == topic.copy.created_at
+                && topic.outcomes.iter().all(|(_, old)| is_covered(old))
+        });
+        if is_recorded || self.control.retired_at(&old.upstream).is_some() {
+            return Ok(true);
+        }
+        let groups =
+            or_refusal(self.clusters.up.groups(&old.downstream).await)?.unwrap_or_default();
+        let origins = mark::origins(groups.iter().map(|group| &*group.name));
+        Ok(origins.iter().any(|origin| origin.has_name(&old.upstream)))
+    }
+
+    /// Reads each partition whose copy would otherwise begin before the end of deleted messages.
+    async fn read_deletions(
+        &self,
+        topic: &ReversedTopic<'_>,
+        is_deleted: bool,
+    ) -> Result<Vec<Deletion>, AdminError> {
+        let deletions = try_side_by_side(&topic.outcomes, async |&(outcome, old)| {
+            let (kind, end) = if is_deleted {
+                (DeletionKind::Topic, copy_end(old))
+            } else {
+                topic.deleted_part(old)
+            };
+            if outcome.entry.as_ref().is_some_and(|entry| entry.position >= end) {
+                return Ok(None);
+            }
+            let log =
+                self.clusters.up.partition(&old.downstream, old.partition, &topic.copy).await?;
+            let last = match OldCopyEnd::read(&log, old, end, self.cut_over_at).await? {
+                OldCopyEnd::Intact(message, appended_at) => Some((message, appended_at)),
+                OldCopyEnd::Empty | OldCopyEnd::Replaced => None,
+            };
+            let start = log.log_start().await?;
+            let end = if last.is_some() { end.max(start) } else { start };
+            Ok(Some(Deletion {
+                kind,
+                topic: old.downstream.clone(),
+                partition: old.partition,
+                offsets: start..end,
+                last,
+                later: log.log_end().await?.saturating_sub(end),
+            }))
+        });
+        Ok(deletions.await?.into_iter().flatten().collect())
+    }
+}
+
+/// The positions of an empty history that follows the leftover. `old` has the old direction.
+fn entries_of(leftover: &Leftover, old: &TopicPlan, copy: &TopicInfo) -> Vec<FeedState> {
+    let entry = |(partition, end): (u32, u64)| {
+        let mut entry = FeedState {
+            deltas: OffsetMap::starting(0, end).pieces().to_vec(),
+            upstream_created_at: UNKNOWN_CREATION,
+            downstream_created_at: copy.created_at,
+            first_count: Some(0),
+            ..FeedState::fresh(old.downstream.clone(), old.upstream.clone(), partition)
+        };
+        if leftover.kind == LeftoverKind::Topic {
+            entry.counters.messages = end;
+        }
+        entry
+    };
+    leftover.starts(copy).into_iter().map(entry).collect()
+}

@@ -1,0 +1,109 @@
+//! Examines copies whose originals were deleted, for `failback`, `prune`, `cutover` and `verify`.
+
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient, side_by_side};
+use crate::batch::{TopicName, target};
+use crate::iggy_wire::{PollFrom, TopicInfo};
+use crate::ingest::history::fingerprint;
+use crate::statefile::leftover::Leftover;
+use crate::statefile::{FeedState, LastMessage};
+use crate::time::UnixMicros;
+
+/// The most copies that one line names.
+const MAX_NAMED: usize = 20;
+
+/// What a partition holds just below the offset at which an old copy has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OldCopyEnd {
+    /// The last message of that copy, and its append time.
+    Intact(LastMessage, UnixMicros),
+    /// The copy was empty, or retention has removed it.
+    Empty,
+    /// The partition was purged since, so any message in it is somebody else's.
+    Replaced,
+}
+
+impl OldCopyEnd {
+    /// `entry` has the fingerprint of its last copy, but none of an earlier history. Such a message
+    /// counts as the mirror's unless it was appended after `written_until`.
+    pub async fn read(
+        log: &PartitionClient<'_>,
+        entry: &FeedState,
+        end: u64,
+        written_until: UnixMicros,
+    ) -> Result<OldCopyEnd, AdminError> {
+        let Some(offset) = end.checked_sub(1) else { return Ok(OldCopyEnd::Empty) };
+        let Some(record) = log.message_at(PollFrom::Offset(offset)).await? else {
+            let is_short = log.log_end().await? < end;
+            return Ok(if is_short { OldCopyEnd::Replaced } else { OldCopyEnd::Empty });
+        };
+        let Some(message) = record.messages().find(|message| message.offset == offset) else {
+            return Ok(OldCopyEnd::Empty);
+        };
+        let last = LastMessage { offset, fingerprint: fingerprint(&message) };
+        let saved = entry.last.filter(|saved| entry.map().downstream(saved.offset) == Some(offset));
+        let is_copy = match saved {
+            Some(saved) => saved.fingerprint == last.fingerprint,
+            None => record.appended_at() <= written_until,
+        };
+        Ok(if is_copy {
+            OldCopyEnd::Intact(last, record.appended_at())
+        } else {
+            OldCopyEnd::Replaced
+        })
+    }
+}
+
+/// The destination offset after the last copy.
+pub(crate) fn copy_end(entry: &FeedState) -> u64 {
+    entry.map().downstream(entry.position).unwrap_or(0)
+}
+
+/// Whether the mirror has written every message below [`copy_end`]. The offset map leaves out
+/// earlier histories, but the count of messages includes them.
+pub(crate) fn has_only_copies(entry: &FeedState) -> bool {
+    let map = entry.map();
+    let is_all_mapped = map.pieces().first().is_some_and(|first| target(first) == 0);
+    let is_all_counted = map.count(0, copy_end(entry)) <= entry.counters.messages;
+    let has_unshared = map.unshared().next().is_some();
+    !has_unshared && (is_all_mapped || is_all_counted)
+}
+
+/// Whether `info` is the topic of this leftover, and the reversed mirror leaves all of it out.
+pub(crate) async fn is_unused(
+    cluster: &AdminClient,
+    name: &TopicName,
+    info: &TopicInfo,
+    mut leftover: Leftover,
+) -> Result<bool, AdminError> {
+    if info.created_at != leftover.created_at {
+        return Ok(false);
+    }
+    if let Some(row) = leftover.partition_to_probe(info) {
+        let log = cluster.partition(name, row.id, info).await?;
+        let first_newer = log.first_since(leftover.appended_before).await?;
+        leftover.handle_probe(row.id, first_newer.unwrap_or(row.end()));
+    }
+    Ok(leftover.is_unused_topic(info))
+}
+
+/// A line that names these copies of deleted topics, without those that are known to be gone.
+pub(crate) async fn describe(cluster: &AdminClient, copies: Vec<&TopicName>) -> Option<String> {
+    let names = side_by_side(copies, async |name| {
+        let is_gone = matches!(cluster.topic(name).await, Ok(None));
+        (!is_gone).then(|| name.to_string())
+    });
+    let mut names: Vec<String> = names.await.into_iter().flatten().collect();
+    let count = names.len();
+    if count > MAX_NAMED {
+        names.truncate(MAX_NAMED);
+        names.push(format!("and {} more", count - MAX_NAMED));
+    }
+    (count > 0).then(|| {
+        format!(
+            "{} still has the copies of {count} deleted topics ({}); `tidegate prune` lists and \
+             removes such copies",
+            cluster.key(),
+            names.join(", ")
+        )
+    })
+}

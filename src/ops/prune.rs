@@ -1,0 +1,109 @@
+//! `tidegate prune`: removes the copies of topics that were deleted upstream.
+//!
+//! ```text
+//! read the state ─▶ examine both clusters ─▶ confirm ─▶ for each copy: examine again, delete
+//! ```
+//! The command changes no saved state, and so takes no lock. A daemon forgets a retired topic by
+//! itself once its copy is gone.
+
+mod examine;
+mod summary;
+
+use self::examine::{Candidate, PruneVerdict};
+use self::summary::PruneSummary;
+use super::clusters::{MirrorClusters, MirrorConnections};
+use super::exit::{CommandError, Exit};
+use super::operator::Operator;
+use super::verify::{self, SavedEntries};
+use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
+use crate::config::Config;
+
+/// Which copies to remove. The fields are the flags of `tidegate prune`.
+pub(crate) struct PruneRequest<'a> {
+    pub source: &'a str,
+    /// Empty for all.
+    pub topics: &'a [String],
+    pub dry_run: bool,
+    /// The result will be printed as JSON, so the list becomes part of the question.
+    pub is_quiet: bool,
+}
+
+/// Lists the copies, and removes them if the operator agrees. A failure during the removal is part
+/// of the summary.
+pub(crate) fn prune(
+    config: &Config,
+    request: &PruneRequest<'_>,
+    operator: &dyn Operator,
+) -> Result<PruneSummary, CommandError> {
+    let source = verify::exact_mirror(config, request.source).map_err(|why| (Exit::Usage, why))?;
+    let (files, saved) = verify::read_state(config, &source.key)?;
+    let options = config.mirror_options(&source.key);
+    let mut candidates = Candidate::all(&saved, &files.control(&source.key), &options.selection);
+    candidates.retain(|it| !it.is_among(&source.topics));
+    select(&mut candidates, request)?;
+
+    let peer = |error: AdminError| (Exit::Peer, format!("{error}; nothing was removed"));
+    let mut connections = MirrorConnections::new(config, source).map_err(peer)?;
+    let copies = connections.run(async |both| {
+        let examined = try_side_by_side(&candidates, async |it| it.examine(both).await).await?;
+        let mut copies: Vec<_> = examined.into_iter().flatten().collect();
+        if request.topics.is_empty() && !copies.is_empty() && !has_survivor(both, &saved).await? {
+            let removable = copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable);
+            removable.for_each(|it| it.verdict = PruneVerdict::AllVanished);
+        }
+        Ok::<_, AdminError>(copies)
+    });
+    let mut summary = PruneSummary {
+        source: source.key.clone(),
+        is_dry_run: request.dry_run,
+        copies: copies.map_err(peer)?,
+        failure: None,
+    };
+    let table = summary.table();
+    table.iter().for_each(|line| operator.inform(line));
+    let count = summary.count(PruneVerdict::Removable);
+    if request.dry_run || count == 0 {
+        return Ok(summary);
+    }
+    let question = format!("Delete the {count} removable copies with all their messages?");
+    operator.confirm(&question, if request.is_quiet { &table[..] } else { &[] })?;
+    let removal = connections.run(async |both| {
+        both.up.expire_view();
+        both.down.expire_view();
+        for copy in summary.copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
+            copy.verdict = copy.candidate.remove(both).await?;
+        }
+        Ok::<_, AdminError>(())
+    });
+    summary.failure = removal.err().map(|error| (Exit::Peer, error.to_string()));
+    Ok(summary)
+}
+
+/// Keeps the candidates that `--topic` names, if it is given.
+fn select(candidates: &mut Vec<Candidate>, request: &PruneRequest<'_>) -> Result<(), CommandError> {
+    for name in request.topics {
+        let why = match candidates.iter().filter(|it| it.original.to_string() == *name).count() {
+            0 => format!(
+                "source {:?} has retired no topic {name:?}; `tidegate prune` with --dry-run lists \
+                 those that it has",
+                request.source
+            ),
+            1 => continue,
+            _ => format!("{name:?} names several topics, because a name has a slash"),
+        };
+        return Err(CommandError::Other(Exit::Usage, why));
+    }
+    if !request.topics.is_empty() {
+        candidates.retain(|it| request.topics.contains(&it.original.to_string()));
+    }
+    Ok(())
+}
+
+/// Whether upstream still has any topic that was copied. If not, it may have lost its data.
+async fn has_survivor(clusters: &MirrorClusters, saved: &SavedEntries) -> Result<bool, AdminError> {
+    let survivals = try_side_by_side(saved, async |(topic, entries)| {
+        let created_at = clusters.up.topic(&topic.upstream).await?.map(|info| info.created_at);
+        Ok(entries.values().any(|entry| Some(entry.upstream_created_at) == created_at))
+    });
+    Ok(survivals.await?.contains(&true))
+}

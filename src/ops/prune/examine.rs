@@ -1,0 +1,185 @@
+//! Decides whether the copy of a deleted topic may be removed, and removes it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
+use crate::batch::TopicName;
+use crate::config::TopicPlan;
+use crate::config::selection::Selection;
+use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::grants::Right;
+use crate::iggy_wire::management::Call;
+use crate::ops::clusters::MirrorClusters;
+use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
+use crate::ops::verify::SavedEntries;
+use crate::statefile::FeedState;
+use crate::statefile::control::ControlState;
+use crate::statefile::leftover::{Leftover, LeftoverKind};
+use crate::time::UnixMicros;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PruneVerdict {
+    Removable,
+    Removed,
+    OriginalExists,
+    OtherMessages,
+    AllVanished,
+}
+
+/// A copy whose original was deleted, according to the saved state.
+#[derive(Clone)]
+pub(super) struct Candidate {
+    pub original: TopicName,
+    pub copy: TopicName,
+    record: CopyRecord,
+}
+
+/// What the mirror has written to a copy.
+#[derive(Clone)]
+enum CopyRecord {
+    Retired {
+        since: UnixMicros,
+        entries: BTreeMap<u32, FeedState>,
+    },
+    /// Since a failback, the copy is upstream.
+    Leftover(Leftover),
+}
+
+pub(super) struct ExaminedCopy {
+    pub candidate: Candidate,
+    pub cluster: Arc<str>,
+    pub info: TopicInfo,
+    pub verdict: PruneVerdict,
+}
+
+impl Candidate {
+    pub fn all(saved: &SavedEntries, control: &ControlState, selection: &Selection) -> Vec<Self> {
+        let retired = saved.iter().filter_map(|(topic, entries)| {
+            let since = UnixMicros(control.retired_at(&topic.upstream)?);
+            // The nodes of a cluster are compared only by the topics that the source selects.
+            selection.matching(&topic.upstream)?;
+            Some(Candidate {
+                original: topic.upstream.clone(),
+                copy: topic.downstream.clone(),
+                record: CopyRecord::Retired { since, entries: entries.clone() },
+            })
+        });
+        let leftovers = control.leftovers().into_iter().filter_map(|(copy, leftover)| {
+            let topic = selection.matching(&copy).filter(|topic| !saved.contains_key(topic))?;
+            let is_deleted = leftover.kind != LeftoverKind::Messages;
+            let record = CopyRecord::Leftover(leftover);
+            is_deleted.then_some(Candidate { original: topic.downstream, copy, record })
+        });
+        retired.chain(leftovers).collect()
+    }
+
+    pub fn is_among(&self, topics: &[TopicPlan]) -> bool {
+        let upstream = match self.record {
+            CopyRecord::Retired { .. } => &self.original,
+            CopyRecord::Leftover(_) => &self.copy,
+        };
+        topics.iter().any(|topic| topic.upstream == *upstream)
+    }
+
+    /// The clusters of the original and of the copy.
+    fn sides<'a>(&self, clusters: &'a MirrorClusters) -> (&'a AdminClient, &'a AdminClient) {
+        match self.record {
+            CopyRecord::Retired { .. } => (&clusters.up, &clusters.down),
+            CopyRecord::Leftover(_) => (&clusters.down, &clusters.up),
+        }
+    }
+
+    /// Returns `None` if the copy is gone, even if another topic has its name.
+    pub async fn examine(&self, both: &MirrorClusters) -> Result<Option<ExaminedCopy>, AdminError> {
+        let (origin, holder) = self.sides(both);
+        let has_original = has_topic(origin, &self.original).await?;
+        let info = holder.topic(&self.copy).await?;
+        let Some(info) = info.filter(|info| self.is_copy(info)) else { return Ok(None) };
+        let verdict = if has_original {
+            PruneVerdict::OriginalExists
+        } else if self.is_untouched(holder, &info).await? {
+            PruneVerdict::Removable
+        } else {
+            PruneVerdict::OtherMessages
+        };
+        Ok(Some(ExaminedCopy {
+            candidate: self.clone(),
+            cluster: holder.key().clone(),
+            info,
+            verdict,
+        }))
+    }
+
+    fn is_copy(&self, info: &TopicInfo) -> bool {
+        match &self.record {
+            CopyRecord::Retired { entries, .. } => {
+                entries.values().all(|entry| entry.downstream_created_at == info.created_at)
+            }
+            CopyRecord::Leftover(leftover) => leftover.created_at == info.created_at,
+        }
+    }
+
+    /// Whether the mirror has written every message of the copy.
+    async fn is_untouched(
+        &self,
+        holder: &AdminClient,
+        info: &TopicInfo,
+    ) -> Result<bool, AdminError> {
+        if let CopyRecord::Leftover(leftover) = &self.record {
+            let is_unused = old_copies::is_unused(holder, &self.copy, info, leftover.clone());
+            if leftover.kind != LeftoverKind::Topic || !is_unused.await? {
+                return Ok(false);
+            }
+        }
+        let partitions = try_side_by_side(0..info.partitions_count, async |id| {
+            // The counts of a lookup trail the appends, so the longest log is polled.
+            let log = holder.partition_to_continue(&self.copy, id, info.created_at).await?;
+            let end = log.log_end().await?;
+            match &self.record {
+                _ if end == 0 => Ok(info.partition(id).is_none_or(|row| row.messages_count == 0)),
+                CopyRecord::Leftover(leftover) => Ok(leftover.ends.get(&id) == Some(&end)),
+                CopyRecord::Retired { since, entries } => {
+                    let entry = entries.get(&id).filter(|it| copy_end(it) == end);
+                    let Some(entry) = entry.filter(|it| has_only_copies(it)) else {
+                        return Ok(false);
+                    };
+                    Ok(OldCopyEnd::read(&log, entry, end, *since).await? != OldCopyEnd::Replaced)
+                }
+            }
+        });
+        Ok(!partitions.await?.contains(&false))
+    }
+
+    /// Deletes the copy, if it is still removable.
+    pub async fn remove(&self, both: &MirrorClusters) -> Result<PruneVerdict, AdminError> {
+        let verdict = self.examine(both).await?.map_or(PruneVerdict::Removed, |it| it.verdict);
+        if verdict != PruneVerdict::Removable {
+            return Ok(verdict);
+        }
+        let (_, holder) = self.sides(both);
+        let TopicName { stream, topic } = self.copy.clone();
+        // A retry could delete a new topic of this name.
+        let Err(cause) = holder.attempt(&Call::DeleteTopic { stream, topic }).await else {
+            return Ok(PruneVerdict::Removed);
+        };
+        if holder.topic(&self.copy).await?.is_none() {
+            return Ok(PruneVerdict::Removed);
+        }
+        let error = AdminError::new(holder.key(), cause);
+        let why = match error.refusal().filter(|refusal| refusal.is_unauthorized()) {
+            Some(_) => Right::ManageTopic.lacking(&self.copy.stream, &self.copy.topic),
+            None => format!("{}; run the same command again", error.cause),
+        };
+        Err(AdminError::unavailable(holder.key(), format!("deleting {}: {why}", self.copy)))
+    }
+}
+
+/// Fails without a majority, because a node that is cut off may have lost the topic with its disk.
+async fn has_topic(cluster: &AdminClient, name: &TopicName) -> Result<bool, AdminError> {
+    cluster.expect_majority();
+    let is_shown = cluster.topic(name).await?.is_some();
+    cluster.require_majority()?;
+    cluster.require_leader()?;
+    Ok(is_shown || cluster.view().is_some_and(|view| view.evidence.topic(name).is_some()))
+}
