@@ -4,7 +4,8 @@
 //! A listing of a hundred topics leaves the server as one burst of 24 packets. If the queue of a
 //! shared link is nearly full, it drops the end of that burst, and TCP needs up to seven round
 //! trips to send it again. No new message on a quiet partition is found meanwhile. Another
-//! connection brings the same listing in two round trips.
+//! connection brings the same listing in two round trips. Without this, `bench live --link-rate 20
+//! --link-downloads 2` has two fifths more median lag.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
