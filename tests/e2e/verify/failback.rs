@@ -162,7 +162,8 @@ fn every_member_of_a_group_follows_a_failback() {
     other.says(&FAILBACK, 0, &["the mirror copies from up to down"]);
     let _first = rig.start();
     flows(east, west);
-    rig.says(&["restart", "mirror"], 0, &[]);
+    // The command is refused until this member has been given a partition.
+    eventually(LIMIT, "a restart", || when(rig.run(&["restart", "mirror"]).0 == 0));
 }
 
 #[test]
