@@ -179,7 +179,9 @@ pub(super) fn poll_deletion(view: &View, source: &SourceKey) -> Option<Txn> {
     let mut txn =
         Txn { conditions: vec![view.header_condition(source), is_marked], writes: vec![] };
     let units = units_of(upstream).map(|(unit, _)| unit.clone());
-    for unit in units.chain([retirement_mark(source, upstream), mark]).take(MAX_OPERATIONS - 2) {
+    let orders = Unit::of_topic(source, control::recopy_key(upstream), None);
+    let marks = [orders, retirement_mark(source, upstream), mark];
+    for unit in units.chain(marks).take(MAX_OPERATIONS - 2) {
         txn.conditions.push((Key::Owner(unit.clone()), 0));
         txn.writes.push(Write::Delete(Key::State(unit)));
     }

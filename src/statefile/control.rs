@@ -454,6 +454,22 @@ mod tests {
         assert!(read.without_superseded(&[]).is_empty());
     }
 
+    #[test]
+    fn an_order_to_copy_again_is_frozen_and_ends_with_a_position() {
+        let golden = include_bytes!("../../tests/golden/state/v1.control_recopy");
+        let (upstream, downstream) = topic();
+        let mut state = ControlState::default();
+        state.add_recopy(&upstream, 0, Recopy::IntoEmpty);
+        state.add_recopy(&upstream, 1, Recopy::AfterAnything);
+        assert!(state.encode() == golden, "{:?}", state.encode());
+        let entry = FeedState::fresh(upstream.clone(), downstream, 0);
+        let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
+        assert_eq!(
+            [0, 1].map(|id| read.recopy(&upstream, id)),
+            [None, Some(Recopy::AfterAnything)]
+        );
+    }
+
     fn diverged(detail: &str, divergence: Divergence) -> ControlState {
         let (reason, detail) = (DIVERGED.to_owned(), detail.to_owned());
         let cause = Some(StopCause::Diverged(divergence));

@@ -302,6 +302,7 @@ impl ControlRecords {
     pub(super) fn forget_topic(&mut self, name: &TopicPlan) {
         self.forget_start(name);
         self.set_retired(&name.upstream, None);
+        self.state.cancel_recopies(|upstream, _| *upstream == name.upstream);
         let key = pair(name);
         self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
     }

@@ -72,6 +72,10 @@ fn cause(
             rig.write(0, 100..120);
             ("history_changed", "", 40)
         }
+        "upstream crashed, follow" => {
+            rig.set(|config| config.source("on_history_changed", "follow"));
+            return cause("upstream crashed", brokers, rig);
+        }
         "upstream purged" => {
             rig.pair.up.purge(&rig.topic);
             rig.write(0, 100..130);
@@ -157,6 +161,12 @@ fn advice_recovers_from_what_happened_upstream() {
         "upstream purged",
         "bad record",
     ]);
+}
+
+/// Carries out the first remedy of HISTORY_FORKED.
+#[test]
+fn advice_recovers_from_a_change_that_cannot_be_followed() {
+    follow_in_each(&["upstream crashed, follow"]);
 }
 
 /// Carries out the first remedy of DIVERGED and DESTINATION_LOST.

@@ -398,6 +398,10 @@ impl<'a> TopicValidator<'a> {
         if !self.facts.follows_history {
             return self.wrong(&self.topic.upstream, seen, expected, advice);
         }
+        if self.facts.running {
+            // The daemon has made that comparison, and a refusal is among the saved stops.
+            return;
+        }
         let advice = "nothing if all its messages are new: they are copied after the old ones \
                       (on_history_changed = \"follow\"); otherwise the partition stops, and status \
                       says what to do";
