@@ -39,6 +39,15 @@ impl OffsetSync {
         })
     }
 
+    /// The pause before the next round. Two members that join a consumer group at the same moment
+    /// take each other for a consumer, and after equal pauses they would meet again.
+    fn next_pause(&self) -> Duration {
+        match self.rounds.figures().groups.active {
+            0 => self.interval,
+            _ => self.interval.mul_f64(0.25 + 0.75 * fastrand::f64()),
+        }
+    }
+
     pub fn checked(&self) -> RepeatedCheck {
         self.rounds.checked()
     }
@@ -82,7 +91,7 @@ pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<provision::
         let news = source.ending.unless(provision::task::REPLY_GRACE, round).await;
         sync.needs_logout.set(upstream.needs_logout() || destination.needs_logout());
         readiness::task::log(&source.plan.key, news.unwrap_or_default());
-        source.ending.wait(sync.interval).await;
+        source.ending.wait(sync.next_pause()).await;
     }
     destination.close().await;
     upstream.close().await;
