@@ -39,6 +39,8 @@ struct Standby {
     log_count: u64,
     /// Every message that has been at a place.
     shown: BTreeSet<(Place, MessageId)>,
+    /// The logs that have left a place by a rename. A long poll may bring their next messages.
+    renamed: BTreeSet<(Place, u64)>,
 }
 
 impl Standby {
@@ -51,8 +53,13 @@ impl Standby {
         sim.topics.extend(NAMES.map(topic));
         sim.lines = lines(&sim.topics);
         sim.lines.iter_mut().for_each(|line| line.upstream_changed());
-        let mut standby =
-            Standby { sim, topics: BTreeMap::new(), log_count: 0, shown: BTreeSet::new() };
+        let mut standby = Standby {
+            sim,
+            topics: BTreeMap::new(),
+            log_count: 0,
+            shown: BTreeSet::new(),
+            renamed: BTreeSet::new(),
+        };
         standby.create("t1", 2);
         standby.write(("t1", 0), 30);
         standby.sim.start();
@@ -95,13 +102,14 @@ impl Standby {
         self.sim.world.clusters[EAST].core.forget_topic(STREAM, name);
     }
 
-    fn rename(&mut self, name: &str, to: &'static str) {
+    fn rename(&mut self, name: &'static str, to: &'static str) {
         self.tell(name, &format!("is renamed to {to}"));
         let core = &mut self.sim.world.clusters[EAST].core;
         let topic = core.take_topic(STREAM, name).expect("a topic");
         core.put_topic(STREAM, to, topic);
         let logs = self.topics.remove(name).expect("a topic");
         (0..logs.len() as u32).for_each(|partition| self.note_shown((to, partition)));
+        self.renamed.extend((0..).zip(&logs).map(|(partition, log)| ((name, partition), *log)));
         self.topics.insert(to, logs);
     }
 
@@ -250,15 +258,15 @@ impl Standby {
         assert!(self.reported()[0] <= uncopied, "{uncopied} are lost: {:?}", self.sim.world.losses);
     }
 
-    /// Returns the number of messages in the copy.
+    /// Returns how many of the place's messages the copy has.
     fn check_copy(&mut self, place: Place) -> u64 {
         let [held, copy] = [EAST, WEST].map(|side| self.read(side, place));
         let mut copied = BTreeSet::new();
         let mut next = 0;
-        for message @ (_, offset) in &copy {
+        for message @ (log, offset) in &copy {
             assert!(copied.insert(message), "{place:?} has {message:?} twice");
             assert!(
-                self.shown.contains(&(place, *message)),
+                self.shown.contains(&(place, *message)) || self.renamed.contains(&(place, *log)),
                 "{place:?} has the foreign {message:?}"
             );
             assert!([0, next].contains(offset), "{place:?} skips to {message:?}");
@@ -275,7 +283,7 @@ impl Standby {
                 );
             }
         }
-        copy.len() as u64
+        copy.iter().filter(|message| self.shown.contains(&(place, **message))).count() as u64
     }
 }
 

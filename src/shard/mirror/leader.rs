@@ -229,7 +229,7 @@ impl DestinationLeader {
             && self.refusing_nodes.iter().any(|node| node.peer == place.peer)
     }
 
-    /// Whether the cluster has no leader. Its followers then lack the last commits of the former one.
+    /// Whether the cluster has no leader. Its followers then lack the latest commits.
     pub fn is_electing(&self, ctx: &Ctx<'_>) -> bool {
         let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
         view.is_some_and(|view| view.leader_name.is_none())

@@ -291,8 +291,8 @@ impl QuorumRead {
         let current = ctx.conns.slot(conn).place().filter(|_| self.counts_current_node);
         let heard = quorum::heard(nodes, current, &counted);
         if heard.nodes >= nodes.majority() {
-            // On 0.10 each answer comes from the primary that a node knows, so a minority with a higher
-            // end knows a former one.
+            // On 0.10 each answer comes from the primary that a node knows, so a minority with
+            // a higher end knows a former one.
             let polls_primaries = ctx.conns.slot(conn).capabilities.polls_primaries;
             let is_deposed = |place: &Place| {
                 polls_primaries
