@@ -69,7 +69,9 @@ impl UpstreamInventory {
         let partitions = try_side_by_side(all, async |(topic, info, id)| {
             let log = up.partition(&topic.upstream, id, info).await?;
             let entry = saved.get(topic).and_then(|entries| entries.get(&id));
-            Ok(((topic.upstream.clone(), id), read_progress(&log, info.created_at, entry).await?))
+            let progress =
+                read_progress(&log, info.created_at, entry, options.follows_history).await?;
+            Ok(((topic.upstream.clone(), id), progress))
         });
         let partitions = partitions.await?.into_iter().collect();
         let refused = found.refused;
@@ -130,9 +132,14 @@ async fn read_progress(
     log: &PartitionClient<'_>,
     created_at: u64,
     entry: Option<&FeedState>,
+    follows_history: bool,
 ) -> Result<CopyProgress, AdminError> {
     let end = log.log_end().await?;
     let entry = entry.filter(|entry| entry.upstream_created_at == created_at);
+    // The command waits until the feed has begun an empty new history. A log that had only one
+    // message looks the same after retention, so its feed stays where it is.
+    let has_ended = |entry: &FeedState| end == 0 && entry.last.is_some_and(|last| last.offset > 0);
+    let entry = entry.filter(|entry| !(follows_history && has_ended(entry)));
     let position = entry.map(|entry| entry.position);
     let is_copied = match position {
         // After a crash, a server may report an end whose messages it has lost.
