@@ -49,7 +49,7 @@ use crate::commit::lane::Saved;
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_pipeline::*;
-use crate::config::{MirrorPlan, Partitions};
+use crate::config::{MirrorPlan, Partitions, TopicPlan};
 use crate::fanout::producer::Token;
 use crate::iggy_wire::Reply;
 use crate::iggy_wire::management::Answer;
@@ -280,9 +280,7 @@ impl Pipeline {
                 self.find_or_add_mirror_source(&plan, generation)
                     .keep_entries_without_feed(entries);
             }
-            Input::ForgetTopic(key, topic) => {
-                self.sources.entry(key).and_modify(|source| source.forget_topic(&topic));
-            }
+            Input::ForgetTopic(key, topic) => self.forget_topic(key, &topic),
             Input::AddFeed(spec) => self.add_feed(now, *spec, out),
             Input::AddRouted(spec) => self.add_routed(now, *spec, out),
             Input::AddCapture(spec) => self.add_routed(now, RoutedFeedSpec::from(*spec), out),
@@ -354,6 +352,10 @@ impl Pipeline {
         for id in self.feeds.routed_ids().collect::<Vec<_>>() {
             self.with_routed(now, id, out, |feed, ctx| feed.handle_cluster_view(ctx));
         }
+    }
+
+    fn forget_topic(&mut self, key: SourceKey, topic: &TopicPlan) {
+        self.sources.entry(key).and_modify(|source| source.forget_topic(topic));
     }
 
     fn handle_mirror_event(&mut self, id: FeedId, event: MirrorEvent) {
