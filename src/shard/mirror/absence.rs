@@ -55,6 +55,8 @@ pub(crate) struct UpstreamAbsence {
     /// When the feed has last requested a lookup of the upstream topic.
     pub looked_up_at: Millis,
     missing: Option<MissingPeriod>,
+    /// When a lookup has last confirmed the removal of the partition. An outage does not clear it.
+    removal_confirmed_at: Option<Millis>,
 }
 
 impl UpstreamAbsence {
@@ -68,10 +70,25 @@ impl UpstreamAbsence {
         let since = self.missing.filter(|it| Some(it.part) == part).map_or(now, |it| it.since);
         let until = self.looked_up_at;
         self.missing = part.map(|part| MissingPeriod { part, since, until });
+        if part != Some(MissingPart::Partition) {
+            self.removal_confirmed_at = None;
+        } else if self.has_lasted(until) {
+            self.removal_confirmed_at = Some(until);
+        }
     }
 
-    /// Forgets the lookups, because the partition is back or the feed could not see upstream.
+    pub fn removal_confirmed_at(&self) -> Option<Millis> {
+        self.removal_confirmed_at
+    }
+
+    /// Forgets the lookups, because the partition may be back.
     pub fn restart(&mut self) {
+        self.missing = None;
+        self.removal_confirmed_at = None;
+    }
+
+    /// Begins the grace period again, because the feed could not see upstream.
+    pub fn handle_outage(&mut self) {
         self.missing = None;
     }
 
@@ -118,6 +135,20 @@ impl UpstreamAbsence {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_confirmed_removal_outlasts_an_outage_and_ends_when_the_partition_returns() {
+        let mut absence = UpstreamAbsence::new(Duration::from_secs(1), Duration::from_secs(5));
+        for at in [Millis(0), Millis(1000)] {
+            assert_eq!(absence.removal_confirmed_at(), None);
+            absence.looked_up_at = at;
+            absence.handle_lookup(at, Some(MissingPart::Partition));
+        }
+        absence.handle_outage();
+        assert_eq!(absence.removal_confirmed_at(), Some(Millis(1000)));
+        absence.handle_lookup(Millis(2000), None);
+        assert_eq!(absence.removal_confirmed_at(), None);
+    }
 
     #[test]
     fn a_topic_of_a_pattern_counts_as_absent_at_once_but_not_for_ever_and_others_after_the_grace() {

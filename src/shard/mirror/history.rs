@@ -421,7 +421,7 @@ impl UpstreamHistory {
         self.log_too_short_since = None;
         self.older_topic_seen_since = None;
         self.replaced_since = None;
-        self.absence.restart();
+        self.absence.handle_outage();
     }
 
     /// Whether the upstream node may be a follower that lags. This is assumed until the cluster's
@@ -446,7 +446,8 @@ impl UpstreamHistory {
 
     /// The time up to which upstream has had no such partition, and so no new message.
     pub fn absent_at(&self, clusters: &KnownClusters) -> Option<Millis> {
-        let at = self.absence.confirmed_at().or(self.followed_removal_at())?;
+        let before_outage = self.absence.removal_confirmed_at().filter(|_| self.follows_changes);
+        let at = self.absence.confirmed_at().or(self.followed_removal_at()).or(before_outage)?;
         self.evidence(clusters).date_absence(&self.topic, self.partition_id, at)
     }
 
