@@ -120,8 +120,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         }
         checked => checked?,
     }
-    let is_forced = |(it, _): &(FailbackObstacle, _)| args.force && *it != FailbackObstacle::Grows;
-    let is_accepted = summary.obstacles.iter().all(is_forced);
+    let is_accepted = summary.is_accepted(args.force);
     if is_accepted {
         let lost = store.as_ref().and_then(|store| decided.lost(store));
         check_refused(&source, &decided.outcomes, lost.as_deref())?;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use iggy_binary_protocol::requests::partitions::DeletePartitionsRequest;
 use iggy_binary_protocol::requests::segments::DeleteSegmentsRequest;
 use iggy_binary_protocol::requests::streams::DeleteStreamRequest;
 use iggy_binary_protocol::requests::topics::{DeleteTopicRequest, PurgeTopicRequest};
@@ -22,6 +23,7 @@ use super::{Gateway, Seen, eventually, skipped, when};
 const DELETE_STREAM: u8 = 130;
 const DELETE_TOPIC: u8 = 134;
 const PURGE_TOPIC: u8 = 135;
+const DELETE_PARTITIONS: u8 = 137;
 const DELETE_SEGMENTS: u8 = 138;
 /// Messages of one poll.
 const POLL_COUNT: u32 = 1_000;
@@ -60,6 +62,16 @@ pub trait Cluster: Send + Sync {
     /// [`Cluster::create_topic`] with options as text.
     fn create_topic_with(&self, topic: &TopicName, partitions: u32, options: &[(&str, &str)]) {
         Real::at(self.address()).create(topic, partitions, options);
+    }
+
+    /// Removes the partition with the highest id.
+    fn remove_last_partition(&self, topic: &TopicName) {
+        let body = DeletePartitionsRequest {
+            stream_id: named(&topic.stream),
+            topic_id: named(&topic.topic),
+            partitions_count: 1,
+        };
+        operate(connect(&self.address()), DELETE_PARTITIONS, &body).expect("a topic");
     }
 
     /// Deletes the sealed segments, as retention does, and waits until `left` messages remain.

@@ -204,6 +204,11 @@ impl FailbackSummary {
         Some(ConsumerRestart::of(&known, known.len() == copies.len() && self.obstacles.is_empty()))
     }
 
+    /// Whether the failback may go on despite the obstacles found so far.
+    pub fn is_accepted(&self, is_forced: bool) -> bool {
+        self.obstacles.iter().all(|(it, _)| is_forced && *it != FailbackObstacle::Grows)
+    }
+
     pub fn exit(&self) -> Exit {
         let refusal = if self.obstacles.is_empty() { Exit::Ok } else { Exit::Findings };
         self.failure.as_ref().map_or(refusal, |(exit, _)| *exit)

@@ -26,7 +26,7 @@ fn write(cluster: &dyn Cluster, topic: &TopicName, numbers: Range<u64>) {
 }
 
 /// Starts the mirror, which copies these topics of five messages and then sees them deleted.
-fn retire<const N: usize>(rig: &Rig, names: [&str; N]) -> (Daemon, [TopicName; N]) {
+pub fn retire<const N: usize>(rig: &Rig, names: [&str; N]) -> (Daemon, [TopicName; N]) {
     let topics = names.map(|name| TopicName::new(&rig.topic.stream, name));
     for topic in &topics {
         rig.pair.up.create_topic(topic, 1);
@@ -191,4 +191,18 @@ fn an_upstream_without_any_of_its_topics_counts_as_lost() {
     rig.says(&[&CUTOVER[..], &["--force"]].concat(), 0, &[]);
     rig.says(&FAILBACK, 0, &[]);
     await_end(&*rig.pair.up, &rig.topic, 20);
+}
+
+#[test]
+fn a_removed_partition_returns_without_its_old_messages() {
+    let rig = standby("follow");
+    let Pair { up, down } = &rig.pair;
+    let _daemon = rig.mirror();
+    up.remove_last_partition(&rig.topic);
+    rig.says(&["verify"], 0, &["20 messages compared"]);
+    rig.says(&CUTOVER, 0, &[]);
+    rig.write(&**down, 1, 100..102);
+    rig.says(&FAILBACK, 0, &["the partition was removed", "only the 2 later ones"]);
+    rig.says(&CAUGHT_UP, 0, &[]);
+    assert_eq!(up.end(&rig.topic, 1), 2);
 }

@@ -224,3 +224,14 @@ fn following_leaves_a_node_that_is_cut_off_or_stopped_and_reports_a_lost_majorit
     child.kill().unwrap();
     child.wait().unwrap();
 }
+
+#[test]
+fn no_copy_is_pruned_on_the_word_of_a_minority() {
+    let Some(mut up) = ThreeNodes::start(3, ServerVersion::V0_9) else { return };
+    up.rig.config = up.rig.config.clone().source("reset_grace", "1s");
+    let (_daemon, [deleted]) = super::deleted::retire(&up.rig, ["deleted"]);
+    up.node(1).stop();
+    up.node(2).stop();
+    up.rig.says(&["prune", "mirror", "--yes"], 4, &[TOO_FEW, "nothing was removed"]);
+    assert!(up.rig.pair.down.topic(&deleted).is_some());
+}
