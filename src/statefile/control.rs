@@ -202,6 +202,11 @@ pub(crate) fn recopy_key(upstream: &TopicName) -> TopicPair {
     (TopicName::new("", "recopy"), upstream.clone())
 }
 
+/// The key of the start that has the known end offsets of partitions without a position.
+fn known_ends_key(upstream: &TopicName) -> TopicPair {
+    (TopicName::new("", "ends"), upstream.clone())
+}
+
 pub(crate) fn is_recopy(topic: &TopicPair) -> bool {
     *topic == recopy_key(&topic.1)
 }
@@ -252,6 +257,26 @@ impl ControlState {
     ) -> Option<u64> {
         let start = self.starts.get(&forgotten(upstream))?;
         start.offsets.get(&partition).copied().filter(|_| start.seen_at == created_at)
+    }
+
+    /// The saved end offsets in the upstream topic with this creation time.
+    pub fn known_ends(&self, upstream: &TopicName, created_at: u64) -> Option<&BTreeMap<u32, u64>> {
+        let ends = self.starts.get(&known_ends_key(upstream))?;
+        (ends.seen_at == created_at).then_some(&ends.offsets)
+    }
+
+    /// Replaces them, and returns whether that has changed anything.
+    pub fn set_known_ends(
+        &mut self,
+        upstream: &TopicName,
+        created_at: u64,
+        offsets: BTreeMap<u32, u64>,
+    ) -> bool {
+        if offsets.is_empty() {
+            return self.starts.remove(&known_ends_key(upstream)).is_some();
+        }
+        let ends = TopicStart { seen_at: created_at, offsets, ..TopicStart::default() };
+        self.starts.insert(known_ends_key(upstream), ends.clone()) != Some(ends)
     }
 
     pub fn recopy(&self, upstream: &TopicName, partition: u32) -> Option<Recopy> {
@@ -340,6 +365,7 @@ impl ControlState {
         self.remove_offset(topic, partition)
             | self.remove_offset(&forgotten(&topic.0), partition)
             | self.remove_offset(&recopy_key(&topic.0), partition)
+            | self.remove_offset(&known_ends_key(&topic.0), partition)
     }
 
     fn remove_offset(&mut self, topic: &TopicPair, partition: u32) -> bool {
@@ -452,6 +478,18 @@ mod tests {
         let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
         assert_eq!((read.retired_at(&topic().0), read.topics().count()), (Some(77), 0));
         assert!(read.without_superseded(&[]).is_empty());
+    }
+
+    #[test]
+    fn known_ends_are_frozen_and_end_with_a_position() {
+        let golden = include_bytes!("../../tests/golden/state/v1.control_ends");
+        let (upstream, downstream) = topic();
+        let mut state = ControlState::default();
+        state.set_known_ends(&upstream, 10, [(0, 20), (1, 30)].into());
+        assert!(state.encode() == golden, "{:?}", state.encode());
+        let entry = FeedState::fresh(upstream.clone(), downstream, 0);
+        let read = ControlState::decode(golden, "x").unwrap().without_superseded(&[entry]);
+        assert_eq!(read.known_ends(&upstream, 10), Some(&[(1, 30)].into()));
     }
 
     #[test]

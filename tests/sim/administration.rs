@@ -383,3 +383,30 @@ fn messages_of_an_earlier_log_that_the_destination_loses_are_reported_once() {
         assert_eq!(standby.reported(), [0, 7]);
     }
 }
+
+#[test]
+fn a_topic_that_is_deleted_soon_after_a_rename_loses_only_what_neither_copy_holds() {
+    let mut standby = Standby::new(0, Policy::Follow);
+    standby.sim.strike(Fault::DestinationAway);
+    standby.write(("t1", 0), 4);
+    standby.rename("t1", "t2");
+    standby.sim.run_for(3 * GRACE);
+    standby.delete("t2");
+    standby.check();
+    assert_eq!(standby.reported(), [4, 0]);
+}
+
+#[test]
+fn an_uncopied_topic_that_is_deleted_while_the_daemon_is_down_is_reported_once() {
+    let mut standby = Standby::new(0, Policy::Follow);
+    standby.sim.strike(Fault::DestinationAway);
+    standby.create("t2", 1);
+    standby.write(("t2", 0), 18);
+    standby.sim.run_for(3 * GRACE);
+    standby.delete("t2");
+    for _ in 0..2 {
+        standby.sim.restart_with(Policy::Follow);
+        standby.check();
+        assert_eq!(standby.reported(), [18, 0]);
+    }
+}

@@ -333,13 +333,20 @@ impl Control {
         let now = world.agenda.clock();
         let (feeds, causes, verdicts) =
             (shard.snapshot(now), shard.feeds.stop_causes(), shard.copy_verdicts(now));
+        let maps = shard.feeds.offset_maps();
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };
             let listing_due = machine.listing_due();
             for feed in feeds.iter().filter(|feed| feed.source == source.plan.key) {
                 machine.records().handle_feed(feed, &causes);
                 if let Some(topic) = source.feeds.topic_of(feed.id) {
-                    machine.handle_feed(now, topic, feed, verdicts.get(&feed.id));
+                    machine.handle_feed(
+                        now,
+                        topic,
+                        feed,
+                        verdicts.get(&feed.id),
+                        maps.get(&feed.id),
+                    );
                 }
             }
             let has_news = machine.has_events() || machine.listing_due() < listing_due;

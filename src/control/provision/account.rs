@@ -10,7 +10,7 @@ use twox_hash::XxHash3_64;
 
 use crate::config::TopicPlan;
 use crate::iggy_wire::{PartitionInfo, TopicInfo};
-use crate::statefile::control::TopicStart;
+use crate::statefile::control::{ControlState, TopicStart};
 use crate::status::losses::{Loss, LossKind};
 use crate::time::UnixMicros;
 
@@ -37,6 +37,7 @@ pub(super) enum BacklogStart {
 
 #[derive(Debug)]
 struct UncopiedLog {
+    /// It is 0 until a lookup has shown the partition of a saved account.
     partition_created_at: u64,
     /// The first offset to copy, once that is fixed.
     start: Option<u64>,
@@ -64,10 +65,33 @@ pub(super) struct EndedBacklog {
     pub ending: Ending,
     /// The number of messages, by partition.
     pub counts: BTreeMap<u32, u64>,
-    earlier_purges: u64,
+    /// The end offset of each of these partitions.
+    pub ends: BTreeMap<u32, u64>,
+    pub earlier_purges: u64,
 }
 
 impl Account {
+    /// Continues with what [`Account::ends_to_save`] has returned before a restart.
+    pub fn restored(control: &ControlState, name: &TopicPlan, fixed: &TopicStart) -> Account {
+        let topic_created_at = fixed.found.map_or(0, |(created_at, _)| created_at);
+        let log = |(id, &end): (&u32, &u64)| {
+            let start = fixed.offsets.get(id).copied();
+            (*id, UncopiedLog { partition_created_at: 0, start, end, shown_end: 0 })
+        };
+        let ends = control.known_ends(&name.upstream, topic_created_at);
+        Account {
+            topic_created_at,
+            logs: ends.into_iter().flatten().map(log).collect(),
+            ..Account::default()
+        }
+    }
+
+    /// The end offsets of the logs that have a backlog.
+    pub fn ends_to_save(&self) -> BTreeMap<u32, u64> {
+        let behind = self.logs.iter().filter(|(_, log)| log.backlog() > 0);
+        behind.map(|(id, log)| (*id, log.end)).collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.logs.is_empty()
     }
@@ -85,7 +109,9 @@ impl Account {
                 (None, _) => Ending::Deleted,
                 (Some(info), _) if info.created_at != self.topic_created_at => Ending::Replaced,
                 (Some(info), _) if info.partitions_count <= id => removed,
-                (_, Some(row)) if row.created_at != log.partition_created_at => removed,
+                (_, Some(row)) if ![0, row.created_at].contains(&log.partition_created_at) => {
+                    removed
+                }
                 (_, Some(row)) if row.end() < log.end => Ending::Purged,
                 _ => continue,
             };
@@ -98,12 +124,14 @@ impl Account {
     pub fn close(&mut self, info: Option<&TopicInfo>) -> Vec<EndedBacklog> {
         let mut ended = Vec::new();
         for (ending, partitions) in self.endings(info) {
-            let logs = self.logs.extract_if(.., |id, _| partitions.contains(id));
-            let counts = logs.map(|(id, log)| (id, log.backlog())).collect();
+            let logs: Vec<_> = self.logs.extract_if(.., |id, _| partitions.contains(id)).collect();
+            let counts = logs.iter().map(|(id, log)| (*id, log.backlog())).collect();
+            let ends = logs.iter().map(|(id, log)| (*id, log.end.max(log.shown_end))).collect();
             ended.push(EndedBacklog {
                 topic_created_at: self.topic_created_at,
                 ending,
                 counts,
+                ends,
                 earlier_purges: self.purges,
             });
             self.has_had_ending = true;

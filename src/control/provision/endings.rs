@@ -125,6 +125,7 @@ impl Provisioner {
                 backlog,
             });
         }
+        self.rounds.records.save_account(topic, false);
     }
 
     /// Takes a position that some member of the group has saved in etcd.
@@ -135,6 +136,7 @@ impl Provisioner {
             topic.account.hand_over(entry.partition);
         }
         topic.bearers.insert(entry.upstream_created_at);
+        topic.bearers.set_position(entry.upstream_created_at, entry.partition, entry.position);
         self.find_renames(name);
     }
 
@@ -151,7 +153,16 @@ impl Provisioner {
             is_reported && !loss.awaits_listing
         };
         let is_shared = self.rounds.sharing.is_some();
-        let loss = |PendingLoss { name, backlog, .. }: PendingLoss| {
+        let loss = |PendingLoss { name, mut backlog, .. }: PendingLoss| {
+            for (partition, count) in
+                backlog.counts.iter_mut().filter(|_| backlog.earlier_purges == 0)
+            {
+                let former_names = self.topics.values().filter(|topic| topic.name != name);
+                let copied = former_names
+                    .map(|it| it.bearers.position_at_rename(backlog.topic_created_at, *partition));
+                *count =
+                    (*count).min(backlog.ends[partition].saturating_sub(copied.max().unwrap_or(0)));
+            }
             let shared_id = is_shared.then(|| backlog.shared_id(&name));
             Some(Loss { shared_id, ..backlog.loss(&name, now.wall)? })
         };

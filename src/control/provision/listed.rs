@@ -9,7 +9,7 @@ use crate::control::discovery::{
     Destinations, Discovery, DiscoveryChanges, ListedTopic, ListingResult, TopicListing,
 };
 use crate::iggy_wire::TopicInfo;
-use crate::shard::snapshot::{CopyVerdict, FeedSnapshot};
+use crate::shard::snapshot::{CopyVerdict, FeedMap, FeedSnapshot};
 use crate::status::losses::Loss;
 use crate::status::problem::TO_DO;
 use crate::status::reason;
@@ -172,6 +172,7 @@ impl Provisioner {
         topic: usize,
         feed: &FeedSnapshot,
         verdict: Option<&CopyVerdict>,
+        map: Option<&FeedMap>,
     ) {
         let Some(topic) = self.topics.get_mut(&self.names[topic]) else { return };
         let is_missing = feed.condition.reason == reason::UPSTREAM_DELETED.code;
@@ -181,6 +182,11 @@ impl Provisioner {
         if is_missing && !is_removed && !self.deleted.has_dormant_feeds(&topic.name) {
             self.watched.forget_listing(&feed.upstream.stream);
             self.discovery.iter_mut().for_each(|it| it.handle_missing(now, &feed.upstream));
+        }
+        if let Some(FeedMap { created_at: (upstream_created_at, _), .. }) = map {
+            let position =
+                if matches!(verdict, Some(CopyVerdict::InDoubt)) { 0 } else { feed.position };
+            topic.bearers.set_position(*upstream_created_at, feed.partition, position);
         }
         let has_position = match verdict {
             None => true,

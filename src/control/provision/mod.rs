@@ -44,6 +44,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use self::account::Account;
 use self::checks::Checks;
 use self::deleted::DeletedTopics;
 use self::endings::Endings;
@@ -205,7 +206,11 @@ impl Provisioner {
         let first_listing = records.first_listing().filter(|_| discovered);
         for topic in new.values_mut() {
             topic.is_discovered = discovered;
-            records.start_of(&topic.name).into_iter().for_each(|start| topic.recall(start));
+            if let Some(start) = records.start_of(&topic.name) {
+                topic.recall(start);
+                topic.account = Account::restored(records.state(), &topic.name, start);
+                topic.bearers.insert(topic.account.topic_created_at());
+            }
             topic.missing_at = topic.missing_at.into_iter().chain(first_listing).min();
         }
         let unseen = names.iter().filter(|name| new[*name].added.is_empty());
@@ -800,6 +805,9 @@ impl Provisioner {
         self.rounds.records.handle_topic(topic);
         if let Some(start) = self.rounds.records.start_of(key) {
             topic.account.set_starts(start);
+            let is_held_up =
+                self.paused.is_some() || self.rounds.link(Side::Downstream).condition.is_some();
+            self.rounds.records.save_account(topic, is_held_up);
         }
         if topic.is_awaited() || (topic.is_discovered && topic.is_missing) {
             // The loss in a failover counts from this lookup.

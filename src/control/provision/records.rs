@@ -307,6 +307,16 @@ impl ControlRecords {
         self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
     }
 
+    /// Saves the backlog of a topic whose copy `is_held_up`, and keeps a saved one current.
+    pub(super) fn save_account(&mut self, topic: &ProvisionedTopic, is_held_up: bool) {
+        let created_at = topic.account.topic_created_at();
+        let upstream = &topic.name.upstream;
+        if is_held_up || self.state.known_ends(upstream, created_at).is_some() {
+            self.has_leftovers |=
+                self.state.set_known_ends(upstream, created_at, topic.account.ends_to_save());
+        }
+    }
+
     /// Records since when a topic is retired, or with `None` that it is not.
     pub(super) fn set_retired(&mut self, upstream: &TopicName, since: Option<UnixMicros>) {
         self.has_leftovers |= self.state.set_retired(upstream, since.map(|time| time.0));

@@ -3,6 +3,8 @@
 //! The topic is copied anew under its new name. If that copy begins at the first message, the
 //! backlog under the old name is no loss.
 
+use std::collections::BTreeMap;
+
 use super::Provisioner;
 use crate::config::TopicPlan;
 use crate::shard::mirror::event::MirrorEvent;
@@ -13,6 +15,8 @@ const MAX_BEARERS: usize = 8;
 struct Bearer {
     created_at: u64,
     is_renamed: bool,
+    /// How far each partition has been copied under this name.
+    positions: BTreeMap<u32, u64>,
 }
 
 /// The latest upstream topics that have had one name, the newest first.
@@ -22,7 +26,7 @@ pub(super) struct NameBearers(Vec<Bearer>);
 impl NameBearers {
     pub fn insert(&mut self, created_at: u64) {
         if created_at != 0 && self.0.iter().all(|known| known.created_at != created_at) {
-            self.0.insert(0, Bearer { created_at, is_renamed: false });
+            self.0.insert(0, Bearer { created_at, is_renamed: false, positions: BTreeMap::new() });
             self.0.truncate(MAX_BEARERS);
         }
     }
@@ -31,6 +35,18 @@ impl NameBearers {
         if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
             bearer.is_renamed = is_renamed;
         }
+    }
+
+    pub fn set_position(&mut self, created_at: u64, partition: u32, position: u64) {
+        if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
+            bearer.positions.insert(partition, position);
+        }
+    }
+
+    /// The offset below which the copy under this name holds the messages of a renamed topic.
+    pub fn position_at_rename(&self, created_at: u64, partition: u32) -> u64 {
+        let bearer = self.0.iter().find(|it| it.created_at == created_at && it.is_renamed);
+        bearer.and_then(|it| it.positions.get(&partition)).copied().unwrap_or(0)
     }
 
     pub fn is_renamed(&self, created_at: u64) -> bool {

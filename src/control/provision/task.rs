@@ -438,7 +438,13 @@ impl MirrorTask {
             machine.records().handle_feed(feed, &status.stop_causes);
             feeds.handle_report(feed.id);
             if let Some(topic) = feeds.topic_of(feed.id) {
-                machine.handle_feed(now, topic, feed, status.copy_verdicts.get(&feed.id));
+                machine.handle_feed(
+                    now,
+                    topic,
+                    feed,
+                    status.copy_verdicts.get(&feed.id),
+                    status.offsets.maps.get(&feed.id),
+                );
             }
             if let Some(group) = control.group.as_ref().filter(|_| self.shared.is_some()) {
                 let key = ((feed.upstream.clone(), feed.downstream.clone()), Some(feed.partition));

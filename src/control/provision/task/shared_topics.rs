@@ -8,6 +8,7 @@ use crate::config::TopicPlan;
 use crate::control::Control;
 use crate::control::group::GroupTask;
 use crate::control::mirror_feeds::MirrorFeeds;
+use crate::control::provision::topic::ProvisionedTopic;
 use crate::control::provision::{Provisioner, copies_of};
 use crate::coordination::View;
 use crate::coordination::retirement::{self, SharedTopic};
@@ -63,7 +64,7 @@ impl MirrorTask {
         machine: &mut Provisioner,
         name: &TopicPlan,
     ) {
-        let has_account = machine.topics.get(name).is_some_and(|it| !it.account.is_empty());
+        let has_account = machine.topics.get(name).is_some_and(|it| needs_positions(machine, it));
         let Some(group) = self.group(control).filter(|_| has_account) else { return };
         let entries = self.shared_topic(&group.view(), name).entries();
         entries.iter().for_each(|entry| machine.handle_shared_entry(name, entry));
@@ -72,7 +73,7 @@ impl MirrorTask {
     /// Prepares the provisioner for the result of a listing.
     pub(super) fn read_shared_topics(&self, control: &Control, machine: &mut Provisioner) {
         let Some(group) = self.group(control) else { return };
-        let uncopied = machine.topics.values().filter(|topic| !topic.account.is_empty());
+        let uncopied = machine.topics.values().filter(|topic| needs_positions(machine, topic));
         for name in uncopied.map(|topic| topic.name.clone()).collect::<Vec<_>>() {
             self.read_shared_positions(control, machine, &name);
         }
@@ -153,6 +154,12 @@ impl MirrorTask {
     pub(in crate::control) fn handle_discarded(&self, now: Now) {
         self.update(|machine| machine.discovery.iter_mut().for_each(|it| it.hurry(now)));
     }
+}
+
+/// Whether the topic has an uncopied log, or may just have been renamed to a name that has one.
+fn needs_positions(machine: &Provisioner, topic: &ProvisionedTopic) -> bool {
+    !topic.account.is_empty()
+        || (machine.listed(&topic.name).is_none() && !machine.deleted.contains(&topic.name))
 }
 
 /// Whether etcd has records of a forgotten topic. Those of a later copy, which another member has
