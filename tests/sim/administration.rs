@@ -410,3 +410,26 @@ fn an_uncopied_topic_that_is_deleted_while_the_daemon_is_down_is_reported_once()
         assert_eq!(standby.reported(), [18, 0]);
     }
 }
+
+#[test]
+fn a_backlog_that_is_purged_right_after_a_rename_is_reported() {
+    let mut standby = Standby::new(0, Policy::Follow);
+    standby.sim.strike(Fault::DestinationAway);
+    standby.write(("t1", 0), 4);
+    standby.sim.run_for(3 * GRACE);
+    standby.rename("t1", "t2");
+    standby.purge("t2");
+    standby.check();
+    assert_eq!(standby.reported(), [0, 4]);
+}
+
+#[test]
+fn an_emptied_log_that_gets_its_old_messages_back_is_not_copied_again() {
+    let mut standby = Standby::new(0, Policy::Follow);
+    let old = standby.sim.world.clusters[EAST].log((STREAM, "t1"), 0).expect("a log").clone();
+    standby.purge("t1");
+    standby.check();
+    *standby.sim.world.clusters[EAST].log((STREAM, "t1"), 0).expect("a log") = old;
+    standby.check();
+    assert_eq!(standby.feed(("t1", 0)).expect("a feed").condition.status, Status::Error);
+}

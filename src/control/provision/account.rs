@@ -52,6 +52,8 @@ struct UncopiedLog {
 pub(super) struct Account {
     topic_created_at: u64,
     logs: BTreeMap<u32, UncopiedLog>,
+    /// The partitions of this topic in which a log has ended.
+    ended_partitions: BTreeSet<u32>,
     /// Whether a log has ended. Every later one is copied from its first message.
     has_had_ending: bool,
     /// How many purges of this topic have been seen.
@@ -65,9 +67,9 @@ pub(super) struct EndedBacklog {
     pub ending: Ending,
     /// The number of messages, by partition.
     pub counts: BTreeMap<u32, u64>,
-    /// The end offset of each of these partitions.
+    /// The end offsets of those logs that the topic had when it was first seen under this name.
     pub ends: BTreeMap<u32, u64>,
-    pub earlier_purges: u64,
+    earlier_purges: u64,
 }
 
 impl Account {
@@ -126,7 +128,8 @@ impl Account {
         for (ending, partitions) in self.endings(info) {
             let logs: Vec<_> = self.logs.extract_if(.., |id, _| partitions.contains(id)).collect();
             let counts = logs.iter().map(|(id, log)| (*id, log.backlog())).collect();
-            let ends = logs.iter().map(|(id, log)| (*id, log.end.max(log.shown_end))).collect();
+            let first_logs = logs.iter().filter(|(id, _)| self.ended_partitions.insert(*id));
+            let ends = first_logs.map(|(id, log)| (*id, log.end.max(log.shown_end))).collect();
             ended.push(EndedBacklog {
                 topic_created_at: self.topic_created_at,
                 ending,
@@ -149,6 +152,7 @@ impl Account {
     ) {
         if std::mem::replace(&mut self.topic_created_at, topic_created_at) != topic_created_at {
             self.purges = 0;
+            self.ended_partitions.clear();
         }
         for row in rows {
             let end = row.end();

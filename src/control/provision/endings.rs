@@ -154,14 +154,12 @@ impl Provisioner {
         };
         let is_shared = self.rounds.sharing.is_some();
         let loss = |PendingLoss { name, mut backlog, .. }: PendingLoss| {
-            for (partition, count) in
-                backlog.counts.iter_mut().filter(|_| backlog.earlier_purges == 0)
-            {
+            for (partition, end) in &backlog.ends {
                 let former_names = self.topics.values().filter(|topic| topic.name != name);
                 let copied = former_names
                     .map(|it| it.bearers.position_at_rename(backlog.topic_created_at, *partition));
-                *count =
-                    (*count).min(backlog.ends[partition].saturating_sub(copied.max().unwrap_or(0)));
+                let uncopied = copied.filter_map(|it| end.checked_sub(it)).min().unwrap_or(*end);
+                backlog.counts.entry(*partition).and_modify(|count| *count = uncopied.min(*count));
             }
             let shared_id = is_shared.then(|| backlog.shared_id(&name));
             Some(Loss { shared_id, ..backlog.loss(&name, now.wall)? })

@@ -120,6 +120,7 @@ impl Provisioner {
         }
         if let Some((began_at, _)) = seen {
             self.endings.handle_listed(began_at);
+            self.prove_renames_of_unlisted_topics();
         }
         for (name, is_deleted) in changed {
             if is_deleted {

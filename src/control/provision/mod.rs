@@ -90,6 +90,8 @@ pub struct Provisioner {
     fresh: VecDeque<TopicPlan>,
     deleted: DeletedTopics,
     endings: Endings,
+    /// The former name and the creation time of each renamed topic that awaits its next lookup.
+    unproven_renames: Vec<(TopicPlan, u64)>,
     /// The indexes of forgotten topics, which new ones take over.
     free_indexes: Vec<usize>,
     rounds: ProvisionRounds,
@@ -143,6 +145,7 @@ impl Provisioner {
             fresh: VecDeque::new(),
             deleted: DeletedTopics::default(),
             endings: Endings::default(),
+            unproven_renames: Vec::new(),
             free_indexes: Vec::new(),
             rounds: ProvisionRounds::new(plan.clone(), records, seed),
             due: Vec::new(),
@@ -653,6 +656,7 @@ impl Provisioner {
         let topic = self.topics.get_mut(key).expect("a topic of this source");
         // A topic without feeds may be waiting for its first message, or for its start.
         let is_settled = !topic.added.is_empty() || self.rounds.is_skipped(key);
+        let is_settled = is_settled && self.unproven_renames.is_empty();
         let known = topic.upstream.as_ref().filter(|_| is_settled && topic.awaits_periodic_round());
         let Some(known) = known.filter(|_| !self.deleted.has_dormant_feeds(key)) else {
             return false;
@@ -799,6 +803,9 @@ impl Provisioner {
         if let Some(info) = lookup.filter(|_| is_upstream) {
             self.compare_lookup(now, key, info);
             self.update_account(now, key, info);
+            if let Some(info) = info {
+                self.prove_rename(info.created_at, Some(info));
+            }
         }
         let Some(topic) = self.topics.get_mut(key) else { return };
         self.rounds.handle_answer(now, topic, request.is_roster, answer);

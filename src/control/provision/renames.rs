@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::Provisioner;
 use crate::config::TopicPlan;
+use crate::iggy_wire::TopicInfo;
 use crate::shard::mirror::event::MirrorEvent;
 
 /// How many of the topics that have had one name are remembered.
@@ -38,6 +39,7 @@ impl NameBearers {
     }
 
     pub fn set_position(&mut self, created_at: u64, partition: u32, position: u64) {
+        self.insert(created_at);
         if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
             bearer.positions.insert(partition, position);
         }
@@ -77,6 +79,32 @@ impl Provisioner {
             {
                 topic.bearers.set_renamed(created_at, true);
                 self.rounds.tell_feeds(topic, &MirrorEvent::Renamed(created_at));
+                self.unproven_renames.push((name.clone(), created_at));
+            }
+        }
+    }
+
+    /// Tells the feeds of a former name where their logs end at the first lookup after the rename,
+    /// because a purge may have come in between. `info` is `None` if the topic is gone by then.
+    pub(super) fn prove_rename(&mut self, created_at: u64, info: Option<&TopicInfo>) {
+        for (name, _) in self.unproven_renames.extract_if(.., |(_, it)| *it == created_at) {
+            let Some(topic) = self.topics.get(&name) else { continue };
+            for partition in &topic.added {
+                let end =
+                    info.and_then(|info| info.partition(*partition)).map_or(0, |row| row.end());
+                self.rounds.events.push((
+                    (topic.index, *partition),
+                    MirrorEvent::EndAfterRename { created_at, end },
+                ));
+            }
+        }
+    }
+
+    /// Settles the renames of the topics that the latest listing lacks.
+    pub(super) fn prove_renames_of_unlisted_topics(&mut self) {
+        for (_, created_at) in self.unproven_renames.clone() {
+            if self.discovery.as_ref().is_some_and(|it| it.name_of(created_at).is_none()) {
+                self.prove_rename(created_at, None);
             }
         }
     }

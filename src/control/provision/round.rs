@@ -182,6 +182,13 @@ impl ProvisionRounds {
             self.outputs.push(Output::Notice(Notice::Unusual(text)));
         }
         self.typos.handle_found(&topic.name.upstream);
+        for row in topic.upstream.iter().flat_map(|known| &known.partitions) {
+            if self.follows_history
+                && info.partition(row.id).is_none_or(|it| it.created_at != row.created_at)
+            {
+                self.events.push(((topic.index, row.id), MirrorEvent::PartitionChanged));
+            }
+        }
         topic.found_upstream(info);
         topic.round_at = now.mono;
         self.records.check_recovery(topic, info.created_at);

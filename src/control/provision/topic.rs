@@ -307,6 +307,7 @@ impl ProvisionedTopic {
         self.bearers.insert(entry.upstream_created_at);
         self.positioned.insert(entry.partition);
         self.added.insert(entry.partition);
+        self.bearers.set_position(entry.upstream_created_at, entry.partition, entry.position);
         if entry.last.is_some() || entry.counters.messages > 0 {
             self.copied.insert(entry.partition);
         }

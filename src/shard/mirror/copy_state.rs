@@ -94,6 +94,11 @@ impl CopyState<'_> {
         let CopyTarget { created_at, end, messages_appended_after_loss, repeats } = target;
         let upstream = self.history.topic_created_at();
         self.history.forget_short_log();
+        let is_begun = self.history.is_following_change()
+            && !self.history.has_other_log(self.checkpoint)
+            && self.checkpoint.deleted_backlog().is_none()
+            && (at.offset, self.checkpoint.position()) == (0, 0)
+            && self.checkpoint.expected_destination_end() == Some(end);
         if self.history.new_copy_cause.take() == Some(NewCopyCause::Refill)
             && !self.history.is_replaced(self.checkpoint)
         {
@@ -104,7 +109,8 @@ impl CopyState<'_> {
                 messages_appended_after_loss,
                 created_at,
             );
-        } else {
+            self.history.is_start_checked = true;
+        } else if !is_begun {
             self.history.known_end = KnownEnd::default();
             self.checkpoint.mark_outdated_gaps(upstream);
             self.checkpoint.start_copy(at.offset, end, upstream, created_at);

@@ -39,6 +39,10 @@ pub(crate) enum MirrorEvent {
     /// The upstream topic with this creation time has another name now, under which the source
     /// copies it from its first message. Its backlog is therefore no loss.
     Renamed(u64),
+    /// Where the partition of that topic has ended at its first lookup under the new name.
+    EndAfterRename { created_at: u64, end: u64 },
+    /// A lookup shows that the partition was removed or added again, which no count may show.
+    PartitionChanged,
     /// Whether upstream has deleted the topic, which a pattern had matched.
     UpstreamDeleted(bool),
     /// The deleted topic has nothing left to report. Status leaves the feed out until it returns.

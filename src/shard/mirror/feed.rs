@@ -238,6 +238,9 @@ impl Feed {
                 if self.as_idle_feed_view().can_change_conn() {
                     self.parts.upstream.change_conn_if_wanted(self.parts.config.id, ctx);
                 }
+                if !self.parts.destination.writer.is_empty() {
+                    self.parts.upstream.history.check_start(&self.parts.checkpoint, ctx)?;
+                }
                 self.read_back.turn(&mut self.parts, ctx)?;
                 send::turn(&mut self.parts, ctx)?;
                 self.poller.turn(&mut self.parts, ctx)?;
@@ -743,6 +746,10 @@ impl Feed {
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
             MirrorEvent::FollowsHistory => history.follows_changes = true,
             MirrorEvent::Renamed(created_at) => history.handle_renamed(created_at),
+            MirrorEvent::EndAfterRename { created_at, end } => {
+                history.end_after_rename = Some((created_at, end))
+            }
+            MirrorEvent::PartitionChanged => self.parts.upstream.reader.nudge(),
             MirrorEvent::Discovered => history.absence.is_discovered = true,
             MirrorEvent::UpstreamDeleted(is_deleted) => {
                 history.absence.is_topic_deleted = is_deleted;

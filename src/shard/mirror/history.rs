@@ -9,6 +9,7 @@
 //! policy applies. The policy decides only what happens next.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,6 +76,12 @@ pub(crate) struct UpstreamHistory {
     pub follows_changes: bool,
     /// The creation times of the latest topics that have left this name by a rename.
     renamed_topics: Vec<u64>,
+    /// The creation time of the latest of them that was copied, and the backlog that it took along.
+    renamed_backlog: Option<(u64, Range<u64>)>,
+    /// The creation time of a renamed topic, and the partition's end under its new name.
+    pub end_after_rename: Option<(u64, u64)>,
+    /// Whether the first message of the present log has been compared with the copy.
+    pub is_start_checked: bool,
     pub absence: UpstreamAbsence,
     pub known_end: KnownEnd,
     later_logs: LaterLogs,
@@ -110,6 +117,9 @@ impl UpstreamHistory {
             tried_message_before_start: false,
             follows_changes: false,
             renamed_topics: Vec::new(),
+            renamed_backlog: None,
+            end_after_rename: None,
+            is_start_checked: false,
             absence: UpstreamAbsence::new(spec.plan.reset_grace, spec.plan.discovery_interval),
             known_end: KnownEnd::default(),
             later_logs: LaterLogs::default(),
@@ -146,6 +156,7 @@ impl UpstreamHistory {
     pub fn handle_renamed(&mut self, created_at: u64) {
         self.renamed_topics.retain(|known| *known != created_at);
         self.renamed_topics.insert(0, created_at);
+        self.end_after_rename = None;
         self.renamed_topics.truncate(MAX_RENAMED_TOPICS);
     }
 
@@ -249,6 +260,42 @@ impl UpstreamHistory {
         self.has_dropped_backlog = true;
     }
 
+    /// Leaves the backlog of a renamed topic to the feed of its new name.
+    pub fn hand_over_backlog(&mut self, checkpoint: &MirrorCheckpoint) {
+        if self.has_open_account(checkpoint) {
+            let backlog = checkpoint.position()..self.known_end.highest();
+            self.renamed_backlog = Some((checkpoint.state_entry().upstream_created_at, backlog));
+        }
+        self.drop_backlog();
+    }
+
+    /// Reports that backlog if its log had ended before it was seen under the new name.
+    pub fn report_failed_handover(&mut self, checkpoint: &mut MirrorCheckpoint, ctx: &mut Ctx<'_>) {
+        if let Some((created_at, end)) = self.end_after_rename
+            && let Some((_, backlog)) = self.renamed_backlog.take_if(|it| it.0 == created_at)
+            && end < backlog.end
+        {
+            suspect_purge(checkpoint, ctx, backlog.end - backlog.start);
+        }
+    }
+
+    /// Makes the policy `follow` check a log that was empty when its copy began, now that it has a
+    /// message. Another mirror may be refilling it with the old messages.
+    pub fn check_start(&mut self, checkpoint: &MirrorCheckpoint, ctx: &mut Ctx<'_>) -> Flow {
+        if !self.follows_changes || std::mem::replace(&mut self.is_start_checked, true) {
+            return Continue(());
+        }
+        let follows_old_copy = checkpoint.state_entry().epoch > 0
+            && checkpoint.position() == 0
+            && checkpoint.expected_destination_end() > Some(0);
+        if !follows_old_copy {
+            return Continue(());
+        }
+        ctx.request_turn_at(Some(ctx.now.mono));
+        self.new_copy_cause = Some(NewCopyCause::HistoryChanged);
+        Break(FeedTransition::ResumeAgain)
+    }
+
     /// Closes the account of a topic whose name another one has taken, once the loss is certain.
     pub fn close_account_of_replaced_log(
         &mut self,
@@ -257,7 +304,7 @@ impl UpstreamHistory {
     ) -> Flow {
         let waited = ctx.now.mono.since(*self.replaced_since.get_or_insert(ctx.now.mono));
         if self.is_renamed(checkpoint) {
-            self.drop_backlog();
+            self.hand_over_backlog(checkpoint);
         } else if self.awaits_count_of_copies(checkpoint) {
             return Break(FeedTransition::Recheck);
         } else if self.has_open_account(checkpoint) && waited < self.rename_delay() {

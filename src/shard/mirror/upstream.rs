@@ -156,7 +156,7 @@ impl Upstream {
             && self.history.is_renamed(checkpoint)
             && self.highest_known_end() > checkpoint.position()
         {
-            self.history.drop_backlog();
+            self.history.hand_over_backlog(checkpoint);
             checkpoint.mark_changed(ctx);
         }
         if std::mem::take(&mut self.history.has_dropped_backlog) {
@@ -171,6 +171,7 @@ impl Upstream {
             self.history.report_purge_without_anchor(checkpoint, ctx);
         }
         self.history.report_later_logs(checkpoint, ctx);
+        self.history.report_failed_handover(checkpoint, ctx);
     }
 
     /// Forgets what the reader knows of the log that was copied before.

@@ -159,6 +159,19 @@ fn the_account_of_a_renamed_topic_is_closed_under_its_last_name() {
 }
 
 #[test]
+fn messages_that_were_copied_under_a_former_name_are_no_loss() {
+    let saved = saved().map(|entry| FeedState { position: 10, ..entry });
+    let mut mirror = Mirror::start("", &saved, &ControlState::default());
+    mirror.show(Some(("u", topic(10, &[20, 10]))));
+    mirror.show(Some(("v", topic(10, &[20, 10]))));
+    mirror.show(Some(("v", topic(10, &[20]))));
+    assert!(mirror.losses.is_empty());
+    mirror.show(Some(("v", topic(10, &[15]))));
+    mirror.show(None);
+    assert_eq!(mirror.losses, [10, 15]);
+}
+
+#[test]
 fn feeds_hear_of_a_rename_first_unless_the_new_copy_skips_their_backlog() {
     let told = [MirrorEvent::Renamed(10), MirrorEvent::UpstreamDeleted(true)];
     let both = format!("{FOLLOW}{LATEST}");

@@ -6,9 +6,10 @@
 //!
 //! The policy `follow` must also rule out a log that has them at other offsets, such as another
 //! standby. It accepts a log whose first message was produced after the newest copy. For an older
-//! one, such as a topic that was renamed into place, it searches the copy for that first message.
+//! one, such as a topic that was renamed into place, it searches the copy for that first message,
+//! and upstream for the oldest and the newest copy.
 
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
 use super::compare::{MAX_COMPARED_BYTES, MESSAGE_OVERHEAD_BYTES};
@@ -18,13 +19,15 @@ use crate::ingest::history::fingerprint;
 use crate::sabotage::UnitSabotage;
 use crate::shard::mirror::copy_state::CopyState;
 use crate::shard::mirror::history::NewCopyCause;
-use crate::shard::mirror::parts::{Flow, PartitionQuery, records_of, report_and_recheck};
-use crate::shard::pipeline::waiter::RequestPurpose::{CompareDownstream, CompareUpstream};
+use crate::shard::mirror::parts::{
+    FeedTransition, Flow, PartitionQuery, records_of, report_and_recheck,
+};
+use crate::shard::pipeline::waiter::RequestPurpose::{self, CompareDownstream, CompareUpstream};
 use crate::statefile::LastMessage;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// The most bytes of one partition's copy that a search reads (I5).
+/// The most bytes of one log that a search reads (I5).
 const MAX_SEARCHED_BYTES: u64 = 1 << 30;
 
 /// The same for a log that already seems to be new, which only an earlier history could disprove.
@@ -50,6 +53,8 @@ enum OverlapStep {
     ReadingNewestCopy,
     /// The copy is being searched for upstream's first message, and so many bytes have been read.
     Searching(u64),
+    /// The same for the search of upstream.
+    SearchingUpstream(u64),
 }
 
 #[derive(Debug)]
@@ -64,8 +69,8 @@ pub(super) struct OverlapCheck {
     /// From this upstream offset on, the logs have no equal messages.
     unshared_from: u64,
     seems_new: bool,
-    /// Whether the copy would still hold upstream's first message, if that had been copied.
-    is_search_conclusive: bool,
+    /// The newest and the oldest message of the copy.
+    outer_copies: Vec<LastMessage>,
     /// Whether a reply with several messages has been too large.
     reads_singly: bool,
 }
@@ -93,7 +98,7 @@ impl OverlapCheck {
             shared: 0..0,
             unshared_from,
             seems_new: false,
-            is_search_conclusive: false,
+            outer_copies: Vec::new(),
             reads_singly,
         };
         let query = PartitionQuery::single_message(CompareUpstream, PollFrom::First);
@@ -141,13 +146,21 @@ impl OverlapCheck {
             }
             OverlapStep::ReadingNewestCopy => self.handle_newest_copy(copy, first, found),
             OverlapStep::Searching(bytes) => {
-                if let Some(oldest) = found.filter(|_| bytes == 0) {
-                    let is_whole = oldest.offset == 0
-                        && matches!(self.map.pieces(), [only] if only.from_upstream == 0);
-                    self.is_search_conclusive = is_whole || is_newer(first, oldest);
-                }
-                self.search(first, &records, bytes + polled.body_len())
+                self.outer_copies.extend(found.filter(|_| bytes == 0));
+                self.search_copy(first, &records, bytes + polled.body_len())
             }
+            // The log was purged during the search.
+            OverlapStep::SearchingUpstream(_)
+                if found.is_none() && polled.current_offset + 1 < copy.history.looked_up_end() =>
+            {
+                return Break(FeedTransition::Recheck);
+            }
+            OverlapStep::SearchingUpstream(bytes) => self.search_upstream(
+                first,
+                &records,
+                bytes + polled.body_len(),
+                copy.history.looked_up_end(),
+            ),
         })
     }
 
@@ -157,6 +170,7 @@ impl OverlapCheck {
         now: Millis,
         first: Option<LastMessage>,
     ) -> Flow<OverlapOutcome> {
+        copy.history.is_start_checked = first.is_some();
         match first {
             Some(first) if self.destination_end == 0 => {
                 Continue(self.handle_newest_copy(copy, first, None))
@@ -225,6 +239,12 @@ impl OverlapCheck {
             Some(newest) => is_newer(first, newest),
             None => !copy.checkpoint.has_copied_messages(),
         };
+        self.outer_copies.extend(newest);
+        // A topic that returns to its name is older than the one that had the name in between.
+        let entry = copy.checkpoint.state_entry();
+        let may_have_returned =
+            entry.epoch > 0 && copy.history.topic_created_at() < entry.upstream_created_at;
+        self.seems_new &= !may_have_returned || entry.counters.messages == 0;
         let has_one_history = copy.checkpoint.first_destination_offset() == Some(0);
         if newest.is_none() || (self.seems_new && has_one_history) {
             return conclude(self.seems_new);
@@ -233,34 +253,74 @@ impl OverlapCheck {
         self.poll(first, OverlapStep::Searching(0), query)
     }
 
-    fn search(
+    fn search_copy(
         &mut self,
         first: LastMessage,
         records: &[Record],
-        searched_bytes: u64,
+        bytes: u64,
     ) -> OverlapOutcome {
-        let messages = || records.iter().flat_map(Record::messages);
-        if messages()
-            .any(|it| it.id == first.fingerprint.id && fingerprint(&it) == first.fingerprint)
-        {
+        if find_any(records, &[first]).is_some() {
             return refuse_shared(first.offset);
         }
-        let Some(next) = records.last().map(Record::next_offset) else {
-            return conclude(self.seems_new);
-        };
-        if next >= self.destination_end {
-            return conclude(self.seems_new || self.is_search_conclusive);
+        if records.last().is_none_or(|last| last.next_offset() < self.destination_end) {
+            return match self.next_page(CompareDownstream, records, bytes) {
+                Some(query) => self.poll(first, OverlapStep::Searching(bytes), query),
+                None => conclude(self.seems_new),
+            };
         }
-        if searched_bytes >= if self.seems_new { MAX_SAMPLED_BYTES } else { MAX_SEARCHED_BYTES } {
-            return conclude(self.seems_new);
+        if self.seems_new {
+            return NO_REPEATS;
         }
-        let largest = messages().map(|it| it.payload.len() + it.user_headers.len()).max();
-        let fitting =
-            MAX_COMPARED_BYTES / 4 / (largest.unwrap_or(0) as u64 + MESSAGE_OVERHEAD_BYTES);
-        let count = if self.reads_singly { 1 } else { fitting.max(1) as u32 };
-        let query = PartitionQuery::new(CompareDownstream, PollFrom::Offset(next), count);
-        self.poll(first, OverlapStep::Searching(searched_bytes), query)
+        let query = PartitionQuery::single_message(CompareUpstream, PollFrom::First);
+        self.poll(first, OverlapStep::SearchingUpstream(0), query)
     }
+
+    fn search_upstream(
+        &mut self,
+        first: LastMessage,
+        records: &[Record],
+        bytes: u64,
+        end: u64,
+    ) -> OverlapOutcome {
+        if let Some(offset) = find_any(records, &self.outer_copies) {
+            return refuse_shared(offset);
+        }
+        if records.last().is_some_and(|last| last.next_offset() >= end) {
+            return NO_REPEATS;
+        }
+        match self.next_page(CompareUpstream, records, bytes) {
+            Some(query) => self.poll(first, OverlapStep::SearchingUpstream(bytes), query),
+            None => conclude(false),
+        }
+    }
+
+    /// The poll that follows `records`, unless the search has read too many `bytes`.
+    fn next_page(
+        &self,
+        side: RequestPurpose,
+        records: &[Record],
+        bytes: u64,
+    ) -> Option<PartitionQuery> {
+        let is_sample = self.seems_new || self.reads_singly;
+        let limit = if is_sample { MAX_SAMPLED_BYTES } else { MAX_SEARCHED_BYTES };
+        let next = records.last().filter(|_| bytes < limit)?.next_offset();
+        let messages = records.iter().flat_map(Record::messages);
+        let largest = messages.map(|it| it.payload.len() + it.user_headers.len()).max()?;
+        let fitting = MAX_COMPARED_BYTES / 4 / (largest as u64 + MESSAGE_OVERHEAD_BYTES);
+        let grown = 4 * records.iter().map(Record::count).sum::<u32>();
+        let count = if self.reads_singly { 1 } else { grown.min(fitting as u32).max(1) };
+        Some(PartitionQuery::new(side, PollFrom::Offset(next), count))
+    }
+}
+
+/// The offset at which `records` have one of the `wanted` messages.
+fn find_any(records: &[Record], wanted: &[LastMessage]) -> Option<u64> {
+    let is_wanted = |message: &MessageView<'_>| {
+        wanted
+            .iter()
+            .any(|it| it.fingerprint.id == message.id && it.fingerprint == fingerprint(message))
+    };
+    records.iter().flat_map(Record::messages).find(is_wanted).map(|message| message.offset)
 }
 
 fn identify(message: &MessageView<'_>) -> LastMessage {

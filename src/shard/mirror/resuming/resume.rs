@@ -651,6 +651,10 @@ impl Resume {
         {
             copy.report_lost_earlier_logs(ctx, end);
         }
+        let stands = |stop: &UnresolvedStop| follows_copy && stop.needs_operator(end, acked);
+        if let Some(stop) = self.unresolved_stop.clone().filter(stands) {
+            return self.apply_stop_policy(copy, stop, end);
+        }
         if copy.is_new_copy() {
             return self.begin_start_offset_search(copy, end);
         }
