@@ -53,6 +53,14 @@ impl OldCopyEnd {
     }
 }
 
+/// Whether the topic of `entry` has existed beside the oldest topic that its cluster still has.
+/// If not, the cluster may have lost all its data, and applications have only created some anew.
+pub(crate) fn was_outlived(entry: &FeedState, oldest_survivor: Option<u64>) -> bool {
+    let written_at = entry.last.map_or(0, |last| last.fingerprint.origin_timestamp);
+    let alive_at = entry.upstream_created_at.max(entry.downstream_created_at).max(written_at);
+    oldest_survivor.is_some_and(|created_at| created_at <= alive_at)
+}
+
 /// The destination offset after the last copy.
 pub(crate) fn copy_end(entry: &FeedState) -> u64 {
     entry.map().downstream(entry.position).unwrap_or(0)

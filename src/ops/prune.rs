@@ -13,6 +13,7 @@ use self::examine::{Candidate, PruneVerdict};
 use self::summary::PruneSummary;
 use super::clusters::{MirrorClusters, MirrorConnections};
 use super::exit::{CommandError, Exit};
+use super::old_copies::was_outlived;
 use super::operator::Operator;
 use super::verify::{self, SavedEntries};
 use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
@@ -47,9 +48,17 @@ pub(crate) fn prune(
     let copies = connections.run(async |both| {
         let examined = try_side_by_side(&candidates, async |it| it.examine(both).await).await?;
         let mut copies: Vec<_> = examined.into_iter().flatten().collect();
-        if request.topics.is_empty() && !copies.is_empty() && !has_survivor(both, &saved).await? {
-            let removable = copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable);
-            removable.for_each(|it| it.verdict = PruneVerdict::AllVanished);
+        if request.topics.is_empty() && !copies.is_empty() {
+            let oldest = oldest_survivor(both, &saved).await?;
+            for copy in copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
+                let own = saved.iter().find(|(topic, _)| topic.upstream == copy.candidate.original);
+                let is_outlived = own.map_or(oldest.is_some(), |(_, entries)| {
+                    entries.values().any(|entry| was_outlived(entry, oldest))
+                });
+                if !is_outlived {
+                    copy.verdict = PruneVerdict::AllVanished;
+                }
+            }
         }
         Ok::<_, AdminError>(copies)
     });
@@ -99,11 +108,14 @@ fn select(candidates: &mut Vec<Candidate>, request: &PruneRequest<'_>) -> Result
     Ok(())
 }
 
-/// Whether upstream still has any topic that was copied. If not, it may have lost its data.
-async fn has_survivor(clusters: &MirrorClusters, saved: &SavedEntries) -> Result<bool, AdminError> {
+/// The creation time of the oldest topic that was copied, and that upstream still has.
+async fn oldest_survivor(
+    clusters: &MirrorClusters,
+    saved: &SavedEntries,
+) -> Result<Option<u64>, AdminError> {
     let survivals = try_side_by_side(saved, async |(topic, entries)| {
         let created_at = clusters.up.topic(&topic.upstream).await?.map(|info| info.created_at);
-        Ok(entries.values().any(|entry| Some(entry.upstream_created_at) == created_at))
+        Ok(created_at.filter(|at| entries.values().any(|entry| entry.upstream_created_at == *at)))
     });
-    Ok(survivals.await?.contains(&true))
+    Ok(survivals.await?.into_iter().flatten().min())
 }

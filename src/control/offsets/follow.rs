@@ -10,7 +10,7 @@ use super::group::{GroupSync, IfAhead, WantedOffset};
 use super::pass::PassInterruption;
 use super::receipts::{OffsetKey, Offsets, Receipts};
 use crate::admin_client::{AdminError, ClusterAdmin};
-use crate::batch::TopicName;
+use crate::batch::{TopicName, target};
 use crate::iggy_wire::management::{Call, Consumer};
 
 /// The pause before upstream is asked again about something that it does not show.
@@ -48,7 +48,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
     }
 
     /// Deletes a group that upstream does not have, if nobody else has written it. Returns whether
-    /// it is gone, or would be after a real pass.
+    /// it needs no report, because it is gone or harmless, or would be after a real pass.
     pub async fn follow_deletion(&self) -> Result<bool, PassInterruption> {
         let pass = self.pass;
         let is_kept = pass.rules.if_ahead(&self.report.consumer) == IfAhead::Keep;
@@ -61,7 +61,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         if originals.iter().any(|it| *it.name == *group) || !self.is_only_synced().await? {
             return Ok(false);
         }
-        if pass.rules.is_dry {
+        if pass.rules.is_dry || self.is_in_earlier_history().await? {
             return Ok(true);
         }
         // The request is sent only once, because a consumer may join before a second attempt.
@@ -74,6 +74,24 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         pass.request(delete).await?;
         pass.delete_receipts(&self.topic.downstream, &self.receipts.names()).await?;
         Ok(true)
+    }
+
+    /// Whether the group has offsets, and all of them precede upstream's present logs. It then
+    /// skips none of their messages, and holds the only offsets left if upstream has lost its data.
+    async fn is_in_earlier_history(&self) -> Result<bool, PassInterruption> {
+        let partitions = self.pass.scope.copies.borrow().partitions(self.topic);
+        let start = |partition: u32| {
+            let (_, copied) = partitions.iter().find(|(id, _)| *id == partition)?;
+            copied.as_ref()?.map.pieces().first().map(target)
+        };
+        let ids = 0..self.copy.partitions_count;
+        let keys = Vec::from_iter(
+            ids.clone().map(|partition| OffsetKey { partition, is_external: false }),
+        );
+        let stored = ids.zip(self.read_offsets(&keys).await?);
+        let is_earlier =
+            Vec::from_iter(stored.filter_map(|(id, offset)| Some(offset? < start(id)?)));
+        Ok(!is_earlier.is_empty() && !is_earlier.contains(&false))
     }
 
     /// Whether the consumer has no members at the destination, and receipts explain its offsets in

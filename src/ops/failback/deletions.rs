@@ -121,12 +121,21 @@ impl ReversedTopic<'_> {
         self.outcomes.iter().any(|(_, old)| Some(old.upstream_created_at) == created_at)
     }
 
+    /// Whether the old primary lacks copied messages, as after a restore from a backup. It may then
+    /// have lost a partition in the same way.
+    fn is_behind_copy(&self) -> bool {
+        self.outcomes.iter().any(|(_, old)| {
+            let row = self.original.as_ref().and_then(|info| info.partition(old.partition));
+            old.position > 1 && row.is_some_and(|row| row.end() < old.position)
+        })
+    }
+
     /// How a partition of a topic that was not deleted has lost messages, and where those end in
     /// the copy.
     fn deleted_part(&self, old: &FeedState) -> (DeletionKind, u64) {
         let survivor = self.original.as_ref().filter(|_| self.has_survived());
         match survivor.map(|info| info.partition(old.partition)) {
-            Some(None) => (DeletionKind::Partition, copy_end(old)),
+            Some(None) if !self.is_behind_copy() => (DeletionKind::Partition, copy_end(old)),
             // A feed cannot tell the purge of a sole message from retention.
             Some(Some(row)) if row.end() == 0 && old.position == 1 => {
                 (DeletionKind::History, copy_end(old))
@@ -166,9 +175,12 @@ impl DeletionSearch<'_> {
         all.control.starts.retain(|topic, _| !is_retirement(topic));
         let topics = self.reversed_topics().await?;
         // A cluster that has none of its topics left has lost its data.
-        let has_survivors = topics.iter().any(ReversedTopic::has_survived);
+        let survivors = topics.iter().filter(|topic| topic.has_survived());
+        let oldest = survivors.filter_map(|topic| Some(topic.original.as_ref()?.created_at)).min();
         let examined = try_side_by_side(&topics, async |topic| {
-            let is_deleted = has_survivors && self.was_deleted(topic).await?;
+            let is_outlived =
+                topic.outcomes.iter().any(|(_, old)| old_copies::was_outlived(old, oldest));
+            let is_deleted = is_outlived && self.was_deleted(topic).await?;
             let deletions = self.read_deletions(topic, is_deleted).await?;
             Ok((topic.leftover(&deletions, is_deleted), deletions))
         });

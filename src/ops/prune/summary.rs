@@ -27,7 +27,7 @@ impl PruneVerdict {
                 Some("it has messages that this mirror is not known to have written")
             }
             PruneVerdict::AllVanished => Some(
-                "upstream has none of the mirrored topics, so it may have lost its data; if the \
+                "upstream has no mirrored topic of that time, so it may have lost its data; if the \
                  topic was deleted on purpose, name it with --topic",
             ),
         }

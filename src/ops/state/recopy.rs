@@ -246,8 +246,7 @@ impl TopicRecopy {
         let cause = |id: u32| state.stops.get(&(self.topic.clone(), Some(id)))?.cause;
         let is_lost = |id| cause(id) == Some(StopCause::DestinationLost);
         if self.orders.keys().copied().any(is_lost) {
-            let has_diverged = |id| matches!(cause(id), Some(StopCause::Diverged(_)));
-            self.orders.retain(|id, _| is_lost(*id) || has_diverged(*id));
+            self.orders.retain(|id, _| state.stops.contains_key(&(self.topic.clone(), Some(*id))));
             self.entries.retain(|entry| self.orders.contains_key(&entry.partition));
         }
         self.orders.values_mut().for_each(|order| *order = Recopy::IntoEmpty);

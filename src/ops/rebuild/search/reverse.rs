@@ -57,6 +57,9 @@ pub(crate) fn reversed(old: &FeedState, now: u64) -> FeedState {
     // These gaps are the messages that an earlier cutover has stranded. That loss was reported
     // then, so it is not counted again.
     (entry.counters.gaps, entry.counters.gap_messages) = (0, 0);
+    // `prune` compares this count with the destination's length, which has no earlier history.
+    let shared = old_map.shared(old.position).map(|range| range.len).sum();
+    entry.counters.messages = entry.counters.messages.min(shared);
     let last = old.last.and_then(|last| {
         let offset = old_map.downstream(last.offset).filter(|offset| *offset < position)?;
         Some(LastMessage { offset, ..last })
