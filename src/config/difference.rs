@@ -50,6 +50,13 @@ impl ConfigDifference {
             if changed.is_empty() {
                 changed.extend(indirect(old, new, source));
             }
+            // A default that is spelled out changes the digest that the members of a group compare.
+            if changed.is_empty()
+                && difference.fixed.is_empty()
+                && old.source_digest(source) != new.source_digest(source)
+            {
+                changed.push(format!("sources.{source}"));
+            }
             if changed.is_empty() {
                 difference.unchanged.push(source.clone());
             } else {
@@ -167,6 +174,14 @@ mapping = { one = { stream = "r", topic = "one" } }
         ] {
             assert_eq!(after(old, new), same, "{new}");
         }
+    }
+
+    #[test]
+    fn a_shared_source_restarts_if_only_its_digest_changes() {
+        let old = parse(FILE, "one");
+        let mut new = old.clone();
+        new.settings.public_digests.insert("copy".into(), "other".into());
+        assert_eq!(changed(&ConfigDifference::between(&old, &new)), "copy: [sources.copy]");
     }
 
     #[test]
