@@ -323,12 +323,14 @@ impl UpstreamHistory {
         let delay = if ctx.draining { Duration::ZERO } else { self.rename_delay() };
         while let Some(log) = self.later_logs.take_lost(ctx.now.mono, &self.renamed_topics, delay) {
             let cause = "upstream began another log, and removed it before its copy had begun";
-            // After a crash, a later log of the same topic has copied messages too.
-            let (kind, code) =
-                match log.topic_created_at == checkpoint.state_entry().upstream_created_at {
-                    true => (LossKind::Suspected, "possible_gap"),
-                    false => (LossKind::Skipped, "gap"),
-                };
+            // The same topic after a crash has copied messages too, and so has one that returns.
+            let entry = checkpoint.state_entry();
+            let is_new = entry.epoch == 0 && log.topic_created_at != entry.upstream_created_at;
+            let (kind, code) = if is_new {
+                (LossKind::Skipped, "gap")
+            } else {
+                (LossKind::Suspected, "possible_gap")
+            };
             checkpoint.report_loss(ctx, kind, code, log.message_count, cause);
         }
         ctx.request_turn_at(self.later_logs.has_ended_logs().then_some(ctx.now.mono + delay));

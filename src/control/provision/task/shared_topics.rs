@@ -115,7 +115,12 @@ impl MirrorTask {
         }
         for ((name, partition), record) in partitions.unfound() {
             let is_removed = machine.listed(name).is_some_and(|it| it.partitions <= *partition);
-            let Some(topic) = machine.topics.get_mut(name).filter(|_| is_removed) else { continue };
+            // After a failback, a skipped copy may have a start of the former direction.
+            let is_obsolete =
+                is_removed || (record.entry().is_none() && machine.rounds.is_skipped(name));
+            let Some(topic) = machine.topics.get_mut(name).filter(|_| is_obsolete) else {
+                continue;
+            };
             match record.entry() {
                 Some(entry) if topic.added.insert(*partition) => {
                     let feed = topic.add(
