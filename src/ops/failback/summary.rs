@@ -126,6 +126,20 @@ impl FailbackSummary {
                 first.name(),
             ));
         }
+        let mut unshared = outcomes.iter().filter_map(|it| {
+            let gap = it.entry.as_ref()?.gaps.first().filter(|_| it.replaced.is_some())?;
+            Some((it, gap))
+        });
+        if let Some((first, gap)) = unshared.next() {
+            self.warnings.push(format!(
+                "in {} partitions only the new primary has some earlier messages, such as offsets \
+                 {} to {} of {}; they are not copied back, and `tidegate tail` can save them",
+                1 + unshared.count(),
+                gap.first,
+                gap.last,
+                first.name()
+            ));
+        }
         let mut refused = outcomes.iter().filter(|it| it.is_refused() && !it.is_missing_upstream);
         if let Some(first) = refused.next() {
             let why = format!(
