@@ -129,11 +129,12 @@ impl LongPolls {
         }
     }
 
-    /// Cancels one long poll on this socket, so that the server, which limits its concurrent polls,
-    /// has room for an ordinary one.
+    /// Cancels one long poll so that the server, which limits its concurrent polls, has room
+    /// for an ordinary one. A long poll on this socket is preferred.
     pub fn cancel_one_to_make_room(&mut self, socket: SocketId, pool: &mut SocketPool) {
-        let mut fetches = self.fetches.iter();
-        if let Some((&id, _)) = fetches.find(|(_, fetch)| fetch.primary.socket == socket) {
+        // A server may count the polls of a session at all of its nodes together.
+        let nearest = self.fetches.iter().min_by_key(|(_, fetch)| fetch.primary.socket != socket);
+        if let Some((&id, _)) = nearest {
             self.finish(id, Err(Failure::Refused(ServerError::TOO_MANY_POLLS)), pool);
         }
     }

@@ -818,6 +818,10 @@ impl Feed {
     /// says why the topic was not created.
     pub fn handle_destination_recreated(&mut self, ctx: &mut Ctx<'_>, refusal: Option<String>) {
         if self.stage == FeedStage::Recreating {
+            if refusal.is_none() {
+                // A follower may lack the new topic for a moment.
+                self.resume.restart_grace_periods();
+            }
             let retry = |why| FeedTransition::RetryLater(reason::WAITING_DESTINATION, why);
             self.apply_transition(ctx, Break(refusal.map_or(FeedTransition::ResumeAgain, retry)));
         }
