@@ -37,10 +37,22 @@ fn a_rewind_and_a_deletion_are_followed_wherever_the_last_pass_has_ended() {
             assert_eq!(servers.g(Side::Downstream).offset, Some(expected));
             assert_eq!(servers.groups[1].len(), 2, "the group and one receipt");
         }
+        servers.g(Side::Upstream).offset = Some(1);
+        servers.follow();
         servers.groups[0].clear();
         servers.follow_with(moment, |_, _, _| None);
         assert!(servers.follow().orphans.is_empty() && servers.groups[1].is_empty());
     }
+}
+
+#[test]
+fn a_deleted_group_keeps_offsets_that_precede_the_present_log() {
+    let mut servers = Servers::followed();
+    servers.g(Side::Upstream).offset = None;
+    servers.follow();
+    servers.groups[0].clear();
+    assert!(servers.follow().orphans.is_empty());
+    assert_eq!(servers.g(Side::Downstream).offset, Some(9));
 }
 
 #[test]

@@ -178,7 +178,11 @@ fn feeds_hear_of_a_rename_first_unless_the_new_copy_skips_their_backlog() {
     for (keys, expected) in [("", &told[..]), (LATEST, &told[1..]), (both.as_str(), &told[..])] {
         let mut mirror = Mirror::start(keys, &saved(), &ControlState::default());
         mirror.show(Some(("u", topic(10, &[20, 10]))));
-        assert_eq!(mirror.events(), expected, "{keys}");
+        let mut events = mirror.events();
+        if expected.len() == told.len() {
+            assert_eq!(events.remove(1), MirrorEvent::EndAfterRename { created_at: 10, end: 20 });
+        }
+        assert_eq!(events, expected, "{keys}");
         let lasting = mirror.machine.lasting_events(0).filter(|event| told.contains(event));
         assert_eq!(lasting.collect::<Vec<_>>(), expected, "{keys}");
     }
