@@ -8,6 +8,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, prometheus_text, text};
@@ -15,6 +16,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
+use super::DROPPED_LOG_LINES;
 use super::ledger::Totals;
 use super::metric_writer::{CounterFamily, MetricWriter};
 use super::overview::{FeedView, Overview, ShardView, SourceOverview};
@@ -276,6 +278,9 @@ fn reasons_of(source: &SourceOverview) -> Vec<([(&'static str, &str); 2], u64)> 
 }
 
 pub(super) fn encode_usage(process: &ProcessUsage, out: &mut MetricWriter<'_>) -> fmt::Result {
+    let dropped = DROPPED_LOG_LINES.load(Ordering::Relaxed) as f64;
+    let help = "Log lines dropped because standard error did not take them";
+    out.plain_counter("tidegate_log_lines_dropped", help, dropped)?;
     if let Some(bytes) = process.resident_bytes {
         out.plain_gauge("process_resident_memory_bytes", "Resident memory", bytes)?;
     }

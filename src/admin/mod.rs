@@ -53,6 +53,7 @@ pub use ledger::{Change, Rates, Totals};
 pub use metrics::{Exposition, TextFormat};
 pub(crate) use overview::DaemonFacts;
 pub use overview::{FeedView, ShardView};
+pub(crate) use process::DROPPED_LOG_LINES;
 pub use process::ProcessUsage;
 pub(crate) use reloads::Reloads;
 pub use report::{Liveness, Readiness, StatusReport};

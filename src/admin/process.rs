@@ -2,6 +2,10 @@
 //! from the metrics, not reported as zero.
 
 use std::fs;
+use std::sync::atomic::AtomicU64;
+
+/// The log lines that standard error did not take.
+pub(crate) static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// `USER_HZ`, part of the kernel's interface on every architecture this program runs on.
 const TICKS_PER_SECOND: f64 = 100.0;

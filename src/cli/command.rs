@@ -1,6 +1,7 @@
 //! Defines the subcommands of `tidegate`, and calls the one that the command line names.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -108,11 +109,15 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     let Program { log_level, command } = Program::from_arg_matches(matches)?;
     let (level, matches) = (log_level.as_deref(), innermost(matches));
     let json = matches!(matches.try_get_one("json"), Ok(Some(true)));
-    // The daemon logs as its configuration says, and a plug-in's host first detaches.
-    let usual_level = if matches!(command, TopLevelCommand::Gateway(_)) { "info" } else { "warn" };
-    if !matches!(command, TopLevelCommand::Run(_) | TopLevelCommand::PluginHost(_))
-        && let Err(error) = log::init(json.then_some(LogFormat::Json), level.unwrap_or(usual_level))
-    {
+    let logging = match command {
+        // The daemon logs as its configuration says, and a plug-in's host first detaches.
+        TopLevelCommand::Run(_) | TopLevelCommand::PluginHost(_) => Ok(()),
+        TopLevelCommand::Gateway(_) => {
+            log::init_queued(None, level.unwrap_or("info"), Duration::ZERO)
+        }
+        _ => log::init(json.then_some(LogFormat::Json), level.unwrap_or("warn")),
+    };
+    if let Err(error) = logging {
         let is_report = !matches!(command, TopLevelCommand::Tail(_));
         return Ok(report::fail(json && is_report, Exit::Usage, &error));
     }
@@ -148,7 +153,8 @@ fn serve(level: Option<&str>, args: &run::DaemonArgs) -> Exit {
         Ok(plan) => plan,
         Err(errors) => return report::fail_config(false, &errors),
     };
-    match log::init(plan.daemon.log_format, level.unwrap_or(&plan.daemon.log_level)) {
+    let level = level.unwrap_or(&plan.daemon.log_level);
+    match log::init_queued(plan.daemon.log_format, level, Duration::ZERO) {
         Ok(()) => run::serve(plan, args),
         Err(error) => report::fail(false, Exit::Usage, &error),
     }

@@ -23,6 +23,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, Registry};
 
+use super::log_queue;
 use crate::config::LogFormat;
 use crate::ops::text::utc;
 use crate::time::{Millis, Now, UnixMicros};
@@ -39,6 +40,25 @@ const REMEMBERED: usize = 4096;
 
 /// Starts logging for the whole process. `level` as in `[daemon]`, already checked.
 pub fn init(format: Option<LogFormat>, level: &str) -> Result<(), String> {
+    init_with(format, level, std::io::stderr)
+}
+
+/// As [`init`], for a process that must go on while nobody reads its log. See
+/// [`log_queue::start`] for `line_wait`.
+pub(super) fn init_queued(
+    format: Option<LogFormat>,
+    level: &str,
+    line_wait: Duration,
+) -> Result<(), String> {
+    let queue = log_queue::start(line_wait)
+        .map_err(|error| format!("cannot start the thread of the log: {error}"))?;
+    init_with(format, level, move || queue)
+}
+
+fn init_with<W>(format: Option<LogFormat>, level: &str, writer: W) -> Result<(), String>
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
     let filter: Targets = level.parse().map_err(|error| format!("log level {level:?}: {error}"))?;
     let terminal = std::io::stderr().is_terminal();
     let format = format.unwrap_or(if terminal { LogFormat::Text } else { LogFormat::Json });
@@ -49,7 +69,7 @@ pub fn init(format: Option<LogFormat>, level: &str) -> Result<(), String> {
         let wall = u64::try_from(wall.as_micros()).unwrap_or(u64::MAX);
         Now { mono: Millis(mono), wall: UnixMicros(wall) }
     };
-    let layer = layer(format, terminal, std::io::stderr, clock).with_filter(filter);
+    let layer = layer(format, terminal, writer, clock).with_filter(filter);
     tracing::subscriber::set_global_default(Registry::default().with(layer))
         .map_err(|error| error.to_string())
 }

@@ -18,6 +18,7 @@ mod gateway;
 mod help;
 mod iggy_connectors;
 pub mod log;
+mod log_queue;
 pub mod loopback;
 mod manual;
 #[cfg(test)]
@@ -59,7 +60,9 @@ pub fn main() -> ExitCode {
 /// Runs a command line; the first item is the program's name.
 pub fn main_with(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    match parse(&arguments).and_then(|matches| command::run(&matches)) {
+    let outcome = parse(&arguments).and_then(|matches| command::run(&matches));
+    log_queue::finish();
+    match outcome {
         Ok(exit) => exit.into(),
         Err(error) => usage(&error, command::reports_errors_as_json(&arguments)).into(),
     }

@@ -6,12 +6,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "a thread of its own keeps the deadline")]
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::sync::{Once, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 use std::{io, panic, process};
 
-use super::Exit;
+use super::{Exit, log_queue};
 use crate::shard::driver::signals::{StopWaker, Stopper};
 
 /// The time in which a command can clean up, and a daemon can end after its drain.
@@ -33,7 +34,13 @@ pub(super) fn supervise() {
     INSTALLED.call_once(|| {
         let report = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            report(info);
+            match log_queue::running() {
+                // The standard report would block while nobody reads standard error.
+                Some(queue) => queue.push(describe(info).as_bytes()),
+                None => report(info),
+            }
+            // A panic that cannot unwind aborts the process as soon as this returns.
+            log_queue::finish();
             handle_panic(info.location());
         }));
     });
@@ -53,6 +60,16 @@ pub(super) fn supervise_daemon(drain_timeout: Duration) -> io::Result<StopWaker>
 /// Describes the first panic, if there was one.
 pub(super) fn first() -> Option<&'static str> {
     FIRST.get().map(String::as_str)
+}
+
+fn describe(info: &panic::PanicHookInfo<'_>) -> String {
+    let thread = thread::current();
+    let name = thread.name().unwrap_or("<unnamed>");
+    let backtrace = Backtrace::capture();
+    match backtrace.status() {
+        BacktraceStatus::Captured => format!("thread '{name}' {info}\n{backtrace}"),
+        _ => format!("thread '{name}' {info}\n"),
+    }
 }
 
 fn handle_panic(place: Option<&panic::Location<'_>>) {

@@ -10,6 +10,9 @@ use super::Exit;
 use super::{log, report};
 use crate::shard::driver::plugin::{detach, serve};
 
+/// A plug-in may crash right after the line that says why, so it briefly waits for each write.
+const LOG_LINE_WAIT: Duration = Duration::from_millis(200);
+
 /// Arguments of `tidegate plugin-host`, which only the daemon runs.
 #[derive(Debug, Args)]
 pub(super) struct HostArgs {
@@ -29,7 +32,7 @@ pub(super) struct HostArgs {
 pub(super) fn host(args: &HostArgs, level: Option<&str>) -> Exit {
     let socket = detach(&args.avoid_cpu);
     let idle_timeout = args.idle_timeout_ms.map(Duration::from_millis);
-    if let Err(error) = log::init(None, level.unwrap_or("warn")) {
+    if let Err(error) = log::init_queued(None, level.unwrap_or("warn"), LOG_LINE_WAIT) {
         return report::fail(false, Exit::Usage, &error);
     }
     match socket.and_then(|socket| serve(socket, &args.path, args.iggy, idle_timeout)) {

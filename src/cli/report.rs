@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use serde_json::{Value, json};
 
-use super::Exit;
+use super::{Exit, log_queue};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::finding::*;
@@ -41,6 +41,8 @@ fn without_config(text: &str, path: &str) -> String {
 pub fn fail(json: bool, exit: Exit, message: &str) -> Exit {
     if json {
         out(&error_json(exit, message, Vec::new()).to_string());
+    } else if let Some(queue) = log_queue::running() {
+        queue.push(format!("error: {}\n", printable(message)).as_bytes());
     } else {
         complain(&format!("error: {message}"));
     }

@@ -4,6 +4,7 @@ mod dead_letters;
 mod delivery;
 mod endpoints;
 mod limits;
+mod log;
 mod outcomes;
 mod requests;
 mod routing;
