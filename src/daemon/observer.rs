@@ -18,7 +18,7 @@ use crate::shard::driver::clock::wall;
 use crate::shard::snapshot::{ShardStatus, SourceFinding};
 use crate::status::advice::Advisor;
 use crate::status::reload::ReloadReport;
-use crate::status::{Condition, reason};
+use crate::status::{Condition, Status, reason};
 
 /// The module that log lines name. Operators select it in `log_level`, so it must not change.
 const LOG_TARGET: &str = "tidegate::cli::observer";
@@ -75,11 +75,30 @@ impl Observer {
         }
         self.announcer.log_changes(&shards, &findings);
         self.cache.update(shards, findings);
+        self.publish_webhook_readiness();
         self.recorder.update(&self.cache.overview(), self.cache.now(), self.draining.get());
         if let Some(notifier) = &mut self.notifier {
             notifier.update(&self.cache.overview(), self.cache.now(), self.draining.get());
         }
     }
+
+    fn publish_webhook_readiness(&self) {
+        let view = self.cache.overview();
+        let now = self.cache.now().mono;
+        let is_serving = !self.draining.get() && view.shards.iter().all(|shard| shard.is_live(now));
+        for source in &view.sources {
+            if let Some(requests) = view.info.requests.get(&source.info.key) {
+                requests.set_ready(is_serving && takes_webhooks(&source.condition));
+            }
+        }
+    }
+}
+
+/// A topic that is missing or failing does not count. It affects every daemon alike, so a load
+/// balancer would cut off the requests for all other topics too.
+fn takes_webhooks(condition: &Condition) -> bool {
+    let of_one_topic = [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code];
+    condition.status == Status::Running || of_one_topic.contains(&condition.reason)
 }
 
 impl ReloadObserver for Observer {

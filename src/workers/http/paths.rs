@@ -121,8 +121,21 @@ impl EndpointPaths {
         }
     }
 
+    /// The reply to a GET or HEAD of `path`, if that is the path of a probe.
+    pub fn probe(&self, path: &str) -> Option<Response> {
+        let is_ready = match path {
+            "/health" => return self.health(),
+            "/readyz" => self.sources.values().all(|source| source.endpoint.counts.is_ready()),
+            _ => self.sources.get(path.strip_prefix("/readyz/")?)?.endpoint.counts.is_ready(),
+        };
+        Some(match is_ready {
+            true => reply::healthy(),
+            false => Rejection::unavailable("a source cannot deliver").into_response(),
+        })
+    }
+
     /// The reply to `GET /health`, which exists if a source has `iggy_api`.
-    pub fn health(&self) -> Option<Response> {
+    fn health(&self) -> Option<Response> {
         let mut sources = self.sources.values().filter(|it| it.endpoint.plan.iggy_api).peekable();
         sources.peek()?;
         Some(match sources.any(|source| source.is_serving) {

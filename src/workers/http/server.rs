@@ -240,10 +240,9 @@ impl WebhookServer {
     ) -> Result<Response, Infallible> {
         let (head, body) = request.into_parts();
         let mut unread = Some(body).filter(|body| !body.is_end_stream());
-        let is_probe =
-            matches!(head.method, Method::GET | Method::HEAD) && head.uri.path() == "/health";
+        let may_be_probe = matches!(head.method, Method::GET | Method::HEAD);
         let sends = !head.method.is_safe();
-        let health = is_probe.then(|| self.paths.borrow().health()).flatten();
+        let health = may_be_probe.then(|| self.paths.borrow().probe(head.uri.path())).flatten();
         let found = self.find(head.uri.path(), connection).await;
         let endpoint = found.as_ref().ok().filter(|_| health.is_none()).cloned();
         let outcome = match (health, found) {

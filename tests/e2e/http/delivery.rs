@@ -146,3 +146,29 @@ fn a_topic_that_acks_from_memory_is_named_and_its_loss_is_found_after_a_restart(
     assert_eq!(rig.run(&["acknowledge", "hooks"]).0, 0);
     assert!(!rig.run(&["status"]).1.contains("1 lost"));
 }
+
+#[test]
+fn the_webhook_port_tells_a_load_balancer_whether_its_sources_can_deliver() {
+    let rig = Rig::new(BOUND);
+    let keys = format!("{BOUND}token = \"t0ken\"");
+    rig.configure(&[("hooks", "/events", &keys), ("other", "/other", &keys)]);
+    let daemon = rig.start();
+    let await_probe = |path: &str, status: u16| {
+        eventually(limit(), &format!("{status} at {path}"), || {
+            let mut sender = rig.connect();
+            sender.send(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n")).unwrap();
+            when(sender.reply().unwrap().status == status)
+        });
+    };
+    await_probe("/readyz", 200);
+    await_probe("/readyz/unknown", 404);
+    rig.broker.stop();
+    await_probe("/readyz", 503);
+    rig.broker.start().unwrap();
+    await_probe("/readyz", 200);
+    assert_eq!(daemon.order("/sources/other/pause").unwrap().0, 200);
+    await_probe("/readyz/other", 503);
+    await_probe("/readyz", 503);
+    await_probe("/readyz/hooks", 200);
+    assert!(!daemon.get("/status").unwrap().1.contains("http_503"), "a probe is no refusal");
+}
