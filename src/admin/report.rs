@@ -161,6 +161,8 @@ struct TotalsReport {
     #[serde(flatten)]
     lag: LagReport,
     lag_as_of: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pending_topics_since: Option<String>,
     #[serde(flatten)]
     loss: LossReport,
     messages: u64,
@@ -382,6 +384,7 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
         lag_messages: source.lag_messages(),
         lag,
         lag_as_of: source.lag_as_of.map(rfc3339),
+        pending_topics_since: source.unstarted.pending_since.map(|since| rfc3339(since.0)),
         loss: LossReport::of(source.failover_loss, now.wall),
         messages: totals.messages,
         bytes: totals.bytes,

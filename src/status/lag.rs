@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::time::UnixMicros;
+
 /// A shorter backlog has no rates yet. Every busy feed has one now and then.
 pub(crate) const MIN_RATE_SPAN: Duration = Duration::from_secs(2);
 
@@ -35,6 +37,8 @@ pub(crate) struct UnstartedLag {
     pub is_unconfirmed: bool,
     /// The listed topics that upstream does not have yet. A failover would lose nothing of them.
     pub awaited_topics: usize,
+    /// When the oldest of the new, empty topics was found whose copies are yet to be created.
+    pub pending_since: Option<UnixMicros>,
     /// The partitions of deleted topics, whose feeds status leaves out.
     pub retired_partitions: usize,
 }

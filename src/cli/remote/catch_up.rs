@@ -53,6 +53,8 @@ struct Tracker {
     steady: Option<(Duration, (usize, Option<Units>))>,
     /// An end of the WAL that is newer than the start of the wait, and when it was seen.
     wal_mark: Option<(Duration, Lsn)>,
+    /// When the lag was first newer than the start of the wait.
+    fresh_since: Option<Duration>,
 }
 
 impl CatchUp {
@@ -123,13 +125,16 @@ impl Tracker {
             Unit::Messages | Unit::FileBytes | Unit::Rows => lag.amount == Some(0),
         };
         let snapshots = Snapshots::unfinished(source);
-        let is_caught_up = is_fresh && has_no_lag && snapshots.is_none() && now >= since + SETTLE;
+        let lacks_topics = is_fresh && self.lacks_topics(now, report, source);
+        let is_complete = has_no_lag && snapshots.is_none() && !lacks_topics;
+        let is_caught_up = is_fresh && is_complete && now >= since + SETTLE;
         let falls_by = lag.known().and_then(|amount| self.net_rate(now, amount));
         let outlook = match (lag.known(), falls_by) {
             _ if is_caught_up => "caught up".to_owned(),
             _ if is_stuck => "a shard is stuck; restart the daemon".to_owned(),
             _ if !runs => source.condition.to_string(),
             _ if snapshots.is_some() => snapshots.map(Snapshots::summary).unwrap_or_default(),
+            (Some(0), _) if lacks_topics => "waiting for the copies of empty topics".to_owned(),
             (None | Some(0), _) => "waiting for upstream to confirm its end".to_owned(),
             (Some(_), None) => "measuring the rate".to_owned(),
             (Some(amount), Some(rate)) => outlook(unit, amount, rate, &source.condition.detail),
@@ -139,6 +144,15 @@ impl Tracker {
         let fraction = if is_caught_up { 1.0 } else { done.min(0.99) };
         let line = format!("{}: lag {lag}, {outlook}", source.key);
         CatchUpProgress { is_caught_up, fraction, line }
+    }
+
+    /// Whether the destination may lack an empty topic that upstream had when the wait began. The
+    /// daemon has found all of those by its first fresh lag, so later topics do not delay the end.
+    fn lacks_topics(&mut self, now: Duration, report: &Report, source: &Source) -> bool {
+        let fresh_since = *self.fresh_since.get_or_insert(now);
+        let Some(since) = &source.totals.pending_topics_since else { return false };
+        let found_at = now.saturating_sub(report.age(since).unwrap_or_default());
+        found_at <= fresh_since + SETTLE
     }
 
     fn reaches_wal_mark(&mut self, now: Duration, source: &Source, is_fresh: bool) -> bool {
@@ -182,7 +196,7 @@ fn outlook(unit: Unit, amount: u64, falls_by: f64, detail: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::fixture::{capture, mirror, report, set, snapshotting, source};
+    use super::super::fixture::{ago, capture, mirror, report, set, snapshotting, source};
     use super::*;
 
     fn feed(wait: &mut CatchUp, second: u64, report: &Report) -> Result<CatchUpProgress, Error> {
@@ -207,6 +221,17 @@ mod tests {
         let polled = |age| source("rows", "postgres_poll", age);
         assert_eq!(caught_up_at(|_| polled(None)), None);
         assert_eq!(caught_up_at(|at| polled(Some((at + 1) % 50))), Some(49), "a long interval");
+    }
+
+    #[test]
+    fn only_the_empty_topics_from_before_the_wait_must_have_copies() {
+        let pending_for = |seconds: Option<u64>| {
+            let mut source = mirror(&[Some(0)], Some(0));
+            source["totals"]["pending_topics_since"] = json!(seconds.map(ago));
+            source
+        };
+        assert_eq!(caught_up_at(|at| pending_for((at < 10).then_some(at))), Some(10));
+        assert_eq!(caught_up_at(|_| pending_for(Some(10))), Some(14), "ever new topics");
     }
 
     #[test]

@@ -197,6 +197,7 @@ pub(super) struct Totals {
     /// The outer `None` means an older daemon, which lacks the field.
     #[serde(deserialize_with = "present")]
     pub lag_as_of: Option<Option<Text>>,
+    pub pending_topics_since: Option<Text>,
     /// The outer `None` means an older daemon here too.
     #[serde(deserialize_with = "present")]
     pub failover_loss_seconds: Option<Option<f64>>,

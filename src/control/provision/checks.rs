@@ -63,14 +63,20 @@ impl TopicChecks {
     }
 }
 
+/// The wait of a new, empty topic for the mark that would show it to be a copy.
+struct MarkWait {
+    since: UnixMicros,
+    seen_empty_at: UnixMicros,
+}
+
 /// What the checks of all topics share.
 pub(super) struct Checks {
     plan: Arc<MirrorPlan>,
     sync_topic_options: Option<bool>,
     /// Whether the feeds continue with a topic that has replaced theirs.
     copies_successors: bool,
-    /// When each topic was last seen empty that has waited for a mark and has no feeds yet.
-    held: BTreeMap<TopicPlan, UnixMicros>,
+    /// The topics that have waited for a mark and have no feeds yet.
+    held: BTreeMap<TopicPlan, MarkWait>,
     skipped: TopicNotes,
     /// The copies of deleted topics that a failback has left upstream, while nobody writes to them.
     unused: BTreeSet<TopicPlan>,
@@ -107,7 +113,12 @@ impl Checks {
 
     /// A message that was appended before this time is in no topic that waits for a mark.
     pub fn held_as_of(&self) -> Option<UnixMicros> {
-        self.held.values().min().copied()
+        self.held.values().map(|wait| wait.seen_empty_at).min()
+    }
+
+    /// When the longest of the current waits for a mark began.
+    pub fn held_since(&self) -> Option<UnixMicros> {
+        self.held.values().map(|wait| wait.since).min()
     }
 
     /// Upstream lacks the topic, so there is nothing to report about it.
@@ -146,7 +157,8 @@ impl Checks {
     ) -> CheckOutcome {
         let next_round = now.mono + self.plan.discovery_interval;
         if let Some(until) = self.unmarked_until(now, topic) {
-            self.held.insert(topic.name.clone(), now.wall);
+            let since = self.held.get(&topic.name).map_or(now.wall, |wait| wait.since);
+            self.held.insert(topic.name.clone(), MarkWait { since, seen_empty_at: now.wall });
             return CheckOutcome::Wait(until.min(next_round), reason::RUNNING, String::new());
         }
         let is_reversed = topic.is_reversed();

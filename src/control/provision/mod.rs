@@ -352,6 +352,11 @@ impl Provisioner {
         Some(held.map_or(listed_at, |held| held.min(listed_at)))
     }
 
+    /// When the oldest of the new, empty topics was found whose copies are yet to be created.
+    pub(crate) fn pending_topics_since(&self) -> Option<UnixMicros> {
+        self.rounds.checks.as_ref()?.held_since()
+    }
+
     pub(crate) fn has_empty_streams(&self) -> bool {
         self.discovery.as_ref().is_some_and(Discovery::has_empty_streams)
     }

@@ -458,6 +458,7 @@ impl MirrorTask {
             unstarted.is_unconfirmed = true;
             status.add_discovery_time(&self.plan.key, None);
         }
+        unstarted.pending_since = machine.pending_topics_since();
         unstarted.awaited_topics = machine.awaited_topic_count();
         unstarted.retired_partitions = self.retired_unit_count(control, machine, &feeds);
         status.unstarted.insert(self.plan.key.clone(), (now.mono, unstarted));

@@ -204,3 +204,15 @@ fn deleting_a_copied_topic_keeps_the_source_running_unless_all_topics_vanish() {
     it.rig.pair.up.delete_topic(&kept);
     assert!(text(&finding(&daemon, "waiting_upstream")["detail"]).contains("lists no topic"));
 }
+
+#[test]
+fn a_mirror_has_not_caught_up_until_its_empty_topics_exist() {
+    let mut it = Patterns::new(&["a"]);
+    it.rig.set(|config| config.up("request_timeout", "8s"));
+    it.create("a", "written");
+    let empty = it.name("a", "empty");
+    it.rig.pair.up.create_topic(&empty, 2);
+    let _daemon = it.rig.start();
+    it.wait_caught_up();
+    assert!(it.rig.pair.down.topic(&empty).is_some());
+}
