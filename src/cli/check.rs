@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::Exit;
 use super::report;
 use crate::config::iggy_connectors::unmarked;
-use crate::ops::check::{CheckResult, check};
+use crate::config::{Config, ConfigErrors};
+use crate::ops::check::{CheckResult, check, check_file};
 use crate::ops::finding::{Class, Finding, exit_of};
 
 /// Arguments of `tidegate check`.
@@ -25,19 +26,50 @@ pub struct CheckArgs {
     pub offline: bool,
 }
 
+// The released `CheckArgs` cannot grow.
+#[derive(Debug, Args)]
+pub(super) struct CheckOptions {
+    #[command(flatten)]
+    args: CheckArgs,
+    /// Check only the file and its routing tests, without the secrets, the state directory and the
+    /// ports of the machine that will run it; implies --offline
+    #[arg(long)]
+    file_only: bool,
+}
+
+impl CheckOptions {
+    pub fn run(&self) -> Exit {
+        if !self.file_only {
+            return run(&self.args);
+        }
+        match Config::load_file_only(&self.args.config) {
+            Ok(plan) => print_result(&self.args, check_file(&plan)),
+            Err(errors) => print_refusal(&self.args, &errors),
+        }
+    }
+}
+
 /// Checks and reports.
 pub fn run(args: &CheckArgs) -> Exit {
     let plan = match crate::ops::state::saved::load_config(&args.config) {
         Ok(plan) if args.offline => plan,
         Ok(plan) => crate::ops::state::saved::without_cut_over(plan),
-        Err(errors) if args.json => {
-            let findings = errors.findings().iter().map(report::config_json).collect();
-            report::out(&report_json(args, findings, Vec::new()).to_string());
-            return report::config_exit(&errors);
-        }
-        Err(errors) => return report::fail_config(false, &errors),
+        Err(errors) => return print_refusal(args, &errors),
     };
-    let CheckResult { findings, sizing } = check(plan, args.offline);
+    print_result(args, check(plan, args.offline))
+}
+
+fn print_refusal(args: &CheckArgs, errors: &ConfigErrors) -> Exit {
+    if !args.json {
+        return report::fail_config(false, errors);
+    }
+    let findings = errors.findings().iter().map(report::config_json).collect();
+    report::out(&report_json(args, findings, Vec::new()).to_string());
+    report::config_exit(errors)
+}
+
+fn print_result(args: &CheckArgs, result: CheckResult) -> Exit {
+    let CheckResult { findings, sizing } = result;
     let exit = exit_of(&findings);
     if args.json {
         let (wrong, notes) =

@@ -30,7 +30,7 @@ enum TopLevelCommand {
     #[command(subcommand)]
     Bench(Box<bench::Benchmark>),
     /// Check the configuration, the state directory, clusters and databases
-    Check(check::CheckArgs),
+    Check(check::CheckOptions),
     /// Print the completion script for a shell
     Completions(manual::CompletionsArgs),
     /// Write a starter configuration, convert Iggy's, or print the effective one or its schema
@@ -123,7 +123,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     }
     Ok(match command {
         TopLevelCommand::Bench(benchmark) => benchmark.run(matches),
-        TopLevelCommand::Check(args) => check::run(&args),
+        TopLevelCommand::Check(options) => options.run(),
         TopLevelCommand::Completions(args) => manual::completions(&args, command_line()),
         TopLevelCommand::Config(command) => command.run(),
         TopLevelCommand::Cutover(args) => cutover::run(&args),

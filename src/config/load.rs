@@ -37,6 +37,18 @@ impl Config {
         Config::load_with(path, false, &direction::saved)
     }
 
+    /// Reads a file that is meant for another machine, whose secrets and state are not here. The
+    /// result must not be used to connect.
+    pub fn load_file_only(path: &Path) -> Result<Config, ConfigErrors> {
+        if unmarked(path).is_some() {
+            return Config::load_without_credentials(path);
+        }
+        let text = read_config(path)?;
+        let name = path.display().to_string();
+        let document = Document::new(text.expose(), &name, &SystemSecrets, false).with_stand_ins();
+        Ok(Config { file: std::path::absolute(path).ok(), ..super::read(&document)? })
+    }
+
     /// Completes a configuration that was loaded from `path` without credentials, for a command
     /// that connects to this cluster alone. The operator then needs none of the other secrets.
     pub fn load_credentials_of(&mut self, path: &Path, cluster: &str) -> Result<(), ConfigErrors> {

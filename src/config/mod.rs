@@ -48,6 +48,7 @@ mod secret;
 pub(crate) mod selection;
 pub(crate) mod service;
 pub(crate) mod sources;
+mod stand_in;
 mod transforms;
 pub(crate) mod value;
 mod wording;

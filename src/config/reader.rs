@@ -22,6 +22,7 @@ use super::direction::Directions;
 pub(crate) use super::error::FindingText;
 use super::error::{ConfigError, ConfigErrors, Position};
 use super::secret::{self, Secrets};
+use super::stand_in;
 use super::value;
 pub(super) use super::wording::dotted;
 pub(crate) use super::wording::{list, nearest, short, words};
@@ -33,6 +34,8 @@ pub(crate) struct Document<'d> {
     file: &'d str,
     secrets: &'d dyn Secrets,
     credentials: bool,
+    /// Whether some references may stay unresolved; see [`stand_in`].
+    has_stand_ins: bool,
     findings: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
     pub(super) record: RecordedKeys,
@@ -79,7 +82,21 @@ impl<'d> Document<'d> {
     ) -> Document<'d> {
         let (findings, warnings) = (RefCell::default(), RefCell::default());
         let (record, directions) = (RecordedKeys::default(), None);
-        Document { text, file, secrets, credentials, findings, warnings, record, directions }
+        Document {
+            text,
+            file,
+            secrets,
+            credentials,
+            has_stand_ins: false,
+            findings,
+            warnings,
+            record,
+            directions,
+        }
+    }
+
+    pub fn with_stand_ins(self) -> Self {
+        Document { has_stand_ins: true, ..self }
     }
 
     pub fn with_directions(self, directions: Directions<'d>) -> Document<'d> {
@@ -385,6 +402,10 @@ impl<'t> Section<'t> {
             return None;
         }
         if !self.doc.credentials {
+            let written = value.get_ref().as_str().filter(|_| self.doc.has_stand_ins);
+            if let Some(Err(finding)) = written.map(stand_in::check_references) {
+                self.fail(key, finding);
+            }
             return Some("not read".into());
         }
         // The text as written may be the secret itself, so both strings are wiped on every path.
@@ -574,6 +595,11 @@ impl<'t> Section<'t> {
                 Some(ExpandedText { value, shown })
             }
             Err(finding) => {
+                if self.doc.has_stand_ins
+                    && let Some(value) = stand_in::value_of(key, raw)
+                {
+                    return Some(ExpandedText { value, shown });
+                }
                 self.doc.fail(value.span().start, self.path_of(key), finding);
                 None
             }

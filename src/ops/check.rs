@@ -72,12 +72,24 @@ pub(crate) fn check(mut plan: Config, is_offline: bool) -> CheckResult {
         findings.extend(online::check(&known, &files, holder.is_some() || saved.has_members));
     }
     let advisor = Advisor::new(&plan).running(holder.is_some() || saved.has_members);
+    CheckResult { findings: advise_and_sort(findings, &advisor), sizing: sizing.ok() }
+}
+
+/// Checks only what does not depend on the machine that will run the configuration.
+pub(crate) fn check_file(plan: &Config) -> CheckResult {
+    let mut findings = plan_findings(plan);
+    findings.extend(admin_exposure(plan));
+    findings.extend(by_address(plan).flatten().filter_map(|source| exposure(source)));
+    CheckResult { findings: advise_and_sort(findings, &Advisor::new(plan)), sizing: None }
+}
+
+fn advise_and_sort(mut findings: Vec<Finding>, advisor: &Advisor) -> Vec<Finding> {
     for finding in &mut findings {
         let template = std::mem::take(&mut finding.advice);
         finding.advice = advisor.advise(template, &names_of(finding)).into();
     }
     findings.sort_by_key(|finding| finding.class);
-    CheckResult { findings, sizing: sizing.ok() }
+    findings
 }
 
 /// The source of a finding whose subject starts with `sources.<key>`.
@@ -92,14 +104,7 @@ fn offline(
     files: &Result<StateFiles, StateDirError>,
     holder: Option<u32>,
 ) -> Vec<Finding> {
-    let mut findings = plan_notes(plan);
-    let refusals = plan.refused.iter().flat_map(|source| &source.errors);
-    findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
-    findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
-    findings.extend(plan.routed.iter().flat_map(connection_warnings));
-    findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
-    findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
-    findings.extend(check_assertions(plan));
+    let mut findings = plan_findings(plan);
     findings.extend(listener_findings(plan, holder.is_some()));
     let dir = &plan.daemon.state_dir;
     if let Some(pid) = holder {
@@ -124,6 +129,19 @@ fn offline(
         }
         Err(error) => findings.push(state_finding(error)),
     }
+    findings
+}
+
+/// The findings that follow from the configuration alone.
+fn plan_findings(plan: &Config) -> Vec<Finding> {
+    let mut findings = plan_notes(plan);
+    let refusals = plan.refused.iter().flat_map(|source| &source.errors);
+    findings.extend(refusals.map(|error| Finding { class: Class::Config, ..warning(plan, error) }));
+    findings.extend(plan.warnings.iter().map(|it| warning(plan, it)));
+    findings.extend(plan.routed.iter().flat_map(connection_warnings));
+    findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
+    findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
+    findings.extend(check_assertions(plan));
     findings
 }
 
@@ -305,7 +323,8 @@ fn assertion_failure(source: &RoutedPlan, test: &Assertion) -> Option<String> {
 /// What would refuse a start, and what exposes a source. `running`: a daemon holds the state
 /// directory, and therefore the addresses.
 fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(admin(config));
+    let mut findings = Vec::from_iter(admin_exposure(config));
+    findings.extend(config.admin_tls.as_ref().and_then(|files| unusable(files, "admin")));
     for sources in by_address(config) {
         let (key, listener) = (&sources[0].key, &sources[0].listener);
         findings
@@ -332,9 +351,9 @@ fn unusable(files: &TlsFiles, table: &str) -> Option<Finding> {
 }
 
 /// Off loopback, the admin interface has a token or a key.
-fn admin(config: &Config) -> Option<Finding> {
-    if let Some(files) = &config.admin_tls {
-        return unusable(files, "admin");
+fn admin_exposure(config: &Config) -> Option<Finding> {
+    if config.admin_tls.is_some() {
+        return None;
     }
     let listen = &config.admin.as_ref().filter(|it| !it.listen.is_local())?.listen;
     let table = if config.is_translated() { "[http.tls]" } else { "[admin.tls]" };

@@ -445,3 +445,51 @@ fn one_server_under_two_names_is_found_by_what_it_says_of_itself() {
     let circles = |f: &&Value| f["seen"].as_str().is_some_and(|seen| seen.contains("in a loop"));
     assert_eq!(checked.list("findings").iter().filter(circles).count(), 2, "{:#}", checked.report);
 }
+
+#[test]
+fn a_file_is_checked_without_its_secrets_its_state_and_its_ports() {
+    let home = Home::new();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let listen = taken.local_addr().expect("an address");
+    let absent = home.path().join("absent").display().to_string();
+    let good = format!(
+        r#"daemon.state_dir = "{absent}"
+        [clusters.west]
+        address = "${{env:UNSET_ADDRESS}}"
+        username = "${{env:UNSET_USER}}"
+        password = "${{file:{absent}/password}}"
+        [sources.shop]
+        kind = "postgres_cdc"
+        to = "west"
+        connection = "${{env:UNSET_DATABASE}}"
+        tables = ["public.events"]
+        stream = "shop"
+        topic = "events"
+        [sources.hooks]
+        kind = "http"
+        to = "west"
+        listen = "{listen}"
+        token = "${{env:UNSET_TOKEN}}"
+        tls = {{ cert_file = "{absent}/cert.pem", key_file = "{absent}/key.pem" }}
+        tests = [{{ payload = '{{"type":"paid"}}', expect = {{ topic = "invoices" }} }}]
+        [sources.hooks.transforms.route]
+        topic_field = "type"
+        default_stream = "hooks"
+        default_topic = "other"
+        mapping = {{ paid = "invoices" }}
+        "#
+    );
+    let file = home.config_file().display().to_string();
+    for (text, switch, expected) in [
+        (good.clone(), "--file-only", 0),
+        (good.clone(), "--offline", 2),
+        (good.replace("topic_field", "topic_feild"), "--file-only", 2),
+        (good.replace("env:UNSET_TOKEN", "evn:UNSET_TOKEN"), "--file-only", 2),
+        (good.replace("other", "${env:UNSET_TOPIC}"), "--file-only", 2),
+        (good.replace("paid = ", "due = "), "--file-only", 1),
+    ] {
+        std::fs::write(&file, &text).expect("a configuration file");
+        let (code, out, err) = home.run(&["check", switch, "--config", &file]);
+        assert_eq!(code, expected, "{text}{out}{err}");
+    }
+}
