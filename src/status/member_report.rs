@@ -293,6 +293,9 @@ fn totals(parts: &[&MemberPart], is_complete: bool, now: UnixMicros) -> Value {
     totals["retention_headroom_seconds"] = json!(headroom);
     let as_of = parts.iter().map(|part| part.lag_as_of).min().flatten().filter(|_| is_complete);
     totals["lag_as_of"] = json!(as_of.map(|at| UnixMicros(at).to_string()));
+    if let Some(since) = all("pending_topics_since").filter_map(Value::as_str).min() {
+        totals["pending_topics_since"] = since.into();
+    }
     totals
 }
 
