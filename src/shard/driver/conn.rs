@@ -376,7 +376,8 @@ async fn log_in_socket(
                 other_service(address, intake.unconsumed()).unwrap_or_else(|| {
                     ConnFailure::Lost(format!(
                         "{address} closed the connection without answering the login ({error}); \
-                         either this is not Iggy's TCP port, or the server behind it is down"
+                         either this is not Iggy's TCP port, or the server behind it is down, or \
+                         it is Iggy 0.8 or older, which is not supported"
                     ))
                 })
             })?;

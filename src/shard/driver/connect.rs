@@ -35,6 +35,9 @@ use crate::shard::event::{ConnFailure, Place, TlsFault};
 /// A connect that fails later than this had no answer from the node. For a host that is off, the
 /// kernel gives up after 3 s, which is within `connect_timeout`.
 const SLOW: Duration = Duration::from_secs(1);
+/// The likely causes if a server accepts the connection and does not answer the login.
+const SILENT_LOGIN: &str =
+    "the server is stalled or overloaded, or it is Iggy 0.8 or older, which is not supported";
 
 /// Opens streams to the nodes of one cluster.
 pub(super) struct Connector<'a> {
@@ -323,7 +326,11 @@ impl Connector<'_> {
                     self.ask_gateway(route, stream.transport(), left).await.map_err(or_timeout)?;
                 stream.begin_packing(format, fd);
             }
-            let login = log_in(&mut stream, &access.credentials).await.map_err(or_timeout);
+            let login = log_in(&mut stream, &access.credentials).await;
+            let login = login.map_err(|error| match attempt.timeout() {
+                Some(timeout) => route.unreachable(&format!("{timeout}; {SILENT_LOGIN}")),
+                None => error,
+            });
             login.map(|login| (peer, login)).map_err(|error| {
                 let may_be_plain = access.tls.is_none() || route.gateway.is_some();
                 let is_unanswered = may_be_plain && matches!(error, ConnFailure::Lost(_));
