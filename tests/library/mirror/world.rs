@@ -548,7 +548,10 @@ fn iggy() -> Credentials {
 }
 
 fn frame_of(outgoing: &tidegate::iggy_wire::session::Outgoing) -> Vec<u8> {
-    outgoing.parts().flat_map(|part| part.iter().copied()).collect()
+    // This file is compiled without optimization, so a copy byte by byte would take minutes.
+    let mut frame = Vec::new();
+    outgoing.parts().for_each(|part| frame.extend_from_slice(part));
+    frame
 }
 
 fn inbound(bytes: &[u8]) -> Inbound {
