@@ -29,7 +29,7 @@ pub enum BenchError {
     #[error("the server at {address}: {why}")]
     Server { address: String, why: io::Error },
     #[error(
-        "no program sdk_relay in {looked}; it is an example in .sdk/, as the SDK is no part \
+        "no program sdk_relay in {looked}; it is an example in tests/.sdk/, as the SDK is no part \
          of the daemon: build it with `cargo build {flags}-p tidegate-sdk --example sdk_relay`"
     )]
     NoPeer { looked: String, flags: &'static str },

@@ -18,7 +18,7 @@ use tidegate::cli::demo::process::{Ended, Process, Signal};
 use super::cluster::Pair;
 use super::{Gateway, Port, eventually, soak};
 
-/// The binary. The package in `.sdk/` links its own under another name.
+/// The binary. The package in `tests/.sdk/` links its own under another name.
 pub(super) const PROGRAM: &str =
     match (option_env!("CARGO_BIN_EXE_tidegate"), option_env!("CARGO_BIN_EXE_tidegate-under-test"))
     {

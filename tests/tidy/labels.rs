@@ -16,7 +16,7 @@ fn no_text_cites_a_requirement_by_label() {
     let mut paths = files(&["docs"]);
     paths.retain(|path| path.extension().is_some_and(|ext| ext == "md"));
     paths.extend(files(&top).into_iter().chain(files(&["Cargo.toml", "scripts"])));
-    paths.extend(rust_files(&["src", "tests", "benches", ".fuzz", ".sdk"]));
+    paths.extend(rust_files(&["src", "tests", "benches", ".fuzz"]));
     let mut wrong = Vec::new();
     for path in paths {
         let is_rust = path.extension().is_some_and(|ext| ext == "rs");

@@ -80,7 +80,7 @@ fn files_functions_and_lines_stay_short() {
             }
         }
     }
-    for path in rust_files(&["src", "tests", "benches", ".sdk", "sdk-0.10/tests"]) {
+    for path in rust_files(&["src", "tests", "benches"]) {
         let text = read(&path);
         let lines = text.lines().count();
         if lines > MAX_FILE_LINES && !path.starts_with("src") {
@@ -356,8 +356,7 @@ fn unsafe_code_is_counted_file_by_file() {
         table.extend(ticked(cells[0]).into_iter().map(|path| (path, count)));
     }
     let mut found = BTreeMap::new();
-    for path in rust_files(&["src", "tests", ".fuzz", ".sdk", "sdk-0.10/tests", "tidegate-source"])
-    {
+    for path in rust_files(&["src", "tests", ".fuzz", "tidegate-source"]) {
         let code = blank(&read(&path));
         let count = code.split(|c: char| !is_word(c)).filter(|word| *word == "unsafe").count();
         if count > 0 {
@@ -442,7 +441,7 @@ fn ticked(cell: &str) -> Vec<String> {
 /// Every function under a `#[test]`, wherever it is.
 fn test_names() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for path in rust_files(&["src", "tests", ".sdk", "sdk-0.10/tests"]) {
+    for path in rust_files(&["src", "tests"]) {
         let code = blank(&read(&path));
         for behind in code.split("#[test]").skip(1) {
             let name = behind.split_once("fn ").map(|(_, rest)| rest);

@@ -7,7 +7,7 @@ use super::{assert_none, rust_files};
 
 #[test]
 fn a_test_that_returns_early_gives_a_notice() {
-    let paths = rust_files(&["tests/e2e", "tests/postgres", "tests/support", ".sdk/tests"]);
+    let paths = rust_files(&["tests/e2e", "tests/postgres", "tests/support", "tests/.sdk/tests"]);
     let files: Vec<Source> = paths.iter().map(|path| Source::read(path)).collect();
     assert_none(&silent_returns(&files));
 }

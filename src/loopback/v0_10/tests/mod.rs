@@ -1,5 +1,5 @@
 //! Tests the rules of server 0.10 against the broker's core, with a simulated clock. The byte
-//! layouts are checked separately, in `sdk-0.10/`.
+//! layouts are checked separately, in `tests/sdk-0.10/`.
 
 mod reads;
 mod replicas;

@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests own their files, sockets and clock")]
 
 mod failover;
-#[path = "../../../tests/support/mod.rs"]
+#[path = "../../../support/mod.rs"]
 mod support;
 
 use std::collections::BTreeMap;

@@ -3,5 +3,5 @@
 
 mod iggy_wire;
 #[allow(dead_code, unused_imports, reason = "the codec needs only its timestamps")]
-#[path = "../../../src/time/mod.rs"]
+#[path = "../../../../src/time/mod.rs"]
 mod time;

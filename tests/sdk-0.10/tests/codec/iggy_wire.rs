@@ -2,21 +2,21 @@
 
 #![allow(dead_code, reason = "Tidegate uses more of these files than the tests do")]
 
-#[path = "../../../src/iggy_wire/blob.rs"]
+#[path = "../../../../src/iggy_wire/blob.rs"]
 mod blob;
-#[path = "../../../src/iggy_wire/checksum.rs"]
+#[path = "../../../../src/iggy_wire/checksum.rs"]
 mod checksum;
-#[path = "../../../src/iggy_wire/command.rs"]
+#[path = "../../../../src/iggy_wire/command.rs"]
 mod command;
-#[path = "../../../src/iggy_wire/v010/header.rs"]
+#[path = "../../../../src/iggy_wire/v010/header.rs"]
 mod header;
-#[path = "../../../src/iggy_wire/layout.rs"]
+#[path = "../../../../src/iggy_wire/layout.rs"]
 mod layout;
-#[path = "../../../src/iggy_wire/options.rs"]
+#[path = "../../../../src/iggy_wire/options.rs"]
 mod options;
-#[path = "../../../src/iggy_wire/v010/reply.rs"]
+#[path = "../../../../src/iggy_wire/v010/reply.rs"]
 mod reply;
-#[path = "../../../src/iggy_wire/v010/request.rs"]
+#[path = "../../../../src/iggy_wire/v010/request.rs"]
 mod request;
 
 mod record {

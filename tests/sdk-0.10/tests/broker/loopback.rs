@@ -25,7 +25,7 @@ pub struct Proxy {
 
 impl Loopback {
     pub fn start(version: &str, nodes: u8) -> Loopback {
-        let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/tidegate");
+        let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debug/tidegate");
         let program = std::env::var("TIDEGATE_BIN").unwrap_or_else(|_| default.to_owned());
         let mut child = Command::new(&program)
             .args(["loopback", "--port", "0", "--server-version", version])
