@@ -3,7 +3,9 @@
 use std::fs;
 
 use crate::support::stage::limit;
-use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Pair, eventually, unique, when};
+use crate::support::{
+    ADMIN_TOKEN, Authority, Daemon, Home, Pair, eventually, require_program, unique, when,
+};
 
 /// A configuration with one idle source. `admin` has `listen` and `tls`.
 fn configure(home: &Home, down: &str, admin: &str) {
@@ -103,6 +105,7 @@ fn check_warns_of_a_token_in_clear_text_and_refuses_tls_on_a_unix_socket() {
 
 #[test]
 fn the_command_that_a_tls_failure_advises_makes_a_certificate_that_works() {
+    require_program("openssl");
     let (home, pair) = (Home::new(), Pair::start());
     let shell = |line: &str| {
         let mut command = std::process::Command::new("sh");

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use crate::support::require_python;
+
 const TABLE: &str = include_str!("../data/avro_datums.tsv");
 /// Prints the number of datums that it has decoded to their payloads.
 const READER: &str = r#"
@@ -17,7 +19,7 @@ print(len(rows))
 
 #[test]
 fn each_expected_datum_decodes_to_its_payload() {
-    let mut python = Command::new("/usr/bin/python3");
+    let mut python = Command::new(require_python("avro"));
     let ran = python.args(["-X", "utf8", "-c", READER, TABLE]).output().expect("python3");
     let errors = String::from_utf8_lossy(&ran.stderr);
     assert!(ran.status.success(), "the package python3-avro is needed: {errors}");

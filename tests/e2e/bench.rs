@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{eventually, when};
+use crate::support::{Postgres, eventually, when};
 use serde_json::Value;
 use tempfile::TempDir;
 use tidegate::cli::demo::process::{Process, Signal};
@@ -22,6 +22,7 @@ pub fn scratch() -> TempDir {
 }
 
 fn bench(dir: &TempDir, arguments: &str) -> Command {
+    Postgres::require();
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
     command.args(["bench", "capture"]).args(arguments.split(' ')).env("TMPDIR", dir.path());
     command

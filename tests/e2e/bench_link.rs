@@ -5,12 +5,13 @@ use std::process::{Command, Output};
 use tidegate::loopback::{Server, ServerOptions};
 
 use crate::bench::{number, report, scratch};
+use crate::support::require_program;
 
 const SMALL: &str = "relay --record 100 --messages 2000 --runs 1 --link-round-trip 10";
 
 /// Runs a shell script as root of a user namespace; `$0` is the program.
 fn in_user_namespace(script: &str) -> Output {
-    let mut command = Command::new("unshare");
+    let mut command = Command::new(require_program("unshare"));
     command.args(["--map-root-user", "sh", "-c", script, env!("CARGO_BIN_EXE_tidegate")]);
     command.output().expect("the program unshare")
 }
@@ -18,9 +19,12 @@ fn in_user_namespace(script: &str) -> Output {
 /// Whether this machine allows a link, judged without the program. Otherwise reports `test` as
 /// skipped.
 pub fn has_link(test: &str) -> bool {
+    require_program("ip");
     let script = ": <>/dev/net/tun && echo 1 >/proc/sys/net/ipv4/tcp_no_metrics_save";
     let is_allowed = ["--net", "--map-root-user"].into_iter().any(|flag| {
-        let output = Command::new("unshare").args([flag, "--net", "sh", "-c", script]).output();
+        let output = Command::new(require_program("unshare"))
+            .args([flag, "--net", "sh", "-c", script])
+            .output();
         output.expect("the program unshare").status.success()
     });
     if !is_allowed {

@@ -7,6 +7,8 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::support::require_python;
+
 const EVERY_TABLE: &str = include_str!("../data/every_table.toml");
 
 /// Prints for each document whether it is valid.
@@ -179,8 +181,7 @@ fn a_validator_accepts_valid_files_and_refuses_wrong_keys_and_types() {
     let schema: Value = serde_json::from_str(&output(dir, "config schema")).unwrap();
     let documents: Vec<Value> = files.iter().map(|file| as_json(file)).collect();
 
-    // Debian's package python3-jsonschema is installed for this interpreter.
-    let mut python = Command::new("/usr/bin/python3");
+    let mut python = Command::new(require_python("jsonschema"));
     python.args(["-c", VALIDATE]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut python = python.spawn().expect("install the package python3-jsonschema");
     python.stdin.take().unwrap().write_all(json!([schema, documents]).to_string().as_bytes()).ok();

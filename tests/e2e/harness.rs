@@ -156,3 +156,20 @@ fn a_skip_prints_a_notice_and_fails_in_ci_unless_it_is_listed() {
     assert!(!in_ci.status.success());
     assert!(String::from_utf8_lossy(&in_ci.stdout).contains("this skip is a failure: this: that"));
 }
+
+#[test]
+fn a_missing_program_skips_the_rest_of_its_test_except_in_ci() {
+    const INNER: &str = "TIDEGATE_TEST_SKIPS";
+    const NAME: &str = "harness::a_missing_program_skips_the_rest_of_its_test_except_in_ci";
+    if std::env::var_os(INNER).is_some() {
+        crate::support::require_program("no-such-program");
+        unreachable!("the test has ended");
+    }
+    let mut inner = std::process::Command::new(std::env::current_exe().expect("a program"));
+    inner.arg(NAME).env(INNER, "1").env_remove("RUST_TEST_NOCAPTURE");
+    let by_hand = inner.env_remove("CI").output().expect("it runs");
+    assert!(by_hand.status.success());
+    let notice = format!("skipped: {NAME}: no-such-program is not installed\n");
+    assert_eq!(String::from_utf8_lossy(&by_hand.stderr), notice);
+    assert!(!inner.env("CI", "true").output().expect("it runs").status.success());
+}

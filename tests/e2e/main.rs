@@ -1,6 +1,10 @@
 //! End-to-end tests of the real binary: mirrors, subcommands and injected faults.
 #![allow(clippy::disallowed_methods, reason = "tests own their processes, files and clock")]
 
+// Replaces `#[test]`, so that a test is skipped if a program that it needs is missing.
+#[macro_use]
+extern crate tidegate_skippable;
+
 mod admin_tls;
 mod advice;
 mod avro;

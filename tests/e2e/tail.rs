@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tidegate::batch::TopicName;
 use tidegate::loopback::{Crash, Message, ServerVersion};
 
-use crate::support::{Config, Home, Loopbacks, Proxy, Versions, eventually};
+use crate::support::{Config, Home, Loopbacks, Proxy, Versions, eventually, require_program};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -113,7 +113,7 @@ fn a_pipe_gets_the_exact_bytes_and_a_terminal_no_control_character() {
     assert_eq!(json!([first["offset"], first["payload_base64"]]), json!([0, "G1sySv/Cmw0="]));
     for format in ["", "--json", "--raw"] {
         let line = format!("\"$PROGRAM\" tail shop/orders --config \"$FILE\" {format}");
-        let mut script = Command::new("script");
+        let mut script = Command::new(require_program("script"));
         script.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh");
         let output = script.env("PROGRAM", PROGRAM).env("FILE", rig.home.config_file()).output();
         let shown = String::from_utf8(output.unwrap().stdout).unwrap().replace("\r\n", "");

@@ -2,6 +2,10 @@
 //! driver's connections, and captures and polling run by the real binary.
 #![allow(clippy::disallowed_methods, reason = "tests own their processes, files and clock")]
 
+// Replaces `#[test]`, so that a test is skipped if a program that it needs is missing.
+#[macro_use]
+extern crate tidegate_skippable;
+
 mod capture;
 mod check;
 mod columns;

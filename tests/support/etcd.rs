@@ -8,7 +8,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidegate::cli::demo::process::Process;
 
-use super::{Authority, Port, eventually, when};
+use super::{Authority, Port, eventually, require_program, when};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -124,7 +124,7 @@ impl Etcd {
 
     /// Without the environment, whose `ETCD_*` and proxy variables would apply.
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
+        let mut command = Command::new(require_program(program));
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.current_dir(self.dir.path()).stdin(Stdio::null());
         command

@@ -28,7 +28,7 @@ use tidegate::cli::bench::postgres::{
 };
 use tidegate::shard::driver::child::send_signal;
 
-use super::{Port, certs::Authority, eventually, skipped, when};
+use super::{Port, certs::Authority, eventually, skip_test, skipped, when};
 
 /// Rows as text; `None` is NULL.
 pub type SqlRows = Vec<Vec<Option<String>>>;
@@ -99,6 +99,11 @@ pub struct ServerTls {
 }
 
 impl Postgres {
+    /// Skips the current test unless a server is installed.
+    pub fn require() {
+        installed();
+    }
+
     /// A fresh cluster of the installed version, running.
     pub fn start() -> Postgres {
         Postgres::start_with(&[])
@@ -556,7 +561,7 @@ impl Running {
     }
 }
 
-/// Directory of the newest installed server's programs.
+/// Directory of the newest installed server's programs. Skips the current test if there is none.
 fn installed() -> PathBuf {
     if let Some(given) = std::env::var_os("TIDEGATE_TEST_PG_BIN") {
         let bin = PathBuf::from(given);
@@ -564,10 +569,7 @@ fn installed() -> PathBuf {
         return bin;
     }
     newest_installed().unwrap_or_else(|| {
-        panic!(
-            "no Postgres server in {INSTALLED}: run scripts/test, which installs the package \
-             postgresql, or set TIDEGATE_TEST_PG_BIN to a directory with initdb and postgres"
-        )
+        skip_test(&format!("Postgres is not in {INSTALLED}, and TIDEGATE_TEST_PG_BIN is not set"))
     })
 }
 
@@ -583,7 +585,7 @@ fn second() -> Result<PathBuf, String> {
         // The link may lie where the server's user cannot follow it.
         return Ok(bin.canonicalize().expect("it exists"));
     }
-    Err("not installed; scripts/test does it with micromamba, or set TIDEGATE_TEST_PG18".to_owned())
+    Err("not installed; run scripts/test --all, or set TIDEGATE_TEST_PG18".to_owned())
 }
 
 /// Server packages without a client exist; any psql will do.

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tidegate::cli::demo::process::Process;
 use ureq::Agent;
 
-use crate::support::{Port, eventually};
+use crate::support::{Port, eventually, require_program};
 
 /// For a start, a command or a condition, on an overloaded machine.
 const LIMIT: Duration = Duration::from_secs(180);
@@ -49,7 +49,8 @@ impl Browser {
     pub fn start() -> Browser {
         let (port, profile) = (Port::hold(), tempfile::tempdir().expect("a directory"));
         let program = std::env::var_os("TIDEGATE_TEST_CHROMEDRIVER");
-        let mut command = Command::new(program.unwrap_or("chromedriver".into()));
+        let mut command =
+            Command::new(program.unwrap_or_else(|| require_program("chromedriver").into()));
         command.arg(format!("--port={}", port.number()));
         command.env("XDG_CONFIG_HOME", profile.path()).env("XDG_CACHE_HOME", profile.path());
         let driver = Process::spawn(command)

@@ -22,7 +22,7 @@ use tidegate::cli::demo::process::Process;
 use super::page::Page;
 use super::places::Places;
 use crate::support::stage::limit;
-use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually, when};
+use crate::support::{Daemon, Home, Loopbacks, Port, Postgres, eventually, require_program, when};
 
 /// All that a block finds in its `PATH`, beside `tidegate`.
 const PROGRAMS: [&str; 13] = [
@@ -81,7 +81,7 @@ impl Reader {
         fs::create_dir(root.join("bin")).expect("a directory");
         symlink(env!("CARGO_BIN_EXE_tidegate"), root.join("bin/tidegate")).expect("a link");
         for name in PROGRAMS {
-            symlink(installed(name), root.join("bin").join(name)).expect("a link");
+            symlink(require_program(name), root.join("bin").join(name)).expect("a link");
         }
         let (database, config) = ("postgres".to_owned(), home.config_file());
         let _ports = [webhooks, closed];
@@ -272,10 +272,4 @@ pub fn matches(output: &str, shown: &str) -> bool {
     let pattern = regex::escape(shown).replace('…', "(?s:.*)").replace(' ', " +");
     let pattern = regex::Regex::new(r"( \+)+").expect("a pattern").replace_all(&pattern, " +");
     regex::Regex::new(&format!("^{pattern}$")).expect("a pattern").is_match(output)
-}
-
-fn installed(name: &str) -> PathBuf {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|it| it.is_file());
-    found.unwrap_or_else(|| panic!("{name} is missing: run scripts/test, which installs it"))
 }

@@ -12,7 +12,9 @@ use tidegate::shard::driver::files::read_all;
 use tidegate::shard::driver::limits::forgo_huge_pages;
 
 use super::{Rig, THEN, limit, loopbacks, number, ready, source};
-use crate::support::{Clock, Daemon, Pair, Switches, eventually, skipped, soak, throughout, when};
+use crate::support::{
+    Clock, Daemon, Pair, Switches, eventually, require_program, skipped, soak, throughout, when,
+};
 
 /// Between two moments of rest.
 const DESCRIPTORS: usize = 5;
@@ -155,7 +157,7 @@ fn a_daemon_out_of_memory_ends_and_the_next_one_loses_and_repeats_nothing() {
 
 /// Changes a limit of a running process.
 fn restrict(daemon: &Daemon, limit: &str) {
-    let mut prlimit = Command::new("prlimit");
+    let mut prlimit = Command::new(require_program("prlimit"));
     let output = prlimit.args(["--pid", &daemon.id().to_string(), limit]).output();
     let output = output.expect("prlimit, of util-linux");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

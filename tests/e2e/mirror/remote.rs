@@ -9,7 +9,9 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 
 use super::{Rig, limit, ready};
-use crate::support::{ADMIN_TOKEN, Config, Daemon, Home, Pair, Port, Proxy, eventually, when};
+use crate::support::{
+    ADMIN_TOKEN, Config, Daemon, Home, Pair, Port, Proxy, eventually, require_program, when,
+};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_tidegate");
 const LEAVES_SCREEN: &str = "\u{1b}[?1049l";
@@ -178,7 +180,7 @@ fn top(dir: &Path, name: &str) -> Background {
          sh -c 'echo $$ >{name}.pid; exec \"$PROGRAM\" top --config tidegate.toml'; \
          code=$?; stty -g >{name}.after; exit $code"
     );
-    let mut script = Command::new("script");
+    let mut script = Command::new(require_program("script"));
     script.args(["-qefc", &line, "/dev/null"]).env("PROGRAM", PROGRAM).env("SHELL", "/bin/sh");
     let top = Background::spawn(script.current_dir(dir).stdin(Stdio::piped()), dir.join(name));
     top.shows("PARTITION");

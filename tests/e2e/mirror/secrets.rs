@@ -9,7 +9,7 @@ use std::process::Command;
 use tidegate::cli::demo::process::Process;
 
 use super::{Rig, limit, ready};
-use crate::support::{ADMIN_TOKEN, Daemon, Pair, eventually, skipped, when};
+use crate::support::{ADMIN_TOKEN, Daemon, Pair, eventually, require_program, skipped, when};
 
 #[test]
 fn what_the_daemon_writes_is_its_users_alone() {
@@ -98,7 +98,8 @@ fn dumps(rig: &Rig) -> bool {
     eventually(limit(), "a start", || {
         when(process.lines().iter().any(|line| line.contains("\"message\":\"started\"")))
     });
-    let aborted = Command::new("kill").args(["-ABRT", &process.id().to_string()]).status();
+    let aborted =
+        Command::new(require_program("kill")).args(["-ABRT", &process.id().to_string()]).status();
     assert!(aborted.expect("kill").success());
     let ended = process.wait(limit()).expect("an end");
     assert_eq!(ended.status.signal(), Some(6), "{}", ended.status);

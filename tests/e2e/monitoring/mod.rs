@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use self::promql::{Scanner, Selector};
 use crate::support::stage::{Stage, limit};
 use crate::support::{
-    Config, Daemon, Gateway, Home, Loopbacks, Port, Postgres, Writer, eventually, unique_topic,
+    Config, Daemon, Gateway, Home, Loopbacks, Port, Postgres, Writer, eventually, require_program,
+    unique_topic,
 };
 
 const RULES: &str = "prometheus/alerts.yml";
@@ -36,7 +37,7 @@ fn read(name: &str) -> String {
 
 /// Runs promtool, and returns whether it succeeded and what it printed.
 fn promtool(arguments: [&str; 2], file: Option<&Path>, input: &str) -> (bool, String) {
-    let mut command = Command::new("promtool");
+    let mut command = Command::new(require_program("promtool"));
     command.args(arguments).args(file);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("promtool, of the package prometheus");

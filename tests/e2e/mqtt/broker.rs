@@ -3,11 +3,11 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::stage::limit;
-use crate::support::{Port, eventually};
+use crate::support::{Port, eventually, require_program};
 
 pub struct Broker {
     pub port: Port,
@@ -20,6 +20,8 @@ pub struct Broker {
 impl Broker {
     /// It does not run yet.
     pub fn new() -> Broker {
+        require_program("mosquitto");
+        require_program("mosquitto_pub");
         let dir = tempfile::tempdir().expect("a directory");
         Broker { port: Port::hold(), dir, login: Vec::new(), child: None }
     }
@@ -39,16 +41,21 @@ impl Broker {
             self.dir.path().display(),
             self.port.number(),
         );
-        let debian = Some("/usr/sbin/mosquitto").filter(|it| Path::new(it).exists());
-        let mut command = Command::new(debian.unwrap_or("mosquitto"));
+        let mut command = Command::new(require_program("mosquitto"));
         command.arg("-c").arg(self.write("mosquitto.conf", &text));
-        self.child = Some(command.spawn().expect("mosquitto, which scripts/test installs"));
+        self.child = Some(command.spawn().expect("mosquitto"));
         eventually(limit(), "mosquitto", || TcpStream::connect(self.port.address()).ok());
     }
 
     pub fn stop(&mut self) {
         let mut child = self.child.take().expect("a running broker");
-        assert!(Command::new("kill").arg(child.id().to_string()).status().expect("kill").success());
+        assert!(
+            Command::new(require_program("kill"))
+                .arg(child.id().to_string())
+                .status()
+                .expect("kill")
+                .success()
+        );
         child.wait().expect("its end");
     }
 
@@ -61,10 +68,10 @@ impl Broker {
     /// Runs `mosquitto_pub` at QoS 1 with these arguments and this input.
     pub fn publish_with(&self, topic: &str, arguments: &[&str], input: &str) {
         let port = self.port.number().to_string();
-        let mut command = Command::new("mosquitto_pub");
+        let mut command = Command::new(require_program("mosquitto_pub"));
         command.args(["-h", "127.0.0.1", "-p", &port, "-q", "1", "-t", topic]);
         let child = command.args(&self.login).args(arguments).stdin(Stdio::piped()).spawn();
-        let mut child = child.expect("mosquitto_pub, which scripts/test installs");
+        let mut child = child.expect("mosquitto_pub");
         child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("written");
         assert!(child.wait().expect("its end").success());
     }

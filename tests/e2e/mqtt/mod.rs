@@ -12,7 +12,9 @@ use tidegate::batch::TopicName;
 
 use self::broker::Broker;
 use crate::support::stage::{Got, got_in, limit};
-use crate::support::{ADMIN_TOKEN, Authority, Daemon, Home, Pair, Proxy, eventually, unique, when};
+use crate::support::{
+    ADMIN_TOKEN, Authority, Daemon, Home, Pair, Proxy, eventually, require_program, unique, when,
+};
 
 const PROTOCOLS: [&str; 2] = ["mqtt5", "mqtt311"];
 const OPEN: &str = "allow_anonymous true";
@@ -407,7 +409,13 @@ fn tls_with_a_client_certificate_and_a_login() {
         let (cert, key) =
             (write("c.pem", &client.certificate_pem), write("c.key", &client.key_pem));
         let users = write("users", "u:right\n");
-        assert!(Command::new("mosquitto_passwd").args(["-U", &users]).status().unwrap().success());
+        assert!(
+            Command::new(require_program("mosquitto_passwd"))
+                .args(["-U", &users])
+                .status()
+                .unwrap()
+                .success()
+        );
         let lines = format!(
             "cafile {ca}\ncertfile {}\nkeyfile {}\nrequire_certificate true\npassword_file {users}",
             write("s.pem", &server.certificate_pem),
@@ -446,7 +454,13 @@ fn the_file_of_iggys_source_takes_its_session_over() {
     let rig = Rig::new("mqtt5");
     let (port, dir) = (rig.broker.port.number(), rig.home.path().join("connectors"));
     let line = format!("-h 127.0.0.1 -p {port} -V 5 -i iggy-1 -c -x 600 -q 1 -t a/+ -E");
-    assert!(Command::new("mosquitto_sub").args(line.split(' ')).status().unwrap().success());
+    assert!(
+        Command::new(require_program("mosquitto_sub"))
+            .args(line.split(' '))
+            .status()
+            .unwrap()
+            .success()
+    );
     let properties = ["-V", "5", "-D", "publish", "user-property", "k", "v", "-s"];
     rig.broker.publish_with("a/1", &properties, "hi");
     let runtime = format!(

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::{PROGRAM, TEMPLATE, UNIT, read, setting};
-use crate::support::{Config, Home, Port, unique_topic};
+use crate::support::{Config, Home, Port, require_program, unique_topic};
 
 const GATEWAY: &str = "packaging/systemd/tidegate-gateway.service";
 const EXAMPLE: &str = "packaging/tidegate.toml";
@@ -19,7 +19,7 @@ fn systemd_accepts_the_units() {
     ] {
         let copy = home.path().join(name);
         fs::write(&copy, read(unit).replace("/usr/bin/tidegate", PROGRAM)).expect("a file");
-        let mut verify = Command::new("systemd-analyze");
+        let mut verify = Command::new(require_program("systemd-analyze"));
         let output = verify.args(["verify", "--man=no"]).arg(&copy).output().expect("systemd");
         // An unknown key or a bad value is only a warning.
         let said = String::from_utf8_lossy(&output.stderr);

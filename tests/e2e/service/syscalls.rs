@@ -10,16 +10,16 @@ use std::process::Command;
 use super::{PROGRAM, TEMPLATE, UNIT, path, setting};
 use crate::support::stage::limit;
 use crate::support::{
-    Config, Daemon, Etcd, Home, Pair, Port, Workload, compare, eventually, skipped, unique_topic,
-    when,
+    Config, Daemon, Etcd, Home, Pair, Port, Workload, compare, eventually, require_program,
+    require_python, skipped, unique_topic, when,
 };
 
 const PROFILE: &str = "packaging/container/seccomp.json";
 
 /// Runs its further arguments under the filter of `file`. Any call outside it kills the process.
 fn confined(file: &str) -> Command {
-    // Debian's interpreter, which has the package python3-seccomp.
-    let mut command = Command::new("/usr/bin/python3");
+    require_program("systemd-analyze");
+    let mut command = Command::new(require_python("seccomp"));
     command.arg(path("tests/support/confine.py")).arg(path(file));
     command
 }
@@ -135,7 +135,7 @@ fn a_member_of_a_group_makes_no_call_outside_either_filter() {
 fn numactl_and_the_daemon_make_no_call_outside_the_templates_filter() {
     let start = setting(TEMPLATE, "ExecStart").replace("%i", "0");
     let numactl: Vec<_> = start.split(' ').take_while(|it| *it != "/usr/bin/tidegate").collect();
-    let trial = Command::new(numactl[0]).args(&numactl[1..]).arg("true").output();
+    let trial = Command::new(require_program(numactl[0])).args(&numactl[1..]).arg("true").output();
     if !trial.expect("numactl is installed").status.success() {
         return skipped("the template's filter", "numactl cannot bind to node 0 here");
     }
