@@ -29,8 +29,9 @@ pub enum BenchError {
     #[error("the server at {address}: {why}")]
     Server { address: String, why: io::Error },
     #[error(
-        "no program sdk_relay in {looked}; it is an example in tests/.sdk/, as the SDK is no part \
-         of the daemon: build it with `cargo build {flags}-p tidegate-sdk --example sdk_relay`"
+        "no program sdk_relay in {looked}; it is an example in tests/.sdk/, as the SDK is no \
+         part of the daemon: build it with `cargo build {flags}-p tidegate-sdk --example \
+         sdk_relay`"
     )]
     NoPeer { looked: String, flags: &'static str },
     #[error("the benchmark's own input was refused: {0}")]
