@@ -26,8 +26,9 @@ pub const NOWHERE: u32 = u32::MAX;
 /// The partition id that stands for all partitions of a topic. Each gets a copy of the message once
 /// the topic's partition count is known.
 pub(super) const EVERY_PARTITION: u32 = u32::MAX - 1;
-/// The most partitions that an Iggy topic can have.
-pub const MOST_PARTITIONS: u32 = 1000;
+/// The bound on partition ids. Iggy allows larger topics, but the reply to their lookup would
+/// exceed what a feed reads. Each lower id can get a queue, even if its partition is missing.
+pub const MOST_PARTITIONS: u32 = 10_000;
 
 /// The partition that a row requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +161,8 @@ mod tests {
                 "{text}"
             );
         }
-        assert_eq!(wish_of(KeyEncoding::PartitionId, "1000"), PartitionRequest::Id(NOWHERE));
+        assert_eq!(wish_of(KeyEncoding::PartitionId, "1000"), PartitionRequest::Id(1000));
+        assert_eq!(wish_of(KeyEncoding::PartitionId, "10000"), PartitionRequest::Id(NOWHERE));
     }
 
     #[test]

@@ -22,7 +22,7 @@ const DEFAULT_MAX_DESTINATIONS: u32 = 256;
 /// The default with one topic for each table, where no value in a row can add a topic.
 const DEFAULT_MAX_TABLE_TOPICS: u32 = 4096;
 const MAX_CONCURRENT: u32 = 1024;
-/// Iggy's limit.
+/// Iggy's limit for the request that creates a topic. More partitions can be added later.
 const MAX_PARTITIONS: u32 = 1000;
 const ENTRY_EXAMPLE: &str = "write { stream = \"orders\", topic = \"*\" }";
 
