@@ -79,6 +79,7 @@ pub(crate) use sources::SourcePlan;
 pub(crate) use sources::capabilities::{Capabilities, LagUnit};
 pub(crate) use sources::file::{FileFormat, FilePlan, MAX_LINE_BYTES};
 pub(crate) use sources::http;
+pub(crate) use sources::iggy_name_problem;
 #[cfg(test)]
 pub(crate) use sources::iggy_routed::tests::parse as parse_routed_mirror;
 pub(crate) use sources::iggy_routed::{KIND as ROUTED_MIRROR, RoutedMirrorPlan};

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::capture_plan::TableName;
+use super::selection::NamePattern;
 use crate::batch::TopicName;
 
 /// The routing of a source. It has either `bound`, or at least one of the columns, `by_table` and
@@ -123,9 +124,9 @@ pub enum AdmissionMode {
 /// `{ stream = SEG, topic = SEG }`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DestinationPattern {
-    /// Literal, or `None` for `*`.
+    /// A name in which each `*` stands for any text, or `None` for `*` alone.
     pub stream: Option<String>,
-    /// Literal, or `None` for `*`.
+    /// A name in which each `*` stands for any text, or `None` for `*` alone.
     pub topic: Option<String>,
 }
 
@@ -133,14 +134,16 @@ impl DestinationPattern {
     /// Whether the pattern matches this destination.
     pub fn covers(&self, stream: &str, topic: &str) -> bool {
         let fits = |segment: &Option<String>, name: &str| {
-            segment.as_deref().is_none_or(|literal| literal == name)
+            segment.as_deref().is_none_or(|pattern| NamePattern::text_matches(pattern, name))
         };
         fits(&self.stream, stream) && fits(&self.topic, topic)
     }
 
     /// The one destination it names, if it has no `*`.
     pub fn literal(&self) -> Option<TopicName> {
-        Some(TopicName::new(self.stream.as_deref()?, self.topic.as_deref()?))
+        let stream = self.stream.as_deref().filter(|name| !name.contains('*'))?;
+        let topic = self.topic.as_deref().filter(|name| !name.contains('*'))?;
+        Some(TopicName::new(stream, topic))
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! A name is never interpreted as a numeric id: `7` means the topic whose name is "7".
 
-use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure};
+use crate::config::{AdmissionMode, AdmissionPlan, OnAdmissionFailure, iggy_name_problem};
 use crate::iggy_wire::build::encode_header;
 
 /// The most bytes that the name of an Iggy stream or topic can have.
@@ -103,11 +103,11 @@ pub fn judge<'n>(
 
 /// Validates an Iggy name: text of 1 to 255 bytes, not blank, without control characters.
 pub fn name(bytes: &[u8]) -> Option<&str> {
-    if bytes.is_empty() || bytes.len() > LONGEST_NAME {
+    if bytes.len() > LONGEST_NAME {
         return None;
     }
     let text = std::str::from_utf8(bytes).ok()?;
-    (!text.trim().is_empty() && !text.contains(char::is_control)).then_some(text)
+    iggy_name_problem(text).is_none().then_some(text)
 }
 
 /// Appends a dead letter's user headers: the reason and the intended destination. A name that does
@@ -158,8 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn lists_know_literals_and_whole_segments_only() {
-        let entries = [("commerce", "orders"), ("identity", "*"), ("*", "audit")];
+    fn lists_match_names_and_patterns() {
+        let entries =
+            [("commerce", "orders"), ("identity", "*"), ("*", "audit"), ("eu-*", "order:*")];
         let allow = plan(AdmissionMode::Allowlist, &entries);
         let deny = plan(AdmissionMode::Denylist, &entries);
         for (stream, topic, listed) in [
@@ -170,6 +171,8 @@ mod tests {
             ("other", "audit", true),
             ("other", "audit2", false),
             ("*", "*", false),
+            ("eu-west", "order:paid", true),
+            ("eu-west", "orders", false),
         ] {
             let refused = |yes, reason| if yes { Err(reason) } else { Ok(()) };
             let place = format!("{stream}/{topic}");

@@ -13,7 +13,7 @@ use crate::config::routing_plan::{
     AdmissionMode, AdmissionPlan, BreakerPlan, DestinationPattern, Durability, OnAdmissionFailure,
     OnMissingDestination, TopicDefaults,
 };
-use crate::config::sources::policy;
+use crate::config::sources::{checked_pattern, policy};
 use crate::config::value;
 
 /// A larger value exceeds what a daemon can serve and is taken for a typo.
@@ -195,24 +195,11 @@ fn read_entries(section: &Section<'_>, key: &str) -> Option<Vec<DestinationPatte
 
 /// `Some(None)` is `*`.
 fn segment(entry: &Section<'_>, key: &str) -> Option<Option<String>> {
-    let expected = "a name of letters, digits, '.', '_' and '-', or exactly \"*\"";
     let advice = format!("add {key} = \"…\", or \"*\" for any");
-    entry.require(key, expected, &advice)?;
-    let text = entry.text(key)?;
-    if text.value == "*" {
-        return Some(None);
-    }
-    let is_literal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if (1..=255).contains(&text.value.len()) && text.value.bytes().all(is_literal) {
-        return Some(Some(text.value));
-    }
-    let advice = if text.value.contains('*') {
-        "there are no other patterns: list the names one by one, or write \"*\" alone"
-    } else {
-        "correct the name"
-    };
-    entry.fail(key, words(format!("{:?}", short(&text.shown)), expected, advice));
-    None
+    entry.require(key, "a name, in which * stands for any text", &advice)?;
+    let pattern = checked_pattern(entry, key)?;
+    let matches_every_name = pattern.bytes().all(|byte| byte == b'*');
+    Some((!matches_every_name).then_some(pattern))
 }
 
 /// The time limit for creating the known destinations at start.

@@ -8,6 +8,7 @@ use crate::config::reader::{Section, words};
 use crate::config::routing_plan::{
     AdmissionMode, DestinationPattern, OnMissingDestination, RoutingPlan,
 };
+use crate::config::selection::NamePattern;
 
 /// Records all warnings about destinations.
 pub(super) fn warn(
@@ -131,7 +132,7 @@ fn is_reachable(plan: &RoutingPlan, entry: &DestinationPattern) -> bool {
     }
     let Some(default) = &plan.default else { return false };
     let open = |column: &Option<String>, segment: &Option<String>, usual: &str| {
-        column.is_some() || segment.as_deref().is_none_or(|literal| literal == usual)
+        column.is_some() || segment.as_deref().is_none_or(|it| NamePattern::text_matches(it, usual))
     };
     (plan.topic_column.is_some() || plan.stream_column.is_some())
         && open(&plan.stream_column, &entry.stream, &default.stream)

@@ -277,8 +277,24 @@ pub(crate) fn checked_name(entry: &Section<'_>, key: &str) -> Option<String> {
     None
 }
 
+/// A stream or topic name in which each `*` stands for any text.
+pub(super) fn checked_pattern(entry: &Section<'_>, key: &str) -> Option<String> {
+    let text = entry.text(key)?;
+    let Some((problem, advice)) = iggy_name_problem(&text.value) else { return Some(text.value) };
+    let seen = format!("{:?} is {problem}", short(&text.shown));
+    entry.fail(key, words(seen, "a name, in which * stands for any text", advice));
+    None
+}
+
 /// Why `name` is not a literal stream or topic name, and what to do about it.
 pub(super) fn name_problem(name: &str) -> Option<(&'static str, &'static str)> {
+    let pattern = ("a pattern", "list the topics one by one: this key takes names, not patterns");
+    iggy_name_problem(name).or(name.contains('*').then_some(pattern))
+}
+
+/// Why no stream or topic can have this name, and what to do about it. The same rule applies to the
+/// names in the configuration and to those in messages.
+pub(crate) fn iggy_name_problem(name: &str) -> Option<(&'static str, &'static str)> {
     Some(if name.is_empty() {
         ("an empty name", "name it")
     } else if name.trim().is_empty() {
@@ -287,8 +303,6 @@ pub(super) fn name_problem(name: &str) -> Option<(&'static str, &'static str)> {
         ("a name of more than 255 bytes", "Iggy has no such name; shorten it")
     } else if name.contains(char::is_control) {
         ("a name with control characters", "Iggy has no such name; remove them")
-    } else if name.contains('*') {
-        ("a pattern", "list the topics one by one: this key takes names, not patterns")
     } else {
         return None;
     })

@@ -267,3 +267,15 @@ fn a_mapping_may_begin_with_a_byte_order_mark() {
     plan.extend_mapping("\u{feff}{\"a\": \"t\"}".as_bytes()).unwrap();
     assert_eq!(literals(&plan), ["s/t"]);
 }
+
+#[test]
+fn a_list_takes_every_valid_name_and_only_names_are_created() {
+    let entries = ["t", "order:paid", "orders/create", "ü b", "user.*"]
+        .map(|topic| format!("{{ stream = 's', topic = '{topic}' }}"))
+        .join(", ");
+    let admission = format!("{{ mode = 'allowlist', allowlist = [{entries}] }}");
+    let plan = plan(&format!("{BOUND}routing.admission = {admission}"));
+    assert_eq!(literals(&plan), ["s/t", "s/order:paid", "s/orders/create", "s/ü b"]);
+    assert!(plan.routing.admission.admits("s", "user.created"));
+    assert!(!plan.routing.admission.admits("s", "users"));
+}

@@ -356,18 +356,13 @@ fn a_list_that_covers_everything_is_refused() {
 }
 
 #[test]
-fn list_entries_are_names_or_a_star() {
-    for (segment, advice) in [
-        ("ident*", "there are no other patterns"),
-        ("**", "there are no other patterns"),
-        ("", "correct the name"),
-        ("a b", "correct the name"),
-        ("ünï", "correct the name"),
-        ("a/b", "correct the name"),
-    ] {
+fn list_entries_are_names_or_patterns() {
+    for (segment, advice) in
+        [("", "an empty name"), ("  ", "blanks only"), ("a\t*", "control characters")]
+    {
         let text = changed(&[("stream = \"identity\"", &format!("stream = {segment:?}"))]);
         let key = "sources.shop.routing.admission.allowlist[1].stream";
-        refuses(&text, 39, key, &["or exactly \"*\"", advice]);
+        refuses(&text, 39, key, &["* stands for any text", advice]);
     }
     let missing = changed(&[("{ stream = \"identity\", topic = \"*\" }", "{ topic = \"*\" }")]);
     let key = "sources.shop.routing.admission.allowlist[1].stream";

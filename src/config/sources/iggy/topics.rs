@@ -8,7 +8,7 @@ use crate::config::reader::{Section, short, words};
 use crate::config::selection::{
     DEFAULT_MAX_TOPICS, Include, NamePattern, Rename, Selection, TopicPattern,
 };
-use crate::config::sources::{checked_name, name_problem};
+use crate::config::sources::{checked_name, checked_pattern, name_problem};
 
 pub const INCLUDE_EXAMPLE: &str = "write include = [{ stream = \"orders\", topic = \"events\" }]";
 const EXCLUDE_EXAMPLE: &str = "write exclude = [{ stream = \"*\", topic = \"tmp-*\" }]";
@@ -122,12 +122,7 @@ fn read_pattern(entry: &Section<'_>, allows_patterns: bool) -> Option<TopicPatte
         if !allows_patterns || !text.value.contains('*') {
             return Some(NamePattern::new(&checked_name(entry, key)?));
         }
-        let Some((problem, advice)) = name_problem(&text.value.replace('*', "x")) else {
-            return Some(NamePattern::new(&text.value));
-        };
-        let seen = format!("{:?} is {problem}", short(&text.shown));
-        entry.fail(key, words(seen, "a name, in which * stands for any text", advice));
-        None
+        Some(NamePattern::new(&checked_pattern(entry, key)?))
     });
     Some(TopicPattern { stream: stream?, topic: topic? })
 }

@@ -153,7 +153,7 @@ impl<'a> Needs<'a> {
         }
         let admission = &routing.admission;
         let are_all_named = admission.mode == AdmissionMode::Allowlist
-            && admission.entries.iter().all(|it| it.stream.is_some() && it.topic.is_some());
+            && admission.entries.iter().all(|it| it.literal().is_some());
         let right = match (&routing.stream_column, &routing.topic_column) {
             _ if are_all_named || !plan.auto_create => return,
             (Some(_), _) => Right::CreateStream,
