@@ -194,6 +194,12 @@ impl AdmissionPlan {
 }
 
 impl AdmissionPlan {
+    /// Whether a blank routing value counts as NULL. It does where it would otherwise be held. A
+    /// policy that drops invalid values or makes dead letters of them applies to blank ones too.
+    pub(crate) fn takes_blank_as_null(&self) -> bool {
+        self.on_failure == OnAdmissionFailure::Error
+    }
+
     /// Whether a mirror writes there.
     pub fn is_mirrored(&self, stream: &str, topic: &str) -> bool {
         self.mirrored.iter().any(|name| *name.stream == *stream && *name.topic == *topic)

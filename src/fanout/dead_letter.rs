@@ -16,6 +16,7 @@ use twox_hash::XxHash3_64;
 
 pub(crate) use self::restore::{LetterRestorer, RestoredMessage};
 use super::admission::{Reason, judge};
+use super::naming::is_blank;
 use super::partition::{self, PartitionRequest};
 use super::route::{BoundRoute, Columns};
 use super::transform::{encode_payload, routing_value_text};
@@ -370,10 +371,15 @@ impl<'a> DeadLetterMessage<'a> {
         }
         let (default, is_same) =
             (routing.default.as_ref()?, self.header(ROUTED_BY) == Some(&*routed_by(plan)));
-        let part = |column: &Option<String>, header, default: &str| match column {
-            None => Some(default.to_owned()),
-            Some(_) if is_same => Some(self.header(header).unwrap_or_default().to_owned()),
-            Some(column) => Some(self.column(column)?.unwrap_or_else(|| default.to_owned())),
+        let takes_blank_as_null = routing.admission.takes_blank_as_null();
+        let part = |column: &Option<String>, header, default: &str| {
+            let own = match column {
+                None => None,
+                Some(_) if is_same => Some(self.header(header).unwrap_or_default().to_owned()),
+                Some(column) => self.column(column)?,
+            };
+            let own = own.filter(|name| !(takes_blank_as_null && is_blank(name.as_bytes())));
+            Some(own.unwrap_or_else(|| default.to_owned()))
         };
         let stream = part(&routing.stream_column, "tidegate_stream", &default.stream)?;
         let topic = part(&routing.topic_column, "tidegate_topic", &default.topic)?;

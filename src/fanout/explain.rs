@@ -142,7 +142,10 @@ impl Trial<'_> {
             let routed = self.router.route(&mut self.known, route, &message);
             let table = self.sample.table.as_ref();
             to = match (plan.route(), routed) {
-                (None, _) => destination(plan, table, names_of(self.bound, row), &mut why),
+                (None, _) => {
+                    why.extend(blank_words(self.bound, row));
+                    destination(plan, table, names_of(self.bound, row), &mut why)
+                }
                 (Some(_), Routed::Unmatched(_) | Routed::Dropped(None)) => None,
                 (Some(_), _) => Some(lossy(self.router.meant(route, &message))),
             };
@@ -181,8 +184,14 @@ fn lossy((stream, topic): (&[u8], &[u8])) -> TopicName {
 
 /// The names of stream and topic that the row's columns give.
 fn names_of(route: &BoundRoute, row: &impl Columns) -> [Option<String>; 2] {
-    let texts = row.two_texts(route.routing_columns.name_positions());
+    let texts = route.routing_columns.names_in(row);
     texts.map(|text| Some(String::from_utf8_lossy(text?).into_owned()))
+}
+
+fn blank_words(route: &BoundRoute, row: &impl Columns) -> Option<String> {
+    let columns = &route.routing_columns;
+    let has_blank_name = columns.names_in(row) != row.two_texts(columns.name_positions());
+    has_blank_name.then(|| "a blank value counts as NULL".to_owned())
 }
 
 fn mirror_words(plan: &DeliveryPlan) -> impl Iterator<Item = String> {

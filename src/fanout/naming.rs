@@ -35,6 +35,8 @@ pub(super) struct RoutingColumns {
     pub names: [Option<RoutingColumn>; 2],
     /// The columns of the partition key.
     pub key: Vec<RoutingColumn>,
+    /// Whether a blank value counts as NULL.
+    pub takes_blank_as_null: bool,
 }
 
 impl RoutingColumns {
@@ -52,6 +54,12 @@ impl RoutingColumns {
         })
     }
 
+    /// The names of stream and topic that the row gives. `None` selects the default.
+    pub fn names_in<'r>(&self, row: &'r impl Columns) -> [Option<&'r [u8]>; 2] {
+        let is_name = |text: &&[u8]| !(self.takes_blank_as_null && is_blank(text));
+        row.two_texts(self.name_positions()).map(|text| text.filter(is_name))
+    }
+
     /// The position and name of each column.
     pub fn all(&self) -> impl Iterator<Item = (usize, &str)> {
         self.names.iter().flatten().chain(&self.key).map(|column| (column.index, &*column.name))
@@ -59,9 +67,9 @@ impl RoutingColumns {
 
     /// The columns whose value in this row is part of its destination's name.
     pub fn carried(&self, row: &Named<impl Columns>) -> Stripped {
-        let positions = self.name_positions();
+        let names = self.names_in(row);
         let carried = |part: usize| {
-            row.text(positions[part]?)?;
+            names[part]?;
             self.names[part].as_ref().map(|column| column.index)
         };
         match (carried(0), carried(1)) {
@@ -85,6 +93,14 @@ impl RoutingColumns {
         }
         parts.join(", ")
     }
+}
+
+/// Whether a value is empty or has only white space.
+#[inline]
+pub(super) fn is_blank(value: &[u8]) -> bool {
+    // The first byte decides for nearly every value.
+    !value.first().is_some_and(u8::is_ascii_graphic)
+        && str::from_utf8(value).is_ok_and(|text| text.trim().is_empty())
 }
 
 /// The beginning of a value, for a description.

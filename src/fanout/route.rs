@@ -3,7 +3,8 @@
 //! destination table, whose entry caches the result of admission.
 //!
 //! `by_table` takes precedence over the columns. A NULL or missing column selects the default
-//! stream or topic. If no rule applies, `on_missing_destination` decides.
+//! stream or topic, and so does a blank one that would otherwise be held. If no rule applies,
+//! `on_missing_destination` decides.
 
 mod pinned;
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::dead_letter::RouteOrigin;
 use super::destinations::{DestId, Destinations, Standing};
-use super::naming::{NameConversion, Named, RoutingColumn, RoutingColumns, Stripped};
+use super::naming::{NameConversion, Named, RoutingColumn, RoutingColumns, Stripped, is_blank};
 use super::partition::{self, PartitionRequest};
 use super::transform::Transforms;
 use crate::batch::TopicName;
@@ -377,9 +378,7 @@ impl Router {
             }
         };
         let key = match (key_column, routing.partition_by) {
-            (Some(index), _) => {
-                PartitionKeyRule::Column { index, encoding: routing.partition_key_encoding }
-            }
+            (Some(index), _) => PartitionKeyRule::of_column(index, routing),
             (None, PartitionBy::Identity) => {
                 let keys = columns.iter().enumerate().filter(|(_, (_, is_key))| *is_key);
                 PartitionKeyRule::Identity(keys.map(|(index, _)| index).collect())
@@ -394,6 +393,7 @@ impl Router {
         let columns = RoutingColumns {
             names: [stream.map(column), topic.map(column)],
             key: key.key_column_indexes().iter().copied().map(column).collect(),
+            takes_blank_as_null: routing.admission.takes_blank_as_null(),
         };
         Ok(self.attach_transforms(BoundRoute {
             destination_rule: rule,
@@ -413,8 +413,14 @@ impl Router {
         to: &TopicName,
         key: Option<KeyEncoding>,
     ) -> BoundRoute {
-        let route =
-            BoundRoute::to_fixed_destination(self.admit_destination(destinations, to), Some(to));
+        let routing = &self.plan.routing;
+        let lacks_name = is_blank(to.stream.as_bytes()) || is_blank(to.topic.as_bytes());
+        let route = if lacks_name && routing.admission.takes_blank_as_null() {
+            let missing = AdmissionVerdict::Missing(routing.on_missing_destination);
+            BoundRoute::to_fixed_destination(missing, routing.default.as_ref())
+        } else {
+            BoundRoute::to_fixed_destination(self.admit_destination(destinations, to), Some(to))
+        };
         let key = key.map_or(PartitionKeyRule::None, |encoding| PartitionKeyRule::Column {
             index: 0,
             encoding,
@@ -454,11 +460,11 @@ impl Router {
         let default_name = bound.fixed_destination.as_ref().or(self.plan.routing.default.as_ref());
         let default_name = default_name
             .map_or((&[][..], &[][..]), |to| (to.stream.as_bytes(), to.topic.as_bytes()));
-        let DestinationRule::Columns { stream, topic } = &bound.destination_rule else {
-            return default_name;
+        let [stream, topic] = match &bound.destination_rule {
+            DestinationRule::Columns { .. } => bound.routing_columns.names_in(row),
+            _ => return default_name,
         };
-        let own = |index: &Option<usize>| index.and_then(|index| row.text(index));
-        (own(stream).unwrap_or(default_name.0), own(topic).unwrap_or(default_name.1))
+        (stream.unwrap_or(default_name.0), topic.unwrap_or(default_name.1))
     }
 
     /// The fast path of [`Router::route`]. It returns the destination and partition if the
@@ -505,8 +511,8 @@ impl Router {
     ) -> Routed {
         let verdict = match &bound.destination_rule {
             DestinationRule::Fixed(verdict) => *verdict,
-            DestinationRule::Columns { stream, topic } => {
-                self.destination_from_columns(destinations, row, *stream, *topic)
+            DestinationRule::Columns { .. } => {
+                self.destination_from_columns(destinations, bound.routing_columns.names_in(row))
             }
             DestinationRule::Transformed(untransformed, _) => {
                 return self.route(destinations, untransformed, row);
@@ -603,9 +609,7 @@ impl Router {
     fn destination_from_columns(
         &mut self,
         destinations: &mut Destinations,
-        row: &impl Columns,
-        stream: Option<usize>,
-        topic: Option<usize>,
+        [own_stream, own_topic]: [Option<&[u8]>; 2],
     ) -> AdmissionVerdict {
         let RoutingPlan { default, topic_column, stream_column, .. } = &self.plan.routing;
         // The configuration requires a default destination with a routing column, so this does not
@@ -613,7 +617,6 @@ impl Router {
         let Some(default) = default else {
             return AdmissionVerdict::Missing(OnMissingDestination::Error);
         };
-        let [own_stream, own_topic] = row.two_texts([stream, topic]);
         let lacks_topic = topic_column.is_some() && own_topic.is_none();
         let lacks_stream = stream_column.is_some() && own_stream.is_none();
         self.counters.unmatched_default += u64::from(lacks_topic || lacks_stream);
@@ -690,6 +693,11 @@ enum PartitionKeyRule {
         index: usize,
         encoding: KeyEncoding,
     },
+    /// A column with a number, in which a blank value counts as NULL.
+    NumberOrBlank {
+        index: usize,
+        encoding: KeyEncoding,
+    },
     Identity(Vec<usize>),
     /// The key that a transform chose, read at [`TRANSFORM_KEY_COLUMN_INDEX`]. The boxed key
     /// applies if it chose none.
@@ -699,11 +707,22 @@ enum PartitionKeyRule {
 }
 
 impl PartitionKeyRule {
+    /// The rule for `partition_key_column`, which has this index.
+    fn of_column(index: usize, routing: &RoutingPlan) -> PartitionKeyRule {
+        let encoding = routing.partition_key_encoding;
+        if encoding != KeyEncoding::Bytes && routing.admission.takes_blank_as_null() {
+            PartitionKeyRule::NumberOrBlank { index, encoding }
+        } else {
+            PartitionKeyRule::Column { index, encoding }
+        }
+    }
+
     /// The indexes of the row's columns that make up the key.
     fn key_column_indexes(&self) -> &[usize] {
         match self {
             PartitionKeyRule::None | PartitionKeyRule::Pinned(_) => &[],
-            PartitionKeyRule::Column { index, .. } => std::slice::from_ref(index),
+            PartitionKeyRule::Column { index, .. }
+            | PartitionKeyRule::NumberOrBlank { index, .. } => std::slice::from_ref(index),
             PartitionKeyRule::Identity(indexes) => indexes,
             PartitionKeyRule::Chosen(otherwise) => otherwise.key_column_indexes(),
         }
@@ -716,6 +735,10 @@ impl PartitionKeyRule {
             PartitionKeyRule::Column { index, encoding } => match row.text(*index) {
                 Some(text) => partition::wish(*encoding, text),
                 None => PartitionRequest::Balanced,
+            },
+            PartitionKeyRule::NumberOrBlank { index, encoding } => match row.text(*index) {
+                Some(text) if !is_blank(text) => partition::wish(*encoding, text),
+                _ => PartitionRequest::Balanced,
             },
             PartitionKeyRule::Identity(indexes) => {
                 partition::identity(indexes.len(), indexes.iter().map(|index| row.text(*index)))

@@ -147,7 +147,7 @@ fn names_that_iggy_has_not_are_held_in_order_by_default() {
     let mut world = World::new(&routed(""));
     let long = "x".repeat(300);
     let mut held = Vec::new();
-    for topic in ["", "  ", "a\u{7}b", long.as_str()] {
+    for topic in ["\0", "a\n", "a\u{7}b", long.as_str()] {
         match world.place(Some(topic), None) {
             Routed::Held(dest, _, Reason::InvalidName) => held.push(dest),
             other => panic!("{topic:?}: {other:?}"),
@@ -156,7 +156,7 @@ fn names_that_iggy_has_not_are_held_in_order_by_default() {
     let broken = Row(vec![None, Some(b"\xff\xfe"), None, None]);
     assert!(matches!(world.send(&broken), Routed::Held(_, _, Reason::InvalidName)));
     assert_eq!(world.rejected(Reason::InvalidName), 5);
-    let again = world.place(Some(""), None);
+    let again = world.place(Some("\0"), None);
     assert!(matches!(again, Routed::Held(dest, ..) if dest == held[0]), "one queue for one name");
     assert_eq!(world.table.live(), 1, "the default alone is live");
 }
@@ -404,4 +404,37 @@ fn what_a_table_was_routed_by_is_known_across_starts() {
     let mut router = Router::new(plan.clone(), &mut table);
     router.remember(known);
     router.bind(&mut table, "public", "events", &[("id", true)]).unwrap();
+}
+
+#[test]
+fn a_blank_value_is_like_null_unless_a_policy_takes_it() {
+    let keys = "strip_routing_columns = true\npartition_key_column = 'user'\n\
+                partition_key_encoding = 'key_u32'";
+    let mut world = World::new(&routed(keys));
+    let mut dropping = World::new(&routed("admission.on_admission_failure = 'drop'"));
+    let hashed = World::new(&routed("partition_key_column = 'user'"));
+    for blank in ["", "  ", "\u{3000}\t"] {
+        let values = [Some("1"), Some(blank), Some("eu"), Some(blank)];
+        let routed = world.send(&row(&values));
+        assert!(matches!(
+            routed,
+            Routed::Destination(_, KeyChoice::Later(PartitionRequest::Balanced))
+        ));
+        assert_eq!(world.name(routed), "eu/unknown");
+        let named = Named::new(&world.bound, row(&values));
+        assert_eq!(world.bound.stripped_columns_of_row(&named).as_slice(), [2]);
+        let routed = world.place(Some("login"), Some(blank));
+        assert_eq!(world.name(routed), "default/login");
+
+        let to = TopicName::new("eu", blank);
+        let own = world.router.bind_to_named_destination(&mut world.table, &to, None);
+        let routed = world.router.route(&mut world.table, &own, &row(&values));
+        assert_eq!(world.name(routed), "default/unknown");
+
+        assert_eq!(dropping.send(&row(&values)), Routed::Dropped(Some(Reason::InvalidName)));
+        assert_eq!(
+            hashed.bound.wish(&row(&values)),
+            PartitionRequest::Hash(hash(blank.as_bytes()))
+        );
+    }
 }

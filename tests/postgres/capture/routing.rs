@@ -291,7 +291,9 @@ fn a_route_value_is_a_name_or_follows_the_admission_policy() {
         (&long, &[11]),
     ];
     for (topic, ids) in expected {
-        assert_eq!(row_ids(&stage.wait_for(&mut daemon, topic, ids.len())), ids, "{topic}");
+        // Without a policy, the blank values count as NULL.
+        let unheld = if topic == "unknown" { &[1, 2, 3, 12][..] } else { ids };
+        assert_eq!(row_ids(&stage.wait_for(&mut daemon, topic, unheld.len())), unheld, "{topic}");
         for key in ["drop", "letters"] {
             let got = eventually(limit(), &format!("{topic} of {key}"), || {
                 let got = stage.got_of(key, topic);
@@ -322,10 +324,10 @@ fn a_route_value_is_a_name_or_follows_the_admission_policy() {
     for key in ["drop", "letters"] {
         stage.running(&mut daemon, key);
     }
-    for key in ["shop", "drop", "letters"] {
-        stage.rejected(&mut daemon, key, "invalid_name", 4);
+    for (key, invalid, defaults) in [("shop", 2, 4), ("drop", 4, 2), ("letters", 4, 2)] {
+        stage.rejected(&mut daemon, key, "invalid_name", invalid);
         let shown = named(&daemon, key).expect("the source");
-        assert_eq!(shown["capture"]["routing"]["unmatched"]["default"], 2, "{shown:#}");
+        assert_eq!(shown["capture"]["routing"]["unmatched"]["default"], defaults, "{shown:#}");
     }
     daemon.stop();
 }
