@@ -179,7 +179,13 @@ fn refuse_routed_circles(
     routed: &[LocatedRouted],
     identity: &impl Fn(&str) -> usize,
 ) {
-    let destinations: Vec<_> = routed.iter().map(|it| it.plan.delivery.literals()).collect();
+    let mut read_topics: Vec<ClusterTopic<'_>> = mirrors.next.keys().copied().collect();
+    for plan in routed.iter().filter_map(|source| source.plan.mirror()) {
+        read_topics.extend(plan.topics.iter().map(|it| (identity(&plan.from.key), &it.upstream)));
+    }
+    read_topics.sort();
+    let destinations: Vec<_> =
+        routed.iter().map(|it| possible_destinations(it, &read_topics, identity)).collect();
     let mut graph = Graph { next: mirrors.next.clone() };
     for (source, destinations) in routed.iter().zip(&destinations) {
         let Some(plan) = source.plan.mirror() else { continue };
@@ -202,6 +208,27 @@ fn refuse_routed_circles(
             destinations.iter().for_each(|name| graph.add(read, (to, name), usize::MAX));
         }
     }
+}
+
+/// The destinations that a source names, and those of `read_topics` that it can name after a value.
+/// The topics that it reads itself are left out, because admission refuses them.
+fn possible_destinations(
+    source: &LocatedRouted,
+    read_topics: &[ClusterTopic<'_>],
+    identity: &impl Fn(&str) -> usize,
+) -> Vec<TopicName> {
+    let delivery = &source.plan.delivery;
+    let cluster = identity(&delivery.to.key);
+    let local_mirror = source.plan.mirror().filter(|it| identity(&it.from.key) == cluster);
+    let mut destinations = delivery.literals();
+    for &(_, to) in read_topics.iter().filter(|(at, _)| *at == cluster) {
+        let is_own = local_mirror.is_some_and(|it| it.topics.iter().any(|it| it.upstream == *to));
+        let is_admitted = delivery.routing.admission.admits(&to.stream, &to.topic);
+        if delivery.can_name_after_value(to) && is_admitted && !is_own {
+            destinations.push(to.clone());
+        }
+    }
+    destinations
 }
 
 fn onto_itself(edge: &Edge) -> FindingText {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Config, RoutedPlan, RoutingPlan};
+use super::{Config, DeliveryPlan, RoutedPlan, RoutingPlan};
 use crate::batch::{SourceKey, TopicName};
 
 /// The tables that only a start applies.
@@ -83,21 +83,25 @@ fn indirect(old: &Config, new: &Config, source: &SourceKey) -> Option<String> {
     let is_new = |topic: &&TopicName| !was.admission.mirrored.contains(topic);
     let by_template = now.admission.mirrored.iter().find(is_new);
     let by_template = by_template.filter(|_| new.delivery.template.is_some());
-    if let Some(topic) = contested(was, now).or(by_template) {
+    if let Some(topic) = contested(was, &new.delivery).or(by_template) {
         let mirror = mirrors.find(|it| it.topics.iter().any(|it| it.downstream == *topic));
         return Some(format!("sources.{}.include", mirror.map_or(source, |it| &it.key)));
     }
     (old.postgres() != new.postgres()).then(|| format!("sources.{source}.connection"))
 }
 
-/// A topic that a column can name, and that only one of two equally written routings refuses
+/// A topic that a message can name, and that only one of two equally written routings refuses
 /// because a mirror writes it. A configuration that names such a topic itself is invalid.
-fn contested<'a>(old: &'a RoutingPlan, new: &'a RoutingPlan) -> Option<&'a TopicName> {
-    let default = new.default.as_ref()?;
+fn contested<'a>(old: &'a RoutingPlan, plan: &'a DeliveryPlan) -> Option<&'a TopicName> {
+    let new = &plan.routing;
     let mut mirrored = old.admission.mirrored.iter().chain(&new.admission.mirrored);
-    mirrored.find(|TopicName { stream, topic }| {
-        (new.stream_column.is_some() || *stream == default.stream)
-            && (new.topic_column.is_some() || *topic == default.topic)
+    mirrored.find(|to| {
+        let TopicName { stream, topic } = to;
+        let column_can_name = new.default.as_ref().is_some_and(|default| {
+            (new.stream_column.is_some() || *stream == default.stream)
+                && (new.topic_column.is_some() || *topic == default.topic)
+        });
+        (column_can_name || plan.can_name_after_value(to))
             && old.admission.admits(stream, topic) != new.admission.admits(stream, topic)
     })
 }

@@ -105,6 +105,7 @@ pub(crate) use transforms::fields::{
 };
 pub(crate) use transforms::mapping::MappingUrl;
 pub(crate) use transforms::route::{RouteTransform, Selector};
+pub(crate) use transforms::value_template::ValueTemplate;
 pub(crate) use wording::nearest;
 
 pub use crate::compat::paths::config::*;

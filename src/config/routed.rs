@@ -16,7 +16,9 @@ use super::sources::SourcePlan;
 use super::sources::http::HttpPlan;
 use super::sources::iggy_routed::RoutedMirrorPlan;
 use super::sources::postgres_poll::PollPlan;
-use super::{Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform};
+use super::{
+    Assertion, CaptureOptions, OnRowMoved, RouteTransform, Selector, Transform, ValueTemplate,
+};
 use crate::batch::{SourceKey, TopicName};
 
 /// A source that the routed feed runs: every kind but the mirror.
@@ -198,6 +200,16 @@ impl DeliveryPlan {
             Transform::Route(route) => Some(route),
             _ => None,
         })
+    }
+
+    /// The `topic_template` of the route transform.
+    pub fn value_template(&self) -> Option<&ValueTemplate> {
+        self.route()?.template.as_ref()
+    }
+
+    /// Whether that template can give this destination.
+    pub fn can_name_after_value(&self, to: &TopicName) -> bool {
+        self.value_template().is_some_and(|template| template.can_name(to))
     }
 
     /// What gives the partition key, if a transform does.

@@ -57,7 +57,7 @@ impl NamePattern {
     }
 
     /// Whether some name matches both patterns.
-    fn overlaps(&self, other: &NamePattern) -> bool {
+    pub fn overlaps(&self, other: &NamePattern) -> bool {
         fn ends(pattern: &NamePattern) -> Option<(&str, &str)> {
             Some((pattern.0.split_once('*')?.0, pattern.0.rsplit_once('*')?.1))
         }

@@ -110,7 +110,7 @@ pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Col
     match route.dead_letter_origin.as_deref() {
         Some(RouteOrigin::Table(table)) => encode_header(out, TABLE, &table.to_string()),
         Some(RouteOrigin::Mapping(value)) => encode_header(out, MATCH, value),
-        None => false,
+        Some(RouteOrigin::OldValue(_)) | None => false,
     };
     let partition = match route.wish(row) {
         PartitionRequest::Balanced | PartitionRequest::Id(partition::EVERY_PARTITION) => {
@@ -148,6 +148,10 @@ pub(super) fn write_unmapped(
     let of_request = (is_header && route.dead_letter_origin.is_none())
         .then(|| routing_value_text(plan, selector, &[], request_headers))
         .flatten();
+    let unmapped = match route.dead_letter_origin.as_deref() {
+        Some(RouteOrigin::OldValue(value)) => Some(value.as_slice()),
+        _ => unmapped,
+    };
     let Some(value) = unmapped.or(of_request.as_deref()) else { return };
     let may_show = is_header || !plan.hides_fields();
     if !(may_show && encode_header(out, MATCH, &String::from_utf8_lossy(value))) {
@@ -165,6 +169,8 @@ pub(super) enum RouteOrigin {
     Table(TableName),
     /// This value in the mapping of the route transform.
     Mapping(String),
+    /// This value of a deleted row, which is no key of the mapping.
+    OldValue(Vec<u8>),
 }
 
 impl RouteOrigin {
@@ -285,7 +291,7 @@ impl<'a> DeadLetterMessage<'a> {
         }
         let to = match plan.route() {
             Some(route) => match &reread.topic_value {
-                Some(value) => route.mapping.get(value).or(route.default.as_ref()).cloned(),
+                Some(value) => route.destination_of(value),
                 None => self.by_transform(plan, route),
             },
             None => self.by_subscription(plan).or_else(|| self.by_table(plan)),
@@ -320,9 +326,7 @@ impl<'a> DeadLetterMessage<'a> {
         let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
         let recorded = self.header(MATCH).filter(|_| is_same).map(str::to_owned);
         if let Some(hash) = self.header(MATCH_HASH).filter(|_| is_same) {
-            let mut entries = route.mapping.iter();
-            let entry = entries.find(|(value, _)| match_hash(value.as_bytes()) == hash);
-            return entry.map(|(_, to)| to).or(route.default.as_ref()).cloned();
+            return self.by_hash(plan, route, hash);
         }
         if recorded.is_none() && self.untransformed_part().is_some() {
             // The transforms have run again, and have found no value.
@@ -338,11 +342,32 @@ impl<'a> DeadLetterMessage<'a> {
             return if self.lacks_destination() { default(&plan.routing) } else { self.meant() };
         }
         match recorded.or_else(|| String::from_utf8(read?).ok()) {
-            Some(value) => route.mapping.get(&value).or(route.default.as_ref()).cloned(),
+            Some(value) => route.destination_of(&value),
             None if may_lack && self.source().is_none() => self.meant(),
             None if may_lack => None,
             None => default(&plan.routing),
         }
+    }
+
+    /// The destination of a letter that has only the hash of its value. Patterns and the template
+    /// need the value itself. If the payload lacks it too, the letter keeps the destination that
+    /// they once gave it.
+    fn by_hash(
+        &self,
+        plan: &DeliveryPlan,
+        route: &RouteTransform,
+        hash: &str,
+    ) -> Option<TopicName> {
+        let read = routing_value_text(plan, route.topic.as_ref()?, self.payload, self.own_headers);
+        let read = read.and_then(|text| String::from_utf8(text).ok());
+        let mut candidates = read.iter().chain(route.mapping.keys());
+        if let Some(value) = candidates.find(|value| match_hash(value.as_bytes()) == hash) {
+            return route.destination_of(value);
+        }
+        let is_derived = |to: &TopicName| {
+            plan.can_name_after_value(to) || route.patterns().iter().any(|(_, it)| *it == to)
+        };
+        self.meant().filter(is_derived).or_else(|| route.default.clone())
     }
 
     /// The destination of the MQTT subscription that matches the message, if it names one.

@@ -8,6 +8,9 @@ use super::route::{BoundRoute, Columns};
 
 /// The positions of the converted names of stream and topic.
 const CONVERTED: [usize; 2] = [usize::MAX - 1, usize::MAX];
+/// The position of the name that the `topic_template` of a `route` transform gives. A source with
+/// that transform has no `topic_column`.
+pub(super) const TOPIC_OF_VALUE: usize = CONVERTED[1];
 /// The most characters of a value that a description shows.
 const MAX_SHOWN_CHARS: usize = 64;
 
@@ -139,6 +142,11 @@ impl<R: Columns> Named<R> {
         };
         let [stream, topic] = &route.routing_columns.names;
         Named { converted: [convert(stream), convert(topic)], row }
+    }
+
+    /// Sets the text at [`TOPIC_OF_VALUE`].
+    pub fn set_topic_of_value(&mut self, name: Vec<u8>) {
+        self.converted[1] = Some(name);
     }
 }
 

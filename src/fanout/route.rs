@@ -14,12 +14,15 @@ use std::sync::Arc;
 use super::admission::{Disposition, Reason, disposition, judge};
 use super::dead_letter::RouteOrigin;
 use super::destinations::{DestId, Destinations, Standing};
-use super::naming::{NameConversion, Named, RoutingColumn, RoutingColumns, Stripped, is_blank};
+use super::naming::{
+    NameConversion, Named, RoutingColumn, RoutingColumns, Stripped, TOPIC_OF_VALUE, is_blank,
+};
 use super::partition::{self, PartitionRequest};
 use super::transform::Transforms;
 use crate::batch::TopicName;
 use crate::config::{
     AdmissionPlan, DeliveryPlan, KeyEncoding, OnMissingDestination, PartitionBy, RoutingPlan,
+    ValueTemplate,
 };
 
 /// Gives routing the text of a row's columns, by column index.
@@ -98,9 +101,24 @@ impl BoundRoute {
         Some((untransformed, transforms))
     }
 
-    /// Whether admission drops or dead-letters every message of this route.
-    pub(super) fn is_always_refused(&self) -> bool {
-        matches!(self.destination_rule, DestinationRule::Fixed(AdmissionVerdict::Refused(..)))
+    /// Whether the admission lists may drop or dead-letter a message of this route of a transform.
+    pub(super) fn may_be_refused(&self) -> bool {
+        matches!(
+            self.destination_rule,
+            DestinationRule::Fixed(AdmissionVerdict::Refused(..)) | DestinationRule::Value(_)
+        )
+    }
+
+    /// This route, with the topic named after each message's value.
+    pub(super) fn with_value_template(self, template: &ValueTemplate) -> BoundRoute {
+        BoundRoute { destination_rule: DestinationRule::Value(Arc::new(template.clone())), ..self }
+    }
+
+    /// The template of a route from [`BoundRoute::with_value_template`].
+    #[inline]
+    pub(super) fn value_template(&self) -> Option<&ValueTemplate> {
+        let DestinationRule::Value(template) = &self.destination_rule else { return None };
+        Some(template)
     }
 
     /// A route with a fixed destination, no partition key and no stripped columns.
@@ -162,6 +180,9 @@ enum DestinationRule {
     /// The row's columns at these indexes name the stream and the topic. A missing one is taken
     /// from the default destination.
     Columns { stream: Option<usize>, topic: Option<usize> },
+    /// The `route` transform names the topic after a value, and the message has that name at
+    /// [`TOPIC_OF_VALUE`].
+    Value(Arc<ValueTemplate>),
     /// The transforms run first. The boxed route applies unless they choose another.
     Transformed(Box<BoundRoute>, Arc<Transforms>),
 }
@@ -462,6 +483,9 @@ impl Router {
             .map_or((&[][..], &[][..]), |to| (to.stream.as_bytes(), to.topic.as_bytes()));
         let [stream, topic] = match &bound.destination_rule {
             DestinationRule::Columns { .. } => bound.routing_columns.names_in(row),
+            DestinationRule::Value(template) => {
+                [Some(template.stream.as_bytes()), row.text(TOPIC_OF_VALUE)]
+            }
             _ => return default_name,
         };
         (stream.unwrap_or(default_name.0), topic.unwrap_or(default_name.1))
@@ -479,7 +503,9 @@ impl Router {
     ) -> Option<(DestId, u32)> {
         let dest = match bound.destination_rule {
             DestinationRule::Fixed(AdmissionVerdict::Known(dest)) => dest,
-            DestinationRule::Fixed(_) | DestinationRule::Transformed(..) => return None,
+            DestinationRule::Fixed(_)
+            | DestinationRule::Value(_)
+            | DestinationRule::Transformed(..) => return None,
             DestinationRule::Columns { stream, topic } => {
                 let RoutingPlan { default, topic_column, stream_column, .. } = &self.plan.routing;
                 let unless =
@@ -513,6 +539,10 @@ impl Router {
             DestinationRule::Fixed(verdict) => *verdict,
             DestinationRule::Columns { .. } => {
                 self.destination_from_columns(destinations, bound.routing_columns.names_in(row))
+            }
+            DestinationRule::Value(_) => {
+                let (stream, topic) = self.meant(bound, row);
+                find_or_admit_destination(&self.plan.routing.admission, destinations, stream, topic)
             }
             DestinationRule::Transformed(untransformed, _) => {
                 return self.route(destinations, untransformed, row);

@@ -298,10 +298,12 @@ impl<'a> BatchWriter<'a> {
         route: &BoundRoute,
         model: impl SourceMessage,
     ) -> Option<BoundRoute> {
-        let buffers = &mut self.producer.transform_buffers;
+        let Producer { router, destinations, transform_buffers: buffers, .. } = &mut *self.producer;
         let mut model = TransformedMessage::new(route, model, buffers, |_, _| {}).ok()?;
         let place = model.route_after_transforms;
-        let pinned = route.pinned_to(place, place.wish(&&mut model));
+        let message = &mut model;
+        let unmapped = message.has_unmapped_value().then_some(&*buffers.unmapped_value);
+        let pinned = router.route_like(destinations, route, place, &message, unmapped);
         model.recycle_buffers(buffers);
         Some(pinned)
     }

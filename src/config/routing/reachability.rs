@@ -52,6 +52,7 @@ pub(super) fn warn_route(routing: &Section<'_>, table: &Section<'_>, plan: &Deli
         let named = || plan.targets().chain(&route.default);
         warn_entries(routing, &plan.routing, |entry| {
             named().any(|to| entry.covers(&to.stream, &to.topic))
+                || route.template.as_ref().is_some_and(|template| template.can_reach(entry))
         });
     }
 }

@@ -15,6 +15,7 @@ mod path;
 pub(super) mod route;
 #[cfg(test)]
 mod tests;
+pub(super) mod value_template;
 
 use self::encode::PayloadEncoding;
 use self::fields::{Edit, FieldTransform};

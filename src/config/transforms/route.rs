@@ -1,13 +1,16 @@
 //! Reads `[sources.<key>.transforms.route]`. This transform chooses each message's destination from
 //! one of its fields or headers, and can take the partition key from another.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
 use super::mapping::MappingUrl;
+use super::value_template::{self, ValueTemplate};
 use super::{Transform, path, read_all};
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
+use crate::config::selection::NamePattern;
 use crate::config::sources::checked_name;
 
 const TOPIC_KEYS: [&str; 2] = ["topic_field", "topic_header"];
@@ -48,14 +51,40 @@ pub(crate) struct RouteTransform {
     pub topic: Option<Selector>,
     /// The partition key.
     pub key: Option<Selector>,
-    /// The destination for each value of the field.
+    /// The destination for each value of the field. A key with `*` is also a pattern.
     pub mapping: BTreeMap<String, TopicName>,
     /// Where the rest of the mapping has yet to be fetched from.
     pub url: Option<MappingUrl>,
     /// The stream of an entry that names only a topic.
     pub default_stream: Option<String>,
-    /// The destination of a value that the mapping lacks.
+    /// Names the topic of a value that the mapping lacks, unless the value is blank.
+    pub template: Option<ValueTemplate>,
+    /// The destination of a value that gets none from the mapping or the template.
     pub default: Option<TopicName>,
+}
+
+impl RouteTransform {
+    /// The entries whose keys are patterns, in the order in which they are tried: the one with the
+    /// most literal characters first. The order of the file cannot decide, because a fetched mapping
+    /// has none.
+    pub fn patterns(&self) -> Vec<(&String, &TopicName)> {
+        let mut patterns: Vec<_> =
+            self.mapping.iter().filter(|(key, _)| key.contains('*')).collect();
+        patterns.sort_by_key(|(key, _)| Reverse(key.chars().filter(|it| *it != '*').count()));
+        patterns
+    }
+
+    /// The destination of a message with this value. A running source prepares the same rules as
+    /// routes, in `fanout::transform`.
+    pub fn destination_of(&self, value: &str) -> Option<TopicName> {
+        let by_pattern = || {
+            let mut patterns = self.patterns().into_iter();
+            patterns.find(|(key, _)| NamePattern::text_matches(key, value)).map(|(_, to)| to)
+        };
+        let template = self.template.as_ref().filter(|_| !value.trim().is_empty());
+        let mapped = self.mapping.get(value).or_else(by_pattern).cloned();
+        mapped.or_else(|| template.map(|it| it.destination(value))).or_else(|| self.default.clone())
+    }
 }
 
 pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
@@ -67,7 +96,13 @@ pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
     let has_any = |keys: &[&str]| keys.iter().any(|key| table.has(key));
     let is_fixed = has_any(&PARTITION_KEYS)
         && table.has("default_topic")
-        && !has_any(&["topic_field", "topic_header", "mapping", "mapping_url"]);
+        && !has_any(&[
+            "topic_field",
+            "topic_header",
+            "mapping",
+            "mapping_url",
+            value_template::KEY,
+        ]);
     if !is_fixed && !has_any(&TOPIC_KEYS) {
         let advice = "write topic_field = \"event.type\", or topic_header = \"X-Event\"";
         table.require("topic_field", "the field or header that chooses the destination", advice);
@@ -82,12 +117,35 @@ pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
         true => Some(BTreeMap::new()),
         false => read_mapping(table, default_stream.as_deref()),
     };
+    let template = ValueTemplate::read(table, default_stream.as_deref());
+    if template.is_none() && table.has(value_template::KEY) {
+        if !table.has("default_topic") {
+            require_default_stream(table, value_template::KEY);
+        }
+        return None;
+    }
     if url.is_none() && table.has("mapping_url") || default == Some(None) {
         return None;
     }
     let topic = topic.filter(|topic| topic.is_some() || is_fixed)?;
     let (key, mapping, default) = (key?, mapping?, default.flatten());
-    Some(Transform::Route(RouteTransform { topic, key, mapping, url, default_stream, default }))
+    let route = RouteTransform { topic, key, mapping, url, default_stream, template, default };
+    warn_of_unused_names(table, &route);
+    Some(Transform::Route(route))
+}
+
+/// Warns of a placeholder in a literal name, and of a template that no value reaches.
+fn warn_of_unused_names(table: &Section<'_>, route: &RouteTransform) {
+    let mut literals = route.mapping.values().chain(&route.default);
+    if let Some(to) = literals.find(|to| to.topic.contains(value_template::PLACEHOLDER)) {
+        let seen = format!("{:?} is a literal name, the same for every value", short(&to.topic));
+        let advice = "to name topics after the values, write topic_template instead";
+        table.warn_here(words(seen, "a name without placeholders", advice));
+    }
+    if route.template.is_some() && route.mapping.contains_key("*") {
+        let seen = "never applies: the key \"*\" of the mapping matches every value";
+        table.warn(value_template::KEY, words(seen, "one of the two", "remove the other"));
+    }
 }
 
 /// Whether the table sets a partition key and nothing else.
@@ -132,9 +190,10 @@ fn read_mapping(
         None if table.has("mapping") => return None,
         None => table.empty_table("mapping"),
     };
-    if mapping.keys() == 0 && !table.has("mapping_url") {
-        let expected = "at least one entry, or mapping_url";
-        let advice = "add mapping = { \"user.created\" = \"users\" }";
+    if mapping.keys() == 0 && !table.has("mapping_url") && !table.has(value_template::KEY) {
+        let expected = "at least one entry, or mapping_url, or topic_template";
+        let advice = "add mapping = { \"user.created\" = \"users\" }, or name each topic after \
+                      its value with topic_template = \"{value}\"";
         table.fail("mapping", words("no value has a destination", expected, advice));
         return None;
     }

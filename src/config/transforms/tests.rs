@@ -130,6 +130,8 @@ fn each_bad_key_of_a_route_is_one_error() {
         ),
         (format!("{field}mapping.a = \"t\"\ndefault_topic = \"d\""), "stream of default_topic"),
         (format!("{field}{stream}mapping.a = \" \""), "mapping.a: \" \" is a name of blanks"),
+        (format!("{field}topic_template = '{{value}}'"), "stream of topic_template"),
+        (format!("{field}{stream}topic_template = '{{type}}'"), "text with one {value}"),
         (format!("{field}{stream}mapping.a = 7"), "the integer 7"),
         (format!("{field}{stream}mapping.user.created = \"t\""), "a dot in quotes"),
         (format!("{field}{stream}mapping.a = \"mirrored\""), "already writes to s/mirrored"),

@@ -96,7 +96,10 @@ impl RereadValues {
     /// Notes what the `route` transform has read.
     fn observe(&mut self, outcome: TransformOutcome<'_>) {
         match outcome {
-            TransformOutcome::Mapped(value) | TransformOutcome::Unmapped(value) => {
+            TransformOutcome::Mapped(value)
+            | TransformOutcome::Matched(value, _)
+            | TransformOutcome::Named(value)
+            | TransformOutcome::Unmapped(value) => {
                 self.topic_value = Some(String::from_utf8_lossy(&value.text).into_owned());
             }
             TransformOutcome::NoValue | TransformOutcome::Unreadable(_) => self.topic_value = None,

@@ -160,6 +160,12 @@ pub(super) fn describe(
     let missing = || super::missing_words(plan);
     let words = match outcome {
         TransformOutcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),
+        TransformOutcome::Matched(value, pattern) => {
+            format!("{field} is {value}, which matches {pattern:?} in the mapping")
+        }
+        TransformOutcome::Named(value) => {
+            format!("{field} is {value}, after which topic_template names the topic")
+        }
         TransformOutcome::Unmapped(value) => {
             let has_default = plan.routing.default.is_some();
             let then = if has_default { "it goes to the default".to_owned() } else { missing() };

@@ -3,9 +3,13 @@
 //! new row, and a TRUNCATE, which has no row at all.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::{BoundRoute, DestinationRule, PartitionKeyRule, Router};
+use super::{
+    BoundRoute, Columns, DestinationRule, PartitionKeyRule, Router, find_or_admit_destination,
+};
 use crate::batch::TopicName;
+use crate::fanout::dead_letter::RouteOrigin;
 use crate::fanout::destinations::Destinations;
 use crate::fanout::partition::{EVERY_PARTITION, PartitionRequest};
 
@@ -32,6 +36,32 @@ impl BoundRoute {
 }
 
 impl Router {
+    /// A route that applies the transforms of `bound`, and then sends each message where `place`
+    /// sends `model`. `unmapped` is the model's value, if that is no key of the mapping.
+    pub(in crate::fanout) fn route_like(
+        &self,
+        destinations: &mut Destinations,
+        bound: &BoundRoute,
+        place: &BoundRoute,
+        model: &impl Columns,
+        unmapped: Option<&[u8]>,
+    ) -> BoundRoute {
+        let request = place.wish(model);
+        let Some(value) = unmapped else { return bound.pinned_to(place, request) };
+        let mut fixed = place.clone();
+        if let Some(template) = place.value_template() {
+            let (stream, topic) = self.meant(place, model);
+            let admission = &self.plan.routing.admission;
+            let verdict = find_or_admit_destination(admission, destinations, stream, topic);
+            let to = TopicName::new(&template.stream, &String::from_utf8_lossy(topic));
+            fixed = BoundRoute::to_fixed_destination(verdict, Some(&to));
+        }
+        fixed
+            .dead_letter_origin
+            .get_or_insert_with(|| Arc::new(RouteOrigin::OldValue(value.to_vec())));
+        bound.pinned_to(&fixed, request)
+    }
+
     /// One route to all partitions of each topic that can hold rows of the table of `bound`.
     /// `chosen` is the route that a transform has chosen without a row, for example by the table's
     /// name. `earlier_topics` are the topics that the source used before this start.
@@ -44,6 +74,8 @@ impl Router {
     ) -> Vec<BoundRoute> {
         let (routing, every) = (&self.plan.routing, PartitionRequest::Id(EVERY_PARTITION));
         let base = bound.base_route_and_transforms().map_or(bound, |(base, _)| base);
+        let live = destinations.all().map(|(_, entry)| entry).filter(|it| it.is_live());
+        let used: Vec<&TopicName> = live.map(|entry| &entry.topic).chain(earlier_topics).collect();
         let mut topics: BTreeSet<TopicName> = match (&base.destination_rule, &routing.default) {
             (DestinationRule::Columns { stream, topic }, Some(default))
                 if stream.is_some() || topic.is_some() =>
@@ -55,12 +87,14 @@ impl Router {
                         && routing.by_table.iter().all(|(_, other)| other != *to)
                         && self.plan.by_prefix.iter().all(|(_, other)| other != *to)
                 };
-                let live = destinations.all().map(|(_, entry)| entry).filter(|it| it.is_live());
-                let used = live.map(|entry| &entry.topic).chain(earlier_topics);
-                used.filter(can_be_named).cloned().collect()
+                used.into_iter().filter(can_be_named).cloned().collect()
             }
             _ if self.plan.route().is_some() && chosen.is_none() => {
-                self.plan.targets().cloned().collect()
+                let named = used.into_iter().filter(|to| {
+                    self.plan.can_name_after_value(to)
+                        && routing.admission.dead_letter.as_ref() != Some(*to)
+                });
+                self.plan.targets().chain(named).cloned().collect()
             }
             _ => return vec![bound.pinned_to(chosen.unwrap_or(base), every)],
         };

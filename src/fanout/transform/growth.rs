@@ -61,7 +61,7 @@ impl Transforms {
     fn may_become_dead_letter(&self, decisions: &TransformDecisions<'_>) -> bool {
         decisions.unreadable_and_refused.is_some()
             || match decisions.chosen_route {
-                Some(route) => route.is_always_refused(),
+                Some(route) => route.may_be_refused(),
                 None => self.plan.dead_letters_unmatched,
             }
     }

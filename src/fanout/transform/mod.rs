@@ -32,9 +32,11 @@ use self::scan::{JsonDepthLimit, JsonScanner};
 use self::select::{MessageParts, RoutingScalar};
 pub(crate) use self::split::max_messages_per_payload;
 use super::dead_letter::{MAX_MATCH_BYTES, RouteOrigin};
+use super::naming::is_blank;
 use super::partition;
 use super::route::BoundRoute;
 use crate::batch::TopicName;
+use crate::config::selection::NamePattern;
 use crate::config::{DeliveryPlan, Edit, FieldTransform, OnAdmissionFailure, Selector, Transform};
 
 /// The reason that status and dead letters give for a message that a transform refuses.
@@ -47,6 +49,12 @@ const MAX_REUSED_BUFFER_BYTES: usize = 1 << 20;
 pub(crate) struct Transforms {
     plan: Arc<DeliveryPlan>,
     routes_by_value: HashMap<Box<[u8]>, BoundRoute>,
+    /// The patterns of the mapping, in the order in which they are tried.
+    routes_by_pattern: Vec<(String, BoundRoute)>,
+    /// The route of `topic_template`.
+    route_named_after_value: Option<BoundRoute>,
+    /// Whether a dead letter or the template needs [`TransformBuffers::unmapped_value`].
+    keeps_unmapped_value: bool,
     /// The route of a message whose value is not in the mapping of the `route` transform, if there
     /// is a default destination.
     route_for_unmapped_value: Option<BoundRoute>,
@@ -61,6 +69,10 @@ pub(crate) struct Transforms {
 pub(crate) enum TransformOutcome<'a> {
     /// The `route` transform found this value in its mapping.
     Mapped(&'a RoutingScalar<'a>),
+    /// The value is no key of the mapping, but matches this pattern.
+    Matched(&'a RoutingScalar<'a>, &'a str),
+    /// The mapping lacks this value, and `topic_template` names the topic after it.
+    Named(&'a RoutingScalar<'a>),
     /// The mapping of the `route` transform lacks this value.
     Unmapped(&'a RoutingScalar<'a>),
     /// The value that the `route` transform reads is absent, null, an array or an object.
@@ -139,8 +151,9 @@ pub(crate) struct TransformBuffers {
     spare_payload_buffers: [Vec<u8>; 2],
     /// An empty buffer for the headers that the transforms read.
     spare_header_buffer: Vec<u8>,
-    /// The beginning of the latest value that the mapping of the `route` transform lacked. A later
-    /// transform may remove it from the payload, and a dead letter needs it for its replay.
+    /// The beginning of the latest value that was no key of the `route` transform's mapping. A
+    /// later transform may remove it from the payload, and a dead letter needs it for its replay.
+    /// A value that is cut is still too long to name a topic.
     pub unmapped_value: Vec<u8>,
     pub unreadable_counts: UnreadableCounts,
 }
@@ -208,6 +221,12 @@ impl Transforms {
             (value.as_bytes().into(), route)
         });
         let mapped = mapped.collect();
+        let patterns = plan.route().into_iter().flat_map(|route| route.patterns());
+        let routes_by_pattern = patterns.map(|(key, to)| (key.clone(), bind(Some(to)))).collect();
+        let route_named_after_value =
+            plan.value_template().map(|template| bind(None).with_value_template(template));
+        let keeps_unmapped_value =
+            route_named_after_value.is_some() || plan.routing.admission.dead_letter.is_some();
         // A `route` transform without a topic selector sends every message to the default
         // destination. Those messages must not be counted as unmatched.
         let is_fixed = plan.route().is_some_and(|route| route.topic.is_none());
@@ -219,6 +238,9 @@ impl Transforms {
             plan,
             keeps_refused_payload,
             routes_by_value: mapped,
+            routes_by_pattern,
+            route_named_after_value,
+            keeps_unmapped_value,
             route_for_unmapped_value: unmapped,
             reads_headers,
         }
@@ -358,6 +380,25 @@ impl Transforms {
         Some(format!("{selector} = {}", value.map_or("NULL".to_owned(), |value| value.to_string())))
     }
 
+    /// The route for a value that is no key of the mapping, and the rule that gives it.
+    fn route_without_exact_key<'t: 'v, 'v>(
+        &'t self,
+        value: &'v RoutingScalar<'v>,
+    ) -> (Option<&'t BoundRoute>, TransformOutcome<'v>) {
+        if !self.routes_by_pattern.is_empty() {
+            let text = String::from_utf8_lossy(&value.text);
+            for (pattern, route) in &self.routes_by_pattern {
+                if NamePattern::text_matches(pattern, &text) {
+                    return (Some(route), TransformOutcome::Matched(value, pattern));
+                }
+            }
+        }
+        match &self.route_named_after_value {
+            Some(route) if !is_blank(&value.text) => (Some(route), TransformOutcome::Named(value)),
+            _ => (self.route_for_unmapped_value.as_ref(), TransformOutcome::Unmapped(value)),
+        }
+    }
+
     /// Applies a `route` transform, which chooses the destination, the partition key or both.
     fn apply_route_transform<'t>(
         &'t self,
@@ -373,15 +414,17 @@ impl Transforms {
         match topic.map(&mut select) {
             Some(Ok(Some(value))) => {
                 let mapped = self.routes_by_value.get(&*value.text);
-                decisions.chosen_route = mapped.or(self.route_for_unmapped_value.as_ref());
-                if mapped.is_none() && self.plan.routing.admission.dead_letter.is_some() {
+                let (route, outcome) = match mapped {
+                    Some(_) => (mapped, TransformOutcome::Mapped(&value)),
+                    None => self.route_without_exact_key(&value),
+                };
+                decisions.chosen_route = route;
+                if mapped.is_none() && self.keeps_unmapped_value {
                     unmapped_value.clear();
                     unmapped_value.extend(value.text.iter().take(MAX_MATCH_BYTES));
                     decisions.has_unmapped_value = true;
                 }
-                observe(mapped.map_or(TransformOutcome::Unmapped(&value), |_| {
-                    TransformOutcome::Mapped(&value)
-                }));
+                observe(outcome);
             }
             Some(Ok(None)) => observe(TransformOutcome::NoValue),
             Some(Err(cause)) => observe(TransformOutcome::Unreadable(cause)),

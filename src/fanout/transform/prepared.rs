@@ -232,6 +232,9 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     ) {
         let chosen = self.decisions.chosen_route.filter(|_| !untransformed.is_pinned());
         self.route_after_transforms = chosen.unwrap_or(untransformed);
+        if let Some(template) = self.route_after_transforms.value_template() {
+            self.source_message.set_topic_of_value(template.topic(&scratch.unmapped_value));
+        }
         // The `encode` transform runs after all field edits. A payload that it refuses has already
         // lost the fields that were to be removed, so it stays as it is.
         if self

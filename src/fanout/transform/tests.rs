@@ -2,6 +2,7 @@
 
 mod nested;
 mod senders;
+mod values;
 
 use std::convert::Infallible;
 

@@ -123,7 +123,8 @@ fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> 
     let (plan, named) = (&source.delivery, source.delivery.literals());
     let may_use_again = plan.routing.bound.is_none() && plan.route().is_none();
     let used = entry.into_iter().flat_map(|entry| entry.delivery.destinations.into_keys());
-    used.filter(|topic| may_use_again && !named.contains(topic)).collect()
+    let usable = used.filter(|topic| may_use_again || plan.can_name_after_value(topic));
+    usable.filter(|topic| !named.contains(topic)).collect()
 }
 
 /// The positions from which a start would continue. `mirrors` has the entries of each mirror.

@@ -158,9 +158,11 @@ impl<'a> Needs<'a> {
             _ if are_all_named || !plan.auto_create => return,
             (Some(_), _) => Right::CreateStream,
             (None, Some(_)) => Right::CreateTopic,
+            (None, None) if plan.value_template().is_some() => Right::CreateTopic,
             (None, None) => return,
         };
-        let Some(default) = &routing.default else { return };
+        let any_topic = plan.value_template().map(|template| template.destination("*"));
+        let Some(default) = routing.default.as_ref().or(any_topic.as_ref()) else { return };
         let before = self.findings.len();
         let instead = ", or create every destination by hand and set auto_create = false";
         self.need(to, default, right, "create the destinations that messages name", instead);
