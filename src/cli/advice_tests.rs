@@ -22,7 +22,7 @@ const MIRROR_CODE: &str = "shard/mirror control/provision \
 /// Reasons that the code of all kinds gives only to mirrors, to routed sources, or to every source.
 const MIRRORS: &str = "CUT_OVER CUTTING_OVER TOPIC_CUT_OVER";
 const ROUTED: &str = "CHECKPOINT_UNREADABLE NO_DESTINATION DESTINATION_REFUSED NOT_DURABLE \
-                      DESTINATION_LOST_TAIL UNREADABLE EMPTY_NAME INVALID_NAME \
+                      DESTINATION_LOST_TAIL UNREADABLE INVALID_NAME \
                       TOO_MANY_DESTINATIONS NO_SUCH_PARTITION HELD_TOO_LARGE";
 const EVERY: &str = "LOGIN_REFUSED PAUSED STATE_UNREADABLE UNAUTHORIZED CLUSTER_TLS_FAILED";
 

@@ -14,6 +14,7 @@ mod commands;
 mod config;
 mod conn_error;
 mod control;
+mod delivery;
 mod events;
 pub mod finding;
 pub mod ingest;

@@ -66,7 +66,7 @@ pub mod shard {
         pub use crate::control::provision::{NewFeed, Next, Notice, Output,
         Provisioner, Side, options}; }
     pub use crate::ops::rebuild::search as rebuild;
-    pub mod reason { pub use crate::status::reason::*; }
+    pub mod reason { pub use crate::{compat::delivery::of_destination, status::reason::*}; }
     pub mod saved { pub use crate::{control::saved::SavedSource, compat::control::{CaptureStart,
         SavedCapture, SourceStart, capture_start, known_feeds, source_start}}; }
 }

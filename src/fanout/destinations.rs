@@ -21,7 +21,6 @@ use self::recent::Recent;
 use super::admission::{LONGEST_NAME, Reason};
 use super::breaker::Breaker;
 use super::ensure::{Ensure, TopicFacts};
-use super::transform::UNREADABLE_PAYLOAD_REASON;
 use crate::batch::TopicName;
 use crate::config::BreakerPlan;
 use crate::iggy_wire::SendTo;
@@ -273,13 +272,8 @@ impl Destinations {
         *self.unreadable_placeholder.insert(id)
     }
 
-    /// The reason, as status shows it, why the messages of a [`Standing::Nowhere`] entry are held.
-    pub(super) fn placeholder_hold_reason(&self, id: DestId) -> &'static str {
-        if self.unreadable_placeholder == Some(id) {
-            UNREADABLE_PAYLOAD_REASON
-        } else {
-            "no_destination"
-        }
+    pub(super) fn is_unreadable_placeholder(&self, id: DestId) -> bool {
+        self.unreadable_placeholder == Some(id)
     }
 
     /// The entry with this id.

@@ -17,7 +17,6 @@ mod variants;
 pub(crate) use self::variants::*;
 use super::Status;
 use super::template::{Audience, Definition};
-use crate::batch::TopicName;
 
 /// One reason code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -796,28 +795,3 @@ pub(crate) const DELETED_UNCOPIED: Reason = Reason { status: Status::Degraded, .
 /// The reasons for which a cluster that can be reached gives no session.
 pub(crate) const SESSION_REFUSALS: [Reason; 4] =
     [LOGIN_REFUSED, CLUSTER_TLS_FAILED, UNTESTED_SERVER, UNKNOWN_PROTOCOL];
-
-/// The reason for a destination that holds messages, given the state that it reports.
-pub fn of_destination(word: &str) -> Reason {
-    match word {
-        "circuit_open" => CIRCUIT_OPEN,
-        "no_destination" => NO_DESTINATION,
-        "unreadable" => UNREADABLE,
-        "not_durable" => NOT_DURABLE,
-        "destination_lost_tail" => DESTINATION_LOST_TAIL,
-        "waiting_destination" => WAITING_DESTINATION,
-        _ => DESTINATION_REFUSED,
-    }
-}
-
-/// Like [`of_destination`], with the remedies that can work for this refusal of `topic`.
-pub(crate) fn of_held_message(word: &str, topic: &TopicName) -> Reason {
-    match word {
-        "invalid_name" if topic.stream.is_empty() || topic.topic.is_empty() => EMPTY_NAME,
-        "invalid_name" => INVALID_NAME,
-        "cap" => TOO_MANY_DESTINATIONS,
-        "partition_id_out_of_range" => NO_SUCH_PARTITION,
-        "too_large" => HELD_TOO_LARGE,
-        _ => of_destination(word),
-    }
-}

@@ -19,7 +19,7 @@ use twox_hash::XxHash3_64;
 
 use super::notices::{MessageLoss, NoticeLog};
 use super::tail_check::{LostTailCheck, LostTailVerdict, describe_other_cause};
-use super::{DestinationError, Notice, ProducerRequest, Token};
+use super::{DeliveryObstacle, DeliveryProblem, Notice, ProducerRequest, Token};
 use crate::batch::TopicName;
 use crate::fanout::Failure;
 use crate::fanout::destinations::DestId;
@@ -451,11 +451,11 @@ impl AckedTails {
     }
 
     /// The acked messages that their partitions do not return, but that do not count as lost yet.
-    pub fn missing_messages(&self, now: Millis) -> impl Iterator<Item = DestinationError> {
+    pub fn missing_messages(&self, now: Millis) -> impl Iterator<Item = DeliveryProblem> {
         self.checks().filter_map(move |check| {
             let detail = check.describe_missing_message(now)?;
             let topic = check.place.topic.clone();
-            Some(DestinationError { reason: MessageLoss::REASON, topic, detail })
+            Some(DeliveryProblem { obstacle: DeliveryObstacle::LostTail, topic, detail })
         })
     }
 

@@ -35,6 +35,7 @@ pub use self::refused::Written;
 use self::request::confirmed_offset;
 pub use self::request::{ProducerRequest, Token};
 use self::snapshot::DestinationView;
+pub(crate) use self::snapshot::{DeliveryObstacle, DeliveryProblem};
 pub use self::snapshot::{DestinationError, DestinationSnapshot, Latency, ProducerCounters};
 pub(crate) use self::topics::FOLLOWER_PATIENCE;
 use self::topics::{LookupCtx, TopicLookups, close_breaker_if_idle};
@@ -598,7 +599,7 @@ impl Producer {
 
     /// The problems that hold messages up, starting with the destination of the oldest batch. A
     /// loss of acked messages precedes them for the duration of `degraded_after`.
-    pub fn troubles(&self, now: Millis) -> Vec<DestinationError> {
+    pub(crate) fn delivery_problems(&self, now: Millis) -> Vec<DeliveryProblem> {
         let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
         for view in DestinationView::for_all_destinations(&self.destinations, &self.queues) {
             let Some(error) = view.problem_for_status() else { continue };
@@ -606,8 +607,8 @@ impl Producer {
         }
         let losses = self.notice_log.latest_losses.iter();
         let recent = losses.filter(|(_, (at, _))| now.since(*at) < self.plan.degraded_after);
-        let recent = recent.map(|(topic, (_, text))| DestinationError {
-            reason: MessageLoss::REASON,
+        let recent = recent.map(|(topic, (_, text))| DeliveryProblem {
+            obstacle: DeliveryObstacle::LostTail,
             topic: topic.clone(),
             detail: text.clone(),
         });

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::notices::MessageLoss;
 use crate::batch::TopicName;
 use crate::fanout::admission::Reason;
+use crate::fanout::dead_letter::NO_DESTINATION;
 use crate::fanout::destinations::{
     DestId, Destination, DestinationCounters, Destinations, Standing,
 };
 use crate::fanout::queues::PartitionQueues;
 use crate::fanout::route::RouteCounters;
+use crate::fanout::transform::UNREADABLE_PAYLOAD_REASON;
 
 /// The state of one destination, as status shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +93,44 @@ pub struct DestinationError {
     pub detail: String,
 }
 
+/// Why messages are not at their destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeliveryObstacle {
+    Refused(Reason),
+    NoDestination,
+    /// A transform refuses the payload.
+    Unreadable,
+    /// The topic acks from memory, which `require_durable` forbids.
+    NotDurable,
+    /// The topic cannot be looked up, created or read back.
+    WaitingDestination,
+    /// The topic has lost messages that it had acked.
+    LostTail,
+}
+
+impl DeliveryObstacle {
+    /// The word that status shows.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DeliveryObstacle::Refused(reason) => reason.as_str(),
+            DeliveryObstacle::NoDestination => NO_DESTINATION,
+            DeliveryObstacle::Unreadable => UNREADABLE_PAYLOAD_REASON,
+            DeliveryObstacle::NotDurable => "not_durable",
+            DeliveryObstacle::WaitingDestination => "waiting_destination",
+            DeliveryObstacle::LostTail => MessageLoss::REASON,
+        }
+    }
+}
+
+/// The successor of [`DestinationError`], whose reason is a word.
+#[derive(Debug)]
+pub(crate) struct DeliveryProblem {
+    pub obstacle: DeliveryObstacle,
+    /// The destination. The names are empty for messages that have none.
+    pub topic: TopicName,
+    pub detail: String,
+}
+
 /// Read access to one destination and its queues.
 pub(super) struct DestinationView<'a> {
     pub dest: DestId,
@@ -116,14 +157,14 @@ impl<'a> DestinationView<'a> {
         let (held_groups, held_bytes) = self.queues.held_for(self.dest);
         let usual = match entry.standing {
             Standing::Refused(reason) => reason.as_str(),
-            Standing::Nowhere => self.destinations.placeholder_hold_reason(self.dest),
+            Standing::Nowhere => self.obstacle_of_placeholder().as_str(),
             Standing::Live if entry.facts.is_some() => "ready",
             Standing::Live => "preparing",
         };
         DestinationSnapshot {
             topic: entry.topic.clone(),
             partitions: entry.partitions(),
-            state: self.hold_reason().unwrap_or(usual),
+            state: self.obstacle().map_or(usual, DeliveryObstacle::as_str),
             breaker: entry.breaker.as_str(),
             failures: entry.breaker.failures(),
             trips: entry.breaker.trips(),
@@ -146,31 +187,39 @@ impl<'a> DestinationView<'a> {
     }
 
     /// The reason why this destination's messages are held, as a problem to report.
-    pub fn problem_for_status(&self) -> Option<DestinationError> {
-        let reason = self.hold_reason()?;
+    pub fn problem_for_status(&self) -> Option<DeliveryProblem> {
+        let obstacle = self.obstacle()?;
         let detail = self.last_error_with_held_row().as_deref().unwrap_or_default().to_owned();
-        Some(DestinationError { reason, topic: self.entry.topic.clone(), detail })
+        Some(DeliveryProblem { obstacle, topic: self.entry.topic.clone(), detail })
+    }
+
+    /// Why the messages of a [`Standing::Nowhere`] entry are held.
+    fn obstacle_of_placeholder(&self) -> DeliveryObstacle {
+        match self.destinations.is_unreadable_placeholder(self.dest) {
+            true => DeliveryObstacle::Unreadable,
+            false => DeliveryObstacle::NoDestination,
+        }
     }
 
     /// Why the destination's messages are held, if they are.
-    pub fn hold_reason(&self) -> Option<&'static str> {
+    pub fn obstacle(&self) -> Option<DeliveryObstacle> {
         let (entry, waits) = (self.entry, self.queues.waits_for(self.dest));
         match entry.standing {
-            Standing::Refused(reason) => waits.then_some(reason.as_str()),
-            Standing::Nowhere => {
-                waits.then_some(self.destinations.placeholder_hold_reason(self.dest))
+            Standing::Refused(reason) => waits.then_some(DeliveryObstacle::Refused(reason)),
+            Standing::Nowhere => waits.then_some(self.obstacle_of_placeholder()),
+            Standing::Live if entry.breaker.is_open() => {
+                Some(DeliveryObstacle::Refused(Reason::CircuitOpen))
             }
-            Standing::Live if entry.breaker.is_open() => Some(Reason::CircuitOpen.as_str()),
             Standing::Live => {
                 if let Some(reason) = self.queues.stuck(self.destinations, self.dest) {
-                    return Some(reason.as_str());
+                    return Some(DeliveryObstacle::Refused(reason));
                 }
                 if entry.is_volatile {
-                    return waits.then_some("not_durable");
+                    return waits.then_some(DeliveryObstacle::NotDurable);
                 }
                 let failing = entry.facts.is_none() && entry.last_error.is_some()
                     || entry.is_held_by_exactly_once && entry.is_permission_denied();
-                (waits && failing).then_some("waiting_destination")
+                (waits && failing).then_some(DeliveryObstacle::WaitingDestination)
             }
         }
     }

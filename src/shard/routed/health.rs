@@ -6,7 +6,8 @@ use super::routes::FailedWrite;
 use crate::commit::barrier::Barrier;
 use crate::commit::policy::CommitPolicy;
 use crate::config::DeliveryPlan;
-use crate::fanout::producer::Producer;
+use crate::fanout::admission::Reason as Refusal;
+use crate::fanout::producer::{DeliveryObstacle, Producer};
 use crate::ingest::source::{Input, Oversized};
 use crate::shard::event::ConnFailure;
 use crate::status::reason::{self, Reason};
@@ -92,25 +93,23 @@ impl RoutedHealth<'_> {
         let not_accepted = |failed: &FailedWrite| {
             (since, reason::NOT_ACCEPTED, format!("{}; waiting for {topic}", failed.detail))
         };
-        if let Some(error) = self.producer.troubles(now).first() {
+        if let Some(error) = self.producer.delivery_problems(now).first() {
             let colon = if error.detail.is_empty() { "" } else { ": " };
             let is_named = !(error.topic.stream.is_empty() && error.topic.topic.is_empty());
             let place = if is_named { format!("{}: ", error.topic) } else { String::new() };
-            let detail = format!("{place}{}{colon}{}", error.reason, error.detail);
-            let reason = match reason::of_held_message(error.reason, &error.topic) {
-                hold_reason
-                    if means_requests_are_failing(hold_reason)
-                        && self.producer.is_permission_denied(&error.topic) =>
+            let detail = format!("{place}{}{colon}{}", error.obstacle.as_str(), error.detail);
+            let reason = match error.obstacle {
+                DeliveryObstacle::WaitingDestination
+                | DeliveryObstacle::Refused(Refusal::CircuitOpen)
+                    if self.producer.is_permission_denied(&error.topic) =>
                 {
                     reason::UNAUTHORIZED
                 }
                 // Nobody could create the topic by hand either.
-                hold_reason
-                    if hold_reason == reason::WAITING_DESTINATION && failed_write.is_some() =>
-                {
+                DeliveryObstacle::WaitingDestination if failed_write.is_some() => {
                     return failed_write.map(not_accepted);
                 }
-                hold_reason => hold_reason,
+                obstacle => reason_of(obstacle),
             };
             return Some((since, reason, detail));
         }
@@ -163,8 +162,21 @@ pub(super) fn with_loss(condition: Condition, loss: Option<&str>) -> Condition {
     Condition { detail, ..condition }
 }
 
-/// Whether `hold_reason`, the reason why a destination's messages wait, means that its requests are
-/// failing.
-fn means_requests_are_failing(hold_reason: Reason) -> bool {
-    [reason::WAITING_DESTINATION.code, reason::CIRCUIT_OPEN.code].contains(&hold_reason.code)
+/// The reason that status gives for an obstacle, with the remedies that can work for it.
+fn reason_of(obstacle: DeliveryObstacle) -> Reason {
+    match obstacle {
+        DeliveryObstacle::Refused(refusal) => match refusal {
+            Refusal::Denylist | Refusal::Unknown => reason::DESTINATION_REFUSED,
+            Refusal::InvalidName => reason::INVALID_NAME,
+            Refusal::Cap => reason::TOO_MANY_DESTINATIONS,
+            Refusal::PartitionIdOutOfRange => reason::NO_SUCH_PARTITION,
+            Refusal::TooLarge => reason::HELD_TOO_LARGE,
+            Refusal::CircuitOpen => reason::CIRCUIT_OPEN,
+        },
+        DeliveryObstacle::NoDestination => reason::NO_DESTINATION,
+        DeliveryObstacle::Unreadable => reason::UNREADABLE,
+        DeliveryObstacle::NotDurable => reason::NOT_DURABLE,
+        DeliveryObstacle::WaitingDestination => reason::WAITING_DESTINATION,
+        DeliveryObstacle::LostTail => reason::DESTINATION_LOST_TAIL,
+    }
 }

@@ -147,13 +147,7 @@ variants! {
          and <reload>",
         "delete the segments up to that message on <from>, which loses their messages, and \
          <restart>";
-    /// This and the next four are for a message that no change of the allowlist would release.
-    EMPTY_NAME = DESTINATION_REFUSED,
-        "a message is held, because the name of its stream or topic is empty" =>
-        if Polled "correct the row where it is stored, and <restart>",
-        "keep such messages as dead letters: <set-dead-letter>, and <reload>",
-        "drop such messages, which loses them: set `on_admission_failure = \"drop\"` in \
-         [sources.<source>.routing.admission] and <reload>";
+    /// This and the next three are for a message that no change of the allowlist would release.
     INVALID_NAME = DESTINATION_REFUSED,
         "a message is held, because the name of its stream or topic is blank, is longer than \
          255 bytes, or is not printable text" =>

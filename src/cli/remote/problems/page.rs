@@ -88,18 +88,16 @@ fn only_a_cluster_behind_a_gateway_and_only_a_standby_get_those_remedies() {
 }
 
 #[test]
-fn an_empty_name_gets_no_remedy_of_the_allowlist() {
-    let topic = crate::batch::TopicName::new("app", "");
-    let advice = advise("app", crate::status::reason::of_held_message("invalid_name", &topic));
-    assert!(advice.cause.ends_with("is empty"), "{advice}");
+fn an_invalid_name_gets_no_remedy_of_the_allowlist() {
+    let advice = advise("app", crate::status::reason::INVALID_NAME);
+    assert!(advice.cause.ends_with("is not printable text"), "{advice}");
     let [keep, lose] = &advice.remedies[..] else { panic!("{advice}") };
     assert!(keep.contains("dead letters") && lose.contains("loses them"), "{advice}");
 }
 
 #[test]
 fn the_dead_letter_of_an_oversized_message_is_not_said_to_keep_it() {
-    let topic = crate::batch::TopicName::new("app", "events");
-    let advice = advise("app", crate::status::reason::of_held_message("too_large", &topic));
+    let advice = advise("app", crate::status::reason::HELD_TOO_LARGE);
     assert_eq!(advice.remedies.len(), 2, "{advice}");
     assert!(advice.remedies.iter().all(|text| text.contains("which loses")), "{advice}");
 }
