@@ -1,6 +1,10 @@
 //! The released forms of a producer's results, which the daemon has as private types.
 
+use crate::fanout::destinations::Destinations;
+use crate::fanout::group::{Group, GroupTarget, Groups, MessageGroup, Target};
+use crate::fanout::partition::PartitionRequest;
 use crate::fanout::producer::{DeliveryProblem, DestinationError, Producer};
+use crate::fanout::queues::PartitionQueues;
 use crate::status::reason::{self, Reason};
 use crate::time::Millis;
 
@@ -27,5 +31,36 @@ impl Producer {
             detail,
         };
         self.delivery_problems(now).into_iter().map(released).collect()
+    }
+}
+
+impl Groups {
+    /// Closes the batch and begins the next. Returns its message groups, with those of each
+    /// destination partition in the order of their rows.
+    pub fn close(&mut self) -> Vec<Group> {
+        let released = |MessageGroup { dest, target, content }| {
+            let target = match target {
+                GroupTarget::Partition(id) => Target::Partition(id),
+                GroupTarget::Later(requests) => Target::Later(requests),
+                // No released function adds such a group.
+                GroupTarget::EveryPartition => Target::Later(vec![PartitionRequest::Balanced]),
+            };
+            Group { dest, target, content }
+        };
+        self.close_batch().into_iter().map(released).collect()
+    }
+}
+
+impl PartitionQueues {
+    /// Queues the message groups of a closed batch. Returns the batch's number, counted from 0.
+    pub fn submit(&mut self, now: Millis, destinations: &Destinations, groups: Vec<Group>) -> u64 {
+        let private = |Group { dest, target, content }| {
+            let target = match target {
+                Target::Partition(id) => GroupTarget::Partition(id),
+                Target::Later(requests) => GroupTarget::Later(requests),
+            };
+            MessageGroup { dest, target, content }
+        };
+        self.submit_batch(now, destinations, groups.into_iter().map(private).collect())
     }
 }

@@ -44,6 +44,8 @@ pub(super) const NO_DESTINATION: &str = "no_destination";
 /// The bytes of an unmapped value that a dead letter can record. One more than a header holds, so
 /// that a longer value is recorded as a hash, and is never taken for its beginning.
 pub(super) const MAX_MATCH_BYTES: usize = 256;
+/// The partition for the letters whose messages were meant for one partition by id, or for all.
+pub(super) const SHARED_PARTITION: PartitionRequest = PartitionRequest::Hash(0);
 
 /// Why routing makes a dead letter of a message.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +92,7 @@ struct RereadValues {
 /// need not have the partition that an id names, so all such letters share one.
 pub(super) fn partition_of_letter(request: PartitionRequest) -> PartitionRequest {
     match request {
-        PartitionRequest::Id(_) => PartitionRequest::Hash(0),
+        PartitionRequest::Id(_) => SHARED_PARTITION,
         other => other,
     }
 }
@@ -113,9 +115,7 @@ pub(super) fn write_origin(out: &mut Vec<u8>, route: &BoundRoute, row: &impl Col
         Some(RouteOrigin::OldValue(_)) | None => false,
     };
     let partition = match route.wish(row) {
-        PartitionRequest::Balanced | PartitionRequest::Id(partition::EVERY_PARTITION) => {
-            "any".to_owned()
-        }
+        PartitionRequest::Balanced => "any".to_owned(),
         PartitionRequest::Hash(hash) => format!("hash {hash}"),
         PartitionRequest::Id(id) => format!("id {id}"),
     };

@@ -46,6 +46,24 @@ pub enum Target {
     Later(Vec<PartitionRequest>),
 }
 
+/// The successor of [`Group`], whose target can be a whole topic.
+#[derive(Debug)]
+pub(crate) struct MessageGroup {
+    pub dest: DestId,
+    pub target: GroupTarget,
+    pub content: Content,
+}
+
+/// The successor of [`Target`].
+#[derive(Debug)]
+pub(crate) enum GroupTarget {
+    Partition(u32),
+    /// The partition that each message asks for, until the topic's partition count is known.
+    Later(Vec<PartitionRequest>),
+    /// Each partition gets a copy of the messages, once the count is known.
+    EveryPartition,
+}
+
 /// What a message group holds.
 #[derive(Debug)]
 pub enum Content {
@@ -106,7 +124,7 @@ pub struct Groups {
     /// The index in `open_records` of the record that took the last message.
     current_record_index: usize,
     /// The message groups that were closed before the end of the batch, in order.
-    closed_message_groups: Vec<Group>,
+    closed_message_groups: Vec<MessageGroup>,
     bytes: usize,
     messages: u64,
     max_batch_bytes: usize,
@@ -203,7 +221,11 @@ impl Groups {
             KeyChoice::Partition(_) => Vec::new(),
         };
         let target = partition_target_of(partition_choice, requests);
-        self.closed_message_groups.push(Group { dest, target, content: Content::Stone(reason) });
+        self.closed_message_groups.push(MessageGroup {
+            dest,
+            target,
+            content: Content::Stone(reason),
+        });
         self.messages += 1;
     }
 
@@ -216,6 +238,15 @@ impl Groups {
     /// Closes every open record, so that the messages which follow are queued behind all of them.
     pub(super) fn split_all(&mut self) {
         self.close_records(|_| true);
+    }
+
+    /// Closes the open records of this destination, and addresses them to all of its partitions.
+    pub(super) fn close_for_every_partition(&mut self, dest: DestId) {
+        let first = self.closed_message_groups.len();
+        self.split(dest);
+        for group in &mut self.closed_message_groups[first..] {
+            group.target = GroupTarget::EveryPartition;
+        }
     }
 
     fn close_records(&mut self, selects: impl Fn(DestId) -> bool) {
@@ -262,7 +293,7 @@ impl Groups {
 
     /// Closes the batch and begins the next. Returns its message groups, with those of each
     /// destination partition in the order of their rows.
-    pub fn close(&mut self) -> Vec<Group> {
+    pub(crate) fn close_batch(&mut self) -> Vec<MessageGroup> {
         let mut groups = std::mem::take(&mut self.closed_message_groups);
         groups.reserve(self.open_records.len());
         let next = Vec::with_capacity(self.open_records.len());
@@ -373,7 +404,7 @@ impl Groups {
         BatchBuilder::in_buffer(room)
     }
 
-    fn finish_record(&mut self, open: OpenRecord) -> Option<Group> {
+    fn finish_record(&mut self, open: OpenRecord) -> Option<MessageGroup> {
         if open.builder.is_empty() {
             self.recycle(open.builder.into_buffer());
             return None;
@@ -386,7 +417,7 @@ impl Groups {
             self.recycle(old);
         }
         let target = partition_target_of(open.partition_choice, open.partition_requests);
-        Some(Group { dest: open.dest, target, content: Content::Batch(batch) })
+        Some(MessageGroup { dest: open.dest, target, content: Content::Batch(batch) })
     }
 }
 
@@ -400,10 +431,10 @@ fn partition_choice_of(choice: KeyChoice) -> PartitionChoice {
 fn partition_target_of(
     partition_choice: PartitionChoice,
     requests: Vec<PartitionRequest>,
-) -> Target {
+) -> GroupTarget {
     match partition_choice {
-        PartitionChoice::Partition(partition) => Target::Partition(partition),
-        PartitionChoice::Later => Target::Later(requests),
+        PartitionChoice::Partition(partition) => GroupTarget::Partition(partition),
+        PartitionChoice::Later => GroupTarget::Later(requests),
     }
 }
 

@@ -23,9 +23,6 @@ use crate::config::KeyEncoding;
 
 /// A partition id that no topic has. Messages that are queued for it are never sent.
 pub const NOWHERE: u32 = u32::MAX;
-/// The partition id that stands for all partitions of a topic. Each gets a copy of the message once
-/// the topic's partition count is known.
-pub(super) const EVERY_PARTITION: u32 = u32::MAX - 1;
 /// The bound on partition ids. Iggy allows larger topics, but the reply to their lookup would
 /// exceed what a feed reads. Each lower id can get a queue, even if its partition is missing.
 pub const MOST_PARTITIONS: u32 = 10_000;

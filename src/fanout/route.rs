@@ -697,9 +697,7 @@ fn find_or_admit_destination(
 /// partition that the round-robin `turn` selects, so that they keep their order.
 pub fn choose(request: PartitionRequest, partitions: Option<u32>, turn: u32) -> KeyChoice {
     match (request, partitions) {
-        (_, None) | (PartitionRequest::Id(partition::EVERY_PARTITION), _) => {
-            KeyChoice::Later(request)
-        }
+        (_, None) => KeyChoice::Later(request),
         (PartitionRequest::Balanced, Some(count)) => {
             KeyChoice::Partition(partition::among(turn, count))
         }

@@ -17,7 +17,7 @@ use super::dead_letter::{
 use super::destinations::DestId;
 use super::group::Label;
 use super::naming::{Named, shortened};
-use super::partition::{EVERY_PARTITION, PartitionRequest};
+use super::partition::PartitionRequest;
 use super::producer::refused::{
     RowDescriptionText, UnverifiedPartitionRow, first_refusal_log_line,
 };
@@ -324,11 +324,33 @@ impl<'a> BatchWriter<'a> {
         open_batch.split_all();
         let result = routes.iter().try_for_each(|pinned| {
             let pinned = pinned.base_route_and_transforms().map_or(pinned, |(base, _)| base);
-            self.append_transformed(pinned, &mut message)
+            self.append_to_whole_topic(pinned, &mut message)
         });
         self.producer.open_batch.split_all();
         message.recycle_buffers(&mut self.producer.transform_buffers);
         result
+    }
+
+    /// Appends `message` for every partition of the one topic of `route`. If it is refused, it is
+    /// dropped or becomes a dead letter only once.
+    fn append_to_whole_topic<M: SourceMessage>(
+        &mut self,
+        route: &BoundRoute,
+        mut message: &mut TransformedMessage<'_, M>,
+    ) -> Result<(), M::Error> {
+        let is_unreadable = message.decisions.unreadable_and_refused.is_some();
+        if is_unreadable || message.oversized_payload_len.is_some() {
+            return self.append_transformed(route, message);
+        }
+        let Some(mut place) = self.route_and_admit(route, &mut message) else { return Ok(()) };
+        if place.dead_letter_reason.is_some() {
+            place.partition_choice = KeyChoice::Later(dead_letter::SHARED_PARTITION);
+            return self.write_admitted(route, message, place);
+        }
+        self.producer.open_batch.split(place.dest);
+        self.write_admitted(route, message, place)?;
+        self.producer.open_batch.close_for_every_partition(place.dest);
+        Ok(())
     }
 
     /// Routes a list of messages without writing them, and refuses the whole list if one would be
@@ -661,9 +683,6 @@ impl<'a> BatchWriter<'a> {
         MessagePlacement { dest, partition_choice: choice, .. }: MessagePlacement,
     ) -> bool {
         let KeyChoice::Later(PartitionRequest::Id(partition)) = choice else { return false };
-        if partition == EVERY_PARTITION {
-            return false;
-        }
         let routing = &self.producer.plan.routing;
         let is_likely = partition >= routing.topic_defaults.partitions_count;
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);

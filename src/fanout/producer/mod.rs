@@ -240,11 +240,11 @@ impl Producer {
     /// Closes the open batch, which may be empty, and queues its message groups. Returns its
     /// number, counted from 0.
     pub fn close(&mut self, now: Millis) -> u64 {
-        let groups = self.open_batch.close();
+        let groups = self.open_batch.close_batch();
         let mut touched: Vec<DestId> = groups.iter().map(|group| group.dest).collect();
         touched.sort();
         touched.dedup();
-        let batch = self.queues.submit(now, &self.destinations, groups);
+        let batch = self.queues.submit_batch(now, &self.destinations, groups);
         for dest in touched {
             self.destinations.count_toward_limit(dest);
             let entry = self.destinations.at_mut(dest);

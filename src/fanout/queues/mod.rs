@@ -34,7 +34,7 @@ use super::admission::Reason;
 use super::dead_letter::partition_of_letter;
 use super::destinations::{DestId, Destinations};
 use super::failure::{Again, Failure};
-use super::group::{Content, Group, Target};
+use super::group::{Content, GroupTarget, MessageGroup};
 use super::partition::{NOWHERE, PartitionRequest};
 use super::send_limit::{Resets, SendLimit};
 use crate::fanout::admission::Disposition;
@@ -150,10 +150,15 @@ impl PartitionQueues {
     }
 
     /// Queues the message groups of a closed batch. Returns the batch's number, counted from 0.
-    pub fn submit(&mut self, now: Millis, destinations: &Destinations, groups: Vec<Group>) -> u64 {
+    pub(crate) fn submit_batch(
+        &mut self,
+        now: Millis,
+        destinations: &Destinations,
+        groups: Vec<MessageGroup>,
+    ) -> u64 {
         let batch = self.next_batch_number;
         self.next_batch_number += 1;
-        for Group { dest, target, content } in groups {
+        for MessageGroup { dest, target, content } in groups {
             self.last_message_group_sequence += 1;
             let item = QueuedMessageGroup {
                 sequence_in_feed: self.last_message_group_sequence,
@@ -371,7 +376,7 @@ impl PartitionQueues {
             };
             let (placer, mut cx) = self.partition_assigner(now, destinations, dest);
             let request = partition_of_letter(PartitionRequest::Id(NOWHERE));
-            placer.assign_or_hold(&mut cx, item, Target::Later(vec![request]));
+            placer.assign_or_hold(&mut cx, item, GroupTarget::Later(vec![request]));
         }
         self.pending_batches.finish_one_part(batch);
     }

@@ -13,8 +13,8 @@ use super::queue::{PartitionQueue, QueuedMessageGroup};
 use super::{Outside, QueueOptions, QueueScheduler};
 use crate::fanout::admission::Disposition;
 use crate::fanout::destinations::{DestId, Destinations};
-use crate::fanout::group::{Content, Target};
-use crate::fanout::partition::{EVERY_PARTITION, NOWHERE, PartitionRequest};
+use crate::fanout::group::{Content, GroupTarget};
+use crate::fanout::partition::{NOWHERE, PartitionRequest};
 use crate::fanout::stamp::MessageStamp;
 use crate::iggy_wire::BatchBuilder;
 use crate::iggy_wire::assemble::copy_of;
@@ -22,7 +22,7 @@ use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(super) struct PartitionAssigner {
-    unassigned_by_destination: HashMap<DestId, VecDeque<(QueuedMessageGroup, Target)>>,
+    unassigned_by_destination: HashMap<DestId, VecDeque<(QueuedMessageGroup, GroupTarget)>>,
     /// For each destination, the partition count by which its message groups were last assigned to
     /// queues.
     last_used_partition_counts: HashMap<DestId, u32>,
@@ -70,7 +70,7 @@ impl PartitionAssigner {
         &mut self,
         cx: &mut PartitionAssignCtx<'_>,
         item: QueuedMessageGroup,
-        target: Target,
+        target: GroupTarget,
     ) {
         cx.pending_batches.add_message_group(&item);
         if let Some(count) = cx.destinations.at(cx.dest).admitted_partition_count()
@@ -126,8 +126,9 @@ impl PartitionAssigner {
     /// Handles a change of the partition count. The message groups whose partition was chosen by
     /// the old count are queued now, so that they are sent before any others.
     fn handle_partition_count_change(&mut self, cx: &mut PartitionAssignCtx<'_>, count: u32) {
-        let is_chosen =
-            |(_, target): &mut (QueuedMessageGroup, Target)| matches!(target, Target::Partition(_));
+        let is_chosen = |(_, target): &mut (QueuedMessageGroup, GroupTarget)| {
+            matches!(target, GroupTarget::Partition(_))
+        };
         while let Some((item, target)) = self
             .unassigned_by_destination
             .get_mut(&cx.dest)
@@ -146,15 +147,15 @@ impl PartitionAssigner {
         cx: &mut PartitionAssignCtx<'_>,
         count: u32,
         item: QueuedMessageGroup,
-        target: Target,
+        target: GroupTarget,
     ) {
         let requests = match target {
-            Target::Partition(partition) => return cx.push_to_partition_queue(partition, item),
-            Target::Later(requests) => requests,
+            GroupTarget::Partition(partition) => {
+                return cx.push_to_partition_queue(partition, item);
+            }
+            GroupTarget::Later(requests) => requests,
+            GroupTarget::EveryPartition => return cx.copy_to_every_partition(count, item),
         };
-        if requests.first() == Some(&PartitionRequest::Id(EVERY_PARTITION)) {
-            return cx.copy_to_every_partition(count, item);
-        }
         let turn = cx.destinations.at(cx.dest).turn;
         let partitions = requests.iter().map(|request| request.resolve_partition(count, turn));
         let keeps_outside = cx.options.outside == Disposition::Keep;
@@ -244,6 +245,6 @@ impl PartitionAssignCtx<'_> {
 }
 
 /// Whether the target is a partition that was removed when the topic shrank to `count` partitions.
-fn is_removed_partition(target: &Target, count: u32) -> bool {
-    matches!(target, Target::Partition(id) if *id >= count && *id != NOWHERE)
+fn is_removed_partition(target: &GroupTarget, count: u32) -> bool {
+    matches!(target, GroupTarget::Partition(id) if *id >= count && *id != NOWHERE)
 }

@@ -10,6 +10,7 @@ use super::*;
 use crate::config::BreakerPlan;
 use crate::fanout::admission::Disposition;
 use crate::fanout::ensure::TopicFacts;
+use crate::fanout::group::{Group, Target};
 use crate::iggy_wire::assemble::copy_of;
 use crate::iggy_wire::record::{Verify, scan};
 

@@ -11,7 +11,7 @@ use super::{
 use crate::batch::TopicName;
 use crate::fanout::dead_letter::RouteOrigin;
 use crate::fanout::destinations::Destinations;
-use crate::fanout::partition::{EVERY_PARTITION, PartitionRequest};
+use crate::fanout::partition::PartitionRequest;
 
 impl BoundRoute {
     pub(in crate::fanout) fn is_pinned(&self) -> bool {
@@ -62,7 +62,7 @@ impl Router {
         bound.pinned_to(&fixed, request)
     }
 
-    /// One route to all partitions of each topic that can hold rows of the table of `bound`.
+    /// One route without a key to each topic that can hold rows of the table of `bound`.
     /// `chosen` is the route that a transform has chosen without a row, for example by the table's
     /// name. `earlier_topics` are the topics that the source used before this start.
     pub(in crate::fanout) fn routes_to_every_partition(
@@ -72,7 +72,8 @@ impl Router {
         chosen: Option<&BoundRoute>,
         earlier_topics: &[TopicName],
     ) -> Vec<BoundRoute> {
-        let (routing, every) = (&self.plan.routing, PartitionRequest::Id(EVERY_PARTITION));
+        let routing = &self.plan.routing;
+        let keyless = PartitionRequest::Balanced;
         let base = bound.base_route_and_transforms().map_or(bound, |(base, _)| base);
         let live = destinations.all().map(|(_, entry)| entry).filter(|it| it.is_live());
         let used: Vec<&TopicName> = live.map(|entry| &entry.topic).chain(earlier_topics).collect();
@@ -96,13 +97,13 @@ impl Router {
                 });
                 self.plan.targets().chain(named).cloned().collect()
             }
-            _ => return vec![bound.pinned_to(chosen.unwrap_or(base), every)],
+            _ => return vec![bound.pinned_to(chosen.unwrap_or(base), keyless)],
         };
         topics.extend(routing.default.clone());
         topics.retain(|to| routing.admission.admits(&to.stream, &to.topic));
         let route_to = |to: &TopicName| {
             let verdict = self.admit_destination(destinations, to);
-            bound.pinned_to(&BoundRoute::to_fixed_destination(verdict, Some(to)), every)
+            bound.pinned_to(&BoundRoute::to_fixed_destination(verdict, Some(to)), keyless)
         };
         topics.iter().map(route_to).collect()
     }
