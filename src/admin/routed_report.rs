@@ -64,6 +64,8 @@ struct PendingReport {
     oldest: Option<String>,
     since: Option<String>,
     held_by: Option<TopicNameReport>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    restart_may_repeat: bool,
     batches: usize,
     bytes: u64,
 }
@@ -182,6 +184,7 @@ impl RoutedStatusReport {
                 oldest: shown.status.slot.as_ref().and_then(|slot| slot.oldest_pending).map(lsn),
                 since: view.waiting_since.map(|since| since.wall.to_string()),
                 held_by: shown.held_by.as_ref().map(TopicNameReport::from),
+                restart_may_repeat: shown.restart_may_repeat,
                 batches: shown.pending_batches,
                 bytes: shown.pending_bytes,
             },

@@ -148,6 +148,7 @@ macro_rules! convert_snapshots {
                 let (outcomes, topics_acking_from_memory) = Default::default();
                 RoutedSnapshot {
                     advised_problem: None,
+                    restart_may_repeat: false,
                     status, counters, outcomes, topics_acking_from_memory, $($feed: old.$feed,)*
                 }
             }

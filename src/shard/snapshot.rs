@@ -21,7 +21,7 @@ pub use crate::statefile::LsnGap;
 use crate::statefile::control::StopCause;
 use crate::statefile::routed::DeliveryCounters;
 use crate::statefile::{CaptureCounters, Counters};
-use crate::status::advice::{Advice, AdviceNames, Advisor};
+use crate::status::advice::{Advice, AdviceNames, Advisor, has_step};
 use crate::status::bottleneck::Bottleneck;
 use crate::status::failover::FailoverLoss;
 use crate::status::lag::{LagFigures, UnstartedLag};
@@ -32,6 +32,7 @@ use crate::status::outcomes::Outcomes;
 use crate::status::problem::Problem;
 use crate::status::readiness::ReadinessStatus;
 use crate::status::reason;
+use crate::status::reload::RESTART_REPEATS;
 pub use crate::status::slot::StreamCounters;
 pub use crate::status::slot::Watch;
 use crate::status::template::AdviceTemplate;
@@ -213,6 +214,8 @@ pub(crate) struct RoutedSnapshot {
     pub advised_problem: Option<Problem>,
     pub status: SourceStatus,
     pub held_by: Option<TopicName>,
+    /// Whether a restart may send the messages again that have passed a held one.
+    pub restart_may_repeat: bool,
     pub pending_batches: usize,
     pub pending_bytes: u64,
     pub counters: DeliveryCounters,
@@ -399,6 +402,10 @@ impl RoutedSnapshot {
             let abandon = "lose the oldest batch for good with `tidegate abandon-batch --config \
                            <config> <source> --oldest <oldest>`<needs-admin>";
             template.remedies.push(abandon.to_owned().into());
+        }
+        if self.restart_may_repeat && template.remedies.iter().any(|it| has_step(&it.text)) {
+            let separator = if template.cause.is_empty() { "" } else { "; " };
+            template.cause = format!("{}{separator}{RESTART_REPEATS}", template.cause);
         }
         let names = AdviceNames::of(&self.source).with_some("oldest", oldest);
         let mut advice = advisor.advise(template, &names);

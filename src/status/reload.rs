@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// The warning about a source whose position stays before a held message.
+pub(crate) const RESTART_REPEATS: &str = "a restart, or a reload that changes the source, may send \
+                                          the messages after the first held one again";
+
 /// What one reload has done. With an `error` it has done nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -121,13 +121,17 @@ pub(super) fn run(args: &SourceArgs, command: &str) -> Result<Exit, Error> {
     let client = DaemonClient::new(&args.target)?;
     let (status, _) = client.status(None)?;
     let before = status.source(&args.source)?;
+    let restarts = ["restart", "accept-gap"].contains(&command);
+    if restarts {
+        super::reload::warn_of_repeats(before);
+    }
     let exit =
         send(&client, (args.source.as_str(), args.json), command, "", |now| match command {
             "pause" => now.is_paused(),
             "resume" => !now.is_paused(),
             _ => !now.condition.is(Status::Error) || now.condition.since != before.condition.since,
         })?;
-    if ["restart", "accept-gap"].contains(&command) && before.is_paused() {
+    if restarts && before.is_paused() {
         report::complain(&format!("{} stays paused until `tidegate resume`", args.source));
     }
     Ok(exit)

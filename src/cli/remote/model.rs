@@ -313,6 +313,7 @@ pub(super) struct Pending {
     pub oldest: Option<Text>,
     pub since: Option<Text>,
     pub held_by: Option<Topic>,
+    pub restart_may_repeat: bool,
     pub batches: u64,
     pub bytes: u64,
 }

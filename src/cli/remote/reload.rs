@@ -5,10 +5,10 @@ use clap::Args;
 
 use super::Error;
 use super::client::DaemonClient;
-use super::model::Text;
+use super::model::{Source, Text};
 use super::target::TargetArgs;
 use crate::cli::{Exit, report};
-use crate::status::reload::ReloadReport;
+use crate::status::reload::{RESTART_REPEATS, ReloadReport};
 
 /// The arguments of `reload`.
 #[derive(Debug, Args)]
@@ -42,8 +42,16 @@ pub(super) fn run(args: &ReloadArgs) -> Result<Exit, Error> {
 fn request(target: &TargetArgs) -> Result<(ReloadReport, Vec<u8>), Error> {
     let client = DaemonClient::new(target)?;
     // A mistaken address gets neither the command nor the token.
-    client.status(None)?;
+    let (status, _) = client.status(None)?;
+    status.sources.iter().for_each(warn_of_repeats);
     client.reload()
+}
+
+/// Warns, before a command is sent, if a restart of this source may repeat messages.
+pub(super) fn warn_of_repeats(source: &Source) {
+    if source.routed().is_some_and(|routed| routed.pending.restart_may_repeat) {
+        report::complain(&format!("warning: {} holds messages; {RESTART_REPEATS}", source.key));
+    }
 }
 
 /// What `tidegate status` says if the last reload was refused.

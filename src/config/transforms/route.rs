@@ -65,8 +65,8 @@ pub(crate) struct RouteTransform {
 
 impl RouteTransform {
     /// The entries whose keys are patterns, in the order in which they are tried: the one with the
-    /// most literal characters first. The order of the file cannot decide, because a fetched mapping
-    /// has none.
+    /// most literal characters first. The order of the file cannot decide, because a fetched
+    /// mapping has none.
     pub fn patterns(&self) -> Vec<(&String, &TopicName)> {
         let mut patterns: Vec<_> =
             self.mapping.iter().filter(|(key, _)| key.contains('*')).collect();

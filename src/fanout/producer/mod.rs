@@ -542,6 +542,18 @@ impl Producer {
         self.queues.is_half_done()
     }
 
+    /// Whether a restart may repeat messages even after an orderly stop. The source's position
+    /// stays before a held message, while later ones for other destinations are delivered.
+    pub(crate) fn restart_may_repeat(&self) -> bool {
+        let can_overtake = self.is_half_done() || !self.queues.is_ordered();
+        // A request is answered when it is delivered, and is not read again.
+        if self.exactly_once.is_some() || self.plan.has_forms || !can_overtake {
+            return false;
+        }
+        let mut views = DestinationView::for_all_destinations(&self.destinations, &self.queues);
+        !self.queues.is_empty() && views.any(|view| view.obstacle().is_some())
+    }
+
     /// Gives up delivering every closed batch up to and including the number `through`, and
     /// discards their queued messages.
     pub fn abandon(&mut self, now: Millis, through: u64) {

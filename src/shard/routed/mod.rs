@@ -402,6 +402,7 @@ impl RoutedFeed {
             advised_problem: self.runner.advised_problem.clone(),
             status,
             held_by: producer.pinned_by().cloned(),
+            restart_may_repeat: producer.restart_may_repeat(),
             pending_batches: barrier.unacked_batches(),
             pending_bytes: producer.pending_bytes() as u64,
             counters: state.counters,

@@ -320,6 +320,9 @@ fn a_route_value_is_a_name_or_follows_the_admission_policy() {
         assert!(letter.text("lsn").contains('/') && letter.text("op") == "I");
     }
     stage.degraded(&mut daemon, "shop", &["destination_refused", "invalid_name"]);
+    let shown = named(&daemon, "shop").expect("the source");
+    assert_eq!(shown["capture"]["pending"]["restart_may_repeat"], true, "{shown:#}");
+    assert!(shown["advice"].to_string().contains("after the first held one again"), "{shown:#}");
     assert!(stage.confirmed() < held, "what is held is not confirmed");
     for key in ["drop", "letters"] {
         stage.running(&mut daemon, key);
