@@ -9,6 +9,7 @@
 //!
 //! Check mode runs the same queries, changes nothing, and keeps all findings.
 
+mod additions;
 mod blockers;
 mod column_rules;
 mod detached;
@@ -249,7 +250,7 @@ impl Setup {
                 vec![]
             }
             Err(error) if self.state == SetupState::AlterPublication => {
-                return self.publication_unaltered(&error);
+                return self.on_altered(Some(error));
             }
             Err(error) => return Err(finding::Finding::of_error(self.state.doing(), &error)),
         };
@@ -265,7 +266,7 @@ impl Setup {
             SetupState::Tables => self.on_tables(&rows),
             SetupState::Columns => self.on_columns(&rows),
             SetupState::CreatePublication => self.slot_step(),
-            SetupState::AlterPublication => Ok(self.ask(SetupState::Published)),
+            SetupState::AlterPublication => self.on_altered(None),
             SetupState::CreateSlot => self.on_slot_created(&rows),
             SetupState::EnableFailover => self.finish(),
             SetupState::Blockers | SetupState::Abort | SetupState::Done => Ok(self.pending()),

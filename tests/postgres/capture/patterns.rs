@@ -129,6 +129,25 @@ fn a_row_whose_transaction_is_open_while_its_table_is_noticed_arrives() {
 }
 
 #[test]
+fn a_busy_new_table_does_not_keep_other_new_tables_unpublished() {
+    let stage = stage("create table t_a $key", "tables = ['t_*']");
+    stage.streaming().stop();
+    stage.released();
+    stage.pg.sql(&format!(
+        "create table t_b {KEY}; create table t_busy {KEY}; create table t_c {KEY}; \
+         insert into t_c values (1)"
+    ));
+    let mut import = stage.pg.session("postgres");
+    import.sql("begin; insert into t_busy values (2)");
+    let mut daemon = stage.start();
+    has(&stage, &mut daemon, "public.t_c", &[1]);
+    assert_eq!(published(&stage), "t_a t_b t_c");
+    daemon.kill();
+    import.sql("commit");
+    has(&stage, &mut stage.start(), "public.t_busy", &[2]);
+}
+
+#[test]
 fn a_publication_of_an_operator_is_filtered_and_not_altered() {
     let sql = format!(
         "create table a $key; create table skip $key; create publication {SLOT} for tables in \

@@ -6,8 +6,9 @@
 //! reported as *joined* and gets a snapshot. A publication that someone else has created is never
 //! altered.
 
+use super::additions::{Addition, PendingAdditions};
 use super::facts::Table;
-use super::{LOCK_TIMEOUT, Level, Setup, SetupState, Step, sql, validate};
+use super::{LOCK_TIMEOUT, Level, Setup, SetupState, Step, StepResult, few, sql, validate};
 use crate::config::TableName;
 use crate::ingest::postgres::finding::{Finding, quoted};
 use crate::ingest::postgres_cdc::schemas::{Coverage, MAX_TABLES};
@@ -32,7 +33,13 @@ pub(crate) fn is_own_sql(publication: &str, slot: &str) -> String {
 pub(super) struct PublicationChange {
     /// The entries of `tables` that this or an earlier attempt has found missing.
     awaited: Vec<TableName>,
+    /// The tables that this set-up wants to add.
+    wanted: Vec<TableName>,
+    pending: PendingAdditions,
+    /// The transaction under way. It is `None` during the one that narrows the publication.
+    addition: Option<Addition>,
     added: Vec<TableName>,
+    last_error: Option<ServerError>,
     /// The actions of `ALTER PUBLICATION` that only take unwanted tables out.
     narrowing: Vec<String>,
     is_planned: bool,
@@ -45,8 +52,10 @@ impl Setup {
         self
     }
 
-    /// The entries that the next attempt must be told about.
+    /// The entries that the next attempt must be told about. They include the tables that this one
+    /// has added, because those still need a snapshot.
     pub(crate) fn take_awaited(&mut self) -> Vec<TableName> {
+        self.change.awaited.append(&mut self.change.added);
         std::mem::take(&mut self.change.awaited)
     }
 
@@ -149,37 +158,79 @@ impl Setup {
             return None;
         }
         let roots = self.tables.iter().filter(|it| it.is_root && self.must_add(it, via_root));
-        self.change.added = roots.map(|it| it.table.clone()).collect();
-        self.change.narrowing = self.narrowing();
+        let wanted: Vec<TableName> = roots.map(|it| it.table.clone()).collect();
         if self.options.check {
-            self.inventory.unlisted.retain(|(it, _)| !self.change.added.contains(it));
-            self.published.extend(self.change.added.iter().map(super::Published::whole));
+            self.inventory.unlisted.retain(|(it, _)| !wanted.contains(it));
+            self.published.extend(wanted.iter().map(super::Published::whole));
             return None;
         }
-        let is_due = !self.change.added.is_empty() || !self.change.narrowing.is_empty();
-        is_due.then(|| self.ask(SetupState::AlterPublication))
+        let seed = self.identity.as_ref().map_or(0, |identity| identity.wal_end.0);
+        self.change.pending = PendingAdditions::new(wanted.clone(), seed);
+        self.change.wanted = wanted;
+        self.change.narrowing = self.narrowing();
+        match self.change.narrowing.is_empty() {
+            true => self.next_addition(),
+            false => Some(self.ask(SetupState::AlterPublication)),
+        }
     }
 
-    /// The lock waits for the transactions that have already written to a table. Their rows would
-    /// be neither in the stream nor, if they commit late, in the snapshot.
+    fn next_addition(&mut self) -> Option<Step> {
+        self.change.addition = Some(self.change.pending.pop()?);
+        Some(self.ask(SetupState::AlterPublication))
+    }
+
+    /// The lock excludes the transactions that have already written to a table. Their rows would be
+    /// neither in the stream nor, if they commit late, in the snapshot.
     pub(super) fn alter_publication_sql(&self) -> String {
         let alter = format!("ALTER PUBLICATION {}", sql_name(&self.options.publication));
-        let narrowing = self.change.narrowing.iter().map(|action| format!("; {alter} {action}"));
-        let added = self.change.added.iter().map(quoted);
-        let added =
-            added.map(|it| format!("; LOCK {it} IN SHARE MODE; {alter} ADD TABLE ONLY {it}"));
-        format!("{LOCK_TIMEOUT}{}", narrowing.chain(added).collect::<String>())
+        let Some(addition) = &self.change.addition else {
+            let actions = self.change.narrowing.join(&format!("; {alter} "));
+            return format!("{LOCK_TIMEOUT}; {alter} {actions}");
+        };
+        let tables: Vec<String> = addition.tables().iter().map(quoted).collect();
+        let nowait = if matches!(addition, Addition::Waiting(_)) { "" } else { " NOWAIT" };
+        format!(
+            "{LOCK_TIMEOUT}; LOCK {} IN SHARE MODE{nowait}; {alter} ADD TABLE ONLY {}",
+            tables.join(", "),
+            tables.join(", ONLY ")
+        )
     }
 
-    /// Handles a failure to alter the publication. The tables of patterns do not hold up the
-    /// others, because status shows them until a later set-up has added them.
-    pub(super) fn publication_unaltered(&mut self, error: &ServerError) -> Result<Step, Finding> {
-        let finding = Finding::of_error(SetupState::AlterPublication.doing(), error);
-        if std::mem::take(&mut self.change.added).iter().any(|it| !self.is_unlisted(it)) {
+    /// Handles the end of one transaction that alters the publication.
+    pub(super) fn on_altered(&mut self, error: Option<ServerError>) -> StepResult {
+        match (self.change.addition.take(), error) {
+            (Some(addition), None) => self.change.added.extend_from_slice(addition.tables()),
+            (Some(addition), Some(error)) => {
+                self.change.pending.handle_failure(addition);
+                self.change.last_error = Some(error);
+            }
+            (None, Some(error)) => {
+                let finding = Finding::of_error(self.state.doing(), &error);
+                self.findings.push(Finding { level: Level::Warning, ..finding });
+            }
+            (None, None) => {}
+        }
+        if let Some(step) = self.next_addition() {
+            return Ok(step);
+        }
+        self.report_failed_additions()?;
+        Ok(self.ask(SetupState::Published))
+    }
+
+    /// Fails if a table that `tables` names could not be added. The tables of patterns cause only a
+    /// warning, because status shows them until a later set-up has added them.
+    fn report_failed_additions(&mut self) -> Result<(), Finding> {
+        let PublicationChange { wanted, added, last_error, .. } = &self.change;
+        let failed: Vec<&TableName> = wanted.iter().filter(|it| !added.contains(it)).collect();
+        let Some(error) = last_error.as_ref().filter(|_| !failed.is_empty()) else { return Ok(()) };
+        let names: Vec<String> = failed.iter().map(ToString::to_string).collect();
+        let doing = format!("adding {} to the publication", few(&names));
+        let finding = Finding::of_error(&doing, error);
+        if failed.iter().any(|it| !self.is_unlisted(it)) {
             return Err(finding);
         }
         self.findings.push(Finding { level: Level::Warning, ..finding });
-        self.validate_tables()
+        Ok(())
     }
 
     pub(super) fn create_publication_sql(&self) -> String {
