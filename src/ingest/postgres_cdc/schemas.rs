@@ -9,7 +9,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use super::setup::{WAL_END, few, is_own_sql, read_all, result_set};
+use super::setup::{WAL_END, few, is_own_sql, published_tables, read_all, result_set};
 use super::unwritable::UnwritableTable;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
@@ -201,6 +201,7 @@ impl SchemaSelection<'_> {
             Decoder::TestDecoding => "NULL".to_owned(),
         };
         let is_selected = selects(self.tables, "n", "c");
+        let published = published_tables(&publication);
         Some(format!(
             "SELECT k.name AS pattern, n.oid, NOT p.pubviaroot AS names_partitions, \
              NOT p.puballtables AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d \
@@ -219,7 +220,8 @@ impl SchemaSelection<'_> {
              JOIN pg_catalog.pg_class c ON c.oid = h.inhparent AND c.relkind = 'p' \
              JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {is_selected} \
              UNION SELECT h.inhrelid FROM below b \
-             JOIN pg_catalog.pg_inherits h ON h.inhparent = b.id) \
+             JOIN pg_catalog.pg_inherits h ON h.inhparent = b.id), \
+             published AS (SELECT relid FROM {published} t) \
              SELECT c.oid AS table_id, n.nspname AS schema, c.relname AS name, \
              c.relkind = 'p' AS is_partitioned, c.relpersistence = 'p' AS is_logged, \
              c.oid IN (SELECT id FROM below) AS is_below, d.xmin AS arrival, \
@@ -230,13 +232,9 @@ impl SchemaSelection<'_> {
              AS is_original, \
              CASE WHEN c.relispartition AND c.oid NOT IN (SELECT id FROM below) \
              THEN EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) u \
-             JOIN pg_catalog.pg_class r ON r.oid = u.relid AND r.oid <> c.oid \
-             JOIN pg_catalog.pg_namespace s ON s.oid = r.relnamespace \
-             WHERE (s.nspname, r.relname) IN (SELECT schemaname, tablename \
-             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})) END \
+             WHERE u.relid <> c.oid AND u.relid IN (SELECT relid FROM published)) END \
              AS has_other_root, pg_catalog.pg_has_role(c.relowner, 'USAGE') AS is_owned, \
-             (n.nspname, c.relname) NOT IN (SELECT schemaname, tablename \
-             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication}) AS is_unlisted \
+             c.oid NOT IN (SELECT relid FROM published) AS is_unlisted \
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              LEFT JOIN pg_catalog.pg_depend d ON d.objid = c.oid AND d.objsubid = 0 \
              AND d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass \

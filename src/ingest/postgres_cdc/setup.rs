@@ -22,6 +22,7 @@ pub mod fixture;
 mod moves;
 mod names;
 mod publication;
+mod published;
 mod released;
 mod resume;
 mod sql;
@@ -67,6 +68,7 @@ pub(crate) use moves::RowMoves;
 pub(super) use names::MissedTable;
 pub use names::Names;
 pub(super) use publication::is_own_sql;
+pub(super) use published::published_tables;
 pub use released::{
     Finding, Missed, Refusal, StreamFailure, of_notice, of_passing_login, of_stream_error,
 };
@@ -235,6 +237,11 @@ impl Setup {
 
     /// Handles the timeout of a query.
     pub fn overdue(&mut self) -> Step {
+        if self.state == SetupState::CreatePublication {
+            let why = "the publication is not created yet: it waits for a lock on one of its \
+                       tables, as during a migration; pg_locks shows the session that holds it";
+            return Step::Pending { why: why.to_owned() };
+        }
         if self.state != SetupState::CreateSlot {
             return self.pending();
         }
@@ -474,7 +481,7 @@ impl Setup {
         let names_some = names_some || !self.column_check.rules.is_empty();
         let names_some = names_some || self.moves.as_ref().is_some_and(RowMoves::has_route_columns);
         let generates = self.tables.iter().any(|table| table.has_generated_column);
-        let is_narrowed = self.published.iter().any(|it| it.has_list || it.filter.is_some());
+        let is_narrowed = self.published.iter().any(|it| it.has_list || it.has_filter);
         reads_by_them || is_narrowed || names_some || generates || options.check || self.needs_types
     }
 
@@ -611,7 +618,8 @@ impl Setup {
             SetupState::EnableFailover | SetupState::CreateSlot => Session::Replication,
             _ => Session::Query,
         };
-        let within = (state == SetupState::CreateSlot).then_some(self.options.create_patience);
+        let may_wait = matches!(state, SetupState::CreatePublication | SetupState::CreateSlot);
+        let within = may_wait.then_some(self.options.create_patience);
         Step::Ask(QueryRequest { on, sql: self.sql(state), within })
     }
 
@@ -622,7 +630,7 @@ impl Setup {
         let which = match (options.tables.entries(), options.decoder) {
             (Some(_), by) if self.has_schemas() => QueriedTables::Schemas(&options.tables, by),
             (Some(tables), _) => QueriedTables::Named(tables),
-            (None, Decoder::PgOutput) => QueriedTables::Published(&publications),
+            (None, Decoder::PgOutput) => QueriedTables::Published(&options.publication),
             (None, Decoder::TestDecoding) => QueriedTables::Every,
         };
         match state {
@@ -634,7 +642,7 @@ impl Setup {
             SetupState::History => timeline_history_sql(self.timelines.current()),
             SetupState::Slot => sql::slot(&options.slot, version),
             SetupState::Publications => sql::publications(&publications, &options.slot),
-            SetupState::Published => sql::published(&publications, version),
+            SetupState::Published => published::sql(&options.publication, version),
             SetupState::Schemas => {
                 let known = lineage::by_schema(&options.known, &options.tables);
                 self.selection().sql(known).unwrap_or_default()

@@ -7,7 +7,7 @@
 //! Set-up and the periodic check ask this before they publish a table or advise to.
 
 use super::schemas::SchemaInventory;
-use super::setup::{few, read_all, result_set};
+use super::setup::{few, published_tables, read_all, result_set};
 use crate::config::TableName;
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
@@ -40,15 +40,14 @@ pub(crate) struct UnwritableTable {
 /// the key that its later partitions will inherit.
 pub(super) fn sql(publication: Option<&str>, candidates: &str, has_changes: bool) -> String {
     let publication = publication.map_or("NULL".to_owned(), quote_literal);
+    let published = published_tables(&publication);
     format!(
         "WITH RECURSIVE covered (schema, name, sent, is_published) AS (SELECT t.schemaname, \
-         t.tablename, pg_catalog.to_jsonb(t) -> 'attnames', true \
-         FROM pg_catalog.pg_publication_tables t WHERE pubname = {publication} \
+         t.tablename, t.generated, true FROM {published} t \
          UNION ALL SELECT n.nspname, c.relname, NULL, false FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-         WHERE c.relkind IN ('r', 'p') AND {candidates} AND (n.nspname, c.relname) NOT IN \
-         (SELECT schemaname, tablename FROM pg_catalog.pg_publication_tables \
-         WHERE pubname = {publication})), \
+         WHERE c.relkind IN ('r', 'p') AND {candidates} \
+         AND c.oid NOT IN (SELECT relid FROM {published} t)), \
          below (id, depth, schema, name, sent, is_published) AS (SELECT c.oid, 0, r.* \
          FROM covered r JOIN pg_catalog.pg_namespace n ON n.nspname = r.schema \
          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = r.name \

@@ -148,6 +148,26 @@ fn a_busy_new_table_does_not_keep_other_new_tables_unpublished() {
 }
 
 #[test]
+fn a_restart_does_not_wait_for_the_migration_of_other_tables() {
+    let tables = format!(
+        "create table t_a {KEY}; create table t_b {KEY}; \
+         create table t_p {KEY} partition by range (id); create table p1 partition of t_p default"
+    );
+    let filtered = format!("create publication {SLOT} for table t_a, t_b where (id > 0), t_p");
+    for (selection, publication) in [("['t_*']", ""), ("'*'", filtered.as_str())] {
+        let pg = Postgres::start_second(&[]).unwrap_or_else(Postgres::start);
+        let source = format!("tables = {selection}\n{TEMPLATES}");
+        let stage = Stage::on(pg, &format!("{tables}; {publication}"), &source);
+        stage.streaming().stop();
+        stage.released();
+        let mut migration = stage.pg.session("postgres");
+        migration.sql("begin; alter table t_b add n int; alter table t_p add n int");
+        stage.pg.sql("insert into t_a values (1)");
+        has(&stage, &mut stage.start(), "public.t_a", &[1]);
+    }
+}
+
+#[test]
 fn a_publication_of_an_operator_is_filtered_and_not_altered() {
     let sql = format!(
         "create table a $key; create table skip $key; create publication {SLOT} for tables in \

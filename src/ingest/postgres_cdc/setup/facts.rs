@@ -132,7 +132,8 @@ impl Table {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     pub table: TableName,
-    /// Its row filter, as SQL.
+    pub has_filter: bool,
+    /// Its row filter as SQL, unless a migration has locked the table.
     pub filter: Option<String>,
     /// Columns that its column list leaves out, other than generated ones.
     pub unlisted: Vec<String>,
@@ -358,7 +359,7 @@ impl Published {
     /// A table that is published with all its rows and columns.
     pub fn whole(table: &TableName) -> Published {
         let (filter, unlisted, has_list, filtered) = Default::default();
-        Published { table: table.clone(), filter, unlisted, has_list, filtered }
+        Published { table: table.clone(), has_filter: false, filter, unlisted, has_list, filtered }
     }
 
     pub fn read(answer: &[Rows]) -> Result<Vec<Published>, Finding> {
@@ -366,6 +367,7 @@ impl Published {
             let columns = |name| row.json::<Vec<String>>(name).map(Option::unwrap_or_default);
             Ok(Published {
                 table: row.table("schema", "name")?,
+                has_filter: row.value("has_filter") == Some("t"),
                 filter: row.value("filter").map(str::to_owned),
                 unlisted: columns("unlisted")?,
                 has_list: row.value("has_list") == Some("t"),

@@ -3,6 +3,7 @@
 
 use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
+use super::published_tables;
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, TableName, Tables};
 use crate::ingest::postgres::finding::quoted;
@@ -97,33 +98,6 @@ pub fn publications(names: &[String], slot: &str) -> String {
     )
 }
 
-/// The tables of these publications and, from Postgres 15 on, their row filters and excluded
-/// columns.
-pub fn published(names: &[String], version: u32) -> String {
-    const NARROWING: &str = ", rowfilter AS filter, \
-        (SELECT pg_catalog.json_agg(a.attname ORDER BY a.attnum) FROM pg_catalog.pg_attribute a \
-        JOIN pg_catalog.pg_class c ON c.oid = a.attrelid \
-        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-        WHERE n.nspname = schemaname AND c.relname = tablename AND a.attnum > 0 \
-        AND NOT a.attisdropped AND a.attgenerated = '' \
-        AND a.attname <> ALL (attnames)) AS unlisted, has_list, filtered";
-    const MEMBER: &str = "LEFT JOIN LATERAL (SELECT r.prattrs IS NOT NULL AS has_list, \
-        (SELECT pg_catalog.json_agg(a.attname) FROM pg_catalog.pg_attribute a \
-        WHERE a.attrelid = c.oid AND r.prqual::pg_catalog.text LIKE \
-        '%:varattno ' || a.attnum || ' %') AS filtered FROM pg_catalog.pg_publication_rel r \
-        JOIN pg_catalog.pg_publication p ON p.oid = r.prpubid \
-        JOIN pg_catalog.pg_class c ON c.oid = r.prrelid \
-        JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-        WHERE p.pubname = t.pubname AND n.nspname = schemaname AND c.relname = tablename) m \
-        ON true";
-    let (narrowing, member) = if version >= 150_000 { (NARROWING, MEMBER) } else { ("", "") };
-    format!(
-        "SELECT schemaname AS schema, tablename AS name{narrowing} \
-         FROM pg_catalog.pg_publication_tables t {member} WHERE pubname IN ({}) ORDER BY 1, 2",
-        literals(names)
-    )
-}
-
 /// The tables that a query covers.
 #[derive(Clone, Copy, Debug)]
 pub enum QueriedTables<'a> {
@@ -131,8 +105,8 @@ pub enum QueriedTables<'a> {
     Named(&'a [TableName]),
     /// The named tables, and those of the patterns whose names this decoder sends.
     Schemas(&'a Tables, Decoder),
-    /// The tables of these publications.
-    Published(&'a [String]),
+    /// The tables of this publication.
+    Published(&'a str),
     /// All tables outside the system schemas.
     Every,
 }
@@ -171,11 +145,9 @@ impl QueriedTables<'_> {
                 let is_selected = selects(tables, "n", "c");
                 format!("({is_named} OR {is_selected} AND c.relpersistence = 'p' AND {is_sent})")
             }
-            QueriedTables::Published(names) => format!(
-                "(n.nspname, c.relname) IN (SELECT schemaname, tablename FROM \
-                 pg_catalog.pg_publication_tables WHERE pubname IN ({}))",
-                literals(names)
-            ),
+            QueriedTables::Published(name) => {
+                format!("c.oid IN (SELECT relid FROM {} t)", published_tables(&quote_literal(name)))
+            }
             QueriedTables::Every => "c.relkind IN ('r', 'p') AND n.nspname NOT IN \
                 ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_'"
                 .to_owned(),
@@ -186,13 +158,16 @@ impl QueriedTables<'_> {
 /// Column `a` is in the key of index `i`, not only included in it.
 const IN_INDEX: &str = "a.attnum = ANY ((i.indkey::pg_catalog.int2[])[:i.indnkeyatts - 1])";
 
-/// About tables and, under each partitioned one, its partitions.
+/// About tables and, under each partitioned one, its partitions. `pg_partition_tree` would wait for
+/// a migration of any partition.
 pub fn tables(which: QueriedTables<'_>) -> String {
     format!(
         "WITH asked AS (SELECT c.oid AS root FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {}), \
-         parts AS (SELECT root, root AS relid FROM asked UNION SELECT a.root, t.relid \
-         FROM asked a, LATERAL pg_catalog.pg_partition_tree(a.root) t) \
+         parts AS (SELECT root, root AS relid FROM asked UNION SELECT u.relid, c.oid \
+         FROM pg_catalog.pg_class c, pg_catalog.unnest(ARRAY(SELECT \
+         pg_catalog.pg_partition_ancestors(c.oid)::pg_catalog.oid)) u (relid) \
+         WHERE c.relispartition AND (u.relid IN (SELECT root FROM asked)) IS TRUE) \
          SELECT rn.nspname AS root_schema, r.relname AS root_name, n.nspname AS schema, \
          c.relname AS name, c.oid, c.oid = r.oid AS is_root, c.relkind AS kind, \
          c.relpersistence AS persistence, c.relreplident AS identity, \

@@ -30,7 +30,7 @@ fn creating(looks: u32) -> Setup {
     let mut fake = Fake::healthy();
     let mut step = setup.begin();
     while let Step::Ask(ask) = &step {
-        if ask.within.is_some() {
+        if ask.on == Session::Replication && ask.within.is_some() {
             return setup;
         }
         let answer = fake.answer(ask);

@@ -108,11 +108,14 @@ fn without_payload(column: &str, place: &str) -> Finding {
 /// informational unless the plan needs an excluded column.
 pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding> {
     let (mut findings, mut narrowings) = (Vec::new(), Vec::new());
-    for Published { table, filter, unlisted, .. } in published {
+    for Published { table, has_filter, filter, unlisted, .. } in published {
         if !options.tables.includes(&table.schema, &table.name) {
             continue;
         }
-        narrowings.extend(filter.iter().map(|filter| format!("{table} only where {filter}")));
+        if *has_filter {
+            let filter = filter.as_deref().unwrap_or("its row filter applies");
+            narrowings.push(format!("{table} only where {filter}"));
+        }
         if !unlisted.is_empty() {
             narrowings.push(format!("{table} without ({})", few(unlisted)));
         }

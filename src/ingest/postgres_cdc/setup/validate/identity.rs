@@ -144,7 +144,7 @@ impl Identities<'_> {
         }
         // The index may lack a column that the routing or the publication needs.
         let is_narrowed =
-            |it: &Published| it.table == table.table && (it.has_list || it.filter.is_some());
+            |it: &Published| it.table == table.table && (it.has_list || it.has_filter);
         let is_enough =
             self.options.routed.columns.is_empty() && !self.published.iter().any(is_narrowed);
         let fix = match is_enough {
@@ -232,9 +232,9 @@ impl Identities<'_> {
         let list = list.map_or_else(String::new, |list| format!(" ({list})"));
         let add = format!("ALTER PUBLICATION {name} ADD TABLE ONLY {table}{list}");
         let add = match &published.filter {
-            None => add,
+            None if !published.has_filter => add,
             Some(filter) if is_inert(filter) => format!("{add} WHERE ({filter})"),
-            Some(_) => {
+            _ => {
                 return format!("DROP TABLE and {add} and its row filter, in one transaction");
             }
         };
