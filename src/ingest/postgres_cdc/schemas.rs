@@ -9,7 +9,9 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use super::setup::{WAL_END, few, is_own_sql, published_tables, read_all, result_set};
+use super::setup::{
+    TableOwner, WAL_END, few, fixes, is_own_sql, published_tables, read_all, result_set,
+};
 use super::unwritable::UnwritableTable;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{Decoder, TableName, Tables};
@@ -42,8 +44,8 @@ pub(crate) struct SchemaInventory {
     names_partitions: bool,
     /// The publication is Tidegate's own, and lists the tables of the patterns one by one.
     pub is_listing: bool,
-    /// The selected tables that such a list lacks, and whether the role owns each.
-    pub unlisted: Vec<(TableName, bool)>,
+    /// The selected tables that such a list lacks, each with its owner.
+    pub unlisted: Vec<(TableName, TableOwner)>,
     /// The tables of such a list that were renamed to an excluded name.
     surplus: Vec<TableName>,
 }
@@ -64,7 +66,10 @@ impl NewTables {
 
     pub fn observe(&mut self, inventory: &SchemaInventory, unwritable: &[UnwritableTable]) {
         let is_safe = |table| !unwritable.iter().any(|it| it.is_part_of(table));
-        let fit = inventory.unlisted.iter().filter(|(table, is_owned)| *is_owned && is_safe(table));
+        let fit = inventory
+            .unlisted
+            .iter()
+            .filter(|(table, owner)| *owner == TableOwner::Capture && is_safe(table));
         let tables: Vec<TableName> =
             fit.map(|(table, _)| table).chain(&inventory.surplus).cloned().collect();
         let is_same = tables == self.tables;
@@ -202,6 +207,7 @@ impl SchemaSelection<'_> {
         };
         let is_selected = selects(self.tables, "n", "c");
         let published = published_tables(&publication);
+        let owner = TableOwner::columns_sql();
         Some(format!(
             "SELECT k.name AS pattern, n.oid, NOT p.pubviaroot AS names_partitions, \
              NOT p.puballtables AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend d \
@@ -233,7 +239,7 @@ impl SchemaSelection<'_> {
              CASE WHEN c.relispartition AND c.oid NOT IN (SELECT id FROM below) \
              THEN EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) u \
              WHERE u.relid <> c.oid AND u.relid IN (SELECT relid FROM published)) END \
-             AS has_other_root, pg_catalog.pg_has_role(c.relowner, 'USAGE') AS is_owned, \
+             AS has_other_root, {owner}, \
              c.oid NOT IN (SELECT relid FROM published) AS is_unlisted \
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              LEFT JOIN pg_catalog.pg_depend d ON d.objid = c.oid AND d.objsubid = 0 \
@@ -280,7 +286,7 @@ impl SchemaSelection<'_> {
             let is_excluded = self.tables.has_schema(&name.schema)
                 && self.tables.excludes(&name.schema, &name.name);
             if inventory.is_listing && is("is_unlisted") && coverage == Coverage::Captured {
-                inventory.unlisted.push((name.clone(), is("is_owned")));
+                inventory.unlisted.push((name.clone(), TableOwner::read(row)?));
             } else if inventory.is_listing && !is("is_unlisted") && is_excluded {
                 inventory.surplus.push(name.clone());
             }
@@ -322,15 +328,8 @@ impl SchemaInventory {
         let alter = format!("ALTER PUBLICATION {}", sql_name(publication));
         if self.is_listing {
             let names: Vec<String> = self.unlisted.iter().map(|it| it.0.to_string()).collect();
-            let fix = match self.unlisted.first()? {
-                (_, true) => "wait, because the capture adds it and then sends its rows".to_owned(),
-                (table, false) => format!(
-                    "make the capture's role a member of the role that owns {}, so that the \
-                     capture can publish it and send its rows",
-                    quoted(table)
-                ),
-            };
-            let fix = Fix::sql(fix).or("add it to `exclude_tables`");
+            let (table, owner) = self.unlisted.first()?;
+            let fix = advice_for_unlisted(table, owner);
             let found = format!("publication {publication:?} does not have {} yet", few(&names));
             return Some(Finding::new(Level::Warning, "table_not_published", found, "", fix));
         }
@@ -360,6 +359,27 @@ impl SchemaInventory {
         .or("list the tables one by one in `tables`");
         (!steps.is_empty()).then(|| Finding::new(Level::Refusal, code, found, wanted, fix))
     }
+}
+
+/// The advice for a selected table that the capture's own publication lacks.
+fn advice_for_unlisted(table: &TableName, owner: &TableOwner) -> Fix {
+    let step = match owner {
+        TableOwner::Extension => return fixes::exclude_extension_tables([table]),
+        TableOwner::Capture => "wait, because the capture adds it and then sends its rows; a long \
+                                transaction on the table delays that"
+            .to_owned(),
+        TableOwner::Role(_) => format!(
+            "make the capture's role a member of the role that owns {}, so that the capture can \
+             publish it and send its rows",
+            quoted(table)
+        ),
+        TableOwner::Administrator => format!(
+            "change the owner of {} from an administrator to the role that owns the other \
+             captured tables, so that the capture can publish it and send its rows",
+            quoted(table)
+        ),
+    };
+    Fix::sql(step).or("add it to `exclude_tables`")
 }
 
 impl Schema {

@@ -21,6 +21,7 @@ pub(crate) mod fixes;
 pub mod fixture;
 mod moves;
 mod names;
+mod ownership;
 mod publication;
 mod published;
 mod released;
@@ -67,6 +68,7 @@ pub(super) use facts::{read_all, result_set};
 pub(crate) use moves::RowMoves;
 pub(super) use names::MissedTable;
 pub use names::Names;
+pub(super) use ownership::TableOwner;
 pub(super) use publication::is_own_sql;
 pub(super) use published::published_tables;
 pub use released::{

@@ -7,7 +7,7 @@
 //! Set-up and the periodic check ask this before they publish a table or advise to.
 
 use super::schemas::SchemaInventory;
-use super::setup::{few, published_tables, read_all, result_set};
+use super::setup::{TableOwner, few, published_tables, read_all, result_set};
 use crate::config::TableName;
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
@@ -118,8 +118,8 @@ pub(super) fn withhold(
     inventory: &SchemaInventory,
 ) {
     let codes = ["publication_missing", "publication_privileges", "table_not_published"];
-    let is_wanted =
-        |table: &UnwritableTable| inventory.unlisted.iter().any(|(it, _)| table.is_part_of(it));
+    let wanted = inventory.unlisted.iter().filter(|(_, owner)| *owner != TableOwner::Extension);
+    let is_wanted = |table: &UnwritableTable| wanted.clone().any(|(it, _)| table.is_part_of(it));
     let at_risk =
         tables.iter().filter(|it| !it.is_published && (!inventory.is_listing || is_wanted(it)));
     if let Some(risk) = finding(at_risk, proposal.level).filter(|_| codes.contains(&proposal.code))

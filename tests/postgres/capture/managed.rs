@@ -94,3 +94,35 @@ fn membership_in_the_role_of_a_superuser_is_never_advised() {
     let advice = Advice::of(&finding(&stage, "publication_privileges"));
     assert!(advice.contains("CREATE PUBLICATION") && !advice.contains("GRANT"));
 }
+
+#[test]
+fn membership_in_the_role_of_an_administrator_is_never_advised() {
+    let mut stage = stage(Postgres::start(), "rds_superuser");
+    stage.pg.sql("alter role shop replication");
+    for sql in ["grant rds_superuser to app", "alter table a owner to admin"] {
+        stage.pg.sql(sql);
+        let advice = Advice::of(&finding(&stage, "publication_privileges"));
+        assert!(advice.contains("one by one") && !advice.contains("GRANT"), "{sql}");
+    }
+    stage.source = stage.source.replace("public.*", "a");
+    let advice = Advice::of(&finding(&stage, "publication_privileges"));
+    assert!(advice.contains("as the owner of the tables: CREATE PUBLICATION"));
+}
+
+#[test]
+fn the_table_of_an_extension_is_to_be_excluded() {
+    let extension_table = |name: &str| {
+        format!(
+            "create table {name} (id int primary key); alter extension plpgsql add table {name}"
+        )
+    };
+    let mut stage = stage(Postgres::start(), "rds_superuser");
+    stage.pg.sql(&format!("alter role shop replication; {}", extension_table("early")));
+    assert_eq!(statement(&stage, "publication_privileges"), "exclude_tables");
+    stage.source = format!("exclude_tables = ['early']\n{}", stage.source);
+    stage.pg.sql(&statement(&stage, "publication_privileges"));
+    stage.streaming().stop();
+    stage.pg.sql(&extension_table("late"));
+    let advice = Advice::of(&finding(&stage, "table_not_published"));
+    assert!(advice.contains("public.late") && advice.contains("tables of extensions"));
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
+use super::TableOwner;
 use crate::config::TableName;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::relation::Domain;
@@ -101,8 +102,7 @@ pub struct Table {
     pub persistence: char,
     /// Replica identity.
     pub identity: char,
-    /// The role owns it.
-    pub owned: bool,
+    pub owner: TableOwner,
     /// Whether the table has a primary key that can serve as replica identity.
     pub has_key: bool,
     /// Whether an index is set as the replica identity.
@@ -112,8 +112,6 @@ pub struct Table {
     /// Up to ten inheriting tables that are not configured, separated by commas.
     pub children: Option<String>,
     pub has_generated_column: bool,
-    /// The role that owns it, unless that is a superuser or a member of one.
-    pub owner: Option<String>,
 }
 
 impl Table {
@@ -388,13 +386,12 @@ impl Table {
                 kind: row.parsed("kind")?,
                 persistence: row.parsed("persistence")?,
                 identity: row.parsed("identity")?,
-                owned: row.flag("owned")?,
+                owner: TableOwner::read(row)?,
                 has_key: row.flag("has_key")?,
                 has_index: row.flag("has_index")?,
                 unique_index: row.value("unique_index").map(str::to_owned),
                 children: row.value("children").map(str::to_owned),
                 has_generated_column: row.value("has_generated") == Some("t"),
-                owner: row.value("owner").map(str::to_owned),
             })
         })
     }

@@ -118,3 +118,15 @@ pub fn renamed(tables: &Tables, was: &TableName, now: &TableName, has_heir: bool
     }
     fix
 }
+
+/// Returns the advice for tables of extensions that a pattern selects. It is empty without any.
+pub fn exclude_extension_tables<'a>(tables: impl IntoIterator<Item = &'a TableName>) -> Fix {
+    let names: Vec<String> = tables.into_iter().map(|it| toml_text(&it.to_string())).collect();
+    if names.is_empty() {
+        return Fix::default();
+    }
+    Fix::setting(format!(
+        "leave out the tables of extensions: add {} to `exclude_tables` in [sources.<source>]",
+        names.join(", ")
+    ))
+}

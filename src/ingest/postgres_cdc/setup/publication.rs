@@ -8,7 +8,9 @@
 
 use super::additions::{Addition, PendingAdditions};
 use super::facts::Table;
-use super::{LOCK_TIMEOUT, Level, Setup, SetupState, Step, StepResult, few, sql, validate};
+use super::{
+    LOCK_TIMEOUT, Level, Setup, SetupState, Step, StepResult, TableOwner, few, sql, validate,
+};
 use crate::config::TableName;
 use crate::ingest::postgres::finding::{Finding, quoted};
 use crate::ingest::postgres_cdc::schemas::{Coverage, MAX_TABLES};
@@ -123,7 +125,7 @@ impl Setup {
             && (is_recreated || self.is_awaited(name))
             && self.published.iter().all(|it| it.table != *name);
         (is_new || self.is_unlisted(name))
-            && root.owned
+            && root.owner == TableOwner::Capture
             && root.persistence == 'p'
             && (root.kind == 'r' || root.kind == 'p' && via_root)
             && !self.unwritable.iter().any(|table| table.is_part_of(name))

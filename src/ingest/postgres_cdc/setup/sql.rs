@@ -3,7 +3,7 @@
 
 use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
-use super::published_tables;
+use super::{TableOwner, published_tables};
 use crate::batch::KnownTable;
 use crate::config::{Decoder, Operations, TableName, Tables};
 use crate::ingest::postgres::finding::quoted;
@@ -161,6 +161,7 @@ const IN_INDEX: &str = "a.attnum = ANY ((i.indkey::pg_catalog.int2[])[:i.indnkey
 /// About tables and, under each partitioned one, its partitions. `pg_partition_tree` would wait for
 /// a migration of any partition.
 pub fn tables(which: QueriedTables<'_>) -> String {
+    let owner = TableOwner::columns_sql();
     format!(
         "WITH asked AS (SELECT c.oid AS root FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE {}), \
@@ -171,7 +172,6 @@ pub fn tables(which: QueriedTables<'_>) -> String {
          SELECT rn.nspname AS root_schema, r.relname AS root_name, n.nspname AS schema, \
          c.relname AS name, c.oid, c.oid = r.oid AS is_root, c.relkind AS kind, \
          c.relpersistence AS persistence, c.relreplident AS identity, \
-         pg_catalog.pg_has_role(c.relowner, 'USAGE') AS owned, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary \
          AND i.indimmediate AND i.indisvalid) AS has_key, \
          EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid \
@@ -188,10 +188,7 @@ pub fn tables(which: QueriedTables<'_>) -> String {
          AND h.inhrelid NOT IN (SELECT root FROM asked)) AS children, \
          EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid \
          AND a.attgenerated <> '' AND NOT a.attisdropped) AS has_generated, \
-         CASE WHEN NOT EXISTS (SELECT FROM pg_catalog.pg_roles s WHERE s.rolsuper \
-         AND pg_catalog.pg_has_role(c.relowner, s.oid, 'MEMBER')) \
-         THEN pg_catalog.pg_get_userbyid(c.relowner) END AS owner \
-         FROM parts p JOIN pg_catalog.pg_class c ON c.oid = p.relid \
+         {owner} FROM parts p JOIN pg_catalog.pg_class c ON c.oid = p.relid \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_class r ON r.oid = p.root \
          JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace \

@@ -14,7 +14,7 @@ pub use self::identity::Identities;
 pub use self::schemas::SCHEMA_PUBLICATIONS;
 use super::facts::{Publication, Published, Server, Slot, Table};
 use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
-use super::{SetupOptions, sql};
+use super::{SetupOptions, TableOwner, sql};
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
@@ -389,7 +389,9 @@ pub fn identities(catalog: Identities<'_>, level: Level) -> Vec<Finding> {
             "replica_identity",
             found,
             "a primary key or a replica identity",
-            catalog.identify(table).or(if may_exclude { "add it to `exclude_tables`" } else { "" }),
+            exclude_extension_tables(may_exclude.then_some(table), options)
+                .or(catalog.identify(table))
+                .or(if may_exclude { "add it to `exclude_tables`" } else { "" }),
         ));
     }
     for leaf in tables.iter().filter(|table| !table.is_root && table.kind == 'r') {
@@ -581,7 +583,8 @@ pub fn new_publication(catalog: Identities<'_>, server: &Server) -> Vec<Finding>
 /// Why the role cannot create the publication. An administrator can, with the statement `sql`.
 fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<Finding> {
     let Identities { tables, options, .. } = catalog;
-    let foreign: Vec<&Table> = tables.iter().filter(|it| it.is_root && !it.owned).collect();
+    let foreign: Vec<&Table> =
+        tables.iter().filter(|it| it.is_root && it.owner != TableOwner::Capture).collect();
     let missing = match server.may_create {
         true if foreign.is_empty() => return None,
         true => format!(
@@ -591,8 +594,9 @@ fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<F
         false => format!("has no CREATE on database {:?}", server.database),
     };
     let has_schemas = options.tables.schemas().next().is_some();
-    // A member of a superuser's role could become that superuser, so that is never advised.
-    let owners: Option<BTreeSet<&str>> = foreign.iter().map(|it| it.owner.as_deref()).collect();
+    let exclusion = exclude_extension_tables(foreign.iter().copied(), options);
+    let owners: Option<BTreeSet<&str>> =
+        foreign.iter().map(|it| it.owner.role_to_grant()).collect();
     let grants = owners.filter(|_| has_schemas).map(|owners| {
         let (role, database) = (sql_name(&server.role), sql_name(&server.database));
         let members = owners.iter().map(|owner| format!("GRANT {} TO {role}; ", sql_name(owner)));
@@ -607,10 +611,14 @@ fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<F
         None => Fix::publication("as a superuser: ", sql),
         Some(_) if !has_schemas => Fix::publication("as the owner of the tables: ", sql),
         Some(service) => {
-            Fix::from("connect as the owner of the tables").or(match service.publishes_schemas {
+            let list = "list the tables one by one in `tables`, and have their owner run the \
+                        statement that is advised then";
+            let whole_schema = match service.publishes_schemas {
                 true => Fix::publication("as the administrator: ", sql),
-                false => "list the tables one by one in `tables`".into(),
-            })
+                false => Fix::default(),
+            };
+            let connect = "connect as the owner of the tables, if the capture may have its rights";
+            Fix::from(list).or(whole_schema).or(connect)
         }
     };
     Some(Finding::refusal(
@@ -618,8 +626,20 @@ fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<F
         format!("{} must be created, and role {:?} {missing}", names(options), server.role),
         "an existing publication, or a role that may create it; the tables must keep their owner, \
          or the application loses its access",
-        Fix::from(grants.unwrap_or_default()).or(statement),
+        exclusion.or(grants.unwrap_or_default()).or(statement),
     ))
+}
+
+/// The advice for those of `tables` that belong to an extension and that a pattern selects.
+fn exclude_extension_tables<'a>(
+    tables: impl IntoIterator<Item = &'a Table>,
+    options: &SetupOptions,
+) -> Fix {
+    let names =
+        tables.into_iter().filter(|it| it.owner == TableOwner::Extension).map(|it| &it.table);
+    fixes::exclude_extension_tables(
+        names.filter(|it| options.tables.by_pattern(&it.schema, &it.name)),
+    )
 }
 
 /// Whether changes of partitions have to come under the name of their root.
