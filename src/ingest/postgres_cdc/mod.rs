@@ -17,6 +17,7 @@ pub mod backlog;
 pub mod coalesce;
 pub(crate) mod columns;
 pub mod confirm;
+mod deferrable_key;
 mod error;
 mod filter;
 mod headroom;

@@ -6,6 +6,7 @@
 //! also covers the tables in `exclude_tables`, and the partitions of its tables in other schemas.
 //! Set-up and the periodic check ask this before they publish a table or advise to.
 
+use super::deferrable_key::{DEFERRABLE_KEY, DeferrableKey};
 use super::schemas::SchemaInventory;
 use super::setup::{TableOwner, few, published_tables, read_all, result_set};
 use crate::config::TableName;
@@ -31,6 +32,7 @@ pub(crate) struct UnwritableTable {
     has_default_identity: bool,
     /// Whether its primary key could be its replica identity, or `None` if it has no such key.
     is_key_usable: Option<bool>,
+    deferrable_key: Option<DeferrableKey>,
     is_full_usable: bool,
 }
 
@@ -62,7 +64,7 @@ pub(super) fn sql(publication: Option<&str>, candidates: &str, has_changes: bool
          (SELECT k.indimmediate AND k.indisvalid AND NOT EXISTS (SELECT \
          FROM pg_catalog.pg_attribute a WHERE {IS_UNPUBLISHED} AND a.attnum = ANY (k.indkey)) \
          FROM pg_catalog.pg_index k WHERE k.indrelid = c.oid AND k.indisprimary) AS is_key_usable, \
-         c.relkind = 'r' \
+         {DEFERRABLE_KEY}, c.relkind = 'r' \
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE {IS_UNPUBLISHED}) \
          AS is_full_usable FROM (SELECT DISTINCT ON (id) * FROM below \
          ORDER BY id, is_published DESC, depth DESC) b JOIN pg_catalog.pg_class c ON c.oid = b.id \
@@ -90,6 +92,7 @@ pub(super) fn read(answer: &[Rows]) -> Result<Vec<UnwritableTable>, Finding> {
             has_identity: row.flag("has_identity")?,
             has_default_identity: row.flag("is_default")?,
             is_key_usable: row.value("is_key_usable").map(|it| it == "t"),
+            deferrable_key: row.json("deferrable_key")?,
             is_full_usable: row.flag("is_full_usable")?,
         })
     })
@@ -139,13 +142,14 @@ impl UnwritableTable {
     fn remedies(&self) -> Fix {
         let alter = format!("ALTER TABLE {}", quoted(&self.name));
         let use_key = if self.has_default_identity { "" } else { ", REPLICA IDENTITY DEFAULT" };
-        match self.is_key_usable {
-            Some(true) => Fix::sql(format!("`{alter} REPLICA IDENTITY DEFAULT`")),
-            Some(false) => Fix::from(
+        match (self.is_key_usable, &self.deferrable_key) {
+            (_, Some(key)) => key.remedies(),
+            (Some(true), _) => Fix::sql(format!("`{alter} REPLICA IDENTITY DEFAULT`")),
+            (Some(false), _) => Fix::from(
                 "make a unique index its replica identity that is not deferrable and has no \
                  generated column",
             ),
-            None => Fix::sql(format!(
+            (None, _) => Fix::sql(format!(
                 "with the columns that identify a row, run `{alter} ADD PRIMARY KEY \
                  (<columns>){use_key}`"
             )),

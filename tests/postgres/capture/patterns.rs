@@ -392,3 +392,24 @@ fn more_than_256_tables_get_their_topics() {
     stage.pg.sql(&(0..300).map(|n| format!("insert into t{n} values (1); ")).collect::<String>());
     has(&stage, &mut daemon, "public.t299", &[1]);
 }
+
+#[test]
+fn postgres_accepts_the_advice_for_a_deferrable_key() {
+    let table = "create table t (a int, \"B\" int, primary key (\"B\", a) deferrable)";
+    let full = "; alter table t replica identity full";
+    let published = format!("{full}; create publication {SLOT} for table t");
+    for (sql, code) in [
+        ("", "replica_identity"),
+        (" partition by list (a)", "replica_identity"),
+        (" partition by list (a); create table t1 partition of t default", "replica_identity"),
+        (full, "row_key"),
+        (published.as_str(), "snapshot_key"),
+    ] {
+        let keys = "tables = ['t']\nsnapshot = 'initial'\nrow_headers = true";
+        let stage = stage(&format!("{table}{sql}"), keys);
+        let finding = stage.checked(code).0.expect(code);
+        let advice = finding["advice"].as_str().expect("advice");
+        stage.pg.sql(advice.split('`').nth(1).expect("a statement"));
+        assert_eq!(stage.checked(code), (None, 0), "{sql}");
+    }
+}

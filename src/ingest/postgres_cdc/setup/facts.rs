@@ -12,6 +12,7 @@ use crate::config::TableName;
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::relation::Domain;
 use crate::ingest::postgres::service::ManagedService;
+use crate::ingest::postgres_cdc::deferrable_key::DeferrableKey;
 use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -105,6 +106,7 @@ pub struct Table {
     pub owner: TableOwner,
     /// Whether the table has a primary key that can serve as replica identity.
     pub has_key: bool,
+    pub deferrable_key: Option<DeferrableKey>,
     /// Whether an index is set as the replica identity.
     pub has_index: bool,
     /// A unique index that could become the replica identity.
@@ -115,6 +117,11 @@ pub struct Table {
 }
 
 impl Table {
+    /// Says what a table has in place of a usable primary key.
+    pub fn describe_missing_key(&self) -> &'static str {
+        if self.deferrable_key.is_some() { "a deferrable primary key" } else { "no primary key" }
+    }
+
     /// Its replica identity as SQL writes it.
     pub fn identity_name(&self) -> &'static str {
         match self.identity {
@@ -388,6 +395,7 @@ impl Table {
                 identity: row.parsed("identity")?,
                 owner: TableOwner::read(row)?,
                 has_key: row.flag("has_key")?,
+                deferrable_key: row.json("deferrable_key")?,
                 has_index: row.flag("has_index")?,
                 unique_index: row.value("unique_index").map(str::to_owned),
                 children: row.value("children").map(str::to_owned),

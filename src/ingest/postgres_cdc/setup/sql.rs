@@ -9,6 +9,7 @@ use crate::config::{Decoder, Operations, TableName, Tables};
 use crate::ingest::postgres::finding::quoted;
 use crate::ingest::postgres::service::ManagedService;
 use crate::ingest::postgres_cdc::columns::shapes::SHAPE;
+use crate::ingest::postgres_cdc::deferrable_key::DEFERRABLE_KEY;
 use crate::ingest::postgres_cdc::partitions::HAS_MOVED;
 use crate::ingest::postgres_cdc::schemas::selects;
 use crate::pg_wire::money;
@@ -188,7 +189,8 @@ pub fn tables(which: QueriedTables<'_>) -> String {
          AND h.inhrelid NOT IN (SELECT root FROM asked)) AS children, \
          EXISTS (SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.oid \
          AND a.attgenerated <> '' AND NOT a.attisdropped) AS has_generated, \
-         {owner} FROM parts p JOIN pg_catalog.pg_class c ON c.oid = p.relid \
+         {owner}, {DEFERRABLE_KEY} \
+         FROM parts p JOIN pg_catalog.pg_class c ON c.oid = p.relid \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_class r ON r.oid = p.root \
          JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace \

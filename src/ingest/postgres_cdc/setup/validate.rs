@@ -383,7 +383,8 @@ pub fn identities(catalog: Identities<'_>, level: Level) -> Vec<Finding> {
         let identity = table.identity_name();
         let may_exclude =
             catalog.lacks_publication() && options.tables.by_pattern(&name.schema, &name.name);
-        let found = format!("{name} has no primary key and replica identity {identity}: {effect}");
+        let key = table.describe_missing_key();
+        let found = format!("{name} has {key} and replica identity {identity}: {effect}");
         findings.push(Finding::new(
             level,
             "replica_identity",
@@ -425,18 +426,24 @@ pub fn row_key(table: &Table) -> Option<Finding> {
          column and rewrites the table",
         quoted(name)
     );
+    let add_key = match &table.deferrable_key {
+        Some(key) => key.remedies(),
+        None => {
+            let add_column = if table.is_root { Fix::sql(add_column) } else { Fix::default() };
+            add_column.or("if some columns identify a row, make them the primary key")
+        }
+    };
+    let key = table.describe_missing_key();
     Some(Finding::new(
         Level::Warning,
         "row_key",
         format!(
-            "{name} has REPLICA IDENTITY FULL and no primary key, so its rows have no unique key: \
+            "{name} has REPLICA IDENTITY FULL and {key}, so its rows have no unique key: \
              it cannot be copied if two rows are equal, and with partition_by = \"identity\" a row \
              goes to another partition whenever it changes"
         ),
         "a primary key",
-        identity::use_unique_index(table)
-            .or(if table.is_root { Fix::sql(add_column) } else { Fix::default() })
-            .or("if some columns identify a row, make them the primary key"),
+        identity::use_unique_index(table).or(add_key),
     ))
 }
 

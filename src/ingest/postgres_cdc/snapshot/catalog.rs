@@ -6,6 +6,7 @@ use crate::config::{ColumnFilter, Operations, TableName};
 use crate::ingest::postgres::finding;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
+use crate::ingest::postgres_cdc::deferrable_key::{DEFERRABLE_KEY, DeferrableKey};
 use crate::ingest::postgres_cdc::setup::LOCK_TIMEOUT;
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
 use crate::pg_wire::oid;
@@ -127,7 +128,7 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
          pg_catalog.has_column_privilege(c.oid, 'ctid', 'SELECT') AS may_select_ctid, \
          pg_catalog.has_column_privilege(c.oid, 'tableoid', 'SELECT') AS may_select_tableoid, \
          CASE WHEN i.indkey IS NULL THEN ({FILES}) END AS files, \
-         pg_catalog.row_security_active(c.oid) AS has_policy, \
+         pg_catalog.row_security_active(c.oid) AS has_policy, {DEFERRABLE_KEY}, \
          a.attname AS column, a.atttypid AS type_oid, ({is_sent}) IS TRUE AS is_sent, \
          a.atttypmod AS modifier, COALESCE(t.base_oid, a.atttypid) AS base_oid, \
          t.type_schema, t.type_name, k.place AS key_place, k.key_collation, k.operator_schema \
@@ -216,7 +217,7 @@ pub(crate) fn validate(
     }
     validate_access(table, first, filter, &denied)?;
     if key.is_empty() {
-        return Err(without_key(table));
+        return Err(without_key(table, first.json("deferrable_key")?));
     }
     Ok(SnapshotLayout {
         table: table.clone(),
@@ -244,19 +245,22 @@ fn location(is_partitioned: bool) -> Vec<KeyColumn> {
     [("ctid", oid::TID)].into_iter().chain(partition).map(column).collect()
 }
 
-fn without_key(table: &TableName) -> Finding {
+fn without_key(table: &TableName, deferrable_key: Option<DeferrableKey>) -> Finding {
+    let add_key = match deferrable_key {
+        Some(key) => key.remedies(),
+        None => Fix::sql(format!(
+            "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
+             (<columns>);`",
+            finding::quoted(table)
+        ))
+        .or("give it such an identity"),
+    };
     Finding::refusal(
         "snapshot_key",
         format!("{table} has no key in whose order a snapshot can read it"),
         "a primary key that is not deferrable, a replica identity index, or REPLICA IDENTITY FULL \
          without a primary key",
-        Fix::sql(format!(
-            "with the columns that identify a row, run `ALTER TABLE {} ADD PRIMARY KEY \
-             (<columns>);`",
-            finding::quoted(table)
-        ))
-        .or("give it such an identity")
-        .or("name it in snapshot_exclude, which skips its existing rows"),
+        add_key.or("name it in snapshot_exclude, which skips its existing rows"),
     )
 }
 

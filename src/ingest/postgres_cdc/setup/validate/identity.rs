@@ -142,6 +142,10 @@ impl Identities<'_> {
             let default = Fix::sql(format!("`ALTER TABLE {name} REPLICA IDENTITY DEFAULT`"));
             return default.or(wider).or(inserts);
         }
+        // FULL comes late, because no snapshot can read a table in the order of such a key.
+        if let Some(key) = &table.deferrable_key {
+            return use_unique_index(table).or(key.remedies()).or(wider).or(inserts);
+        }
         // The index may lack a column that the routing or the publication needs.
         let is_narrowed =
             |it: &Published| it.table == table.table && (it.has_list || it.has_filter);
