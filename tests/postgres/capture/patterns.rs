@@ -413,3 +413,13 @@ fn postgres_accepts_the_advice_for_a_deferrable_key() {
         assert_eq!(stage.checked(code), (None, 0), "{sql}");
     }
 }
+
+#[test]
+fn the_exclusions_of_the_starter_file_are_named_only_if_they_miss_their_table() {
+    let starter = include_str!("../../../src/config/sources/templates/postgres_cdc.toml");
+    let exclusions = starter.lines().find(|it| it.starts_with("exclude_tables")).expect("the key");
+    let stage = stage("create table a $key", &format!("tables = ['*.*']\n{exclusions}"));
+    assert_eq!(stage.checked("exclusion_unmatched"), (None, 0));
+    stage.pg.sql(&format!("create schema app; create table app.schema_migrations {KEY}"));
+    assert!(stage.checked("exclusion_unmatched").0.is_some());
+}

@@ -9,6 +9,11 @@ use crate::pg_wire::query::Rows;
 /// The query returns no more names, and no entry is judged in a database that has as many.
 const MAX_NAMES: usize = 65_536;
 
+/// The tables in which migration tools keep their history. The starter file excludes all of them as
+/// a precaution, although a database has one at most.
+const MIGRATION_TABLES: [&str; 3] =
+    ["_prisma_migrations", "django_migrations", "schema_migrations"];
+
 /// The query for the names of all tables.
 pub(super) fn sql() -> String {
     format!(
@@ -30,10 +35,20 @@ pub(super) fn unmatched(
     let is_unmatched = |(_, entry): &&(&str, TableName)| {
         tables.len() < MAX_NAMES && !tables.iter().any(|it| entry.covers(&it.schema, &it.name))
     };
+    // Such an entry is a mistake only if the table exists in another schema.
+    let is_precaution = |entry: &TableName| {
+        MIGRATION_TABLES.contains(&entry.name.as_str())
+            && tables.iter().all(|it| it.name != entry.name)
+    };
     let finding = |(key, entry): &(&str, TableName)| {
         let found = format!("the entry {entry} of {key} matches no table, so it keeps nothing out");
         let advice = advice_for_unmatched(&entry.to_string(), &names);
         Finding::new(Level::Warning, "exclusion_unmatched", found, "", advice)
     };
-    Ok(entries.iter().filter(is_unmatched).map(finding).collect())
+    Ok(entries
+        .iter()
+        .filter(is_unmatched)
+        .filter(|(_, entry)| !is_precaution(entry))
+        .map(finding)
+        .collect())
 }
