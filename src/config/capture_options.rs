@@ -17,6 +17,8 @@ pub(crate) struct CaptureOptions {
     pub snapshot_exclude: Vec<TableName>,
     /// The size up to which a table is sent again if a migration has made its copies wrong.
     pub max_repair_bytes: Option<u64>,
+    /// Whether consumers keep the rows of a table partition that is dropped or detached.
+    pub keeps_removed_partitions: bool,
     /// Create the slot as a failover slot, which standbys copy.
     pub failover: bool,
     /// The prefixes of the logical messages to deliver.
@@ -51,6 +53,11 @@ pub(super) fn read(section: &Section<'_>) -> CaptureOptions {
     CaptureOptions {
         has_initial_snapshot,
         max_repair_bytes,
+        keeps_removed_partitions: policy(
+            section,
+            "on_partition_removed",
+            &[("repair", false), ("keep_rows", true)],
+        ),
         snapshot_exclude: read_patterns(section, "snapshot_exclude"),
         failover: section.boolean_or("failover", false),
         message_prefixes: super::routing::prefixes::read(section),

@@ -6,6 +6,7 @@
 
 mod group;
 pub(crate) mod online;
+mod shared_topics;
 mod snapshot_order;
 
 use std::io::ErrorKind;
@@ -141,6 +142,7 @@ fn plan_findings(plan: &Config) -> Vec<Finding> {
     findings.extend(plan.routed.iter().flat_map(connection_warnings));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::created_topics));
     findings.extend(plan.routed.iter().filter_map(snapshot_order::without_updates));
+    findings.extend(shared_topics::warnings(&plan.routed));
     findings.extend(check_assertions(plan));
     findings
 }

@@ -314,7 +314,7 @@ impl Producer {
         topics: &BTreeMap<TopicName, u64>,
     ) {
         self.acked_tails.restore(now, saved, topics);
-        if self.plan.changes.truncates_every_partition {
+        if self.plan.has_tables {
             self.earlier_topics = topics.keys().cloned().collect();
         }
     }

@@ -9,7 +9,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::setup::{WAL_END, read_all, result_set};
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::Tables;
+use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
@@ -34,6 +34,11 @@ struct MemberScope {
 }
 
 impl MemberScope {
+    fn pattern(&self) -> TableName {
+        let or_any = |name: &str| if name.is_empty() { "*" } else { name }.to_owned();
+        TableName { schema: or_any(&self.schema), name: or_any(&self.name) }
+    }
+
     fn overlaps(&self, other: &MemberScope) -> bool {
         let meet = |a: &str, b: &str| a.is_empty() || b.is_empty() || a == b;
         meet(&self.schema, &other.schema) && meet(&self.name, &other.name)
@@ -91,6 +96,8 @@ struct PublicationCatalog {
 pub(crate) struct Review {
     /// The WAL in which a member that has returned was missing, and why.
     pub gap: Option<(Lsn, Lsn, String)>,
+    /// The tables of that gap, as patterns.
+    pub returned: Vec<TableName>,
     /// Members that are still missing.
     pub finding: Option<Finding>,
     pub has_changed: bool,
@@ -230,7 +237,9 @@ impl PublicationMembers {
             members.map(|(oid, scope, _)| PublicationMember { oid, scope, verified: position });
         self.members = members.chain(renamed).chain(absent).take(MAX_MEMBERS).collect();
         let has_changed = !self.members.iter().map(|it| it.oid).eq(oids_before);
-        Ok(Review { gap: self.gap(&returned, catalog.wal_end), finding, has_changed })
+        let gap = self.gap(&returned, catalog.wal_end);
+        let returned = returned.iter().map(|member| member.scope.pattern()).collect();
+        Ok(Review { gap, returned, finding, has_changed })
     }
 
     /// Forgets the members that are missing, and returns their gap up to `wal_end`.

@@ -11,8 +11,13 @@
 //! ```
 //!
 //! A repair takes these steps once it is *requested*, by an operator or because the table is small.
+//!
+//! A stale copy is better than an emptied one. Copies are therefore only *in doubt*, which is
+//! reported and never repaired unasked, if it is unknown whether rows are gone, or if the
+//! configuration does not let the capture remove rows.
 
 mod fingerprint;
+mod report;
 #[cfg(test)]
 mod tests;
 mod watched;
@@ -22,23 +27,17 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) use self::fingerprint::LOCKED;
 use self::fingerprint::{CatalogTable, name_hash};
 pub(crate) use self::watched::Staleness;
-use self::watched::WatchedTable;
-use super::setup::{few, read_all, result_set};
+use self::watched::{TruncateStage, WatchedTable};
+use super::setup::{read_all, result_set};
+use super::snapshot::queue::RepairStep;
 use crate::batch::KnownTable;
 use crate::config::{ColumnFilter, TableName, Tables};
-use crate::ingest::postgres::finding::{Finding, quoted};
+use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
-use crate::status::Status;
-use crate::status::advice::shell_word;
-use crate::status::problem::Problem;
-use crate::status::reason::{self, Reason};
-use crate::status::template::AdviceTemplate;
 
 /// The most tables that are watched (I5).
 pub(crate) const MAX_WATCHED: usize = 4096;
-/// The most commands in the advice. Status shows the next ones when these have been run.
-const MAX_COMMANDS: usize = 10;
 
 /// What a message for a table says about the table's copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,11 +46,11 @@ pub(crate) enum SentRows {
     /// of the names of those `columns` that are their key. `xid` is the transaction of the first
     /// row, or 0 in a snapshot.
     Described { oid: u32, xid: u32, key: u32, columns: Vec<String> },
-    /// The replication stream has named this table before the row at `place`. That is the only
-    /// trace of a partition, whose rows are sent as those of its root.
-    Announced { oid: u32, place: (Lsn, u64) },
-    /// A snapshot is about to read this table as a partition of `root`.
-    Scanned { oid: u32, root: u32 },
+    /// The replication stream has named this table before the row at `place`, of transaction `xid`.
+    /// That is the only trace of a partition, whose rows are sent as those of its root.
+    Announced { oid: u32, xid: u32, place: (Lsn, u64) },
+    /// A snapshot is about to read this table from `file`, as a partition of `root`.
+    Scanned { oid: u32, root: u32, file: u32 },
     /// A row has moved to another key without its TOASTed values.
     Incomplete,
     /// The transaction `xid` has truncated the table as a whole.
@@ -64,6 +63,13 @@ pub(crate) struct Migrations {
     tables: BTreeMap<TableName, WatchedTable>,
     /// The tables that release 0.5.0 has saved with only a hash of their name, by that hash.
     unnamed: BTreeMap<u32, WatchedTable>,
+    /// The tables that the configuration has left out since rows of them were sent.
+    excluded: BTreeSet<TableName>,
+    /// Whether the tables of the next query are in doubt, because a reset has left a gap.
+    pub follows_gap: bool,
+    /// Whether `capture_operations` has both DELETE and TRUNCATE. Otherwise consumers may keep rows
+    /// on purpose, or may not understand a TRUNCATE.
+    pub may_remove_rows: bool,
     /// A hash of each table's catalog rows at the last query. The next query omits the columns of a
     /// table whose hash is among these.
     digests: Vec<i64>,
@@ -96,11 +102,12 @@ impl Migrations {
         let entries = saved.extract_if(.., |it| it.custody == watched::MARK);
         for (name, table) in entries.filter_map(|entry| WatchedTable::from_saved(&entry)) {
             match name {
-                Some(name) => migrations.tables.insert(name, table),
+                Some(name) if table.is_excluded => _ = migrations.excluded.insert(name),
+                Some(name) => _ = migrations.tables.insert(name, table),
                 None => {
-                    migrations.unnamed.insert(table.fingerprint.unwrap_or_default().name, table)
+                    migrations.unnamed.insert(table.fingerprint.unwrap_or_default().name, table);
                 }
-            };
+            }
         }
         migrations
     }
@@ -108,7 +115,9 @@ impl Migrations {
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
         let named = self.tables.iter().map(|(name, table)| table.to_saved(Some(name)));
-        named.chain(self.unnamed.values().map(|table| table.to_saved(None)))
+        let left_out = WatchedTable { is_excluded: true, ..WatchedTable::default() };
+        let excluded = self.excluded.iter().map(move |name| left_out.to_saved(Some(name)));
+        named.chain(self.unnamed.values().map(|table| table.to_saved(None))).chain(excluded)
     }
 
     pub fn saved_entry(&self, name: &TableName) -> Option<KnownTable> {
@@ -154,7 +163,7 @@ impl Migrations {
         let Some(rows) = result_set(answer, "digest") else { return Ok(outcome) };
         let found = read_all("the definitions of the tables", rows, CatalogTable::read)?;
         let before = self.tables.clone();
-        self.tables.retain(|name, _| watch(name).is_some());
+        self.follow_exclusions(|name| watch(name).is_some());
         self.request_small_repairs(answer)?;
         self.compare_absent(&found, &mut outcome);
         let known: BTreeSet<u32> =
@@ -179,16 +188,46 @@ impl Migrations {
                 watched.mark(staleness);
                 outcome.migrated.push((table.name.clone(), table.oid));
             }
-            let is_due = watched.is_requested && watched.staleness == Some(Staleness::Values);
+            let is_due = watched.is_requested && watched.staleness.is_some();
             let digest = table.digest.filter(|_| !watched.awaits_definition());
             outcome.to_send.extend(is_due.then_some(table.name));
             outcome.is_partial |= digest.is_none();
             self.digests.extend(digest);
         }
+        if std::mem::take(&mut self.follows_gap) {
+            self.doubt(|_| true);
+        }
+        self.forgo_forbidden_truncates();
         outcome.is_partial |=
             self.tables.values().any(|it| self.awaits_size(it) && !it.needs_operator);
         outcome.must_save = self.tables != before;
         Ok(outcome)
+    }
+
+    /// Sets aside the tables that are no longer watched. One that returns is in doubt, because its
+    /// new snapshot does not remove the rows that were deleted in between.
+    fn follow_exclusions(&mut self, is_watched: impl Fn(&TableName) -> bool) {
+        self.tables.retain(|name, table| {
+            let stays = is_watched(name);
+            let has_copies = table.sent_key.is_some() || table.is_in_doubt;
+            if !stays && has_copies && self.promises_copies && self.excluded.len() < MAX_WATCHED {
+                self.excluded.insert(name.clone());
+            }
+            stays
+        });
+        let returned = Vec::from_iter(self.excluded.iter().filter(|it| is_watched(it)).cloned());
+        for name in returned {
+            if let Some(table) = self.entry(&name, true) {
+                table.doubt();
+                self.excluded.remove(&name);
+            }
+        }
+    }
+
+    fn forgo_forbidden_truncates(&mut self) {
+        if !self.may_remove_rows {
+            self.tables.values_mut().for_each(WatchedTable::forgo_truncate);
+        }
     }
 
     /// Handles the names that no published table has any more.
@@ -210,7 +249,10 @@ impl Migrations {
                 table.mark(Staleness::Rows);
                 outcome.migrated.push((name.clone(), 0));
             }
-            table.staleness == Some(Staleness::Rows)
+            if table.staleness == Some(Staleness::Values) {
+                table.forget_staleness();
+            }
+            table.staleness.is_some() || table.is_in_doubt
         });
     }
 
@@ -265,18 +307,34 @@ impl Migrations {
         }
     }
 
-    /// Records that rows have come or gone with a partition of this table.
-    pub fn handle_partitions_changed(&mut self, name: &TableName) {
-        if self.promises_copies
-            && let Some(table) = self.entry(name, false)
-        {
-            table.mark(Staleness::Rows);
+    /// Records that rows have come or gone with a partition of this table. Returns the table's OID
+    /// if an unfinished snapshot of it must start over.
+    pub fn handle_partitions_changed(
+        &mut self,
+        name: &TableName,
+        staleness: Staleness,
+    ) -> Option<u32> {
+        let is_forbidden = staleness == Staleness::Rows && !self.may_remove_rows;
+        let table = self.entry(name, false)?;
+        if is_forbidden {
+            table.doubt();
+            return None;
+        }
+        Some(table.mark(staleness))
+    }
+
+    /// Puts the copies of some tables in doubt, for example because their changes have a gap.
+    pub fn doubt(&mut self, is_affected: impl Fn(&TableName) -> bool) {
+        for (name, table) in &mut self.tables {
+            if self.promises_copies && is_affected(name) {
+                table.doubt();
+            }
         }
     }
 
-    /// The highest OID that a catalog query has shown, unless there was no query yet.
-    pub fn newest_oid(&self) -> Option<u32> {
-        self.tables.values().filter(|it| it.fingerprint.is_some()).map(|it| it.oid).max()
+    /// Ends the doubt about a table, on an operator's word. Returns whether there was one.
+    pub fn end_doubt(&mut self, name: &TableName) -> bool {
+        self.tables.get_mut(name).is_some_and(|table| std::mem::take(&mut table.is_in_doubt))
     }
 
     /// Requests a TRUNCATE and then a snapshot of a table, as `snapshot --truncate` does.
@@ -289,7 +347,9 @@ impl Migrations {
             )
         })?;
         table.mark(Staleness::Rows);
-        (table.is_requested, table.needs_operator) = (true, false);
+        table.is_requested = true;
+        table.has_consent = true;
+        table.needs_operator = false;
         Ok(())
     }
 
@@ -297,29 +357,57 @@ impl Migrations {
     /// one.
     pub fn dismiss(&mut self, name: &TableName) -> bool {
         let table = self.tables.get_mut(name).filter(|table| table.staleness.is_some());
-        table.map(WatchedTable::forget_staleness).is_some()
+        let was_stale = table.map(WatchedTable::forget_staleness).is_some();
+        self.end_doubt(name) || was_stale
     }
 
-    /// The tables whose requested repair needs a TRUNCATE, which the caller must now send.
-    pub fn begin_truncates(&mut self) -> Vec<TableName> {
+    /// What a repair needs of each table's snapshot.
+    pub fn repair_steps(&mut self) -> BTreeMap<&TableName, RepairStep> {
+        self.forgo_forbidden_truncates();
+        self.tables.iter().filter_map(|(name, it)| Some((name, it.repair_step()?))).collect()
+    }
+
+    /// Forgets the TRUNCATEs that are not acked, so that they are sent again.
+    pub fn rewind_truncates(&mut self) {
+        self.tables.values_mut().for_each(|table| table.truncate = None);
+    }
+
+    /// The tables whose TRUNCATE is due, for which the caller must now write a watermark. These are
+    /// the tables that are gone, and the one whose snapshot is `ready` to send rows.
+    pub fn begin_truncates(&mut self, ready: Option<&TableName>) -> Vec<TableName> {
         let begin = |(name, table): (&TableName, &mut WatchedTable)| {
-            table.is_truncating = table.is_requested && table.staleness == Some(Staleness::Rows);
-            table.is_truncating.then(|| name.clone())
+            let is_due = table.awaits_truncate() && (table.oid == 0 || ready == Some(name));
+            table.truncate = is_due.then_some(TruncateStage::AwaitsWatermark);
+            is_due.then(|| name.clone())
         };
         self.tables.iter_mut().filter_map(begin).collect()
     }
 
     /// Withdraws the requests of those tables, because no TRUNCATE can be sent. Status names them.
     pub fn cancel_truncates(&mut self) {
-        for table in self.tables.values_mut().filter(|table| table.is_truncating) {
-            (table.is_truncating, table.is_requested, table.needs_operator) = (false, false, true);
+        for table in self.tables.values_mut().filter(|table| table.truncate.is_some()) {
+            table.truncate = None;
+            table.is_requested = false;
+            table.needs_operator = true;
         }
     }
 
-    /// Records that the TRUNCATE of those tables is acked. Returns their OIDs.
-    pub fn finish_truncates(&mut self) -> Vec<u32> {
-        let tables = self.tables.values_mut().filter(|table| table.is_truncating);
-        tables.map(WatchedTable::finish_truncate).collect()
+    /// Returns whether the TRUNCATE of one of those tables is still due, now that the stream has
+    /// reached the watermark. If so, the caller must append it.
+    pub fn confirm_truncate(&mut self, name: &TableName, ready: Option<&TableName>) -> bool {
+        let Some(table) = self.tables.get_mut(name) else { return false };
+        let is_due = table.truncate.take().is_some() && (table.oid == 0 || ready == Some(name));
+        if is_due {
+            table.handle_truncate_appended();
+        }
+        is_due
+    }
+
+    /// Records that the appended TRUNCATEs are acked.
+    pub fn finish_truncates(&mut self) {
+        let tables = self.tables.values_mut();
+        let acked = tables.filter(|table| table.truncate == Some(TruncateStage::AwaitsAck));
+        acked.for_each(WatchedTable::finish_truncate);
     }
 
     /// Records that a snapshot has sent the rows of this table. Returns whether that has repaired
@@ -332,45 +420,4 @@ impl Migrations {
         table.forget_staleness();
         is_reported
     }
-
-    /// The report about the stale tables that the capture does not repair by itself.
-    pub fn problem(&self) -> Option<Problem> {
-        let never_repairs = self.max_repair_bytes.is_none();
-        let tables = self.tables.iter().filter(|(_, it)| it.needs_operator || never_repairs);
-        let tables = tables.filter_map(|(name, it)| Some((name.to_string(), it.staleness?)));
-        let (names, commands): (Vec<String>, Vec<String>) = tables
-            .map(|(name, staleness)| (name.clone(), repair_command(&name, staleness)))
-            .unzip();
-        let commands = commands[..commands.len().min(MAX_COMMANDS)].join(" and ");
-        let incomplete = self.tables.iter().find(|(_, table)| table.has_incomplete_rows);
-        let prevention = incomplete.map_or_else(String::new, |(name, _)| {
-            format!(
-                "give {} REPLICA IDENTITY FULL, so that a row with a new key keeps its TOASTed \
-                 values, and ",
-                quoted(name)
-            )
-        });
-        let remedies = [
-            format!(
-                "{prevention}repair the copies with {commands}<needs-admin>, which leaves those of \
-                 a dropped or unpublished table empty"
-            ),
-            "if no consumer keeps a copy, run each command with --where false and without \
-             --truncate, which sends nothing"
-                .to_owned(),
-        ];
-        let status = if self.promises_copies { Status::Degraded } else { Status::Running };
-        (!names.is_empty()).then(|| Problem {
-            reason: Reason { status, ..reason::ROWS_MIGRATED },
-            detail: format!("the rows of {} have changed without messages", few(&names)),
-            advice: Some(AdviceTemplate::from_iter(remedies)),
-        })
-    }
-}
-
-/// The command that repairs the copies of a table, as advice.
-fn repair_command(table: &str, staleness: Staleness) -> String {
-    let (table, flag) =
-        (shell_word(table), if staleness == Staleness::Rows { " --truncate" } else { "" });
-    format!("`tidegate snapshot --config <config> --source <source>{flag} --table {table}`")
 }

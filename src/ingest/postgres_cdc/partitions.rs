@@ -5,19 +5,33 @@
 //! partitions with the previous ones, even across a restart. A partition that comes and goes
 //! between two comparisons shows only in the replication stream, which describes it right after its
 //! root, or in a chunk of a snapshot.
+//!
+//! Maintenance must not count as a loss of rows. So [`contents`] follows whether consumers have any
+//! rows of a partition, and [`rewrite`] tells a TRUNCATE from commands such as VACUUM FULL.
+
+mod contents;
+mod rewrite;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use super::migrations::{LOCKED, SentRows};
-use super::setup::{few, read_all, result_set};
+use self::contents::{Contents, Occupancy};
+use self::rewrite::Rewrite;
+pub(super) use self::rewrite::RewriteVerdict;
+use super::migrations::SentRows;
+use super::setup::facts::{Record, records};
+use super::setup::{WAL_END, few, read_all, result_set};
+use super::snapshot::window::Visibility;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, Tables};
-use crate::ingest::postgres::finding::{Finding, Level};
+use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
 
 /// The partitions and roots that are remembered (I5).
-const MAX_PARTITIONS: usize = 4096;
+pub(super) const MAX_PARTITIONS: usize = 4096;
 /// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
 /// reaches. The lower half is the entry's `arrival`.
 const MARK: u64 = 0xFFFF_FFFD;
@@ -26,9 +40,6 @@ const MARK: u64 = 0xFFFF_FFFD;
 /// No transaction has these ids.
 const DESCRIBED: u32 = 1;
 const MISSED: u32 = 2;
-
-/// A warning, after the root whose rows have changed, if there is one.
-type PartitionWarning = (Option<TableName>, Finding);
 
 /// Whether table `c` may have been attached or detached since it was created. Either rewrites the
 /// catalog rows of all its columns, but not that of a system column.
@@ -43,27 +54,117 @@ struct TablePartition {
     root: u32,
     /// The transaction that made it a partition.
     arrival: u32,
-    /// Its `relfilenode`, which TRUNCATE replaces.
+    /// Its `relfilenode`, which TRUNCATE replaces, or 0 while that is unknown.
     file: u32,
+    contents: Contents,
+}
+
+impl TablePartition {
+    /// A partition that no catalog query has shown yet.
+    fn described(name: &TableName, root: u32) -> TablePartition {
+        let contents = Contents::default();
+        TablePartition { name: name.clone(), root, arrival: DESCRIBED, file: 0, contents }
+    }
+
+    fn is_only_described(&self) -> bool {
+        [DESCRIBED, MISSED].contains(&self.arrival)
+    }
 }
 
 /// A partition as the query shows it.
+#[derive(Clone, Debug)]
 struct CatalogPartition {
     oid: u32,
-    partition: TablePartition,
-    /// Whether it may have been attached with rows.
-    has_brought_rows: bool,
+    name: TableName,
+    root: u32,
+    arrival: u32,
+    file: u32,
+    /// Whether it may have been a table of its own.
+    has_moved: bool,
+    /// `None` if a lock has kept the query from finding out.
+    occupancy: Option<Occupancy>,
     /// The transaction that last wrote its catalog row.
     writer: u32,
+    /// Whether the catalog proves that this transaction has truncated it.
+    is_truncated: bool,
+    /// Whether the role may read it under its own name, and not only through its root.
+    is_readable: bool,
+}
+
+impl CatalogPartition {
+    fn read(row: Record<'_>) -> Result<CatalogPartition, Finding> {
+        Ok(CatalogPartition {
+            oid: row.parsed("oid")?,
+            name: row.table("schema", "name")?,
+            root: row.parsed("partition_root")?,
+            arrival: row.parsed("arrival")?,
+            file: row.parsed("file")?,
+            has_moved: row.flag("has_moved")?,
+            occupancy: row.optional("occupancy")?.map(Occupancy::from_number),
+            writer: row.parsed("writer")?,
+            is_truncated: row.flag("is_truncated")?,
+            is_readable: row.value("is_readable") == Some("t"),
+        })
+    }
+}
+
+/// How rows have come or gone with a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PartitionEvent {
+    Attached,
+    Removed,
+    /// It was removed but was probably empty, or it was attached again.
+    PerhapsRemoved,
+    Truncated,
+    PerhapsTruncated,
+}
+
+/// What has happened to some partitions of one table.
+#[derive(Debug)]
+pub(super) struct PartitionChange {
+    pub root: TableName,
+    pub event: PartitionEvent,
+    partitions: Vec<String>,
+}
+
+impl fmt::Display for PartitionChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (code, what) = match self.event {
+            PartitionEvent::Attached => {
+                ("partition_attached", "attached, and their existing rows were not sent")
+            }
+            PartitionEvent::Removed | PartitionEvent::PerhapsRemoved => {
+                ("partition_removed", "detached or dropped without a DELETE")
+            }
+            PartitionEvent::Truncated => ("partition_truncated", "truncated without a message"),
+            PartitionEvent::PerhapsTruncated => {
+                ("partition_truncated", "rewritten, or truncated without a message")
+            }
+        };
+        write!(f, "{code}: partitions of {} were {what}: {}", self.root, few(&self.partitions))
+    }
+}
+
+/// What one catalog query has shown.
+#[derive(Debug, Default)]
+pub(super) struct PartitionReview {
+    pub changes: Vec<PartitionChange>,
+    pub must_save: bool,
+    pub has_become_full: bool,
 }
 
 /// The partitions at the last query, by OID.
 #[derive(Debug, Default)]
 pub(crate) struct TablePartitions {
     known: BTreeMap<u32, TablePartition>,
+    /// The partitions whose new file awaits a verdict. Until then, `known` keeps the former file.
+    rewrites: BTreeMap<u32, Rewrite>,
+    /// Whether the caller passes on what the stream and the snapshots say about partitions.
+    /// Otherwise any partition may have rows, and every new file is reported.
+    pub follows_rows: bool,
     /// A table has found no room, which is reported once.
     is_full: bool,
-    /// The latest transaction whose TRUNCATE of each root was sent since the last query.
+    /// The latest transaction whose TRUNCATE of each root was sent, until its files are known.
     truncated_by: BTreeMap<u32, u32>,
     /// The table that the stream has described last, and the place of the row that followed.
     described: Option<(u32, (Lsn, u64))>,
@@ -77,10 +178,15 @@ impl TablePartitions {
             _ => None,
         };
         let entry = |table: KnownTable| {
-            let (arrival, root, file) =
-                (arrival(&table)?, (table.since >> 32) as u32, table.since as u32);
-            let name = TableName { schema: table.schema, name: table.name };
-            Some((table.oid, TablePartition { name, root, arrival, file }))
+            let (name, contents) = Contents::split_from(&table.name);
+            let partition = TablePartition {
+                name: TableName { schema: table.schema.clone(), name: name.to_owned() },
+                root: (table.since >> 32) as u32,
+                arrival: arrival(&table)?,
+                file: table.since as u32,
+                contents,
+            };
+            Some((table.oid, partition))
         };
         let entries = saved.extract_if(.., |table| arrival(table).is_some());
         TablePartitions { known: entries.filter_map(entry).collect(), ..TablePartitions::default() }
@@ -88,54 +194,67 @@ impl TablePartitions {
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.known.iter().map(|(oid, TablePartition { name, root, arrival, file })| KnownTable {
+        self.known.iter().map(|(oid, partition)| KnownTable {
             oid: *oid,
-            schema: name.schema.clone(),
-            name: name.name.clone(),
-            since: (u64::from(*root) << 32) | u64::from(*file),
-            custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(*arrival)),
+            schema: partition.name.schema.clone(),
+            name: partition.contents.append_to(&partition.name.name),
+            since: (u64::from(partition.root) << 32) | u64::from(partition.file),
+            custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(partition.arrival)),
         })
     }
 
-    /// One statement. Each root comes before its partitions.
+    /// One statement. Each root comes before its partitions, and says when the catalog was read.
     pub fn sql(publication: &str) -> String {
         format!(
             "WITH RECURSIVE tree (root, id, arrival) AS (SELECT c.oid, c.oid, '0'::pg_catalog.text \
              FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              WHERE CASE WHEN c.relkind = 'p' THEN (n.nspname, c.relname) IN (SELECT schemaname, \
-             tablename FROM pg_catalog.pg_publication_tables WHERE pubname = {}) END \
+             tablename FROM pg_catalog.pg_publication_tables WHERE pubname = {publication}) END \
              UNION ALL SELECT t.root, h.inhrelid, h.xmin::pg_catalog.text FROM tree t \
-             JOIN pg_catalog.pg_inherits h ON h.inhparent = t.id) \
+             JOIN pg_catalog.pg_inherits h ON h.inhparent = t.id AND NOT h.inhdetachpending) \
              SELECT t.root AS partition_root, c.oid, n.nspname AS schema, c.relname AS name, \
              t.arrival, c.relfilenode AS file, {HAS_MOVED} AS has_moved, c.xmin AS writer, \
-             CASE WHEN c.relkind = 'r' AND c.relpages = 0 AND {HAS_MOVED} \
-             AND c.oid NOT IN ({LOCKED}) THEN pg_catalog.pg_relation_size(c.oid) = 0 END \
-             AS is_empty \
+             {occupancy} AS occupancy, {is_truncated} AS is_truncated, \
+             pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+             AND pg_catalog.has_schema_privilege(n.oid, 'USAGE') AS is_readable, \
+             CASE WHEN c.oid = t.root THEN pg_catalog.pg_current_snapshot() END AS snapshot, \
+             CASE WHEN c.oid = t.root THEN {WAL_END} END AS wal_end \
              FROM tree t JOIN pg_catalog.pg_class c ON c.oid = t.id \
              JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              ORDER BY t.root, c.oid <> t.root, c.oid",
-            quote_literal(publication)
+            publication = quote_literal(publication),
+            occupancy = Occupancy::sql(),
+            is_truncated = rewrite::IS_TRUNCATED,
         )
     }
 
     /// Takes a description from the replication stream, which precedes the row at `place`.
-    pub fn handle_described(&mut self, oid: u32, name: &TableName, place: (Lsn, u64)) {
+    pub fn handle_described(&mut self, oid: u32, name: &TableName, xid: u32, place: (Lsn, u64)) {
         if let Some((root, earlier)) = self.described.replace((oid, place))
             && earlier == place
+            && let Some(partition) = self.entry(oid, name, root)
         {
-            self.remember(oid, name, root);
+            partition.contents.record_writer(xid);
         }
     }
 
-    /// Records that rows of a partition are being sent. Returns whether the partition was added.
-    pub fn remember(&mut self, oid: u32, name: &TableName, root: u32) -> bool {
-        let is_added = self.known.len() < MAX_PARTITIONS && !self.known.contains_key(&oid);
-        if is_added {
-            let partition =
-                TablePartition { name: name.clone(), root, arrival: DESCRIBED, file: 0 };
-            self.known.insert(oid, partition);
+    /// Records that a snapshot is reading a partition. Returns whether that must be saved.
+    pub fn handle_scanned(&mut self, oid: u32, name: &TableName, root: u32, file: u32) -> bool {
+        let entry = self.entry(oid, name, root);
+        let Some(partition) = entry.filter(|it| it.is_only_described() && it.file == 0) else {
+            return false;
+        };
+        partition.file = file;
+        partition.contents.occupancy = Occupancy::Occupied;
+        true
+    }
+
+    /// The entry of a partition, which is added if there is room.
+    fn entry(&mut self, oid: u32, name: &TableName, root: u32) -> Option<&mut TablePartition> {
+        if self.known.len() < MAX_PARTITIONS {
+            self.known.entry(oid).or_insert_with(|| TablePartition::described(name, root));
         }
-        is_added
+        self.known.get_mut(&oid)
     }
 
     /// Records that Postgres has sent a TRUNCATE of `root`, which gives each partition a new file.
@@ -144,46 +263,44 @@ impl TablePartitions {
     /// Postgres describes them again before their next row. It does not do so after the TRUNCATE of
     /// a repair, so a repair keeps them.
     pub fn handle_truncated(&mut self, root: u32, xid: u32) {
-        self.known.retain(|_, it| it.root != root || ![DESCRIBED, MISSED].contains(&it.arrival));
+        self.known.retain(|_, it| it.root != root || !it.is_only_described());
+        for (oid, partition) in &mut self.known {
+            // If the stream lags, the catalog may have shown a partition that was attached later.
+            if partition.root == root && *oid != root && !rewrite::precedes(xid, partition.arrival)
+            {
+                partition.contents = Contents::default();
+            }
+        }
         self.truncated_by.extend(self.known.contains_key(&root).then_some((root, xid)));
     }
 
     /// Compares the partitions with an answer that includes the one to [`TablePartitions::sql`].
-    /// Tables above `newest_oid` were created since the last query. Returns the warnings, or `None`
-    /// if there is nothing new to save.
-    pub fn review(
+    pub(super) fn review(
         &mut self,
         answer: &[Rows],
         tables: &Tables,
-        newest_oid: Option<u32>,
-    ) -> Result<Option<Vec<PartitionWarning>>, Finding> {
-        let Some(rows) = result_set(answer, "partition_root") else { return Ok(None) };
-        let found = read_all("the partitions", rows, |row| {
-            let partition = TablePartition {
-                name: row.table("schema", "name")?,
-                root: row.parsed("partition_root")?,
-                arrival: row.parsed("arrival")?,
-                file: row.parsed("file")?,
-            };
-            let (oid, writer) = (row.parsed("oid")?, row.parsed("writer")?);
-            let has_brought_rows = row.flag("has_moved")? && row.value("is_empty") != Some("t");
-            Ok(CatalogPartition { oid, partition, has_brought_rows, writer })
-        })?;
-        let (mut known, mut warnings) = (BTreeMap::new(), Vec::new());
+    ) -> Result<PartitionReview, Finding> {
+        let mut review = PartitionReview::default();
+        let Some(rows) = result_set(answer, "partition_root") else { return Ok(review) };
+        let found = read_all("the partitions", rows, CatalogPartition::read)?;
+        let moment = CatalogMoment::read(rows)?;
+        let mut known = BTreeMap::new();
         let mut is_full = false;
-        for tree in found.chunk_by(|one, other| one.partition.root == other.partition.root) {
-            let (root, name) = (tree[0].oid, &tree[0].partition.name);
-            if !tables.includes(&name.schema, &name.name) {
-                continue;
-            }
-            if self.known.contains_key(&root) || newest_oid.is_some_and(|newest| root > newest) {
-                warnings.extend(self.compare(tree).into_iter().map(|it| (Some(name.clone()), it)));
-            }
+        for tree in found.chunk_by(|one, other| one.root == other.root) {
+            let name = &tree[0].name;
+            let is_captured = tables.includes(&name.schema, &name.name);
+            let Some(moment) = moment.as_ref().filter(|_| is_captured) else { continue };
+            review.changes.extend(self.compare(tree));
             if known.len() + tree.len() > MAX_PARTITIONS {
                 is_full = true;
                 continue;
             }
-            known.extend(tree.iter().map(|it| (it.oid, it.partition.clone())));
+            known.extend(tree.iter().map(|it| (it.oid, self.follow(it, name, moment))));
+        }
+        self.rewrites.retain(|oid, _| known.contains_key(oid));
+        if self.rewrites.is_empty() {
+            self.truncated_by
+                .retain(|_, xid| moment.as_ref().is_some_and(|it| !it.visibility.sees(*xid)));
         }
         // The query may have begun before a `DESCRIBED` partition, or even its root, was created.
         let described = self.known.iter().filter(|(_, it)| it.arrival == DESCRIBED);
@@ -194,52 +311,130 @@ impl TablePartitions {
                     .or_insert(TablePartition { arrival: MISSED, ..partition.clone() });
             }
         }
-        if is_full && !self.is_full {
-            let found = format!("only {MAX_PARTITIONS} partitions are watched");
-            warnings
-                .push((None, warning("partition_limit", found, "divide the tables among sources")));
-        }
-        let has_changed = known != self.known || is_full != self.is_full;
-        *self = TablePartitions { known, is_full, described: self.described, ..Default::default() };
-        Ok(has_changed.then_some(warnings))
+        review.must_save = known != self.known;
+        review.has_become_full = is_full && !self.is_full;
+        self.known = known;
+        self.is_full = is_full;
+        Ok(review)
     }
 
-    /// The warnings about one root, which is the first of its `tree`.
-    fn compare(&self, tree: &[CatalogPartition]) -> Vec<Finding> {
-        let (root, name) = (tree[0].oid, &tree[0].partition.name);
+    /// The changes of one root, which is the first of its `tree`.
+    fn compare(&self, tree: &[CatalogPartition]) -> Vec<PartitionChange> {
+        let root = &tree[0];
+        let is_root_known = self.known.contains_key(&root.oid);
         let is_below = |(oid, it): &(&u32, &TablePartition)| {
-            it.root == root && **oid != root && it.arrival != DESCRIBED
+            it.root == root.oid && **oid != root.oid && it.arrival != DESCRIBED
         };
         let mut before: BTreeMap<_, _> = self.known.iter().filter(is_below).collect();
-        let [mut attached, mut emptied]: [Vec<String>; 2] = Default::default();
-        for CatalogPartition { oid, partition: now, has_brought_rows, writer } in &tree[1..] {
-            match before.remove(oid).filter(|was| was.arrival == now.arrival) {
-                None if *has_brought_rows => attached.push(now.name.to_string()),
-                _ if self.truncated_by.get(&root) == Some(writer) => {}
-                // A table's first file has the number of the table.
-                was if now.file != 0 && now.file != was.map_or(*oid, |was| was.file) => {
-                    emptied.push(now.name.to_string())
-                }
-                _ => {}
+        let mut events = BTreeMap::<PartitionEvent, Vec<String>>::new();
+        let mut record =
+            |event, name: &TableName| events.entry(event).or_default().push(name.to_string());
+        for now in &tree[1..] {
+            let was = before.remove(&now.oid).filter(|was| !was.is_only_described());
+            let has_arrived = is_root_known && was.is_none_or(|was| was.arrival != now.arrival);
+            if has_arrived && was.is_some_and(|was| was.contents.may_have_rows()) {
+                record(PartitionEvent::PerhapsRemoved, &now.name);
+            }
+            // A table's first file has the number of the table.
+            let has_new_file = now.file != 0 && now.file != was.map_or(now.oid, |was| was.file);
+            let is_explained = self.truncated_by.get(&root.oid) == Some(&now.writer);
+            if has_arrived && now.has_moved && now.occupancy != Some(Occupancy::Empty) {
+                record(PartitionEvent::Attached, &now.name);
+            } else if is_root_known && has_new_file && !is_explained && !self.follows_rows {
+                record(PartitionEvent::PerhapsTruncated, &now.name);
             }
         }
-        let removed: Vec<String> = before.values().map(|it| it.name.to_string()).collect();
-        let events = [
-            (
-                "partition_attached",
-                attached,
-                "were attached, and their existing rows were not sent",
-            ),
-            ("partition_removed", removed, "were detached or dropped without a DELETE"),
-            ("partition_truncated", emptied, "were rewritten or truncated without a message"),
-        ];
-        let fix = "if consumers keep a copy of the table, repair it with tidegate snapshot \
-                   --truncate, unless max_repair_bytes lets the capture do so";
-        let events = events.into_iter().filter(|(_, names, _)| !names.is_empty());
-        let describe = |(code, names, what): (_, Vec<String>, &str)| {
-            warning(code, format!("partitions of {name} {what}: {}", few(&names)), fix)
-        };
-        events.map(describe).collect()
+        for was in before.values().filter(|was| was.contents.may_have_rows()) {
+            let is_certain = was.contents.probably_has_rows();
+            let event =
+                if is_certain { PartitionEvent::Removed } else { PartitionEvent::PerhapsRemoved };
+            record(event, &was.name);
+        }
+        let change =
+            |(event, partitions)| PartitionChange { root: root.name.clone(), event, partitions };
+        events.into_iter().map(change).collect()
+    }
+
+    /// Returns the new entry of a partition, and begins to examine it if it has a new file.
+    fn follow(
+        &mut self,
+        now: &CatalogPartition,
+        root: &TableName,
+        moment: &CatalogMoment,
+    ) -> TablePartition {
+        let was = self.known.get(&now.oid).filter(|was| was.root == now.root);
+        let mut file = was.map_or(0, |was| was.file);
+        let mut contents = was.map(|was| was.contents).unwrap_or_default();
+        if was.is_none_or(|was| was.arrival != now.arrival) {
+            // The stream shows all rows of a partition that is created in a known table.
+            let is_created = !now.has_moved && self.known.contains_key(&now.root);
+            let assumed = if is_created { Occupancy::Empty } else { Occupancy::Occupied };
+            contents.occupancy = contents.occupancy.max(now.occupancy.unwrap_or(assumed));
+        }
+        if !self.follows_rows {
+            file = now.file;
+            contents = Contents::OCCUPIED;
+        } else if now.file == file || now.file == now.oid {
+            file = now.file;
+            contents.settle(now.occupancy, &moment.visibility);
+        } else {
+            self.rewrites.entry(now.oid).or_insert_with(|| Rewrite {
+                partition: now.clone(),
+                root: root.clone(),
+                wal_end: moment.wal_end,
+            });
+        }
+        TablePartition {
+            name: now.name.clone(),
+            root: now.root,
+            arrival: now.arrival,
+            file,
+            contents,
+        }
+    }
+
+    pub fn has_rewrites(&self) -> bool {
+        !self.rewrites.is_empty()
+    }
+
+    /// The next partition with a new file, once the stream has `reached` the change of its file.
+    pub(super) fn examine(&self, reached: Lsn) -> Option<(u32, RewriteVerdict)> {
+        let (oid, rewrite) =
+            self.rewrites.first_key_value().filter(|(_, it)| it.wal_end <= reached)?;
+        let was = self.known.get(oid)?;
+        Some((*oid, rewrite.judge(was, self.truncated_by.get(&was.root).copied())))
+    }
+
+    /// Leaves the verdict on a partition until after the next catalog query.
+    pub fn postpone(&mut self, oid: u32) {
+        self.rewrites.remove(&oid);
+    }
+
+    /// Adopts the new file of a partition. `event` says what has become of its rows.
+    pub(super) fn conclude(
+        &mut self,
+        oid: u32,
+        event: Option<PartitionEvent>,
+    ) -> Option<PartitionChange> {
+        let Rewrite { partition, root, .. } = self.rewrites.remove(&oid)?;
+        self.known.get_mut(&oid)?.file = partition.file;
+        Some(PartitionChange { root, event: event?, partitions: vec![partition.name.to_string()] })
+    }
+}
+
+/// When a query has read the catalog.
+struct CatalogMoment {
+    visibility: Visibility,
+    wal_end: Lsn,
+}
+
+impl CatalogMoment {
+    fn read(rows: &[Rows]) -> Result<Option<CatalogMoment>, Finding> {
+        let Some(root) = records("the partitions", rows).next() else { return Ok(None) };
+        Ok(Some(CatalogMoment {
+            visibility: root.parsed("snapshot")?,
+            wal_end: root.parsed("wal_end")?,
+        }))
     }
 }
 
@@ -247,11 +442,12 @@ impl TablePartitions {
 /// stream does not show such a partition unless its rows change.
 pub(super) fn scanned_sql(root: u32) -> String {
     format!(
-        "SELECT {root} AS scanned_root, c.oid, n.nspname AS schema, c.relname AS name \
+        "SELECT {root} AS scanned_root, c.oid, n.nspname AS schema, c.relname AS name, \
+         c.relfilenode AS file \
          FROM pg_catalog.pg_partition_tree({root}::pg_catalog.oid) t \
          JOIN pg_catalog.pg_class c ON c.oid = t.relid \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-         WHERE t.level > 0 AND {HAS_MOVED} LIMIT {MAX_PARTITIONS}"
+         WHERE t.isleaf AND {HAS_MOVED} LIMIT {MAX_PARTITIONS}"
     )
 }
 
@@ -260,37 +456,9 @@ pub(super) fn read_scanned(answer: &[Rows]) -> Result<Vec<(TableName, SentRows)>
     let rows = result_set(answer, "scanned_root").unwrap_or_default();
     read_all("the partitions of a snapshot", rows, |row| {
         let (oid, root) = (row.parsed("oid")?, row.parsed("scanned_root")?);
-        Ok((row.table("schema", "name")?, SentRows::Scanned { oid, root }))
+        Ok((
+            row.table("schema", "name")?,
+            SentRows::Scanned { oid, root, file: row.parsed("file")? },
+        ))
     })
-}
-
-fn warning(code: &'static str, found: String, fix: &str) -> Finding {
-    Finding::new(Level::Warning, code, found, "", fix)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ingest::postgres_cdc::setup::fixture::{rows, table};
-
-    fn answer(records: &[&str]) -> Vec<Rows> {
-        let columns = "partition_root oid schema name arrival file has_moved writer is_empty";
-        let values = |record: &&str| record.split(' ').map(|it| Some(it.to_owned())).collect();
-        rows(&Vec::from_iter(columns.split(' ')), records.iter().map(values).collect())
-    }
-
-    #[test]
-    fn a_described_partition_outlasts_an_answer_that_is_older_than_its_root() {
-        let mut partitions = TablePartitions::default();
-        partitions.handle_described(20, &table("events"), (Lsn(7), 0));
-        partitions.handle_described(21, &table("brief"), (Lsn(7), 0));
-        let mut warnings = |records: &[&str]| {
-            let found = partitions.review(&answer(records), &Tables::All, Some(10)).unwrap();
-            Vec::from_iter(found.into_iter().flatten().map(|(_, warning)| warning.code))
-        };
-        let root = ["20 20 public events 0 0 f 700 f"];
-        assert!(warnings(&[]).is_empty());
-        assert_eq!(warnings(&root), ["partition_removed"]);
-        assert!(warnings(&root).is_empty());
-    }
 }

@@ -1,13 +1,15 @@
-//! Random writes, migrations, kills and snapshots. A consumer that follows the guide to copying a
-//! schema, and reads the topics from their beginning, then has exactly the database's tables.
+//! Random writes, migrations, maintenance, kills and snapshots. A consumer that follows the guide
+//! to copying a schema, and reads the topics from their beginning, then has exactly the database's
+//! tables. No copy is emptied unless its table has lost rows or keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use serde_json::{Map, Value};
 
+use super::migrations::advised_tables;
 use crate::support::stage::{Got, Stage, limit};
-use crate::support::{Daemon, eventually, seed, soak};
+use crate::support::{Daemon, seed, soak};
 
 /// The settings of the guide.
 pub const SOURCE: &str = r#"tables = ["public.*"]
@@ -26,17 +28,19 @@ topic_defaults = { partitions_count = 4 }"#;
 /// The guide's second set-up. In its first one, the capture creates the publication.
 const PUBLICATION: &str = "create publication tidegate_shop for tables in schema public \
     with (publish_via_partition_root = true)";
-/// The first tables keep their names, and the very first is partitioned. The others are renamed
+/// The first tables keep their names, and the first two are partitioned. The others are renamed
 /// and dropped.
-const LASTING: usize = 3;
+const LASTING: usize = 5;
+/// These tables lose rows and keys only by DELETE and UPDATE.
+const INTACT: std::ops::Range<usize> = 1..3;
 /// The ids from here on belong to a partition that comes and goes.
 const FAR: u32 = 1_000_000_000;
-const MOST_TABLES: usize = 6;
+const MOST_TABLES: usize = 8;
 
 type Row = Map<String, Value>;
 
 /// The guide's recipe, for the messages of one partition.
-fn replay(messages: &[Got]) -> impl Iterator<Item = Row> + use<> {
+fn replay<'a>(messages: impl IntoIterator<Item = &'a Got>) -> Vec<Row> {
     let mut rows = BTreeMap::<String, Row>::new();
     for message in messages {
         if message.text("op") == "T" {
@@ -52,7 +56,7 @@ fn replay(messages: &[Got]) -> impl Iterator<Item = Row> + use<> {
         }
         rows.insert(key, row);
     }
-    rows.into_values()
+    rows.into_values().collect()
 }
 
 /// The rows in the order of their ids. A column that a row lacks counts as NULL.
@@ -81,6 +85,8 @@ struct Application {
     /// Every name that a table has had.
     names: BTreeSet<String>,
     has_far_partition: bool,
+    /// The names whose rows or keys a TRUNCATE or a migration may have removed.
+    shrunk: BTreeSet<String>,
 }
 
 impl Application {
@@ -90,20 +96,21 @@ impl Application {
         format!("t{}", self.serial)
     }
 
-    /// The statements that create and fill a table. The first table is partitioned.
+    /// The statements that create and fill a table.
     fn create(&mut self, name: String, rows: u32) -> (Table, String) {
-        let is_partitioned = self.tables.is_empty();
+        let is_partitioned = self.tables.len() < 2;
         let has_full_identity = self.rng.bool() && !is_partitioned;
         let identity = if has_full_identity { "full" } else { "default" };
         let partitions = format!(
             "partition by range (id); \
-             create table near partition of {name} for values from (minvalue) to (50); \
-             create table middle partition of {name} for values from (50) to ({FAR})"
+             create table {name}_near partition of {name} for values from (minvalue) to (50); \
+             create table {name}_middle partition of {name} for values from (50) to ({FAR})"
         );
         self.serial += 1;
         let sql = format!(
-            "begin; create table {name} (id int constraint key{} primary key, \
-             k int not null default 0, n int, note text, body text) {}; \
+            "begin; create table {name} (id int, k int not null default 0, n int, note text, \
+             body text, tenant text default 'r' || pg_current_xact_id()::text::int8 % 3, \
+             constraint key{} primary key (id, tenant)) {}; \
              alter table {name} alter body set storage external, replica identity {identity}; \
              insert into {name} select i, 0, i % 50, 'first', case when i % 30 = 0 \
              then repeat('b', 3000) end from generate_series(1, {rows}) i; commit",
@@ -125,6 +132,7 @@ impl Application {
     fn replace(&mut self, at: usize) -> String {
         let (name, rows) = (self.tables[at].name.clone(), self.rng.u32(..40));
         let first_name = if self.rng.bool() { self.fresh_name() } else { name.clone() };
+        self.shrunk.extend([name.clone(), first_name.clone()]);
         let (table, create) = self.create(first_name.clone(), rows);
         self.tables[at] = Table { name: name.clone(), ..table };
         match first_name == name {
@@ -137,6 +145,7 @@ impl Application {
 
     fn change_partitions(&mut self) -> String {
         let (root, loaded) = (self.tables[0].name.clone(), self.fresh_name());
+        self.shrunk.extend([root.clone(), loaded.clone()]);
         let first = FAR + self.serial * 100;
         let rows = format!("(id) select generate_series({first}, {first} + 30)");
         let bounds = format!("for values from ({FAR}) to (maxvalue)");
@@ -145,7 +154,7 @@ impl Application {
         let kind = self.rng.u32(..4);
         self.has_far_partition ^= kind >= 2;
         match (kind, self.has_far_partition) {
-            (0, _) | (1, true) => "truncate near".to_owned(),
+            (0, _) | (1, true) => format!("truncate {root}_near"),
             (1, false) => format!("{create}; drop table far"),
             (2, false) => "drop table far".to_owned(),
             (_, false) => format!("alter table {root} detach partition far; drop table far"),
@@ -161,8 +170,8 @@ impl Application {
     fn write(&mut self) -> String {
         self.serial += 1;
         let (serial, first) = (self.serial, self.serial * 10_000);
-        let Table { name, note, has_full_identity, .. } =
-            &self.tables[self.rng.usize(..self.tables.len())];
+        let at = self.rng.usize(..self.tables.len());
+        let Table { name, note, has_full_identity, .. } = &self.tables[at];
         let some = format!("id % 23 = {}", self.rng.u32(..23));
         match self.rng.u32(..21) {
             0..6 => format!(
@@ -175,14 +184,38 @@ impl Application {
                 "update {name} set id = -id where {some} and id between 1 and {FAR} \
                  and (body is null or {has_full_identity})"
             ),
-            16..20 => format!("delete from {name} where {some}"),
-            _ => format!("truncate {name}"),
+            20 if !INTACT.contains(&at) => {
+                self.shrunk.insert(name.clone());
+                format!("truncate {name}")
+            }
+            _ => format!("delete from {name} where {some}"),
+        }
+    }
+
+    /// A statement that leaves all rows as they are.
+    fn maintain(&mut self) -> String {
+        let table = &self.tables[self.rng.usize(..self.tables.len())].name;
+        let root = &self.tables[INTACT.start].name;
+        let bounds = format!("for values from ({FAR}) to (maxvalue)");
+        match self.rng.u32(..7) {
+            0 => format!("vacuum full {table}"),
+            1 => format!("vacuum analyze {table}"),
+            2 => format!("reindex table {table}"),
+            3 => format!("vacuum full {root}_near"),
+            4 => format!("cluster {root}_middle using {root}_middle_pkey"),
+            5 => format!("create table if not exists spare partition of {root} {bounds}"),
+            _ => "drop table if exists spare".to_owned(),
         }
     }
 
     fn migrate(&mut self) -> String {
         self.serial += 1;
-        let (at, kind) = (self.rng.usize(..self.tables.len()), self.rng.u32(..20));
+        let at = self.rng.usize(..self.tables.len());
+        // The first seven kinds change only values.
+        let kind = self.rng.u32(..if INTACT.contains(&at) { 7 } else { 20 });
+        if kind >= 7 {
+            self.shrunk.insert(self.tables[at].name.clone());
+        }
         let (fresh, has_room) = (self.fresh_name(), self.tables.len() < MOST_TABLES);
         let table = &mut self.tables[at];
         let alter = format!("alter table {}", table.name);
@@ -192,7 +225,7 @@ impl Application {
                 table.added_columns.push(fresh.clone());
                 format!("{alter} add {fresh} int {default}")
             }
-            3 => format!("{alter} alter n type int using n + 100"),
+            3 => format!("{alter} alter n type int using n + 100; {alter} alter n set default 1"),
             4 => format!("{alter} alter n type bigint using n + 1000"),
             5 => {
                 let former = std::mem::replace(&mut table.note, fresh.clone());
@@ -211,7 +244,7 @@ impl Application {
             13 if at > 0 => format!("{}; {}", self.replace(at), self.replace(at)),
             14 | 15 => {
                 table.has_wide_key ^= true;
-                let key = if table.has_wide_key { "k, id" } else { "id" };
+                let key = if table.has_wide_key { "k, id, tenant" } else { "id, tenant" };
                 format!(
                     "do $$ begin execute '{alter} drop constraint ' || (select conname \
                      from pg_constraint where conrelid = '{}'::regclass and contype = 'p'); \
@@ -221,18 +254,87 @@ impl Application {
             }
             16 if table.has_wide_key => format!("{alter} alter k type int using k + 1"),
             11..19 => self.change_partitions(),
-            _ => format!("vacuum full {}", table.name),
+            _ => self.maintain(),
         }
     }
 }
 
 /// The rows that a consumer of the topic has.
 pub fn copy_of(stage: &Stage, table: &str) -> Vec<Row> {
-    normalized(stage.got_in(&stage.topic(table)).iter().flat_map(|partition| replay(partition)))
+    normalized(stage.got_in(&stage.topic(table)).iter().flat_map(replay))
+}
+
+/// Runs `tidegate snapshot`, and returns its output if it fails.
+pub fn request_snapshot(stage: &Stage, table: &str, flags: &[&str]) -> Result<(), String> {
+    let config = stage.home.config_file().display().to_string();
+    let words = ["snapshot", "shop", "--table", table, "--config", &config];
+    let (code, out, errors) = stage.home.run(&[&words[..], flags].concat());
+    if code == 0 { Ok(()) } else { Err(out + &errors) }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setup {
+    Guide,
+    /// The column `tenant` names each row's topic.
+    Routed,
+    /// Only INSERT and UPDATE are sent, so the copies also keep the rows that are gone.
+    Archive,
+}
+
+impl Setup {
+    fn source(self) -> String {
+        let by_tenant = "default_topic = 'other'\ntopic_column = 'tenant'";
+        match self {
+            Setup::Guide => SOURCE.to_owned(),
+            Setup::Routed => SOURCE
+                .replace("stream_template", "default_stream")
+                .replace("topic_template = \"{table}\"", by_tenant),
+            Setup::Archive => format!("capture_operations = ['INSERT', 'UPDATE']\n{SOURCE}")
+                .replace("on_row_moved = \"delete_old\"", ""),
+        }
+    }
+
+    /// The messages of each table, partition by partition.
+    fn messages(self, stage: &Stage, names: &BTreeSet<String>) -> BTreeMap<String, Vec<Vec<Got>>> {
+        let tenants = BTreeSet::from(["r0", "r1", "r2"].map(String::from));
+        let topics = if self == Setup::Routed { &tenants } else { names };
+        let mut tables = BTreeMap::<String, Vec<Vec<Got>>>::new();
+        for partition in topics.iter().flat_map(|topic| stage.got_in(&stage.topic(topic))) {
+            let mut by_table = BTreeMap::<String, Vec<Got>>::new();
+            for message in partition {
+                let name = message.text("table").replace("public.", "");
+                by_table.entry(name).or_default().push(message);
+            }
+            for (name, messages) in by_table {
+                tables.entry(name).or_default().push(messages);
+            }
+        }
+        tables
+    }
+
+    fn is_right(self, copy: &[Row], rows: &[Row]) -> bool {
+        let texts = |rows: &[Row]| -> BTreeSet<String> {
+            rows.iter().map(|row| format!("{:?}", BTreeMap::from_iter(row))).collect()
+        };
+        if self == Setup::Archive { texts(copy).is_superset(&texts(rows)) } else { copy == rows }
+    }
+}
+
+/// Answers a report as an operator does, who knows which tables have lost rows. A request that
+/// fails is repeated, because the report then stays.
+fn answer_report(stage: &Stage, source: &Value, application: &Application, setup: Setup) {
+    for name in advised_tables(source) {
+        let exists = application.tables.iter().any(|table| table.name == name);
+        if setup != Setup::Archive && application.shrunk.contains(&name) {
+            _ = request_snapshot(stage, &name, &["--truncate"]);
+        } else if !exists || request_snapshot(stage, &name, &[]).is_ok() {
+            _ = request_snapshot(stage, &name, &["--where", "false"]);
+        }
+    }
 }
 
 /// Waits until the copy of each table is exact, and that of each former name is empty.
-fn verify(stage: &Stage, daemon: &mut Daemon, application: &Application) {
+fn verify(stage: &Stage, daemon: &mut Daemon, application: &Application, setup: Setup) {
     let read = |name: &String| {
         let sql = format!("select coalesce(jsonb_agg(t), '[]') from {name} t");
         let table = application.tables.iter().find(|table| table.name == *name);
@@ -241,41 +343,71 @@ fn verify(stage: &Stage, daemon: &mut Daemon, application: &Application) {
         (name.clone(), normalized(rows.into_iter()))
     };
     let tables: Vec<_> = application.names.iter().map(read).collect();
-    let (begun, is_wrong) = (std::time::Instant::now(), |(name, rows): &&(String, Vec<Row>)| {
-        copy_of(stage, name) != *rows
-    });
-    while let Some((name, rows)) = tables.iter().find(is_wrong) {
+    let begun = std::time::Instant::now();
+    loop {
         daemon.assert_running();
-        let (counts, log) = ((copy_of(stage, name).len(), rows.len()), daemon.lines().join("\n"));
-        assert!(begun.elapsed() < limit(), "the copy of {name} differs: {counts:?} rows\n{log}");
+        let log = daemon.lines().join("\n");
+        let messages = setup.messages(stage, &application.names);
+        for (name, partitions) in &messages {
+            let is_emptied = partitions.iter().flatten().any(|it| it.text("op") == "T");
+            let may_be_emptied = setup != Setup::Archive && application.shrunk.contains(name);
+            assert!(may_be_emptied || !is_emptied, "{name} was emptied\n{log}");
+        }
+        let wrong = tables.iter().find_map(|(name, rows)| {
+            let copy = normalized(messages.get(name).into_iter().flatten().flat_map(replay));
+            (!setup.is_right(&copy, rows)).then_some((name, copy.len(), rows.len()))
+        });
+        let source = stage.source(daemon).unwrap_or_default();
+        if wrong.is_none() && source["reason"] == "" {
+            assert_eq!(source["capture"]["gaps"], 0, "{source:#}");
+            return;
+        }
+        assert!(begun.elapsed() < limit(), "wrong copy: {wrong:?}; {}\n{log}", source["detail"]);
+        answer_report(stage, &source, application, setup);
         std::thread::sleep(std::time::Duration::from_millis(100));
     }
-    let source =
-        eventually(limit(), "no report", || stage.source(daemon).filter(|it| it["reason"] == ""));
-    assert_eq!(source["capture"]["gaps"], 0, "{source:#}");
 }
 
 #[test]
 fn a_consumer_has_exactly_the_tables_that_the_capture_publishes() {
-    migrate_at_random("a_consumer_has_exactly_the_tables_that_the_capture_publishes", "");
+    let test = "a_consumer_has_exactly_the_tables_that_the_capture_publishes";
+    migrate_at_random(test, "", Setup::Guide);
 }
 
 #[test]
 fn a_consumer_has_exactly_the_tables_of_a_published_schema() {
-    migrate_at_random("a_consumer_has_exactly_the_tables_of_a_published_schema", PUBLICATION);
+    let test = "a_consumer_has_exactly_the_tables_of_a_published_schema";
+    migrate_at_random(test, PUBLICATION, Setup::Guide);
 }
 
-fn migrate_at_random(test: &str, publication: &str) {
-    let (rng, tables, names) = (Rng::with_seed(seed(test)), Vec::new(), BTreeSet::new());
-    let mut application = Application { rng, tables, serial: 0, names, has_far_partition: false };
-    let tables = [300, 1500, 0, 40].map(|rows| application.create_table(rows)).join("; ");
+#[test]
+fn a_consumer_has_exactly_the_tables_whose_rows_choose_their_topics() {
+    let test = "a_consumer_has_exactly_the_tables_whose_rows_choose_their_topics";
+    migrate_at_random(test, PUBLICATION, Setup::Routed);
+}
+
+#[test]
+fn an_archive_has_every_row_and_is_never_emptied() {
+    let test = "an_archive_has_every_row_and_is_never_emptied";
+    migrate_at_random(test, PUBLICATION, Setup::Archive);
+}
+
+fn migrate_at_random(test: &str, publication: &str, setup: Setup) {
+    let mut application = Application {
+        rng: Rng::with_seed(seed(test)),
+        tables: Vec::new(),
+        serial: 0,
+        names: BTreeSet::new(),
+        has_far_partition: false,
+        shrunk: BTreeSet::new(),
+    };
+    let tables = [300, 200, 60, 1500, 0, 40].map(|rows| application.create_table(rows)).join("; ");
     let excluded = "create table _prisma_migrations (id int primary key)";
-    let stage = Stage::new(&format!("{excluded}; {tables}; {publication}"), SOURCE);
-    let config = stage.home.config_file().display().to_string();
+    let stage = Stage::new(&format!("{excluded}; {tables}; {publication}"), &setup.source());
     let (mut session, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
     for _ in 0..if soak() { 40 } else { 3 } {
         for _ in 0..40 {
-            match application.rng.u32(..40) {
+            match application.rng.u32(..46) {
                 0..20 => drop(session.sql(&application.write())),
                 20..25 => {
                     let (first, second) = (application.write(), application.write());
@@ -283,12 +415,12 @@ fn migrate_at_random(test: &str, publication: &str) {
                     session.sql(&format!("begin; {first}; {second}; {end}"));
                 }
                 25..37 => drop(session.sql(&application.migrate())),
+                40.. => drop(session.sql(&application.maintain())),
                 37 => {
                     let table = &application.tables[application.rng.usize(..LASTING)].name;
-                    let words = ["snapshot", "shop", "--table", table, "--config", &config];
-                    let (code, out, err) = stage.home.run(&words);
+                    let outcome = request_snapshot(&stage, table, &[]);
                     // The request is refused while the capture restarts to publish a table.
-                    assert!(code == 0 || publication.is_empty(), "{out}{err}");
+                    assert!(outcome.is_ok() || publication.is_empty(), "{outcome:?}");
                 }
                 _ => {
                     daemon.kill();
@@ -300,7 +432,7 @@ fn migrate_at_random(test: &str, publication: &str) {
         // A start queries the catalog at once, which spares the wait for the periodic query.
         daemon.kill();
         daemon = stage.streaming();
-        verify(&stage, &mut daemon, &application);
+        verify(&stage, &mut daemon, &application, setup);
     }
     session.sql("insert into _prisma_migrations values (1)");
     stage.wait_confirmed(&mut daemon);

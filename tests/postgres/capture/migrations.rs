@@ -12,7 +12,7 @@ use crate::support::stage::{Stage, limit};
 use crate::support::{Advice, Daemon, eventually, when};
 
 /// In each of these, `$t` stands for a table of its own.
-const MIGRATIONS: [&str; 18] = [
+const MIGRATIONS: [&str; 23] = [
     "alter table $t add b bool default true not null; alter table $t alter b drop default",
     "alter table $t add b int default 1; alter table $t alter b drop default; vacuum full $t",
     "alter table $t add b uuid default gen_random_uuid(); alter table $t alter b drop default",
@@ -31,18 +31,22 @@ const MIGRATIONS: [&str; 18] = [
     "alter table $t add b int; update $t set b = 1; alter table $t drop b",
     "alter type $t_kind rename value 'a' to 'b'",
     "alter table $t rename to $t_renamed",
+    "alter table $t alter n type int using -n; alter table $t alter n set not null",
+    "alter table $t alter old type int using -old; alter table $t alter old drop default",
+    "alter table $t add b float default random(); alter table $t alter b drop default; cluster $t \
+     using $t_pkey",
+    // The catalog does not tell these from the ones above.
+    "alter table $t add b int; vacuum full $t",
+    "alter table $t alter n set not null, alter n set default 3; vacuum full $t",
 ];
 
-const HARMLESS: [&str; 13] = [
+const HARMLESS: [&str; 10] = [
     "vacuum full $t",
     "cluster $t using $t_pkey",
     "truncate $t; insert into $t (id) values (1)",
     "alter table $t add b int",
-    "alter table $t add b int; vacuum full $t",
-    "vacuum full $t; alter table $t add b int",
     "alter table $t add b int; alter table $t alter b set default 1",
     "alter table $t add b int; update $t set b = 1; alter table $t alter b set not null",
-    "alter table $t alter n set not null, alter n set default 3; vacuum full $t",
     "alter table $t alter note type varchar(20); alter table $t alter note type text",
     "create index on $t (n); reindex table $t; analyze $t; alter table $t replica identity full",
     "alter type $t_kind add value 'z' before 'a'",
@@ -67,7 +71,7 @@ pub fn advised_tables(source: &Value) -> BTreeSet<String> {
 
 /// Starts the capture, and waits until it has saved its initial snapshots. It has queried the
 /// definitions of the tables before those.
-fn started(stage: &Stage, tables: usize) -> Daemon {
+pub fn started(stage: &Stage, tables: usize) -> Daemon {
     let daemon = stage.streaming();
     eventually(limit(), "the snapshots", || {
         let saved = super::snapshot_writes::saved(stage);
@@ -123,6 +127,8 @@ fn a_replaced_table_is_reported_beyond_its_initial_snapshot_and_a_new_partition_
 #[test]
 fn each_migration_while_the_daemon_is_down_is_reported_until_its_snapshot_is_done() {
     let tables = named("m", &MIGRATIONS.map(|_| TABLE)) + &named("h", &HARMLESS.map(|_| TABLE));
+    // The first rewrite after a column was added with a default alters that column.
+    let tables = tables + "vacuum full h00, h01";
     let stage = Stage::new(&tables, &for_copies());
     started(&stage, MIGRATIONS.len() + HARMLESS.len()).stop();
     stage.pg.sql(&(named("h", &HARMLESS) + &named("m", &MIGRATIONS)));
@@ -148,7 +154,7 @@ fn each_migration_while_the_daemon_is_down_is_reported_until_its_snapshot_is_don
 }
 
 /// The operations in the first partition of a table's topic, without repeats.
-fn operations(stage: &Stage, table: &str) -> String {
+pub fn operations(stage: &Stage, table: &str) -> String {
     let partition = &stage.got_in(&stage.topic(table))[0];
     let mut operations: Vec<&str> = partition.iter().map(|it| it.text("op")).collect();
     operations.dedup();

@@ -24,6 +24,7 @@ mod payloads;
 mod progress;
 mod publications;
 mod renames;
+mod repairs;
 mod routing;
 mod rows;
 mod schemas;

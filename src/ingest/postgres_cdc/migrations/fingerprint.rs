@@ -2,12 +2,12 @@
 //!
 //! A new name or type shows directly, and so does a column that was added with a constant default.
 //! Every other such migration rewrites the table into new files. So do VACUUM FULL, CLUSTER and
-//! TRUNCATE, which are harmless, so a rewrite counts only together with a change of a column.
+//! TRUNCATE, which are harmless, so a rewrite counts only together with a change of a column. Any
+//! change counts, because sending rows again does no harm.
 
 use serde::Deserialize;
 use twox_hash::XxHash3_64;
 
-use super::Staleness;
 use crate::config::{TableName, Tables};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::schemas::{is_named, may_select};
@@ -26,12 +26,6 @@ const TREE: &str = "WITH RECURSIVE below (id) AS (SELECT c.oid UNION SELECT h.in
     JOIN pg_catalog.pg_inherits h ON h.inhparent = id AND c.relkind = 'p') \
     SELECT pg_catalog.array_agg(id) AS ids FROM below";
 
-/// The catalog row that the last rewrite has replaced: that of the table's oldest index, which
-/// other DDL leaves alone, or else that of the table.
-const REWRITE: &str = "SELECT w.xmin AS writer, w.cmin AS command FROM pg_catalog.pg_class w \
-    WHERE w.relkind IN ('i', 'r') AND w.oid = ANY (tree.ids || ARRAY(SELECT indexrelid \
-    FROM pg_catalog.pg_index WHERE indrelid = ANY (tree.ids))) ORDER BY w.relkind, w.oid LIMIT 1";
-
 /// The columns `a` of table `c`, each with its type `t`.
 const COLUMNS: &str = "pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
     AND a.attrelid = c.oid AND a.attnum > 0";
@@ -40,12 +34,6 @@ const COLUMNS: &str = "pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.
 const IS_KEY: &str = "(SELECT pg_catalog.bool_or(a.attnum = ANY (i.indkey)) \
     FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND (i.indisprimary OR i.indisreplident)) \
     IS NOT FALSE";
-
-/// The default of column `a`. `ALTER COLUMN … TYPE` stores it again, under a new OID and without
-/// its positions in the text of the original statement, so neither may count.
-const DEFAULT: &str = "SELECT pg_catalog.regexp_replace(adbin::pg_catalog.text, \
-    'location -?[0-9]+', '', 'g') FROM pg_catalog.pg_attrdef \
-    WHERE adrelid = c.oid AND adnum = a.attnum";
 
 /// The labels `e` of type `t`, if that is an enum, or an array or domain of one.
 const LABELS: &str =
@@ -91,9 +79,7 @@ pub(super) fn sizes_sql(publication: Option<&str>, tables: &[&TableName]) -> Str
 /// the table, and the catalog row of a system column is written only when the table is created.
 fn rekeyed_by_sql() -> String {
     format!(
-        "SELECT writer FROM (SELECT xmin AS writer FROM pg_catalog.pg_class \
-         WHERE oid = ANY (tree.ids) AND oid <> c.oid AND relfilenode NOT IN (0, oid) \
-         UNION ALL SELECT a.xmin FROM {COLUMNS} \
+        "SELECT writer FROM (SELECT a.xmin AS writer FROM {COLUMNS} \
          JOIN pg_catalog.pg_attribute sys ON sys.attrelid = c.oid AND sys.attnum = -1 \
          WHERE c.relfilenode NOT IN (0, c.oid) AND {IS_KEY} \
          AND (a.xmin <> sys.xmin OR c.xmin = sys.xmin AND NOT a.cmin = sys.cmin)) w \
@@ -141,15 +127,9 @@ pub(super) fn sql<'a>(
          COALESCE(NULLIF(t.oid, 1043), 25)::pg_catalog.int8 AS type_oid, \
          ARRAY(SELECT pg_catalog.json_build_array(e.oid::pg_catalog.int8, e.enumlabel) \
          FROM {LABELS}) AS labels, a.xmin::pg_catalog.text AS version, \
-         pg_catalog.hashtext(pg_catalog.concat(pg_catalog.to_jsonb(a) - 'atttypmod', ({DEFAULT}))) \
-         AS properties, \
          EXISTS (SELECT FROM pg_catalog.pg_attribute m WHERE m.attrelid = ANY (tree.ids) \
-         AND m.attname = a.attname AND m.atthasmissing) AS has_fast_default, \
-         a.atthasdef OR a.attnotnull OR t.typdefault IS NOT NULL \
-         OR pg_catalog.age(a.xmin) < pg_catalog.age(c.xmin) AS may_have_had_default, \
-         (a.xmin = r.writer) IS TRUE AS is_of_rewrite, (a.cmin::pg_catalog.text::pg_catalog.int8 \
-         < r.command::pg_catalog.text::pg_catalog.int8) IS TRUE AS precedes_rewrite \
-         FROM {COLUMNS} LEFT JOIN ({REWRITE}) r ON true) x) END AS columns \
+         AND m.attname = a.attname AND m.atthasmissing) AS has_fast_default \
+         FROM {COLUMNS}) x) END AS columns \
          FROM p JOIN pg_catalog.pg_class c ON c.oid = p.id \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          CROSS JOIN LATERAL ({TREE}) tree CROSS JOIN LATERAL (SELECT pg_catalog.hashtext(\
@@ -167,7 +147,6 @@ pub(super) fn sql<'a>(
 
 /// A column as the catalog has it now.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent facts from the catalog")]
 pub(super) struct CatalogColumn {
     pub number: u32,
     pub name: String,
@@ -180,16 +159,8 @@ pub(super) struct CatalogColumn {
     pub labels: Vec<(u32, String)>,
     /// The transaction that last wrote the column's catalog row.
     pub version: String,
-    /// A hash of the column's settings, such as NOT NULL and its default.
-    pub properties: i32,
     /// Whether the catalog supplies the value for the rows that are older than the column.
     pub has_fast_default: bool,
-    /// False if the column was certainly added without a default.
-    pub may_have_had_default: bool,
-    /// Whether `version` is the transaction that last rewrote the table.
-    pub is_of_rewrite: bool,
-    /// Whether that transaction wrote the column's catalog row before it rewrote the table.
-    pub precedes_rewrite: bool,
 }
 
 impl CatalogColumn {
@@ -209,13 +180,21 @@ pub(super) struct CatalogTable {
     /// A hash of the numbers of its data files.
     pub files: u32,
     pub is_empty: bool,
-    /// The xid of the latest DDL that may have removed rows or changed their keys, such as the
-    /// TRUNCATE of one partition, or `ALTER COLUMN … TYPE` on a key column.
+    /// The xid of the latest DDL that may have converted a key column.
     pub rekeyed_by: Option<u32>,
     /// The number of its newest column, even if that was dropped.
     pub last_column: u32,
     /// `None` if nothing has changed since the previous query, or if the next one will have them.
     pub columns: Option<Vec<CatalogColumn>>,
+}
+
+/// What a migration has changed in the rows of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MigrationEffect {
+    Values,
+    /// The table was rewritten, and a key column was altered but has kept its name and type.
+    ValuesAndPerhapsKeys,
+    Keys,
 }
 
 /// What is remembered of a table. Its size does not depend on the number of columns. Later columns
@@ -224,14 +203,16 @@ pub(super) struct CatalogTable {
 pub(super) struct Fingerprint {
     last_column: u32,
     last_label: u32,
-    /// The [`CatalogColumn::bit`]s of the columns with a fast default.
-    fast_defaults: u32,
+    /// The [`CatalogColumn::bit`]s of the columns that `versions` omits. Only older releases
+    /// have omitted any.
+    omitted: u32,
     files: u32,
     /// The hash of the table's name, and of the names, types and labels of its columns.
     definition: u32,
-    /// This hash and the next omit `fast_defaults`, whose catalog rows every rewrite changes.
+    /// The hash of the transactions that last wrote the catalog rows of its columns.
     versions: u32,
-    properties: u32,
+    /// The hash of the definitions of the key columns, or 0 if an older release has saved none.
+    pub key_definition: u32,
     /// The hash of the table's name alone.
     pub name: u32,
     /// The hash of the definitions and versions of the key columns.
@@ -241,22 +222,22 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     /// The fields in the order in which they are saved.
     pub fn to_numbers(self) -> [u32; 9] {
-        let Fingerprint { last_column, last_label, fast_defaults, files, name, key, .. } = self;
-        let Fingerprint { definition, versions, properties, .. } = self;
-        [last_column, last_label, fast_defaults, files, definition, versions, properties, name, key]
+        let Fingerprint { last_column, last_label, omitted, files, name, key, .. } = self;
+        let Fingerprint { definition, versions, key_definition, .. } = self;
+        [last_column, last_label, omitted, files, definition, versions, key_definition, name, key]
     }
 
     pub fn from_numbers(numbers: [u32; 9]) -> Fingerprint {
-        let [last_column, last_label, fast_defaults, files, hashes @ ..] = numbers;
-        let [definition, versions, properties, name, key] = hashes;
+        let [last_column, last_label, omitted, files, hashes @ ..] = numbers;
+        let [definition, versions, key_definition, name, key] = hashes;
         Fingerprint {
             last_column,
             last_label,
-            fast_defaults,
+            omitted,
             files,
             definition,
             versions,
-            properties,
+            key_definition,
             name,
             key,
         }
@@ -292,12 +273,10 @@ impl CatalogTable {
 
     pub fn fingerprint(&self) -> Fingerprint {
         let last_label = self.sent_columns().flat_map(|it| &it.labels).map(|label| label.0).max();
-        let fast = self.sent_columns().filter(|column| column.has_fast_default);
-        let fast_defaults = fast.fold(0, |bits, column| bits | column.bit());
-        self.fingerprint_of(self.last_column, last_label.unwrap_or(0), fast_defaults)
+        self.fingerprint_of(self.last_column, last_label.unwrap_or(0), 0)
     }
 
-    fn fingerprint_of(&self, last_column: u32, last_label: u32, fast_defaults: u32) -> Fingerprint {
+    fn fingerprint_of(&self, last_column: u32, last_label: u32, omitted: u32) -> Fingerprint {
         let hash = |omitted: u32, describe: &dyn Fn(&CatalogColumn) -> String| {
             let columns = self.sent_columns().filter(|it| it.number <= last_column);
             let texts: Vec<String> =
@@ -309,48 +288,42 @@ impl CatalogTable {
             let labels: Vec<&str> = labels.map(|label| label.1.as_str()).collect();
             format!("{} {number} {type_oid} {name} {}", self.name, labels.join("\0"))
         };
-        let key = self.sent_columns().filter(|it| it.is_key && it.number <= last_column);
-        let key: String = key.map(|column| definition(column) + &column.version).collect();
+        let key = || self.sent_columns().filter(|it| it.is_key && it.number <= last_column);
+        let key_definition: String = key().map(definition).collect();
+        let key: String = key().map(|column| definition(column) + &column.version).collect();
         Fingerprint {
             last_column,
             last_label,
-            fast_defaults,
+            omitted,
             files: self.files,
             definition: hash(0, &definition),
-            versions: hash(fast_defaults, &|column| column.version.clone()),
-            properties: hash(fast_defaults, &|column| column.properties.to_string()),
+            versions: hash(omitted, &|column| column.version.clone()),
+            key_definition: XxHash3_64::oneshot(key_definition.as_bytes()) as u32,
             name: name_hash(&self.name),
             key: XxHash3_64::oneshot(key.as_bytes()) as u32,
         }
     }
 
     /// How the rows may differ from what the messages have said since the table was `before`.
-    pub fn staleness_since(&self, before: &Fingerprint) -> Option<Staleness> {
-        let now = self.fingerprint_of(before.last_column, before.last_label, before.fast_defaults);
+    pub fn effect_since(&self, before: &Fingerprint) -> Option<MigrationEffect> {
+        let now = self.fingerprint_of(before.last_column, before.last_label, before.omitted);
         let is_rewritten = now.files != before.files;
         let is_added = |column: &&CatalogColumn| column.number > before.last_column;
-        let is_filled = |it: &CatalogColumn| {
-            it.has_fast_default || is_rewritten && (it.may_have_had_default || it.is_of_rewrite)
-        };
+        let has_altered_column = now.versions != before.versions || before.omitted != 0;
         // Messages may have carried a column that was both added and dropped since.
         let remaining = self.columns.iter().flatten().filter(is_added).count();
         let has_lost_column = before.last_column as usize + remaining < self.last_column as usize;
-        // VACUUM FULL also writes the catalog row of a column with a fast default, but afterwards.
-        // A new partition also changes the files, but writes no column's row.
-        let caused_rewrite = |it: &CatalogColumn| match it.bit() & before.fast_defaults {
-            0 => it.is_of_rewrite && now.versions != before.versions,
-            _ => it.is_of_rewrite && it.precedes_rewrite,
-        };
-        // `ALTER COLUMN … TYPE` with the same type writes the catalog row and changes no setting.
-        // A fingerprint without a key is from release 0.5.0, which hashed the settings differently.
-        let has_new_setting = now.properties != before.properties && before.key != 0;
-        let is_retyped = now.versions != before.versions && !has_new_setting;
-        let is_converted = is_rewritten && (is_retyped || self.sent_columns().any(caused_rewrite));
         let has_migrated = now.definition != before.definition
-            || is_converted
+            || is_rewritten && has_altered_column
             || has_lost_column
-            || self.sent_columns().filter(is_added).any(is_filled);
-        let staleness = if now.key == before.key { Staleness::Values } else { Staleness::Rows };
-        (has_migrated && !self.is_empty).then_some(staleness)
+            || self.sent_columns().filter(is_added).any(|it| is_rewritten || it.has_fast_default);
+        let effect = match before.key_definition {
+            _ if now.key == before.key => MigrationEffect::Values,
+            0 => MigrationEffect::ValuesAndPerhapsKeys,
+            known if known != now.key_definition => MigrationEffect::Keys,
+            _ if is_rewritten => MigrationEffect::ValuesAndPerhapsKeys,
+            _ => MigrationEffect::Values,
+        };
+        (has_migrated && !self.is_empty).then_some(effect)
     }
 }

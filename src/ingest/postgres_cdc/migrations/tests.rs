@@ -7,7 +7,9 @@ use crate::batch::CaptureStatus;
 
 /// The fields `since`, `schema` and `name` of each entry, as release 0.5.0 has saved them.
 const RELEASED: &str = include_str!("../../../../tests/golden/state/v1.fingerprints");
-const GOLDEN: &str = include_str!("../../../../tests/golden/state/v2.fingerprints");
+/// The same from the first release with repairs, of which one is under way.
+const REPAIRING: &str = include_str!("../../../../tests/golden/state/v2.fingerprints");
+const GOLDEN: &str = include_str!("../../../../tests/golden/state/v3.fingerprints");
 
 fn named(name: &str) -> TableName {
     TableName { schema: "public".into(), name: name.into() }
@@ -21,7 +23,7 @@ fn table(name: &str) -> CatalogTable {
         type_oid: 16_390,
         labels: vec![(16_392, "new".to_owned())],
         version: "731".to_owned(),
-        properties: -5,
+
         has_fast_default: true,
         ..CatalogColumn::default()
     };
@@ -50,7 +52,7 @@ fn read(text: &str) -> Migrations {
     saved.push(KnownTable { custody: CaptureStatus::Captured, ..saved[0].clone() });
     let migrations = Migrations::take(&mut saved);
     assert_eq!(saved.len(), 1, "the entries of other kinds stay");
-    Migrations { promises_copies: true, ..migrations }
+    Migrations { promises_copies: true, may_remove_rows: true, ..migrations }
 }
 
 fn written(migrations: &Migrations) -> String {
@@ -66,7 +68,7 @@ fn advice(migrations: &Migrations) -> String {
 }
 
 #[test]
-fn the_entries_of_the_last_release_open_and_the_saved_form_is_frozen() {
+fn the_entries_of_release_0_5_open_and_the_saved_form_is_frozen() {
     let mut migrations = read(&written(&read(RELEASED)));
     assert!(advice(&migrations).contains("--truncate --table 'public.B b'`"));
     for (name, oid) in [("a", 16_400), ("B b", 16_410)] {
@@ -76,29 +78,67 @@ fn the_entries_of_the_last_release_open_and_the_saved_form_is_frozen() {
     migrations.observe(&named("a"), described(16_400, 0x77));
     migrations.observe(&named("new"), described(16_420, 0x78));
     migrations.request_repair(&named("B b")).unwrap();
+    migrations.doubt(|name| *name == named("B b"));
+    migrations.observe(&named("hidden"), described(16_430, 0x79));
+    migrations.follow_exclusions(|name| *name != named("hidden"));
     assert_eq!(written(&migrations), GOLDEN);
+    assert_eq!(read(GOLDEN).excluded, migrations.excluded);
+    migrations.entry(&named("B b"), false).unwrap().has_consent = false;
     assert_eq!(read(GOLDEN).tables, migrations.tables);
 }
 
 #[test]
-fn a_conversion_during_an_upgrade_is_found_although_the_settings_have_another_hash() {
+fn a_repair_of_the_previous_format_continues_at_either_step() {
+    let emptied = REPAIRING.replace(" 1 3 ", " 1 2 ");
+    for (saved, step) in [(REPAIRING, RepairStep::Truncate), (&emptied, RepairStep::Refill)] {
+        let mut migrations = read(&written(&read(saved)));
+        assert_eq!(migrations.tables.len(), 3);
+        assert_eq!(migrations.tables[&named("new")].first_xid, Some(740));
+        assert_eq!(migrations.tables[&named("a")].sent_key, Some(0x77));
+        for name in ["a", "B b"] {
+            assert_eq!(migrations.entry(&named(name), false).unwrap().compare(&table(name)), None);
+        }
+        assert_eq!(migrations.repair_steps(), BTreeMap::from([(&named("B b"), step)]));
+    }
+}
+
+#[test]
+fn a_saved_repair_sends_no_truncate_that_is_turned_off() {
+    let mut migrations = Migrations { may_remove_rows: false, ..read(REPAIRING) };
+    assert!(migrations.repair_steps().is_empty());
+    assert!(migrations.begin_truncates(Some(&named("B b"))).is_empty());
+    migrations.repair(16_410);
+    assert!(advice(&migrations).contains("<source> --table 'public.B b'`"));
+}
+
+#[test]
+fn a_rewrite_with_an_altered_key_column_is_resent_and_reported_in_every_format() {
     let mut converted = CatalogTable { files: 0xdef, ..table("a") };
-    let id = &mut converted.columns.as_mut().unwrap()[0];
-    (id.version, id.properties) = ("750".to_owned(), 9);
-    for (saved, expected) in [(RELEASED, Some(Staleness::Rows)), (GOLDEN, None)] {
-        assert_eq!(read(saved).entry(&named("a"), false).unwrap().compare(&converted), expected);
+    converted.columns.as_mut().unwrap()[0].version = "750".to_owned();
+    for saved in [RELEASED, REPAIRING, GOLDEN] {
+        let mut migrations = read(saved);
+        let watched = migrations.entry(&named("a"), false).unwrap();
+        assert_eq!(watched.compare(&converted), Some(Staleness::Values));
+        assert!(advice(&migrations).contains("--truncate --table public.a`"));
     }
 }
 
 #[test]
 fn stale_rows_need_a_truncate_that_follows_their_last_cause_and_then_a_snapshot() {
-    let (mut migrations, name) = (read(GOLDEN), named("B b"));
+    let mut migrations = read(GOLDEN);
+    let name = named("B b");
+    let ready = Some(&name);
     assert!(!migrations.repair(16_410), "a snapshot alone removes no rows");
-    assert_eq!(migrations.begin_truncates(), [named("B b")]);
-    migrations.handle_partitions_changed(&name);
-    assert!(migrations.finish_truncates().is_empty());
-    assert_eq!(migrations.begin_truncates(), [name]);
-    assert_eq!(migrations.finish_truncates(), [16_410]);
+    assert!(migrations.begin_truncates(None).is_empty(), "no rows would follow");
+    assert_eq!(migrations.begin_truncates(ready), [named("B b")]);
+    assert!(!migrations.confirm_truncate(&name, None), "the scan has ended");
+    migrations.begin_truncates(ready);
+    migrations.handle_partitions_changed(&name, Staleness::Rows);
+    assert!(!migrations.confirm_truncate(&name, ready), "the watermark precedes a cause");
+    migrations.begin_truncates(ready);
+    assert!(migrations.confirm_truncate(&name, ready));
+    migrations.finish_truncates();
+    assert_eq!(read(&written(&migrations)).repair_steps()[&name], RepairStep::Refill);
     assert!(advice(&migrations).contains("<source> --table 'public.B b'`"));
     assert!(migrations.repair(16_410));
     assert_eq!(migrations.problem(), None);

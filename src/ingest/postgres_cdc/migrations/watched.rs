@@ -2,17 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use super::fingerprint::{CatalogTable, Fingerprint};
+use super::fingerprint::{CatalogTable, Fingerprint, MigrationEffect};
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::TableName;
+use crate::ingest::postgres_cdc::snapshot::queue::RepairStep;
 
 /// Marks an entry among the saved tables of a capture, with an LSN that no WAL reaches.
 pub(super) const MARK: CaptureStatus = CaptureStatus::Succeeded(0xFFFF_FFF0 << 32);
-/// Stands for the key of rows that release 0.5.0 has sent.
+/// Stands for the key of rows that release 0.5.0 has sent, or that a repair is removing.
 const UNKNOWN_KEY: u32 = 1;
 /// The bits of the saved flags.
 const HAS_STALE_ROWS: u32 = 1;
 const IS_REQUESTED: u32 = 2;
+/// Older releases lack this bit and the following ones. They have saved another hash in the place
+/// of [`Fingerprint::key_definition`].
+const IS_VERSION_3: u32 = 4;
+const IS_IN_DOUBT: u32 = 8;
+const IS_EMPTIED: u32 = 16;
+const IS_EXCLUDED: u32 = 32;
 
 /// How the copies of a table differ from it, from the lesser to the greater fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,6 +28,13 @@ pub(crate) enum Staleness {
     Values,
     /// They may have rows that the table has not, so a TRUNCATE must precede the snapshot.
     Rows,
+}
+
+/// The progress of a TRUNCATE that follows the latest cause of staleness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TruncateStage {
+    AwaitsWatermark,
+    AwaitsAck,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,12 +50,20 @@ pub(super) struct WatchedTable {
     /// find a migration that ran after that row but before the table's first fingerprint.
     pub first_xid: Option<u32>,
     pub staleness: Option<Staleness>,
+    /// Whether the copies may need a TRUNCATE that the capture must not send unasked. This is only
+    /// reported, and does not prevent the repair of a `staleness`.
+    pub is_in_doubt: bool,
+    /// Whether a repair has emptied the copies, and has not sent all rows yet.
+    pub is_emptied: bool,
+    /// Whether the configuration has left the table out since rows of it were sent.
+    pub is_excluded: bool,
     /// Whether the copies are to be repaired. The fields after this one are not saved.
     pub is_requested: bool,
+    /// Whether an operator has requested the TRUNCATE.
+    pub has_consent: bool,
     /// The columns that rows were sent with since the table was last compared with the catalog.
     pub sent_columns: BTreeSet<String>,
-    /// Whether a TRUNCATE is under way that follows the latest cause of staleness.
-    pub is_truncating: bool,
+    pub truncate: Option<TruncateStage>,
     /// Whether the capture has found that it may not or cannot repair the copies by itself.
     pub needs_operator: bool,
     /// Whether a row has moved without its TOASTed values. That is never repaired unasked, because
@@ -55,8 +77,40 @@ impl WatchedTable {
     /// Records a new cause of staleness, and returns the table's OID.
     pub fn mark(&mut self, staleness: Staleness) -> u32 {
         self.staleness = self.staleness.max(Some(staleness));
-        self.is_truncating &= staleness != Staleness::Rows;
+        self.truncate.take_if(|_| staleness == Staleness::Rows);
         self.oid
+    }
+
+    /// Records that the copies may have rows that the table has not.
+    pub fn doubt(&mut self) {
+        self.is_in_doubt = true;
+        self.truncate.take_if(|stage| *stage == TruncateStage::AwaitsWatermark);
+    }
+
+    /// Replaces a TRUNCATE that no operator has requested by a report. The rows are still sent.
+    pub fn forgo_truncate(&mut self) {
+        if self.staleness == Some(Staleness::Rows) && !self.has_consent {
+            self.staleness = Some(Staleness::Values);
+            self.is_in_doubt = true;
+            if self.oid == 0 {
+                self.forget_staleness();
+            }
+        }
+    }
+
+    /// Whether a requested repair has yet to empty the copies.
+    pub fn awaits_truncate(&self) -> bool {
+        self.is_requested
+            && self.staleness == Some(Staleness::Rows)
+            && self.truncate != Some(TruncateStage::AwaitsAck)
+    }
+
+    pub fn repair_step(&self) -> Option<RepairStep> {
+        match self.oid {
+            0 => None,
+            _ if self.awaits_truncate() => Some(RepairStep::Truncate),
+            _ => self.is_emptied.then_some(RepairStep::Refill),
+        }
     }
 
     /// Gives the name to the table `oid`. Returns whether the copies have rows of another table.
@@ -88,8 +142,15 @@ impl WatchedTable {
         if self.first_xid.take().is_some_and(|xid| table.may_have_lost_keys_since(xid)) {
             return Some(Staleness::Rows);
         }
-        let staleness = before.and_then(|before| table.staleness_since(&before));
-        staleness.or((!unknown.is_empty() && !table.is_empty).then_some(Staleness::Values))
+        match before.and_then(|before| table.effect_since(&before)) {
+            Some(MigrationEffect::Keys) => Some(Staleness::Rows),
+            Some(MigrationEffect::ValuesAndPerhapsKeys) => {
+                self.doubt();
+                Some(Staleness::Values)
+            }
+            Some(MigrationEffect::Values) => Some(Staleness::Values),
+            None => (!unknown.is_empty() && !table.is_empty).then_some(Staleness::Values),
+        }
     }
 
     /// Whether the next catalog query must describe the table even if it seems unchanged.
@@ -97,18 +158,36 @@ impl WatchedTable {
         self.fingerprint.is_none() || self.first_xid.is_some() || !self.sent_columns.is_empty()
     }
 
-    /// Records that a TRUNCATE has emptied the copies, and returns the table's OID.
-    pub fn finish_truncate(&mut self) -> u32 {
-        (self.staleness, self.is_truncating) = (Some(Staleness::Values), false);
+    /// Records that the TRUNCATE is appended. The rows that follow it may have any key.
+    pub fn handle_truncate_appended(&mut self) {
+        self.truncate = Some(TruncateStage::AwaitsAck);
+        self.is_emptied = true;
+        self.is_in_doubt = false;
+        self.sent_key = self.sent_key.map(|_| UNKNOWN_KEY);
+    }
+
+    /// Records that the TRUNCATE is acked.
+    pub fn finish_truncate(&mut self) {
+        self.staleness = Some(Staleness::Values);
+        self.truncate = None;
         self.needs_operator = false;
-        self.sent_key.take_if(|_| self.oid == 0);
-        self.oid
+        self.has_consent = false;
+        if self.oid == 0 {
+            self.forget_staleness();
+        }
     }
 
     pub fn forget_staleness(&mut self) {
-        let WatchedTable { oid, fingerprint, sent_key, first_xid, .. } = *self;
+        let WatchedTable { oid, fingerprint, sent_key, first_xid, is_in_doubt, .. } = *self;
         let sent_key = sent_key.filter(|_| oid != 0);
-        *self = WatchedTable { oid, fingerprint, sent_key, first_xid, ..WatchedTable::default() };
+        *self = WatchedTable {
+            oid,
+            fingerprint,
+            sent_key,
+            first_xid,
+            is_in_doubt,
+            ..WatchedTable::default()
+        };
     }
 
     /// The saved entry. Its field `oid` is 0, so that an older release does not take it for a
@@ -116,7 +195,11 @@ impl WatchedTable {
     pub fn to_saved(&self, name: Option<&TableName>) -> KnownTable {
         let name = name.map(TableName::to_string).unwrap_or_default();
         let flags = (u32::from(self.staleness == Some(Staleness::Rows)) * HAS_STALE_ROWS)
-            | (u32::from(self.is_requested) * IS_REQUESTED);
+            | (u32::from(self.is_requested) * IS_REQUESTED)
+            | (u32::from(self.is_in_doubt) * IS_IN_DOUBT)
+            | (u32::from(self.is_emptied) * IS_EMPTIED)
+            | (u32::from(self.is_excluded) * IS_EXCLUDED)
+            | IS_VERSION_3;
         let numbers = self.fingerprint.unwrap_or_default().to_numbers().into_iter();
         let numbers = numbers.chain([self.sent_key.unwrap_or(0), flags]);
         KnownTable {
@@ -139,15 +222,22 @@ impl WatchedTable {
         let [fingerprint @ .., sent_key, flags] = numbers;
         let staleness =
             if flags & HAS_STALE_ROWS == 0 { Staleness::Values } else { Staleness::Rows };
+        let mut fingerprint = Fingerprint::from_numbers(fingerprint);
+        if flags & IS_VERSION_3 == 0 {
+            fingerprint.key_definition = 0;
+        }
         let table = WatchedTable {
             oid: entry.since as u32,
             // Release 0.5.0 has saved 0 or 1 here. No transaction has these ids.
             first_xid: Some((entry.since >> 32) as u32).filter(|xid| *xid > 1),
-            fingerprint: Some(Fingerprint::from_numbers(fingerprint))
-                .filter(|it| *it != Fingerprint::default()),
+            fingerprint: Some(fingerprint).filter(|it| *it != Fingerprint::default()),
             sent_key: Some(sent_key).filter(|key| *key != 0),
             staleness: Some(staleness).filter(|_| !entry.schema.is_empty()),
             is_requested: flags & IS_REQUESTED != 0,
+            is_in_doubt: flags & IS_IN_DOUBT != 0,
+            // An older release does not say whether a TRUNCATE has preceded the snapshot.
+            is_emptied: flags & IS_EMPTIED != 0 || flags == IS_REQUESTED,
+            is_excluded: flags & IS_EXCLUDED != 0,
             ..WatchedTable::default()
         };
         Some((TableName::parse(words.next().unwrap_or(&entry.schema)).ok(), table))

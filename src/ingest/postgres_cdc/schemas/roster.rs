@@ -33,6 +33,8 @@ struct RosterEntry {
 pub(crate) struct RosterChanges {
     /// The WAL in which a table that has returned was not captured, and why.
     pub gap: Option<(Lsn, Lsn, String)>,
+    /// The tables and schemas of that gap.
+    pub returned: Vec<TableName>,
     pub warnings: Vec<Finding>,
     pub must_save: bool,
 }
@@ -215,7 +217,13 @@ impl RosterComparison {
         let names: Vec<String> = self.returned.iter().map(|it| it.name.to_string()).collect();
         let why = format!("rows may have been written while {} was not captured", few(&names));
         let first = self.returned.iter().map(|entry| entry.verified).min();
-        RosterChanges { gap: first.map(|first| (first, wal_end, why)), warnings, must_save: false }
+        let returned = self.returned.iter().map(|it| it.name.clone()).collect();
+        RosterChanges {
+            gap: first.map(|first| (first, wal_end, why)),
+            returned,
+            warnings,
+            must_save: false,
+        }
     }
 }
 

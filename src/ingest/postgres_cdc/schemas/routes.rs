@@ -4,6 +4,7 @@
 
 use crate::config::{CapturePlan, TableName, Tables};
 use crate::fanout::producer::Producer;
+use crate::fanout::route::{BoundRoute, RouteError};
 use crate::ingest::postgres::relation::Relation;
 
 /// Such a table may be replaced by another of the same name, so a routing column that it lacks is
@@ -25,6 +26,28 @@ impl SchemaRoutes {
             fixed: routing.by_table.iter().map(|(table, _)| table.clone()).collect(),
             key_column: routing.partition_key_column.clone(),
         }
+    }
+
+    /// Computes a route that reaches all rows of a table, whose columns are unknown. In the schema
+    /// of a pattern, any table may have had the routing columns, because they are not remembered.
+    pub fn bind_without_columns(
+        &self,
+        producer: &mut Producer,
+        schema: &str,
+        name: &str,
+    ) -> Result<BoundRoute, RouteError> {
+        let known = producer.routed().find(|(table, _)| table.0 == schema && table.1 == name);
+        let mut names = known.map(|(_, columns)| columns).unwrap_or_default();
+        let may_be_forgotten = self.tables.has_schema(schema);
+        if may_be_forgotten {
+            names.extend_from_slice(&self.columns);
+        }
+        let columns: Vec<_> = names.iter().map(|it| (it.as_str(), false)).collect();
+        let route = producer.bind(schema, name, &columns);
+        if may_be_forgotten {
+            producer.forget_routing_columns(schema);
+        }
+        route
     }
 
     /// Called before the route of a relation is bound.

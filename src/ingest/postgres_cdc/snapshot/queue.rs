@@ -4,7 +4,7 @@
 //! only the rows whose batches are acknowledged. Only the second is saved, in the same checkpoint
 //! as the WAL position of those batches, so a restart skips no row (I1).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use hashbrown::{HashMap, HashSet};
@@ -24,6 +24,16 @@ pub const MANY_REREADS: usize = MAX_REREADS / 2;
 /// The rate is measured over one to two of these.
 const RATE_PERIOD: Duration = Duration::from_secs(5);
 
+/// What a repair that empties the consumers' copies needs of a snapshot, from the less to the more
+/// urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RepairStep {
+    /// The snapshot gets ready to send its first row, and then waits for the TRUNCATE.
+    Truncate,
+    /// The copies are incomplete until the snapshot has finished.
+    Refill,
+}
+
 /// The snapshot of one table.
 #[derive(Debug)]
 pub struct Entry {
@@ -40,6 +50,7 @@ pub struct Entry {
     /// Why the table cannot be read.
     pub obstacle: Option<Problem>,
     pub retry_at: Millis,
+    pub repair: Option<RepairStep>,
     pub estimate: Option<u64>,
     /// The acked rows at two earlier times.
     samples: Option<[(Millis, u64); 2]>,
@@ -49,7 +60,18 @@ impl Entry {
     fn new(id: u64, saved: TableSnapshot) -> Entry {
         let (cursor, sealed, retry_at) = (saved.cursor.clone(), VecDeque::new(), Millis(0));
         let (has_moved, obstacle, estimate, samples) = Default::default();
-        Entry { id, saved, cursor, has_moved, sealed, obstacle, retry_at, estimate, samples }
+        Entry {
+            id,
+            saved,
+            cursor,
+            has_moved,
+            sealed,
+            obstacle,
+            retry_at,
+            repair: None,
+            estimate,
+            samples,
+        }
     }
 
     pub fn table(&self) -> TableName {
@@ -93,6 +115,21 @@ impl Entry {
         self.saved.cursor = Cursor::default();
         self.samples = None;
         self.rewind();
+    }
+
+    /// Starts over under a new id, which ends the current scan.
+    fn start_over_as(&mut self, id: u64) {
+        self.start_over();
+        self.saved.key.clear();
+        self.id = id;
+    }
+
+    /// The step by which this snapshot precedes others. A blocked one interrupts them for another
+    /// attempt only if its copies are incomplete.
+    fn urgency(&self, now: Millis) -> Option<RepairStep> {
+        let step = self.repair.filter(|_| !self.cursor.is_done())?;
+        let is_due = self.obstacle.is_none() || step == RepairStep::Refill && self.retry_at <= now;
+        is_due.then_some(step)
     }
 
     /// Goes back to the acked batches.
@@ -302,9 +339,29 @@ impl Queue {
         Followed { has_changed, dropped, is_full }
     }
 
-    /// The first unfinished table that may be read now, or else when one may.
+    /// Takes the steps of the repairs. A snapshot starts over if a TRUNCATE is to precede it.
+    pub fn follow_repairs(&mut self, steps: &BTreeMap<&TableName, RepairStep>) {
+        for entry in self.entries.iter_mut().filter(|entry| entry.renews_copy()) {
+            let step = steps.get(&entry.table()).copied();
+            if step != entry.repair && step == Some(RepairStep::Truncate) {
+                self.next_id += 1;
+                entry.start_over_as(self.next_id);
+            }
+            entry.repair = step;
+        }
+    }
+
+    /// Whether a table that may be read now is more urgent than this one.
+    pub fn must_give_way(&self, id: u64, now: Millis) -> bool {
+        let own = self.entries.iter().find(|entry| entry.id == id).and_then(|entry| entry.repair);
+        self.entries.iter().any(|it| it.urgency(now) > own)
+    }
+
+    /// The first of the most urgent tables that may be read now, or else when one may.
     pub fn next(&self, now: Millis) -> Result<&Entry, Option<Millis>> {
-        let open = || self.entries.iter().filter(|entry| !entry.cursor.is_done());
+        let urgency = self.entries.iter().filter_map(|entry| entry.urgency(now)).max();
+        let open =
+            || self.entries.iter().filter(|it| !it.cursor.is_done() && it.urgency(now) == urgency);
         let due = || open().filter(|entry| entry.retry_at <= now);
         // Tables that are blocked must not take all the time from the others.
         let next = due().find(|entry| entry.obstacle.is_none());
@@ -360,9 +417,7 @@ impl Queue {
         if has_room {
             entry.advance().rereads.push(key.to_vec());
         } else {
-            entry.start_over();
-            entry.saved.key.clear();
-            entry.id = next_id;
+            entry.start_over_as(next_id);
         }
         has_room
     }
@@ -399,9 +454,7 @@ impl Queue {
             self.entries.iter_mut().filter(|it| oid != 0 && it.saved.oid == oid && it.renews_copy())
         {
             self.next_id += 1;
-            entry.start_over();
-            entry.saved.key.clear();
-            entry.id = self.next_id;
+            entry.start_over_as(self.next_id);
         }
     }
 

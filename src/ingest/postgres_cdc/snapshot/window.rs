@@ -153,6 +153,12 @@ impl Window {
         self.writers = writers;
     }
 
+    /// Records that a TRUNCATE has undone the delivered changes. They can no longer stand in for
+    /// rows, so no chunk may be read until it sees them.
+    pub fn handle_copies_emptied(&mut self) {
+        self.writers.extend(self.changed.values().map(|changed| changed.xid));
+    }
+
     /// Takes a newer snapshot.
     pub fn set_visibility(&mut self, visibility: Visibility) {
         self.changed.retain(|_, changed| !visibility.sees(changed.xid));

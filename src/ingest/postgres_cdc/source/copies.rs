@@ -7,13 +7,17 @@
 
 use std::sync::Arc;
 
+use super::QueryResult;
+use super::sessions::{CaptureQueryPurpose, CaptureSession};
 use super::snapshots::TableSnapshots;
 use crate::batch::KnownTable;
-use crate::config::{CapturePlan, EnvelopePlan, TableName};
+use crate::config::{CaptureOptions, CapturePlan, EnvelopePlan, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::finding::Finding;
-use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows};
-use crate::ingest::postgres_cdc::partitions::TablePartitions;
+use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows, Staleness};
+use crate::ingest::postgres_cdc::partitions::{
+    MAX_PARTITIONS, PartitionChange, PartitionEvent, RewriteVerdict, TablePartitions,
+};
 use crate::ingest::source::BatchId;
 use crate::pg_wire::query::Rows;
 use crate::status::problem::Problem;
@@ -27,13 +31,31 @@ pub(super) struct TableCopies {
     /// or the latest query has left something open.
     pub needs_query: bool,
     has_warned_of_limit: bool,
+    /// `on_partition_removed = "keep_rows"`.
+    keeps_removed_partitions: bool,
 }
 
 impl TableCopies {
     /// Takes its entries out of the saved tables.
     pub fn take(plan: Arc<CapturePlan>, saved: &mut Vec<KnownTable>) -> TableCopies {
         let (migrations, partitions) = (Migrations::take(saved), TablePartitions::take(saved));
-        TableCopies { plan, migrations, partitions, needs_query: false, has_warned_of_limit: false }
+        TableCopies {
+            plan,
+            migrations,
+            partitions,
+            needs_query: false,
+            has_warned_of_limit: false,
+            keeps_removed_partitions: false,
+        }
+    }
+
+    pub fn use_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
+        let operations = self.plan.operations;
+        self.migrations.may_remove_rows = operations.delete && operations.truncate;
+        self.migrations.promises_copies = options.has_initial_snapshot && has_row_headers;
+        self.migrations.max_repair_bytes = options.max_repair_bytes;
+        self.keeps_removed_partitions = options.keeps_removed_partitions;
+        self.partitions.follows_rows = self.are_promised();
     }
 
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
@@ -79,11 +101,15 @@ impl TableCopies {
         rows: &[Rows],
         snapshots: &mut TableSnapshots,
     ) -> Result<(), Finding> {
-        let newest_oid = self.migrations.newest_oid().filter(|_| self.are_promised());
-        let changes = self.partitions.review(rows, &self.plan.tables, newest_oid)?;
-        for (root, warning) in changes.iter().flatten() {
-            cx.warn(format!("{}: {warning}", warning.code));
-            root.iter().for_each(|root| self.migrations.handle_partitions_changed(root));
+        let review = self.partitions.review(rows, &self.plan.tables)?;
+        for change in &review.changes {
+            self.handle_partition_change(cx, change, snapshots);
+        }
+        if review.has_become_full {
+            cx.warn(format!(
+                "partition_limit: only {MAX_PARTITIONS} partitions are watched; divide the tables \
+                 among sources"
+            ));
         }
         let watch =
             |table: &TableName| snapshots.watches(table).then(|| snapshots.column_filter(table));
@@ -104,12 +130,96 @@ impl TableCopies {
                 "only {MAX_WATCHED} tables are watched for migrations; divide them among sources"
             ));
         }
-        if outcome.must_save || changes.is_some() {
+        if outcome.must_save || review.must_save {
             cx.request(if self.are_promised() { Action::SaveBeforeSending } else { Action::Save });
         }
         snapshots.truncates.may_be_due = true;
         self.needs_query |= outcome.is_partial;
         Ok(())
+    }
+
+    fn handle_partition_change(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        change: &PartitionChange,
+        snapshots: &mut TableSnapshots,
+    ) {
+        let staleness = match change.event {
+            PartitionEvent::Removed | PartitionEvent::PerhapsRemoved
+                if self.keeps_removed_partitions =>
+            {
+                return cx.info(format!("{change}; consumers keep their rows"));
+            }
+            PartitionEvent::Attached => Some(Staleness::Values),
+            PartitionEvent::Removed | PartitionEvent::Truncated => Some(Staleness::Rows),
+            PartitionEvent::PerhapsRemoved | PartitionEvent::PerhapsTruncated => None,
+        };
+        if !self.are_promised() {
+            return cx.warn(format!("{change}; a consumer's copy of the table may need a repair"));
+        }
+        cx.warn(change.to_string());
+        let Some(staleness) = staleness else {
+            return self.migrations.doubt(|table| *table == change.root);
+        };
+        if let Some(oid) = self.migrations.handle_partitions_changed(&change.root, staleness) {
+            snapshots.queue.start_over_after_migration(oid);
+        }
+    }
+
+    /// Finds out whether the table partitions that have got new files have kept their rows.
+    pub fn examine_partitions(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: &mut CaptureSession,
+        snapshots: &mut TableSnapshots,
+    ) {
+        while let Some((oid, verdict)) = self.partitions.examine(snapshots.reached()) {
+            match verdict {
+                RewriteVerdict::Known(event) => self.conclude_rewrite(cx, oid, event, snapshots),
+                RewriteVerdict::DependsOn(sql) => {
+                    return query.query_once(cx, CaptureQueryPurpose::Survivor(oid), sql);
+                }
+            }
+        }
+    }
+
+    /// Takes the answer to the query of [`TableCopies::examine_partitions`].
+    pub fn handle_survivor(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        oid: u32,
+        answer: &QueryResult,
+        snapshots: &mut TableSnapshots,
+    ) {
+        let event = match answer {
+            // The partition is locked, or has lost its name.
+            Err(error) if matches!(error.code.as_str(), "55P03" | "42P01") => {
+                return self.partitions.postpone(oid);
+            }
+            Ok(results) if results.iter().any(|result| !result.rows.is_empty()) => None,
+            _ => Some(PartitionEvent::PerhapsTruncated),
+        };
+        self.conclude_rewrite(cx, oid, event, snapshots);
+    }
+
+    fn conclude_rewrite(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        oid: u32,
+        event: Option<PartitionEvent>,
+        snapshots: &mut TableSnapshots,
+    ) {
+        if let Some(change) = self.partitions.conclude(oid, event) {
+            self.handle_partition_change(cx, &change, snapshots);
+        }
+        self.needs_query |= !self.partitions.has_rewrites();
+        cx.actions.extend([Action::Save, Action::Wake(cx.now.mono)]);
+    }
+
+    /// Reports the tables of which consumers may have missed changes.
+    pub fn handle_gap(&mut self, is_affected: impl Fn(&TableName) -> bool) {
+        self.migrations.doubt(is_affected);
+        self.needs_query |= self.are_promised();
     }
 
     /// Takes what a message has shown. The next catalog query acts on it.
@@ -125,11 +235,11 @@ impl TableCopies {
         }
         match sent {
             _ if !self.are_promised() => {}
-            SentRows::Announced { oid, place } => {
-                self.partitions.handle_described(oid, table, place)
+            SentRows::Announced { oid, xid, place } => {
+                self.partitions.handle_described(oid, table, xid, place)
             }
-            SentRows::Scanned { oid, root } => {
-                if self.partitions.remember(oid, table, root) {
+            SentRows::Scanned { oid, root, file } => {
+                if self.partitions.handle_scanned(oid, table, root, file) {
                     cx.request(Action::SaveBeforeSending);
                 }
             }
@@ -140,6 +250,7 @@ impl TableCopies {
             SentRows::Incomplete | SentRows::Described { .. } => {
                 let before = self.migrations.saved_entry(table);
                 if let Some(oid) = self.migrations.observe(table, sent) {
+                    snapshots.truncates.may_be_due = true;
                     snapshots.queue.start_over_after_migration(oid);
                 }
                 if self.migrations.saved_entry(table) != before {
@@ -159,14 +270,27 @@ impl TableCopies {
     ) -> Result<(), String> {
         let is_dismissal =
             request.condition.as_ref().is_some_and(|it| it.eq_ignore_ascii_case("false"));
+        if request.truncates && !self.plan.operations.truncate {
+            return Err("capture_operations lacks TRUNCATE, so none is sent; add it if the \
+                        consumers understand it, or empty their copies yourself and repeat the \
+                        request without --truncate"
+                .to_owned());
+        }
         if request.truncates {
             self.migrations.request_repair(&request.table)?;
             cx.request(Action::SaveBeforeSending);
         } else if is_dismissal && self.migrations.dismiss(&request.table) {
-            snapshots.truncates.interrupt();
+            cx.request(Action::Save);
         } else {
-            return snapshots.request(cx, request);
+            // Where no rows may be removed, a whole snapshot is all that an operator can ask for.
+            let ends_doubt = request.condition.is_none() && !self.migrations.may_remove_rows;
+            let table = request.table.clone();
+            snapshots.request(cx, request)?;
+            if ends_doubt {
+                self.migrations.end_doubt(&table);
+            }
         }
+        snapshots.truncates.may_be_due = true;
         self.needs_query = true;
         Ok(())
     }
@@ -174,9 +298,7 @@ impl TableCopies {
     /// Takes the steps of repairs that the batches `below` this one have completed.
     pub fn acked(&mut self, below: BatchId, snapshots: &mut TableSnapshots) {
         if snapshots.truncates.acked(below) {
-            for oid in self.migrations.finish_truncates() {
-                snapshots.queue.start_over_after_migration(oid);
-            }
+            self.migrations.finish_truncates();
             self.needs_query = true;
         }
         for oid in snapshots.queue.acked(below) {

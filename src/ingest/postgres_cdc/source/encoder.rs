@@ -343,11 +343,12 @@ impl RowEncoder {
         // The envelope reuses its headers while transaction and version stay the same. These
         // messages share their transaction, so each table needs a version of its own.
         let relation = &Relation { version: ordinal as u32, ..relation.clone() };
-        let routed = batch.producer().routed().find(|(it, _)| (&it.0, &it.1) == (schema, name));
-        let routing_columns = routed.map(|(_, columns)| columns).unwrap_or_default();
-        let columns: Vec<_> = routing_columns.iter().map(|it| (it.as_str(), false)).collect();
-        let route = batch
-            .bind_table_route(schema, name, &columns)
+        // Computing their routes again makes the rows that follow report their key.
+        self.routes_by_relation_version.clear();
+        self.current_route = None;
+        let route = self
+            .schema_routes
+            .bind_without_columns(batch.producer(), schema, name)
             .map_err(|error| unroutable(schema, name, &error))?;
         let (row, labels) = (
             Row { relation, op: Op::Truncate, new: None, old: None, tx, ordinal },

@@ -189,9 +189,7 @@ impl PostgresCdc {
     pub fn use_slot_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
         self.capture_stream.saved_slot_state.is_failover_slot = options.failover;
         self.capture_stream.saved_slot_state.group_lease_duration = options.lease;
-        let migrations = &mut self.capture_stream.saved_slot_state.copies.migrations;
-        migrations.promises_copies = options.has_initial_snapshot && has_row_headers;
-        migrations.max_repair_bytes = options.max_repair_bytes;
+        self.capture_stream.saved_slot_state.copies.use_options(options, has_row_headers);
     }
 
     /// Restores the table snapshots that were queued or in progress at the last save.
@@ -516,6 +514,12 @@ impl PostgresCdc {
                 let CaptureStream { snapshots, saved_slot_state: slot, .. } =
                     &mut self.capture_stream;
                 snapshots.truncates.handle_watermark(cx, answer, &mut slot.copies.migrations);
+                Ok(())
+            }
+            CaptureQueryPurpose::Survivor(oid) => {
+                let CaptureStream { snapshots, saved_slot_state: slot, .. } =
+                    &mut self.capture_stream;
+                slot.copies.handle_survivor(cx, oid, &answer, snapshots);
                 Ok(())
             }
             CaptureQueryPurpose::CommitLog => {

@@ -106,9 +106,11 @@ impl CaptureStream {
         for oid in described.into_iter().chain(self.snapshots.begun.take()) {
             self.table_definition_check.handle_described(oid);
         }
-        let relation = described.and_then(|oid| stream.relations_and_xid().0.get(oid));
-        if let Some((relation, place)) = relation.zip(place) {
-            self.encoder.note_sent_rows(relation, SentRows::Announced { oid: relation.oid, place });
+        if let Some((oid, place)) = described.zip(place)
+            && let (relations, Some(xid)) = stream.relations_and_xid()
+            && let Some(relation) = relations.get(oid)
+        {
+            self.encoder.note_sent_rows(relation, SentRows::Announced { oid, xid, place });
         }
     }
 
@@ -122,7 +124,9 @@ impl CaptureStream {
                 return Ok(Polled::More);
             }
             if self.can_truncate(cx) {
-                self.snapshots.truncates.append(cx, &mut self.encoder)?;
+                self.handle_sent_rows(cx);
+                let migrations = &mut self.saved_slot_state.copies.migrations;
+                self.snapshots.append_truncate(cx, &mut self.encoder, migrations)?;
                 continue;
             }
             self.handle_described_tables();
@@ -296,8 +300,9 @@ impl CaptureStream {
         if self.encoder.abandoned_commit_lsn.is_some() {
             return Ok(());
         }
-        let migrations = &mut self.saved_slot_state.copies.migrations;
-        self.snapshots.truncates.handle_timeout(cx, query, migrations);
+        let copies = &mut self.saved_slot_state.copies;
+        copies.examine_partitions(cx, query, &mut self.snapshots);
+        self.snapshots.continue_repairs(cx, query, &mut copies.migrations);
         self.snapshots.handle_timeout(cx, query)
     }
 
@@ -378,6 +383,7 @@ impl CaptureStream {
         // Add the gap to the checkpoint without counting it as a loss, because the feed counts the
         // loss when it answers the operator's command.
         self.saved_slot_state.add_gap_to_checkpoint(cx, first, end, why);
+        self.saved_slot_state.copies.handle_gap(|_| true);
         cx.request(Action::Abandoned(Ok(format!(
             "abandoned the unacked rows from {first} to {end}"
         ))));

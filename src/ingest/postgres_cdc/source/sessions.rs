@@ -45,6 +45,8 @@ pub(super) enum CaptureQueryPurpose {
     Watermark(u32),
     /// Writes the watermark that the TRUNCATE of a repair waits for.
     TruncateWatermark,
+    /// Looks for a row that has outlasted the former file of the table partition with this OID.
+    Survivor(u32),
 }
 
 /// A connection to Postgres, with the purposes of its outstanding queries.

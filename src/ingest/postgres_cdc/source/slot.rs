@@ -283,6 +283,7 @@ impl SavedReplicationSlot {
     /// forgotten position. If that position is unknown, a slot that exists is taken to have them.
     fn record_gap_of_reset(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) {
         let start = done.start_at;
+        let is_other_cluster = self.forgotten_system_id().is_some_and(|id| id != done.system_id);
         let (first, why) = match self.forgotten_position.take() {
             Some(ForgottenPosition::Slot { system_id, end_lsn, .. }) => {
                 let why = if system_id != done.system_id {
@@ -303,6 +304,8 @@ impl SavedReplicationSlot {
             }
             _ => return,
         };
+        // A move to another cluster is planned, and its steps stop the application first.
+        self.copies.migrations.follows_gap = !is_other_cluster;
         let first = first.min(Lsn(start.0.saturating_sub(1)));
         self.record_gap_and_count_loss(cx, first, start, why.to_owned());
     }
@@ -320,6 +323,7 @@ impl SavedReplicationSlot {
             last = last.max(Lsn(earlier.last));
         }
         self.record_gap_and_count_loss(cx, first, last, gap.why.clone());
+        self.copies.handle_gap(|_| true);
     }
 
     /// Stops tracking the tables that have left the publication, if the operator accepts their
@@ -379,6 +383,9 @@ impl SavedReplicationSlot {
         let changes = self.tables_by_schema.review(&inventory, &self.plan.tables, position);
         changes.warnings.iter().for_each(|warning| cx.warn(format!("{}: {warning}", warning.code)));
         if let Some((first, last, why)) = changes.gap {
+            self.copies.handle_gap(|table| {
+                changes.returned.iter().any(|it| it.covers(&table.schema, &table.name))
+            });
             self.record_gap_and_count_loss(cx, first, last, why);
         }
         // Forget dropped tables only when the acked position has reached the end that the WAL had
@@ -462,6 +469,9 @@ impl SavedReplicationSlot {
         });
         cx.request(Action::ReportProblem(self.condition(unpublished)));
         if let Some((first, last, why)) = review.gap {
+            self.copies.handle_gap(|table| {
+                review.returned.iter().any(|it| it.covers(&table.schema, &table.name))
+            });
             self.record_gap_and_count_loss(cx, first, last, why);
         }
         if review.has_changed {
@@ -543,6 +553,7 @@ impl SavedReplicationSlot {
                 progress.unacked_messages_beyond(end)
             );
             self.discard_unacked_batches(cx, progress);
+            self.copies.handle_gap(|_| true);
             cx.request(Action::CountError(text.clone()));
             cx.warn(text);
         }

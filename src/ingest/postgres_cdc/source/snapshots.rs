@@ -25,6 +25,7 @@ use crate::ingest::pg_session;
 use crate::ingest::postgres::row::{Item, Row};
 use crate::ingest::postgres_cdc::SetupDone;
 use crate::ingest::postgres_cdc::columns::guard::TableColumns;
+use crate::ingest::postgres_cdc::migrations::Migrations;
 use crate::ingest::postgres_cdc::partitions::read_scanned;
 use crate::ingest::postgres_cdc::snapshot::queue::Queue;
 use crate::ingest::postgres_cdc::snapshot::window::{Change, is_partial};
@@ -135,6 +136,7 @@ impl TableSnapshots {
             return Err(format!("{table} is not captured; expected a table that `tables` names"));
         }
         self.queue.request(request)?;
+        self.truncates.may_be_due = true;
         cx.request(Action::Save);
         Ok(())
     }
@@ -201,6 +203,48 @@ impl TableSnapshots {
         self.truncates.is_ready(self.reached)
     }
 
+    /// The stream has delivered every transaction that committed before this LSN.
+    pub fn reached(&self) -> Lsn {
+        self.reached
+    }
+
+    /// The table whose rows would follow a TRUNCATE at once.
+    fn table_awaiting_truncate(&mut self) -> Option<TableName> {
+        let scan = self.scan.as_ref().filter(|scan| scan.awaits_truncate)?;
+        Some(self.queue.get(scan.id)?.table())
+    }
+
+    /// Tells the queue what the repairs need, and begins the TRUNCATEs that are due.
+    pub fn continue_repairs(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        query: &mut CaptureSession,
+        migrations: &mut Migrations,
+    ) {
+        if !self.truncates.needs_look(query) {
+            return;
+        }
+        if self.truncates.is_idle() {
+            migrations.rewind_truncates();
+        }
+        self.queue.follow_repairs(&migrations.repair_steps());
+        let ready = self.table_awaiting_truncate();
+        self.truncates.begin(cx, query, migrations, ready.as_ref());
+    }
+
+    /// Appends the next TRUNCATE whose watermark the stream has reached.
+    #[cold]
+    pub fn append_truncate(
+        &mut self,
+        cx: &mut SourceCtx<'_>,
+        encoder: &mut RowEncoder,
+        migrations: &mut Migrations,
+    ) -> CaptureResult {
+        let ready = self.table_awaiting_truncate();
+        self.truncates
+            .append(cx, encoder, |table| migrations.confirm_truncate(table, ready.as_ref()))
+    }
+
     /// The query for the captured tables, if any snapshot depends on it.
     pub fn tables_sql(&self) -> Option<String> {
         self.queue.wants_tables().then(|| catalog::tables_sql(publication(&self.plan)))
@@ -224,6 +268,7 @@ impl TableSnapshots {
             ));
         }
         if followed.has_changed {
+            self.truncates.may_be_due = true;
             cx.request(Action::Save);
         }
     }
@@ -340,6 +385,7 @@ impl TableSnapshots {
                     });
                     if purpose == SnapshotQuery::Begin {
                         self.begun = self.scan.as_deref().and_then(SnapshotScan::oid);
+                        self.truncates.may_be_due |= self.table_awaiting_truncate().is_some();
                     }
                 }
             },
@@ -371,6 +417,9 @@ impl TableSnapshots {
         std::mem::take(&mut self.warnings).into_iter().for_each(|text| cx.warn(text));
         if std::mem::take(&mut self.had_credit) {
             cx.request(Action::Wake(cx.now.mono));
+        }
+        if self.scan.as_ref().is_some_and(|scan| self.queue.must_give_way(scan.id, cx.now.mono)) {
+            self.end_scan(cx);
         }
         self.with_scan(cx, query, SnapshotScan::handle_timeout);
         let Some((version, is_binary)) = self.stream.filter(|_| self.scan.is_none()) else {

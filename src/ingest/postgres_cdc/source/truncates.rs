@@ -3,6 +3,8 @@
 //! The message must follow every change that made the copies stale. A watermark is therefore
 //! written first, and the message is appended once the replication stream has passed it. Nothing
 //! here is saved: until the message is acked, [`Migrations`] asks for it again.
+//!
+//! A table that still exists is truncated only while its snapshot is ready to send the rows.
 
 use super::QueryResult;
 use super::encoder::RowEncoder;
@@ -34,7 +36,7 @@ pub(super) struct Truncates {
     stage: Stage,
     /// The tables whose message is not appended yet.
     tables: Vec<TableName>,
-    /// Whether a repair may have been requested since the last look, or was interrupted.
+    /// Whether a repair may have made a step since the last look, or was interrupted.
     pub may_be_due: bool,
 }
 
@@ -44,20 +46,39 @@ impl Truncates {
         *self = Truncates { may_be_due: true, ..Truncates::default() };
     }
 
+    /// Whether the repairs should be looked at now. A look that may have to write a watermark waits
+    /// until the session is free.
+    pub fn needs_look(&self, query: &CaptureSession) -> bool {
+        self.may_be_due && (self.has_watermark() || query.is_up() && query.outstanding().is_none())
+    }
+
+    fn has_watermark(&self) -> bool {
+        !matches!(self.stage, Stage::Idle | Stage::Asking)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.stage == Stage::Idle
+    }
+
     /// Writes a watermark if a TRUNCATE is due, or if the session that was writing one has ended.
-    pub fn handle_timeout(
+    /// The snapshot of the table `ready` could send its rows now.
+    pub fn begin(
         &mut self,
         cx: &mut SourceCtx<'_>,
         query: &mut CaptureSession,
         migrations: &mut Migrations,
+        ready: Option<&TableName>,
     ) {
-        let is_due = self.stage == Stage::Idle && self.may_be_due || self.stage == Stage::Asking;
-        if is_due && query.is_up() && query.outstanding().is_none() {
-            *self = Truncates { tables: migrations.begin_truncates(), ..Truncates::default() };
-            if !self.tables.is_empty() {
-                self.stage = Stage::Asking;
-                query.query(cx, CaptureQueryPurpose::TruncateWatermark, sql::watermark());
-            }
+        if self.has_watermark() {
+            // The ack of the current messages brings the next look.
+            self.may_be_due = false;
+            return;
+        }
+        *self = Truncates { tables: migrations.begin_truncates(ready), ..Truncates::default() };
+        if !self.tables.is_empty() {
+            self.stage = Stage::Asking;
+            self.may_be_due = true;
+            query.query(cx, CaptureQueryPurpose::TruncateWatermark, sql::watermark());
         }
     }
 
@@ -86,13 +107,17 @@ impl Truncates {
         matches!(self.stage, Stage::Waiting(watermark) if watermark <= reached)
     }
 
-    /// Appends the message of the next table.
+    /// Appends the message of the next table, if it `is_still_due`.
     pub fn append(
         &mut self,
         cx: &mut SourceCtx<'_>,
         encoder: &mut RowEncoder,
+        is_still_due: impl FnOnce(&TableName) -> bool,
     ) -> Result<(), SourceError> {
-        if let (Stage::Waiting(final_lsn), Some(table)) = (self.stage, self.tables.pop()) {
+        self.may_be_due = true;
+        if let (Stage::Waiting(final_lsn), Some(table)) = (self.stage, self.tables.pop())
+            && is_still_due(&table)
+        {
             let tx = TxHead { xid: 0, final_lsn, commit_time_us: cx.now.wall.0.cast_signed() };
             let ordinal = self.tables.len() as u64 | ORDINAL_FLAG;
             encoder.append_truncate_for_repair(&mut cx.batch, &table, tx, ordinal)?;
@@ -119,6 +144,7 @@ impl Truncates {
         let is_done = matches!(self.stage, Stage::Sealed(batch) if batch < below);
         if is_done {
             self.stage = Stage::Idle;
+            self.may_be_due = true;
         }
         is_done
     }

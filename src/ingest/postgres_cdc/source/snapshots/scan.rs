@@ -9,6 +9,9 @@
 //! The step `writers` lists the open transactions that may have written to the table before the
 //! recording began. No chunk is read until they are visible, because the window lacks their
 //! changes.
+//!
+//! If a repair must empty the consumers' copies, the scan stops where it would read its first
+//! chunk, until the TRUNCATE is appended. The copies thus stay while the table cannot be read.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::setup::facts::{Record, records};
 use crate::ingest::postgres_cdc::snapshot::catalog::{self, SnapshotLayout};
-use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS, REREAD_KEYS};
+use crate::ingest::postgres_cdc::snapshot::queue::{Entry, MANY_REREADS, REREAD_KEYS, RepairStep};
 use crate::ingest::postgres_cdc::snapshot::sql::{self, Range};
 use crate::ingest::postgres_cdc::snapshot::window::{Change, Window};
 use crate::ingest::postgres_cdc::source::encoder::RowEncoder;
@@ -138,6 +141,8 @@ pub(super) struct SnapshotScan {
     begin_at: Option<Millis>,
     /// Since when chunks have been repeated.
     repeating_since: Option<Millis>,
+    /// Whether only the TRUNCATE of a repair keeps the scan from reading its first chunk.
+    pub awaits_truncate: bool,
 }
 
 /// The only row of the last statement.
@@ -161,6 +166,7 @@ impl SnapshotScan {
             has_reread: false,
             begin_at: None,
             repeating_since: None,
+            awaits_truncate: false,
         }
     }
 
@@ -265,6 +271,13 @@ impl SnapshotScan {
         if !query.is_up() {
             return Err(ScanEnd::Cut);
         }
+        if entry.repair == Some(RepairStep::Truncate) {
+            session.query(cx, SnapshotQuery::End, "COMMIT".to_owned());
+            entry.obstacle = None;
+            self.repeating_since = None;
+            self.awaits_truncate = true;
+            return Ok(());
+        }
         *chunks = chunks.wrapping_add(1);
         query.query(cx, CaptureQueryPurpose::Watermark(*chunks), sql::watermark());
         let cursor = entry.cursor();
@@ -301,7 +314,8 @@ impl SnapshotScan {
     }
 
     /// Delays the next chunk, the more the longer chunks have been repeated. If that lasts, the
-    /// table is blocked with the cause `why`, and gives way to any other.
+    /// table is blocked with the cause `why`, and gives way to any other unless its copies are
+    /// incomplete.
     fn repeat(
         &mut self,
         cx: &mut SourceCtx<'_>,
@@ -314,7 +328,7 @@ impl SnapshotScan {
         if waited < REPEAT_PATIENCE {
             return Ok(());
         }
-        if has_rival {
+        if has_rival && entry.repair != Some(RepairStep::Refill) {
             return Err(ScanEnd::Refused(blocked(why)));
         }
         report(cx, entry, blocked(why));
@@ -376,6 +390,11 @@ impl SnapshotScan {
         }
         if let Some(chunk) = &self.chunk {
             cx.actions.extend(chunk.deadline(now)?.map(Action::Wake));
+        }
+        if self.awaits_truncate && links.entry.repair != Some(RepairStep::Truncate) {
+            self.awaits_truncate = false;
+            self.window.handle_copies_emptied();
+            self.begin_at = Some(now);
         }
         if self.begin_at.take_if(|at| *at <= now).is_some() {
             self.begin(cx, &mut links);
