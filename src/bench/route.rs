@@ -218,7 +218,10 @@ fn plan(destinations: u32) -> Result<Arc<CapturePlan>, BenchError> {
     );
     let plan = Config::parse(&text, "bench", &SystemSecrets);
     let plan = plan.map_err(|error| BenchError::Refused(error.to_string()))?;
-    plan.captures().next().cloned().ok_or_else(|| BenchError::Refused("no capture".to_owned()))
+    plan.routed
+        .first()
+        .and_then(CapturePlan::of)
+        .ok_or_else(|| BenchError::Refused("no capture".to_owned()))
 }
 
 #[cfg(test)]

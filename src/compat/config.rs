@@ -66,7 +66,7 @@ fn read(doc: &Document<'_>) -> Result<Plan, ConfigErrors> {
     let table = config::parse_toml(doc)?;
     let root = doc.root(&table);
     let config = limits::apply(doc, &root, config::read(doc))?;
-    let captures = config.routed.iter().filter_map(capture).collect();
+    let captures = config.routed.iter().filter_map(CapturePlan::of).collect();
     let Config { daemon, admin, clusters, mut mirrors, warnings, .. } = config;
     // A `MirrorPlan` cannot say "auto", and keeps the size that it was released with.
     for mirror in &mut mirrors {
@@ -107,7 +107,7 @@ impl From<&Plan> for Config {
 
 pub(super) fn routed(capture: Arc<CapturePlan>) -> RoutedPlan {
     let delivery = DeliveryPlan::of(&capture);
-    let source = SourcePlan::PostgresCdc(capture, Arc::default());
+    let source = SourcePlan::PostgresCdc(capture.to_settings(), Arc::default());
     RoutedPlan { kind: "postgres_cdc", delivery, source }
 }
 
@@ -147,15 +147,6 @@ impl DeliveryPlan {
             on_corrupt_state: capture.on_corrupt_state,
         })
     }
-}
-
-/// The capture of a routed source, with those of its tests that a [`RouteTest`] can hold.
-fn capture(source: &RoutedPlan) -> Option<Arc<CapturePlan>> {
-    let tests = source.delivery.tests.iter().cloned().filter_map(|test| {
-        let Assertion { path, line, sample: Sample { table, row, key, .. }, expect, .. } = test;
-        Some(RouteTest { path, line, table: table?, row: row?, key, expect })
-    });
-    Some(Arc::new(CapturePlan { tests: tests.collect(), ..CapturePlan::clone(source.capture()?) }))
 }
 
 impl From<RouteTest> for Assertion {

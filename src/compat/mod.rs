@@ -9,6 +9,8 @@
 //! re-exports in `config` stay visible, because they are the public way to read a configuration.
 
 mod admin;
+mod capture;
+mod capture_plan;
 mod cli;
 mod commands;
 mod config;

@@ -29,6 +29,7 @@ pub mod cli_state { pub use crate::compat::commands::{StateCommand, run_state as
 pub mod cli_statedir { pub use crate::compat::state::read_files; }
 pub mod config { pub use crate::compat::config::{load, load_without_credentials, parse,
     parse_without_credentials}; }
+pub mod config_capture_plan { pub use crate::compat::capture_plan::{CapturePlan, Tables}; }
 pub mod config_plan { pub use crate::compat::config::Plan; }
 pub mod fanout_dispatch { pub use crate::fanout::dispatch::SendLimits as Most; }
 pub mod fanout_ensure { pub use crate::fanout::ensure::TopicSpec as Recipe; }
@@ -42,7 +43,10 @@ pub mod fanout {
 }
 pub mod fanout_partition { pub use crate::fanout::partition::PartitionRequest as Wish; }
 pub mod ingest_iggy { pub use crate::ingest::iggy::PollRequest as Ask; }
+pub mod ingest_postgres_cdc_lineage { pub use crate::compat::capture::{meet, review}; }
+pub mod ingest_postgres_cdc_stream { pub use crate::compat::capture::StreamOptions; }
 pub mod ingest_postgres_cdc_setup {
+    pub use crate::compat::capture::{Names, SetupOptions};
     pub use crate::ingest::postgres_cdc::setup::{QueryRequest as Ask, StreamFailure as Trouble};
 }
 pub mod ingest_postgres_cdc {

@@ -33,7 +33,7 @@ pub fn explain(
 ) -> Result<Explanation, String> {
     let (table, row) = (Some(table.clone()), Some(row.to_owned()));
     let sample = Sample { table, row, key: key.to_vec(), ..Sample::default() };
-    explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(plan)), &sample)
+    explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(&plan.to_settings())), &sample)
         .map(|mut messages| messages.swap_remove(0).0)
 }
 
@@ -91,7 +91,7 @@ impl From<CaptureSpec> for RoutedFeedSpec {
             id,
             plan: DeliveryPlan::of(&plan),
             saved_delivery_state: saved.clone().map(|saved| RoutedState::from(saved).delivery),
-            source: Box::new(PostgresCdc::new(id, plan, saved, accept_gap)),
+            source: Box::new(PostgresCdc::new(id, plan.to_settings(), saved, accept_gap)),
             entries_of_earlier_configs: carried.into_iter().map(RoutedState::from).collect(),
             state_file_generation: generation,
         }

@@ -1,6 +1,5 @@
 //! Reads the further options of a Postgres capture, such as the initial snapshot and failover
-//! slots. They are separate from `CapturePlan` because that is a released type and cannot get new
-//! fields.
+//! slots.
 
 use super::TableName;
 use super::postgres::{PostgresPlan, TargetSession};

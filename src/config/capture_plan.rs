@@ -3,25 +3,18 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
 use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
 use super::selection::NamePattern;
 use crate::batch::SourceKey;
+pub use crate::compat::paths::config_capture_plan::*;
 
-/// Precedes the schema of an entry of `exclude_tables` in [`Tables::List`], because that released
-/// type cannot get a field for them. No name in Postgres has this character.
-const EXCLUSION: char = '\0';
-
-/// `[sources.<key>]` of `kind = "postgres_cdc"`.
+/// `[sources.<key>]` of `kind = "postgres_cdc"`, apart from the settings of its delivery.
 #[derive(Clone, Debug)]
-pub struct CapturePlan {
+pub(crate) struct CaptureSettings {
     /// The source key: `[a-z0-9_-]`, because it is part of a file name.
     pub key: SourceKey,
-    /// Destination cluster.
-    pub to: Arc<ClusterPlan>,
     /// The database's address and login.
     pub postgres: Arc<PostgresPlan>,
     /// Replication slot, `[a-z0-9_]{1,63}`. Default `tidegate_<key>`.
@@ -29,7 +22,7 @@ pub struct CapturePlan {
     /// Publication. Default: the name of the slot.
     pub publication: String,
     /// The tables to publish.
-    pub tables: Tables,
+    pub tables: TableSelection,
     /// Output plugin.
     pub decoder: Decoder,
     /// Stream transactions that are still in progress. Default false.
@@ -46,38 +39,8 @@ pub struct CapturePlan {
     pub numeric_as_string: bool,
     /// Which kinds of change become messages.
     pub operations: Operations,
-    /// Create streams and topics that are missing. Default true.
-    pub auto_create: bool,
-    /// Consecutive failures before the status is `Degraded`. Default 16.
-    pub commit_failure_threshold: u32,
-    /// How long a stop waits for the commit in flight. Default 30 s, at most
-    /// `drain_timeout`.
-    pub commit_stop_grace: Duration,
-    /// Pending work that has not moved for this long is `Degraded`. Default 60 s.
-    pub degraded_after: Duration,
-    /// The first delay after a failure, doubled up to `max_retry_interval`. Default 1 s.
-    pub retry_interval: Duration,
-    /// Longest wait. Default 30 s.
-    pub max_retry_interval: Duration,
-    /// The most batches with an outstanding send. Default 8.
-    pub max_in_flight_batches: u32,
-    /// The size limit of a batch, in bytes. Default 1 MiB.
-    pub max_batch_bytes: u32,
     /// The routing rules.
     pub routing: RoutingPlan,
-    /// The policy for destinations that may lose acked messages.
-    pub require_durable: RequireDurable,
-    /// The policy for an unreadable state file.
-    pub on_corrupt_state: OnCorruptState,
-    /// `[[sources.<key>.tests]]`, in the plans that `parse` and `load` return.
-    pub tests: Vec<RouteTest>,
-}
-
-impl CapturePlan {
-    /// The commit mode, which follows from the kind of source.
-    pub fn mode(&self) -> SourceMode {
-        SourceMode::Cdc
-    }
 }
 
 /// How upstream retains data that was read. It follows from the kind of source and cannot be
@@ -110,47 +73,47 @@ impl SourceMode {
     }
 }
 
-/// `tables`.
+/// The tables that the keys `tables` and `exclude_tables` select. A `*` in a name stands for any
+/// text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Tables {
-    /// `"*"`: all tables of a publication that the operator manages.
-    All,
-    /// The listed tables, in the order of the file. A `*` in a name stands for any text. They are
-    /// followed by the entries of `exclude_tables`, whose schemas begin with NUL.
-    List(Vec<TableName>),
+pub(crate) struct TableSelection {
+    entries: Option<Vec<TableName>>,
+    exclusions: Vec<TableName>,
 }
 
-impl Tables {
+impl TableSelection {
+    /// `"*"`: all tables of a publication that the operator manages.
+    pub(crate) fn all() -> TableSelection {
+        TableSelection { entries: None, exclusions: Vec::new() }
+    }
+
+    pub(crate) fn of(entries: Vec<TableName>) -> TableSelection {
+        TableSelection { entries: Some(entries), exclusions: Vec::new() }
+    }
+
+    /// This selection without the tables that these entries of `exclude_tables` cover.
+    pub(crate) fn without(self, exclusions: Vec<TableName>) -> TableSelection {
+        TableSelection { exclusions, ..self }
+    }
+
     /// Whether the configuration selects this table.
-    pub fn includes(&self, schema: &str, name: &str) -> bool {
+    pub(crate) fn includes(&self, schema: &str, name: &str) -> bool {
         self.entries().is_none_or(|entries| entries.iter().any(|it| it.covers(schema, name)))
             && !self.excludes(schema, name)
     }
 
-    /// This selection without the tables that these entries of `exclude_tables` cover.
-    pub(crate) fn without(self, excluded: Vec<TableName>) -> Tables {
-        if excluded.is_empty() {
-            return self;
-        }
-        let mark = |it: TableName| TableName { schema: format!("{EXCLUSION}{}", it.schema), ..it };
-        let entries = self.entries().unwrap_or_default().iter().cloned();
-        Tables::List(entries.chain(excluded.into_iter().map(mark)).collect())
+    /// The entries of the key `tables` in the order of the file, or `None` if that is `"*"`.
+    pub(crate) fn entries(&self) -> Option<&[TableName]> {
+        self.entries.as_deref()
     }
 
-    /// The entries of the key `tables`, or `None` if that is `"*"`.
-    pub(crate) fn entries(&self) -> Option<&[TableName]> {
-        let Tables::List(list) = self else { return None };
-        let count = list.partition_point(|it| !it.schema.starts_with(EXCLUSION));
-        (count > 0 || list.is_empty()).then(|| &list[..count])
+    pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = &mut TableName> {
+        self.entries.iter_mut().flatten()
     }
 
     /// The entries of the key `exclude_tables`.
-    pub(crate) fn exclusions(&self) -> impl Iterator<Item = TableName> {
-        let list = if let Tables::List(list) = self { list.as_slice() } else { &[] };
-        list.iter().filter_map(|it| {
-            let schema = it.schema.strip_prefix(EXCLUSION)?.to_owned();
-            Some(TableName { schema, name: it.name.clone() })
-        })
+    pub(crate) fn exclusions(&self) -> impl Iterator<Item = &TableName> {
+        self.exclusions.iter()
     }
 
     /// Whether `exclude_tables` covers this table.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::access::AccessPlan;
 use super::admin::{AdminToken, Listen};
-use super::capture_plan::CapturePlan;
+use super::capture_plan::CaptureSettings;
 use super::clusters::Settle;
 use super::error::{ConfigError, ConfigErrors};
 use super::iggy_connectors::{self, RefusedSource};
@@ -82,7 +82,7 @@ impl Config {
     }
 
     /// The routed sources that read a replication slot.
-    pub fn captures(&self) -> impl Iterator<Item = &Arc<CapturePlan>> {
+    pub fn captures(&self) -> impl Iterator<Item = &Arc<CaptureSettings>> {
         self.routed.iter().filter_map(RoutedPlan::capture)
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::capture_plan::{CapturePlan, EnvelopePlan, RequireDurable, Tables};
+use super::capture_plan::{CaptureSettings, EnvelopePlan, RequireDurable, TableSelection};
 use super::column_rules::ColumnRules;
 use super::plan::{ClusterPlan, OnCorruptState};
 use super::postgres::PostgresPlan;
@@ -32,7 +32,7 @@ pub(crate) struct RoutedPlan {
 
 impl RoutedPlan {
     /// The settings of a source that reads a replication slot.
-    pub fn capture(&self) -> Option<&Arc<CapturePlan>> {
+    pub fn capture(&self) -> Option<&Arc<CaptureSettings>> {
         let SourcePlan::PostgresCdc(capture, _) = &self.source else { return None };
         Some(capture)
     }
@@ -73,7 +73,7 @@ impl RoutedPlan {
             return self.capture().map(|it| RowFormat { dialect, ..RowFormat::of(it) });
         };
         Some(RowFormat {
-            tables: Tables::List(poll.tables.clone()),
+            tables: TableSelection::of(poll.tables.clone()),
             envelope: &poll.envelope,
             include_metadata: poll.include_metadata,
             operation: "SELECT",
@@ -95,7 +95,7 @@ pub(crate) enum Dialect {
 
 /// What `route explain` needs to know about a source of table rows.
 pub(crate) struct RowFormat<'p> {
-    pub tables: Tables,
+    pub tables: TableSelection,
     pub envelope: &'p EnvelopePlan,
     pub include_metadata: bool,
     /// The `operation_type` of a new row.
@@ -108,8 +108,8 @@ pub(crate) struct RowFormat<'p> {
 }
 
 impl RowFormat<'_> {
-    pub fn of(capture: &CapturePlan) -> RowFormat<'_> {
-        let CapturePlan { tables, envelope, include_metadata, .. } = capture;
+    pub fn of(capture: &CaptureSettings) -> RowFormat<'_> {
+        let CaptureSettings { tables, envelope, include_metadata, .. } = capture;
         let (tables, include_metadata) = (tables.clone(), *include_metadata);
         RowFormat {
             tables,

@@ -13,7 +13,7 @@ pub(super) mod segment_size;
 pub(super) mod template;
 
 use self::admission::{read_admission, read_breaker, read_prewarm, read_topic_defaults};
-use super::capture_plan::{TableName, Tables};
+use super::capture_plan::{TableName, TableSelection};
 use super::reader::{ExpandedText, Section, words};
 use super::routed::DeliveryPlan;
 use super::routing_plan::{
@@ -115,7 +115,10 @@ pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> 
 }
 
 /// The routing of a source with `tables`; `None` if it has errors.
-pub(super) fn read_routing(section: &Section<'_>, tables: Option<&Tables>) -> Option<RoutingPlan> {
+pub(super) fn read_routing(
+    section: &Section<'_>,
+    tables: Option<&TableSelection>,
+) -> Option<RoutingPlan> {
     read_table(section, &routing_table(section)?, tables)
 }
 
@@ -146,7 +149,7 @@ fn routing_table<'t>(section: &Section<'t>) -> Option<Section<'t>> {
 fn read_table(
     section: &Section<'_>,
     routing: &Section<'_>,
-    tables: Option<&Tables>,
+    tables: Option<&TableSelection>,
 ) -> Option<RoutingPlan> {
     let route = route_table(section);
     let bound = match route {

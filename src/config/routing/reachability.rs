@@ -3,7 +3,7 @@
 
 use super::TableEntry;
 use crate::config::DeliveryPlan;
-use crate::config::capture_plan::Tables;
+use crate::config::capture_plan::TableSelection;
 use crate::config::reader::{Section, words};
 use crate::config::routing_plan::{
     AdmissionMode, DestinationPattern, OnMissingDestination, RoutingPlan,
@@ -15,7 +15,7 @@ pub(super) fn warn(
     routing: &Section<'_>,
     plan: &RoutingPlan,
     by_table: &[TableEntry<'_>],
-    tables: Option<&Tables>,
+    tables: Option<&TableSelection>,
     is_open_ended: bool,
 ) {
     warn_tables(plan, by_table, tables);
@@ -57,7 +57,7 @@ pub(super) fn warn_route(routing: &Section<'_>, table: &Section<'_>, plan: &Deli
     }
 }
 
-fn warn_tables(plan: &RoutingPlan, by_table: &[TableEntry<'_>], tables: Option<&Tables>) {
+fn warn_tables(plan: &RoutingPlan, by_table: &[TableEntry<'_>], tables: Option<&TableSelection>) {
     for entry in by_table {
         let table = &entry.table;
         if tables.is_some_and(|tables| !tables.includes(&table.schema, &table.name)) {
@@ -73,13 +73,14 @@ fn warn_tables(plan: &RoutingPlan, by_table: &[TableEntry<'_>], tables: Option<&
     }
 }
 
-fn warn_default(routing: &Section<'_>, plan: &RoutingPlan, tables: Option<&Tables>) {
+fn warn_default(routing: &Section<'_>, plan: &RoutingPlan, tables: Option<&TableSelection>) {
     let Some(default) = &plan.default else { return };
     if plan.topic_column.is_some() || plan.stream_column.is_some() {
         return;
     }
     let has_own = |table| plan.by_table.iter().any(|(other, _)| other == table);
-    let covered = tables.and_then(Tables::entries).is_some_and(|all| all.iter().all(has_own));
+    let covered =
+        tables.and_then(TableSelection::entries).is_some_and(|all| all.iter().all(has_own));
     let unused = plan.on_missing_destination != OnMissingDestination::Default;
     if covered || unused {
         let why = if covered {

@@ -4,7 +4,7 @@
 use crate::batch::TopicName;
 use crate::config::reader::{Section, short, words};
 use crate::config::sources::{checked_name, name_problem};
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 
 const KEYS: [&str; 2] = ["stream_template", "topic_template"];
 const SCHEMA: &str = "{schema}";
@@ -42,7 +42,10 @@ pub(super) fn is_set(routing: &Section<'_>) -> bool {
 }
 
 /// Reads the templates of the source `section`, and checks them against its `tables`.
-pub(in crate::config) fn read(section: &Section<'_>, tables: &Tables) -> Option<TableTemplate> {
+pub(in crate::config) fn read(
+    section: &Section<'_>,
+    tables: &TableSelection,
+) -> Option<TableTemplate> {
     warn_of_literal_placeholders(section);
     let routing = section.peek_table("routing").filter(is_set)?;
     let is_rival = |key: &&str| routing.has(key);
@@ -78,7 +81,7 @@ fn read_one(routing: &Section<'_>, key: &str) -> Option<String> {
 
 /// Refuses a listed table that gets an invalid name, and warns if two tables can share a topic
 /// although the template has their names.
-fn check_tables(routing: &Section<'_>, template: &TableTemplate, tables: &Tables) {
+fn check_tables(routing: &Section<'_>, template: &TableTemplate, tables: &TableSelection) {
     let by_table = routing.peek_table("by_table");
     let fixed = by_table.iter().flat_map(Section::names).filter_map(|it| TableName::parse(it).ok());
     let fixed: Vec<TableName> = fixed.collect();

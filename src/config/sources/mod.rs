@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use self::poller::{elasticsearch, influxdb};
 use super::capture_options::CaptureOptions;
-use super::capture_plan::CapturePlan;
+use super::capture_plan::CaptureSettings;
 use super::clusters::DeclaredClusters;
 use super::mirror_options::MirrorOptions;
 use super::plan::{ClusterPlan, MirrorPlan, OnCorruptState};
@@ -42,7 +42,7 @@ pub(crate) enum SourcePlan {
     File(Arc<file::FilePlan>),
     Http(Arc<http::HttpPlan>),
     Mqtt(Arc<mqtt::MqttPlan>),
-    PostgresCdc(Arc<CapturePlan>, Arc<CaptureOptions>),
+    PostgresCdc(Arc<CaptureSettings>, Arc<CaptureOptions>),
     PostgresPoll(Arc<postgres_poll::PollPlan>),
     Random(random::RandomPlan),
     RoutedMirror(Arc<iggy_routed::RoutedMirrorPlan>),

@@ -13,8 +13,8 @@ use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
 use crate::config::{
-    CapturePlan, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
-    RoutingPlan, TableName, Tables,
+    CaptureSettings, Decoder, DeliveryPlan, EnvelopePlan, Operations, PartitionBy, PayloadFormat,
+    RoutingPlan, TableName, TableSelection,
 };
 use crate::secret::Secret;
 
@@ -41,9 +41,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     moves::check_operations(section, &delivery, operations?);
     let tables = resolve_any_schema(section, tables?, decoder, &delivery.columns);
     let (slot, publication) = names?;
-    let capture = CapturePlan {
+    let capture = CaptureSettings {
         key: key.into(),
-        to: delivery.to.clone(),
         postgres: Arc::new(options.restrict_hosts(postgres?)),
         slot,
         publication,
@@ -56,18 +55,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
         snake_case_columns: section.boolean_or("snake_case_columns", false),
         numeric_as_string: read_numeric_as_string(section),
         operations: operations?,
-        auto_create: delivery.auto_create,
-        commit_failure_threshold: delivery.commit_failure_threshold,
-        commit_stop_grace: delivery.commit_stop_grace,
-        degraded_after: delivery.degraded_after,
-        retry_interval: delivery.retry_interval,
-        max_retry_interval: delivery.max_retry_interval,
-        max_in_flight_batches: delivery.max_in_flight_batches,
-        max_batch_bytes: delivery.max_batch_bytes,
-        require_durable: delivery.require_durable,
-        on_corrupt_state: delivery.on_corrupt_state,
         routing: delivery.routing.clone(),
-        tests: Vec::new(),
     };
     Some((delivery, SourcePlan::PostgresCdc(Arc::new(capture), Arc::new(options))))
 }
@@ -76,12 +64,11 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
 /// pgoutput the entry becomes the pattern `**.name`, because a publication cannot track a name.
 fn resolve_any_schema(
     section: &Section<'_>,
-    mut tables: Tables,
+    mut tables: TableSelection,
     decoder: Decoder,
     columns: &ColumnRules,
-) -> Tables {
-    let Tables::List(entries) = &mut tables else { return tables };
-    for entry in entries.iter_mut().filter(|it| it.is_in_any_schema() && !it.is_pattern()) {
+) -> TableSelection {
+    for entry in tables.entries_mut().filter(|it| it.is_in_any_schema() && !it.is_pattern()) {
         if let Some(list) = columns.lists.iter().find(|list| list.tables.name == entry.name) {
             let seen = format!("{entry} next to {list}, which would not cover the other schemas");
             let advice = "list each table with its schema";
@@ -95,7 +82,7 @@ fn resolve_any_schema(
 }
 
 /// Applies `exclude_tables`, which must leave something of each entry of `tables`.
-fn exclude_tables(section: &Section<'_>, tables: Tables) -> Tables {
+fn exclude_tables(section: &Section<'_>, tables: TableSelection) -> TableSelection {
     const KEY: &str = "exclude_tables";
     let tables = tables.without(read_patterns(section, KEY));
     let entries = tables.entries().unwrap_or_default();
@@ -267,18 +254,18 @@ fn read_names(key: &str, section: &Section<'_>) -> Option<(String, String)> {
     Some((slot, publication))
 }
 
-fn read_tables(section: &Section<'_>) -> Option<Tables> {
+fn read_tables(section: &Section<'_>) -> Option<TableSelection> {
     let list = section.value("tables").map(|value| value.get_ref().as_array());
     let is_empty = list.is_none_or(|list| list.is_some_and(|list| list.is_empty()));
     if is_empty && prefixes::is_listed(section) {
-        return Some(Tables::List(Vec::new()));
+        return Some(TableSelection::of(Vec::new()));
     }
     let expected = "the tables to capture, as \"schema.table\", or \"*\"";
     section.require("tables", expected, TABLES_EXAMPLE)?;
     if section.is_text("tables") {
         let text = section.text("tables")?;
         if text.value == "*" {
-            return Some(Tables::All);
+            return Some(TableSelection::all());
         }
         let seen = format!("{:?} alone", short(&text.shown));
         let advice = match parse_entry(&text) {
@@ -288,7 +275,7 @@ fn read_tables(section: &Section<'_>) -> Option<Tables> {
         section.fail("tables", words(seen, expected, advice));
         return None;
     }
-    read_table_list(section, expected, TABLES_EXAMPLE, parse_entry).map(Tables::List)
+    read_table_list(section, expected, TABLES_EXAMPLE, parse_entry).map(TableSelection::of)
 }
 
 /// `tables` as a list of distinct names.

@@ -20,7 +20,7 @@ use crate::config::column_rules::ColumnRules;
 use crate::config::reader::{Section, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{read_routing, template};
-use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, Tables};
+use crate::config::{DeliveryPlan, EnvelopePlan, PostgresPlan, TableName, TableSelection};
 
 /// Tables of one source. Their positions share one checkpoint.
 pub(crate) const MAX_POLLED_TABLES: usize = 100;
@@ -83,7 +83,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let postgres = read_connection(section);
     let tables = read_tables(section);
     let envelope = read_envelope(section, false);
-    let routing = read_routing(section, tables.clone().map(Tables::List).as_ref());
+    let routing = read_routing(section, tables.clone().map(TableSelection::of).as_ref());
     let tracking_column = column(section, "tracking_column");
     let tracking_column = section.or("tracking_column", tracking_column, "id".to_owned());
     let primary_key_column = column(section, "primary_key_column");
@@ -102,7 +102,7 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let follows_path = section.boolean_or("follow_search_path", false);
     let delivery = delivery::read(table, routing)?;
     let ((envelope, dialect), tables) = (envelope?, tables?);
-    let template = template::read(section, &Tables::List(tables.clone()));
+    let template = template::read(section, &TableSelection::of(tables.clone()));
     let delivery = DeliveryPlan { dialect, template, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;
     let searched = tables.iter().zip(&written).filter(|(_, (_, text))| is_bare(&text.value));

@@ -9,7 +9,7 @@ use std::cell::Cell;
 
 use hashbrown::HashMap;
 
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres_cdc::StreamError;
 use crate::ingest::postgres_cdc::lineage::{Claim, Claims};
 use crate::ingest::postgres_cdc::test_decoding::{FactColumn, TableFact, table_key};
@@ -101,7 +101,7 @@ pub(crate) struct Domain {
 /// All relations of a connection.
 #[derive(Debug)]
 pub struct Relations {
-    tables: Tables,
+    tables: TableSelection,
     snake_case: bool,
     /// Columns of tables that have a key, by schema, NUL and table, as set-up found them.
     row_keys: HashMap<String, Vec<FactColumn>>,
@@ -126,7 +126,7 @@ pub struct Relations {
 
 impl Relations {
     /// Creates an empty set.
-    pub fn new(tables: Tables, snake_case: bool) -> Relations {
+    pub(crate) fn of(tables: TableSelection, snake_case: bool) -> Relations {
         Relations {
             tables,
             snake_case,

@@ -1,7 +1,7 @@
 //! Selects the rows to deliver: those of captured tables and operations that are not acked yet.
 
 use super::StreamError;
-use super::stream::{StreamCounters, StreamOptions};
+use super::stream::{StreamCounters, StreamSettings};
 use crate::ingest::postgres::relation::Relations;
 use crate::ingest::postgres::row::{Item, Op, Row, TxHead};
 use crate::pg_wire::pgoutput::{OldKind, Tuple};
@@ -15,7 +15,7 @@ pub(super) struct Numbered {
 
 /// Decides whether a decoded row becomes a message, and counts the rows that do not.
 pub(super) struct RowFilter<'f> {
-    pub options: &'f StreamOptions,
+    pub options: &'f StreamSettings,
     pub counters: &'f mut StreamCounters,
 }
 

@@ -13,7 +13,10 @@ use hashbrown::{HashMap, HashSet};
 use super::schemas::{MAX_TABLES, SchemaInventory};
 use super::test_decoding::TableFact;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{TableName, Tables};
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::ingest_postgres_cdc_lineage::*;
+use crate::config::{TableName, TableSelection};
 use crate::pg_wire::Lsn;
 
 /// The most tables remembered besides the configured ones (I5). The oldest are evicted.
@@ -49,7 +52,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Builds the claims from `known`, as updated by [`review`] with these `facts`.
+    /// Builds the claims from `known`, as updated by `reconcile` with these `facts`.
     pub fn new(known: &[KnownTable], facts: &[TableFact], has_oids: bool) -> Claims {
         let facts = by_oid(facts);
         let mut claims = Claims::default();
@@ -72,7 +75,11 @@ impl Claims {
 }
 
 /// Records that a table has a configured name.
-pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
+pub(crate) fn record_name(
+    known: &mut Vec<KnownTable>,
+    tables: &TableSelection,
+    mut met: KnownTable,
+) {
     let Some(capacity) = capacity(tables) else { return };
     let mut is_new = true;
     for table in known.iter_mut().filter(|table| table.oid == met.oid) {
@@ -98,14 +105,17 @@ pub fn meet(known: &mut Vec<KnownTable>, tables: &Tables, mut met: KnownTable) {
 }
 
 /// The most tables that are remembered; `None` if none are.
-fn capacity(tables: &Tables) -> Option<usize> {
+fn capacity(tables: &TableSelection) -> Option<usize> {
     let listed = tables.entries()?;
     let has_pattern = listed.iter().any(|entry| entry.is_pattern() || entry.is_in_any_schema());
     Some(listed.len() + MAX_FORMER + if has_pattern { MAX_TABLES } else { 0 })
 }
 
 /// The OIDs of the tables that were captured by their schema.
-pub(crate) fn by_schema(known: &[KnownTable], tables: &Tables) -> impl Iterator<Item = u32> {
+pub(crate) fn by_schema(
+    known: &[KnownTable],
+    tables: &TableSelection,
+) -> impl Iterator<Item = u32> {
     known
         .iter()
         .filter(|table| tables.by_pattern(&table.schema, &table.name))
@@ -115,7 +125,7 @@ pub(crate) fn by_schema(known: &[KnownTable], tables: &Tables) -> impl Iterator<
 /// Forgets the tables that were captured by their schema and are dropped.
 pub(crate) fn forget_dropped(
     known: &mut Vec<KnownTable>,
-    tables: &Tables,
+    tables: &TableSelection,
     inventory: &SchemaInventory,
 ) {
     let existing: HashSet<u32> = inventory.tables.iter().map(|table| table.oid).collect();
@@ -125,7 +135,12 @@ pub(crate) fn forget_dropped(
 }
 
 /// Updates `known` with the tables that set-up found, for a stream that starts at `position`.
-pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact], position: Lsn) {
+pub(crate) fn reconcile(
+    known: &mut Vec<KnownTable>,
+    tables: &TableSelection,
+    facts: &[TableFact],
+    position: Lsn,
+) {
     let Some(capacity) = capacity(tables) else { return known.clear() };
     for TableFact { oid, schema, name, as_of, .. } in facts {
         // The tables of a large schema must not evict those that have had rows.
@@ -133,7 +148,7 @@ pub fn review(known: &mut Vec<KnownTable>, tables: &Tables, facts: &[TableFact],
             continue;
         }
         let (schema, name, custody) = (schema.clone(), name.clone(), CaptureStatus::Captured);
-        meet(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
+        record_name(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
     }
     let facts = by_oid(facts);
     known.retain_mut(|table| {
@@ -171,8 +186,8 @@ mod tests {
             TableFact { schema, name, oid: *oid, as_of: Lsn(as_of), full: false, columns: vec![] }
         };
         let facts: Vec<TableFact> = tables.iter().map(fact).collect();
-        let listed = Tables::List(tables.iter().map(|(_, name)| named(name)).collect());
-        review(known, &listed, &facts, Lsn(as_of - 50));
+        let listed = TableSelection::of(tables.iter().map(|(_, name)| named(name)).collect());
+        reconcile(known, &listed, &facts, Lsn(as_of - 50));
         facts
     }
 

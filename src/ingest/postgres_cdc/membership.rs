@@ -9,7 +9,7 @@ use hashbrown::{HashMap, HashSet};
 
 use super::setup::{WAL_END, read_all, result_set};
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
@@ -200,7 +200,7 @@ impl PublicationMembers {
         &mut self,
         answer: &[Rows],
         publication: &str,
-        tables: &Tables,
+        tables: &TableSelection,
         position: Lsn,
     ) -> Result<Review, Finding> {
         let Some(rows) = result_set(answer, "what") else { return Ok(Review::default()) };
@@ -267,7 +267,7 @@ fn names<'a>(scopes: impl Iterator<Item = &'a MemberScope>) -> String {
 
 /// Whether the capture depends on a member of this kind. `has_list` says whether the tables of
 /// patterns may be members one by one.
-fn matters(what: &str, scope: &MemberScope, tables: &Tables, has_list: bool) -> bool {
+fn matters(what: &str, scope: &MemberScope, tables: &TableSelection, has_list: bool) -> bool {
     match (what, tables.entries()) {
         ("table" | "root", _) if has_list => tables.includes(&scope.schema, &scope.name),
         ("table", _) => tables.lists(&scope.schema, &scope.name),
@@ -283,7 +283,7 @@ fn matters(what: &str, scope: &MemberScope, tables: &Tables, has_list: bool) -> 
 impl PublicationCatalog {
     fn read(
         answer: &[Rows],
-        tables: &Tables,
+        tables: &TableSelection,
         has_list: bool,
     ) -> Result<PublicationCatalog, Finding> {
         let mut catalog = PublicationCatalog { is_empty: true, ..PublicationCatalog::default() };
@@ -307,7 +307,7 @@ impl PublicationCatalog {
             }
         }
         // A capture of logical messages alone needs no table.
-        catalog.is_empty &= *tables != Tables::List(Vec::new());
+        catalog.is_empty &= tables.entries().is_none_or(|entries| !entries.is_empty());
         // Patterns need not match a table yet.
         catalog.is_empty &= !(has_list && catalog.has_publication);
         Ok(catalog)
@@ -316,7 +316,12 @@ impl PublicationCatalog {
     /// Whether a table has left the publication for a good reason: it is excluded now, or it was
     /// selected by a pattern and has been dropped. A table that has taken its name is newer than
     /// the member, or was itself among the members `before`.
-    fn is_released(&self, member: &PublicationMember, before: &[u32], tables: &Tables) -> bool {
+    fn is_released(
+        &self,
+        member: &PublicationMember,
+        before: &[u32],
+        tables: &TableSelection,
+    ) -> bool {
         let MemberScope { schema, name } = &member.scope;
         let is_newer = |oid: &u32| member.oid != ABSENT && *oid > member.oid;
         let is_heir = |(oid, scope, _): &(u32, MemberScope, bool)| {
@@ -333,7 +338,7 @@ impl PublicationCatalog {
         &self,
         absent: &[PublicationMember],
         publication: &str,
-        tables: &Tables,
+        tables: &TableSelection,
     ) -> Option<Finding> {
         let lacking =
             absent.iter().map(|it| &it.scope).filter(|it| self.existing.contains_key(*it));

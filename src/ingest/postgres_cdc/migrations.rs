@@ -31,7 +31,7 @@ use self::watched::{TruncateStage, WatchedTable};
 use super::setup::{read_all, result_set};
 use super::snapshot::queue::RepairStep;
 use crate::batch::KnownTable;
-use crate::config::{ColumnFilter, TableName, Tables};
+use crate::config::{ColumnFilter, TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
@@ -126,7 +126,7 @@ impl Migrations {
 
     /// The query that reads the definitions of the `captured` tables, as far as `publication` has
     /// them, and the sizes of the stale ones. With `test_decoding` there is no publication.
-    pub fn sql(&self, publication: Option<&str>, captured: &Tables) -> String {
+    pub fn sql(&self, publication: Option<&str>, captured: &TableSelection) -> String {
         let definitions =
             fingerprint::sql(publication, captured, self.tables.keys(), &self.digests);
         let stale = self.tables.iter().filter(|(_, it)| self.awaits_size(it)).map(|it| it.0);

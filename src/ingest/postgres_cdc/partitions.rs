@@ -25,7 +25,7 @@ use super::setup::facts::{Record, records};
 use super::setup::{WAL_END, few, read_all, result_set};
 use super::snapshot::window::Visibility;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::{Rows, quote_literal};
@@ -278,7 +278,7 @@ impl TablePartitions {
     pub(super) fn review(
         &mut self,
         answer: &[Rows],
-        tables: &Tables,
+        tables: &TableSelection,
     ) -> Result<PartitionReview, Finding> {
         let mut review = PartitionReview::default();
         let Some(rows) = result_set(answer, "partition_root") else { return Ok(review) };

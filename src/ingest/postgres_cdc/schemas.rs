@@ -14,7 +14,7 @@ use super::setup::{
 };
 use super::unwritable::UnwritableTable;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{Decoder, TableName, Tables};
+use crate::config::{Decoder, TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
@@ -27,7 +27,7 @@ pub(crate) use routes::SchemaRoutes;
 /// The settings that a survey depends on.
 #[derive(Clone, Copy)]
 pub(crate) struct SchemaSelection<'a> {
-    pub tables: &'a Tables,
+    pub tables: &'a TableSelection,
     pub decoder: Decoder,
     pub publication: &'a str,
     pub slot: &'a str,
@@ -145,11 +145,11 @@ pub(super) fn matches_schemas<'a>(
 
 /// A condition on the columns `schemaname` and `tablename` that every table of `tables` meets, and
 /// hardly any other. Names without a `*` form one array, which the server can search quickly.
-pub(super) fn may_select(tables: &Tables) -> String {
+pub(super) fn may_select(tables: &TableSelection) -> String {
     let covers = |it: &TableName| {
         format!("{} AND {}", like("schemaname", &it.schema), like("tablename", &it.name))
     };
-    let is_excluded = any_of(tables.exclusions().map(|entry| covers(&entry)));
+    let is_excluded = any_of(tables.exclusions().map(covers));
     let Some(entries) = tables.entries() else { return format!("NOT {is_excluded}") };
     let (patterns, named): (Vec<&TableName>, Vec<&TableName>) =
         entries.iter().partition(|it| it.is_pattern() || it.is_in_any_schema());
@@ -170,7 +170,7 @@ pub(super) fn is_named<'a>(tables: impl Iterator<Item = &'a TableName>) -> Strin
 
 /// The condition that `tables` selects table `class` in `namespace`. The partitions of an excluded
 /// table are excluded with it.
-pub(crate) fn selects(tables: &Tables, namespace: &str, class: &str) -> String {
+pub(crate) fn selects(tables: &TableSelection, namespace: &str, class: &str) -> String {
     let covers = |entry: &TableName, namespace: &str, class: &str| {
         let name = like(&format!("{class}.relname"), &entry.name);
         format!("{} AND {name}", schema_like(namespace, &entry.schema))
@@ -186,8 +186,8 @@ pub(crate) fn selects(tables: &Tables, namespace: &str, class: &str) -> String {
          FROM pg_catalog.pg_partition_ancestors({class}.oid) x \
          JOIN pg_catalog.pg_class xc ON xc.oid = x.relid \
          JOIN pg_catalog.pg_namespace xn ON xn.oid = xc.relnamespace WHERE {})))",
-        any_of(tables.exclusions().map(|entry| covers(&entry, namespace, class))),
-        any_of(tables.exclusions().map(|entry| covers(&entry, "xn", "xc")))
+        any_of(tables.exclusions().map(|entry| covers(entry, namespace, class))),
+        any_of(tables.exclusions().map(|entry| covers(entry, "xn", "xc")))
     )
 }
 
@@ -306,7 +306,7 @@ impl SchemaSelection<'_> {
 impl SchemaInventory {
     /// Whether a publication that the capture creates lists the tables of the patterns. Postgres
     /// cannot publish a part of a schema, and lets only a superuser publish a whole one.
-    pub fn must_list(&self, tables: &Tables) -> bool {
+    pub fn must_list(&self, tables: &TableSelection) -> bool {
         tables.is_filtered() || !self.is_superuser && tables.schemas().next().is_some()
     }
 

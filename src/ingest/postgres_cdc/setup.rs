@@ -66,8 +66,7 @@ use sql::QueriedTables;
 pub use crate::ingest::postgres::finding::Level;
 pub(super) use facts::{read_all, result_set};
 pub(crate) use moves::RowMoves;
-pub(super) use names::MissedTable;
-pub use names::Names;
+pub(crate) use names::{MissedTable, TableNameQuery};
 pub(super) use ownership::TableOwner;
 pub(super) use publication::is_own_sql;
 pub(super) use published::published_tables;
@@ -77,7 +76,8 @@ pub use released::{
 pub use resume::{Gap, Saved};
 pub use sql::watch_sql;
 pub(super) use sql::{LOCK_TIMEOUT, WAL_END, name_row};
-pub use step::{QueryRequest, RoutedBy, Session, SetupDone, SetupOptions, Step};
+pub(crate) use step::SetupSettings;
+pub use step::{QueryRequest, RoutedBy, Session, SetupDone, Step};
 pub use trouble::Poison;
 pub(crate) use trouble::{of_encoding_error, of_lasting_error, of_skipped_changes};
 pub(super) use validate::few;
@@ -86,7 +86,7 @@ pub use watch::Watch;
 /// The set-up state machine.
 #[derive(Debug)]
 pub struct Setup {
-    options: SetupOptions,
+    options: SetupSettings,
     moves: Option<RowMoves>,
     is_imported: bool,
     needs_types: bool,
@@ -118,7 +118,7 @@ type SetupAnswer = Result<Vec<Rows>, ServerError>;
 
 impl Setup {
     /// Creates the state machine. Start it with [`Setup::begin`].
-    pub fn new(options: SetupOptions) -> Setup {
+    pub(crate) fn of(options: SetupSettings) -> Setup {
         Setup {
             options,
             moves: None,
@@ -419,12 +419,17 @@ impl Setup {
     /// The entries that keep tables out, each with the key of its list.
     fn exclusions(&self) -> Vec<(&'static str, TableName)> {
         let snapshots = self.snapshot_exclude.iter().map(|it| ("snapshot_exclude", it.clone()));
-        self.options.tables.exclusions().map(|it| ("exclude_tables", it)).chain(snapshots).collect()
+        self.options
+            .tables
+            .exclusions()
+            .map(|it| ("exclude_tables", it.clone()))
+            .chain(snapshots)
+            .collect()
     }
 
     /// The query about the tables, followed by those about the tables that are not captured.
     fn tables_sql(&self, which: QueriedTables<'_>) -> String {
-        let SetupOptions { tables, decoder, publication, operations, .. } = &self.options;
+        let SetupSettings { tables, decoder, publication, operations, .. } = &self.options;
         let publication = (*decoder == Decoder::PgOutput).then_some(publication.as_str());
         // An operator is advised to publish all tables for `tables = "*"`, and on Postgres 14 for a
         // schema.
@@ -449,7 +454,7 @@ impl Setup {
     }
 
     fn selection(&self) -> SchemaSelection<'_> {
-        let SetupOptions { tables, decoder, publication, slot, .. } = &self.options;
+        let SetupSettings { tables, decoder, publication, slot, .. } = &self.options;
         SchemaSelection { tables, decoder: *decoder, publication, slot }
     }
 

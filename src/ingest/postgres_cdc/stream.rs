@@ -23,7 +23,10 @@ use super::position::Position;
 use super::spill::{Replay, ReplayStep, Spool};
 use super::test_decoding::{Lines, TableFact};
 use crate::batch::KnownTable;
-use crate::config::{Decoder, Operations, Tables};
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::ingest_postgres_cdc_stream::*;
+use crate::config::{Decoder, Operations, TableSelection};
 use crate::ingest::postgres::relation::{Domain, Relations};
 use crate::ingest::postgres::row::{Item, Op, Row, Spill, TxHead};
 use crate::ingest::{Mode, Source};
@@ -38,11 +41,11 @@ pub const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
 /// The options for decoding a replication stream.
 #[derive(Clone, Debug)]
-pub struct StreamOptions {
+pub(crate) struct StreamSettings {
     /// The output plugin of the replication slot.
     pub decoder: Decoder,
     /// The tables to capture.
-    pub tables: Tables,
+    pub tables: TableSelection,
     /// The operations to capture.
     pub operations: Operations,
     /// Whether column names are converted to snake case.
@@ -65,7 +68,7 @@ pub struct StreamOptions {
 /// The state machine of one replication stream.
 #[derive(Debug)]
 pub struct Stream {
-    options: StreamOptions,
+    options: StreamSettings,
     start_position: Position,
     relations: Relations,
     uncommitted_changes: Spool,
@@ -109,8 +112,8 @@ struct OpenTransaction {
 
 impl Stream {
     /// Creates the state for a connection that starts at `position`.
-    pub fn new(options: StreamOptions, position: Position) -> Stream {
-        let mut relations = Relations::new(options.tables.clone(), options.snake_case_columns);
+    pub(crate) fn of(options: StreamSettings, position: Position) -> Stream {
+        let mut relations = Relations::of(options.tables.clone(), options.snake_case_columns);
         relations.restart(definitions_matchable_by_oid(options.decoder, &options.facts));
         Stream {
             relations,

@@ -7,7 +7,7 @@ use twox_hash::XxHash3_128;
 
 use super::catalog::PolledLayout;
 use super::key::{PolledRowIds, texts};
-use crate::config::{PollPlan, Tables};
+use crate::config::{PollPlan, TableSelection};
 use crate::fanout::destinations::DestId;
 use crate::fanout::route::{BoundRoute, Columns};
 use crate::fanout::stamp::MessagePosition;
@@ -258,7 +258,7 @@ fn relation(
     layout: &PolledLayout,
     fields: &[Field<'_>],
 ) -> Result<(Relation, Vec<bool>), SourceError> {
-    let mut relations = Relations::new(Tables::All, plan.snake_case_columns);
+    let mut relations = Relations::of(TableSelection::all(), plan.snake_case_columns);
     let (oid, mut drafts, mut is_kept) = (layout.identity.oid, Vec::new(), Vec::new());
     for Field { name, origin: (table, number), type_oid } in fields.iter().copied() {
         let mut columns = layout.columns.iter().filter(|_| table == oid);
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn a_position_follows_the_version_of_a_row_and_not_its_id() {
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::of(TableSelection::all(), false);
         let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
         relations.define(7, "public", "t", 0, drafts.into_iter()).unwrap();
         let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };

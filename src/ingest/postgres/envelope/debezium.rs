@@ -13,7 +13,7 @@ use std::io::Write;
 
 use self::value::DebeziumTypes;
 use super::replace_comma_with_bracket;
-use crate::config::CapturePlan;
+use crate::config::CaptureSettings;
 use crate::ingest::postgres::row::{Op, Row, TxHead};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::pgoutput::{self, Column, Message, Tuple};
@@ -41,7 +41,7 @@ struct DebeziumSourceFields<'a> {
 }
 
 impl DebeziumEventWriter {
-    pub fn new(plan: &CapturePlan) -> DebeziumEventWriter {
+    pub fn new(plan: &CaptureSettings) -> DebeziumEventWriter {
         DebeziumEventWriter {
             source_name: plan.key.to_string(),
             database_name: plan.postgres.database.clone(),

@@ -1,6 +1,7 @@
 //! Versions, names and keys of relations.
 
 use super::*;
+use crate::config::Tables;
 use crate::ingest::postgres_cdc::test_decoding::FactColumn;
 use crate::ingest::postgres_cdc::wire;
 use crate::pg_wire::pgoutput::{self, Message};

@@ -8,7 +8,7 @@
 use serde::Deserialize;
 use twox_hash::XxHash3_64;
 
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::schemas::{is_named, may_select};
 use crate::ingest::postgres_cdc::setup::facts::Record;
@@ -92,7 +92,7 @@ fn rekeyed_by_sql() -> String {
 /// nobody has locked it, so that it never waits for a migration.
 pub(super) fn sql<'a>(
     publication: Option<&str>,
-    captured: &Tables,
+    captured: &TableSelection,
     watched: impl Iterator<Item = &'a TableName>,
     digests: &[i64],
 ) -> String {

@@ -20,7 +20,7 @@ fn review(partitions: &mut TablePartitions, records: &[&str]) -> Vec<PartitionEv
     };
     let answer = rows(&Vec::from_iter(columns.split(' ')), records.iter().map(values).collect());
     partitions.follows_rows = true;
-    let review = partitions.review(&answer, &Tables::All).unwrap();
+    let review = partitions.review(&answer, &TableSelection::all()).unwrap();
     review.changes.iter().map(|change| change.event).collect()
 }
 

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 
 use super::{Coverage, SchemaInventory, Surveyed};
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::setup::few;
 use crate::pg_wire::Lsn;
@@ -98,7 +98,7 @@ impl SchemaRoster {
     pub fn review(
         &mut self,
         inventory: &SchemaInventory,
-        tables: &Tables,
+        tables: &TableSelection,
         position: Lsn,
     ) -> RosterChanges {
         let key = |(oid, entry): &(u32, RosterEntry)| (*oid, entry.arrival, entry.name.clone());
@@ -123,7 +123,7 @@ impl SchemaRoster {
 }
 
 impl RosterComparison {
-    fn schemas(&mut self, inventory: &SchemaInventory, tables: &Tables) {
+    fn schemas(&mut self, inventory: &SchemaInventory, tables: &TableSelection) {
         let earlier = self.before.values().filter(|entry| entry.name.is_schema());
         self.watched = earlier.map(|it| (it.name.schema.clone(), it.verified)).collect();
         for schema in &inventory.schemas {
@@ -153,7 +153,7 @@ impl RosterComparison {
         });
     }
 
-    fn table(&mut self, table: &Surveyed, tables: &Tables) {
+    fn table(&mut self, table: &Surveyed, tables: &TableSelection) {
         let was = self.before.remove(&(table.oid, false));
         let (name, shown) = (table.name.clone(), table.name.to_string());
         let watched = self.watched.get(&name.schema).copied();

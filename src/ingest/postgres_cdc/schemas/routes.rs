@@ -2,7 +2,7 @@
 //! can be created or replaced at any time, so the capture does not stop. It routes the rows as if
 //! the column were NULL.
 
-use crate::config::{CapturePlan, TableName, Tables};
+use crate::config::{CaptureSettings, TableName, TableSelection};
 use crate::fanout::producer::Producer;
 use crate::fanout::route::{BoundRoute, RouteError};
 use crate::ingest::postgres::relation::Relation;
@@ -10,7 +10,7 @@ use crate::ingest::postgres::relation::Relation;
 /// Such a table may be replaced by another of the same name, so a routing column that it lacks is
 /// a warning and not a stop.
 pub(crate) struct SchemaRoutes {
-    tables: Tables,
+    tables: TableSelection,
     /// `stream_column` and `topic_column`, which a table in `fixed` does not need.
     columns: Vec<String>,
     fixed: Vec<TableName>,
@@ -18,7 +18,7 @@ pub(crate) struct SchemaRoutes {
 }
 
 impl SchemaRoutes {
-    pub fn new(plan: &CapturePlan) -> SchemaRoutes {
+    pub fn new(plan: &CaptureSettings) -> SchemaRoutes {
         let routing = &plan.routing;
         SchemaRoutes {
             tables: plan.tables.clone(),

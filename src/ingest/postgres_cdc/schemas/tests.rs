@@ -3,8 +3,8 @@
 use super::*;
 use crate::batch::{CaptureStatus, KnownTable};
 
-fn selected() -> Tables {
-    Tables::List(vec![TableName::of_schema("sales")])
+fn selected() -> TableSelection {
+    TableSelection::of(vec![TableName::of_schema("sales")])
 }
 
 /// Schema `sales`, whose tables are given as OID, coverage and arrival. Created ones arrive at 10.

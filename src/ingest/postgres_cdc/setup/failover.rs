@@ -10,7 +10,7 @@ mod readiness;
 #[cfg(test)]
 mod tests;
 
-use super::SetupOptions;
+use super::SetupSettings;
 use super::facts::{Record, Server, Slot, records};
 use crate::config::PostgresPlan;
 use crate::config::postgres::TargetSession;
@@ -35,7 +35,7 @@ pub(super) const STANDBY_SLOTS: &str = "\
     FROM pg_catalog.pg_replication_slots p WHERE p.slot_type = 'physical') AS physical_slots";
 
 /// Refuses a server that cannot have a failover slot.
-pub(super) fn server(server: &Server, options: &SetupOptions) -> Option<Finding> {
+pub(super) fn server(server: &Server, options: &SetupSettings) -> Option<Finding> {
     if !options.failover {
         return None;
     }
@@ -51,7 +51,7 @@ pub(super) fn server(server: &Server, options: &SetupOptions) -> Option<Finding>
 }
 
 /// Judges an existing slot.
-pub(super) fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Option<Finding> {
+pub(super) fn slot(slot: &Slot, server: &Server, options: &SetupSettings) -> Option<Finding> {
     let name = &options.slot;
     if slot.synced && server.standby && !options.failover {
         return Some(Finding::new(
@@ -71,7 +71,7 @@ pub(super) fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Opti
 }
 
 /// Whether set-up alters the slot. It never turns failover off.
-pub(super) fn must_enable(slot: &Slot, options: &SetupOptions) -> bool {
+pub(super) fn must_enable(slot: &Slot, options: &SetupSettings) -> bool {
     options.failover && slot.logical && !slot.failover
 }
 

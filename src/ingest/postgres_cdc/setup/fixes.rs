@@ -1,7 +1,7 @@
 //! Holds the instructions that the advice of several findings shares. They are templates whose
 //! placeholders [`crate::status::advice`] fills in.
 
-use crate::config::{TableName, Tables};
+use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::quoted;
 use crate::ingest::postgres::fix::Fix;
 use crate::pg_wire::Lsn;
@@ -96,7 +96,7 @@ pub fn invalidated(cause: &str) -> String {
 
 /// Returns the advice for a captured table that was renamed to `now`. `has_heir` says whether
 /// another table has taken its former name.
-pub fn renamed(tables: &Tables, was: &TableName, now: &TableName, has_heir: bool) -> Fix {
+pub fn renamed(tables: &TableSelection, was: &TableName, now: &TableName, has_heir: bool) -> Fix {
     let listed = tables.entries().unwrap_or_default();
     let kept: Vec<&TableName> = listed.iter().filter(|it| has_heir || *it != was).collect();
     let setting = |tables: &[&TableName]| {

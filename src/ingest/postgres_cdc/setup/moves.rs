@@ -2,7 +2,7 @@
 //! or partition. To send a delete to the row's old destination, the capture needs the old values of
 //! those columns, so they must be part of the replica identity.
 
-use super::SetupOptions;
+use super::SetupSettings;
 use super::facts::{ColumnFact, Table};
 use super::validate::{Identities, few};
 use crate::config::{Decoder, DeliveryPlan, OnRowMoved, RoutingPlan, TableName, Transform};
@@ -138,7 +138,7 @@ impl RowMoves {
         findings
     }
 
-    fn routes_by(&self, column: &ColumnFact, options: &SetupOptions) -> bool {
+    fn routes_by(&self, column: &ColumnFact, options: &SetupSettings) -> bool {
         self.name_columns.contains(&column.name) && !options.routed.fixed.contains(&column.table)
             || self.key_column.as_ref() == Some(&column.name)
             || self.is_read_by_route(column)

@@ -3,18 +3,18 @@
 
 use super::facts::{Record, Table, read_all};
 use super::fixes::ACCEPT;
-use super::{SetupOptions, sql, validate};
+use super::{SetupSettings, sql, validate};
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{Decoder, TableName, Tables};
+use crate::config::{Decoder, TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::pg_wire::Lsn;
 use crate::pg_wire::query::Rows;
 
 /// The configured tables, and the plugin and publication that deliver their changes.
 #[derive(Clone, Copy, Debug)]
-pub struct Names<'a> {
+pub(crate) struct TableNameQuery<'a> {
     /// The configured tables.
-    pub tables: &'a Tables,
+    pub tables: &'a TableSelection,
     /// Output plugin.
     pub decoder: Decoder,
     /// Publication; not used by test_decoding.
@@ -30,7 +30,7 @@ pub(crate) enum MissedTable {
     Renamed { oid: u32, was: TableName, now: TableName },
 }
 
-impl Names<'_> {
+impl TableNameQuery<'_> {
     /// The query for the tables of `known` that are still captured; `None` if there are none.
     pub fn sql(&self, known: &[KnownTable]) -> Option<String> {
         let publication = (self.decoder == Decoder::PgOutput).then_some(self.publication);
@@ -116,7 +116,7 @@ pub(super) fn missing(
     name: &TableName,
     found: &[Table],
     is_published: bool,
-    options: &SetupOptions,
+    options: &SetupSettings,
 ) -> Finding {
     let expected = "every table in `tables`";
     let known = options.known.iter().rfind(|known| name.covers(&known.schema, &known.name));
@@ -148,7 +148,7 @@ pub(super) fn missing(
 }
 
 /// For `tidegate check`: the renamed tables that stopped the capture and are still not configured.
-pub(super) fn disputes(tables: &[Table], options: &SetupOptions) -> Vec<Finding> {
+pub(super) fn disputes(tables: &[Table], options: &SetupSettings) -> Vec<Finding> {
     let is_open = |known: &&KnownTable| {
         known.custody == CaptureStatus::Disputed
             && options.tables.lists(&known.schema, &known.name)

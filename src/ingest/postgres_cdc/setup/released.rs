@@ -5,14 +5,11 @@
 
 use std::fmt;
 
-use super::names::{MissedTable, Names};
 use super::trouble;
-use crate::batch::KnownTable;
 use crate::config::TableName;
 use crate::ingest::postgres::errors;
 use crate::ingest::postgres::finding::{self, Level, write_sentence};
-use crate::pg_wire::query::Rows;
-use crate::pg_wire::{Lsn, Notice, ServerError};
+use crate::pg_wire::{Notice, ServerError};
 
 /// One finding of set-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,19 +103,4 @@ pub enum Missed {
         /// Its name now.
         now: TableName,
     },
-}
-
-impl Names<'_> {
-    /// The first table whose rows no longer arrive.
-    pub fn missed(&self, answer: &[Rows]) -> Result<Option<Missed>, Finding> {
-        Ok(self.first_missed(answer)?.map(|missed| match missed {
-            MissedTable::Unpublished(finding) => Missed::Unpublished(finding.into()),
-            MissedTable::Renamed { oid, was, now } => Missed::Renamed { oid, was, now },
-        }))
-    }
-
-    /// The tables that have the configured names now, in a log that ends at `as_of`.
-    pub fn holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
-        Ok(Names::read_holders(answer, as_of)?)
-    }
 }

@@ -1,7 +1,7 @@
 //! Checks that a saved position is still valid: the server must have the same system identifier
 //! and a history that contains the position, and the slot must still hold the changes after it.
 
-use super::SetupOptions;
+use super::SetupSettings;
 use super::facts::Slot;
 use super::fixes::{ACCEPT, RESET};
 use crate::ingest::postgres::finding::{Finding, Level};
@@ -104,7 +104,7 @@ pub fn server(
 
 /// Checks the saved position against the slot. `known`: the gap that [`server`] has found.
 pub fn slot(
-    options: &SetupOptions,
+    options: &SetupSettings,
     slot: Option<&Slot>,
     wal_end: Lsn,
     known: Option<&Gap>,
@@ -149,7 +149,7 @@ pub fn slot(
 }
 
 /// Iggy's state file has no LSN, so what is missing cannot be recorded as a gap.
-pub fn imported_slot_missing(options: &SetupOptions) -> Finding {
+pub fn imported_slot_missing(options: &SetupSettings) -> Finding {
     let finding = Finding::refusal(
         "slot_missing",
         format!("there is no slot {:?}", options.slot),

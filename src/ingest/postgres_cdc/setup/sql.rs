@@ -5,7 +5,7 @@ use super::facts::Server;
 use super::failover::{self, STANDBY_SLOTS};
 use super::{TableOwner, published_tables};
 use crate::batch::KnownTable;
-use crate::config::{Decoder, Operations, TableName, Tables};
+use crate::config::{Decoder, Operations, TableName, TableSelection};
 use crate::ingest::postgres::finding::quoted;
 use crate::ingest::postgres::service::ManagedService;
 use crate::ingest::postgres_cdc::columns::shapes::SHAPE;
@@ -105,7 +105,7 @@ pub enum QueriedTables<'a> {
     /// The named tables.
     Named(&'a [TableName]),
     /// The named tables, and those of the patterns whose names this decoder sends.
-    Schemas(&'a Tables, Decoder),
+    Schemas(&'a TableSelection, Decoder),
     /// The tables of this publication.
     Published(&'a str),
     /// All tables outside the system schemas.

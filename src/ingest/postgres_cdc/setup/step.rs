@@ -7,7 +7,8 @@ use super::released::{Finding, Refusal};
 use super::resume::{Gap, Saved};
 use crate::batch::KnownTable;
 use crate::config::{
-    CapturePlan, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName, Tables,
+    CaptureSettings, Decoder, EnvelopePlan, Operations, PartitionBy, RoutingPlan, TableName,
+    TableSelection,
 };
 use crate::ingest::postgres_cdc::position::Timelines;
 use crate::ingest::postgres_cdc::test_decoding::TableFact;
@@ -16,13 +17,13 @@ use crate::pg_wire::replication::publication_list;
 
 /// A capture's requirements on its database.
 #[derive(Clone, Debug)]
-pub struct SetupOptions {
+pub(crate) struct SetupSettings {
     /// Slot, `[a-z0-9_]{1,63}`.
     pub slot: String,
     /// Publication; not used by test_decoding.
     pub publication: String,
     /// The tables to capture.
-    pub tables: Tables,
+    pub tables: TableSelection,
     /// Output plugin.
     pub decoder: Decoder,
     /// The operations to capture.
@@ -59,13 +60,13 @@ pub struct SetupOptions {
     pub create_looks: u32,
 }
 
-impl SetupOptions {
+impl SetupSettings {
     /// The default options for a slot and a publication.
-    pub fn new(slot: &str, publication: &str) -> SetupOptions {
-        SetupOptions {
+    pub fn new(slot: &str, publication: &str) -> SetupSettings {
+        SetupSettings {
             slot: slot.to_owned(),
             publication: publication.to_owned(),
-            tables: Tables::All,
+            tables: TableSelection::all(),
             decoder: Decoder::PgOutput,
             operations: Operations { insert: true, update: true, delete: true, truncate: true },
             routed: RoutedBy::default(),
@@ -87,8 +88,8 @@ impl SetupOptions {
     }
 
     /// The options for a capture without saved state.
-    pub fn of(plan: &CapturePlan) -> SetupOptions {
-        SetupOptions {
+    pub fn of(plan: &CaptureSettings) -> SetupSettings {
+        SetupSettings {
             tables: plan.tables.clone(),
             decoder: plan.decoder,
             operations: plan.operations,
@@ -100,7 +101,7 @@ impl SetupOptions {
             streaming: plan.streaming,
             binary: plan.binary,
             row_keys: plan.routing.partition_by == PartitionBy::Identity,
-            ..SetupOptions::new(&plan.slot, &plan.publication)
+            ..SetupSettings::new(&plan.slot, &plan.publication)
         }
     }
 }
@@ -211,7 +212,7 @@ pub struct SetupDone {
 }
 
 /// The options of START_REPLICATION that this version supports and that differ from its defaults.
-pub(super) fn start_options(options: &SetupOptions, version: u32) -> Vec<(String, String)> {
+pub(super) fn start_options(options: &SetupSettings, version: u32) -> Vec<(String, String)> {
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     if options.decoder == Decoder::TestDecoding {
         let flags = ["include-xids", "include-timestamp", "skip-empty-xacts"];

@@ -14,7 +14,7 @@ pub use self::identity::Identities;
 pub use self::schemas::SCHEMA_PUBLICATIONS;
 use super::facts::{Publication, Published, Server, Slot, Table};
 use super::fixes::{self, FEEDBACK, NEW_SLOT, RESET};
-use super::{SetupOptions, TableOwner, sql};
+use super::{SetupSettings, TableOwner, sql};
 use crate::config::{Decoder, Operations, TableName};
 use crate::ingest::postgres::finding::{Finding, Level, quoted};
 use crate::ingest::postgres::fix::Fix;
@@ -25,7 +25,7 @@ use crate::status::advice::{is_inert, sql_name};
 const LEAVE_OUT: &str = "leave it out of `tables`, which skips its rows";
 
 /// Checks the server and the role.
-pub fn server(server: &Server, options: &SetupOptions) -> Vec<Finding> {
+pub fn server(server: &Server, options: &SetupSettings) -> Vec<Finding> {
     let mut findings = Vec::new();
     if server.version < 140_000 {
         findings.push(Finding::refusal(
@@ -137,7 +137,7 @@ fn synchronous_standby() -> Finding {
 }
 
 /// Checks an existing slot.
-pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding> {
+pub fn slot(slot: &Slot, server: &Server, options: &SetupSettings) -> Vec<Finding> {
     let name = &options.slot;
     let another = &Fix::setting("name another slot in [sources.<source>]").or(Fix::sql(
         "if nobody needs this one, drop it with `SELECT pg_drop_replication_slot('<slot>')`, which \
@@ -191,7 +191,7 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupOptions) -> Vec<Finding
 }
 
 /// Reports a slot that another client is reading.
-pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
+pub fn active(slot: &Slot, options: &SetupSettings) -> Option<Finding> {
     let pid = slot.active_pid?;
     let client =
         if slot.client.is_empty() { "a client this role may not see" } else { &slot.client };
@@ -206,7 +206,7 @@ pub fn active(slot: &Slot, options: &SetupOptions) -> Option<Finding> {
 }
 
 /// Reports why no slot can be created.
-pub fn new_slot(server: &Server, options: &SetupOptions) -> Option<Finding> {
+pub fn new_slot(server: &Server, options: &SetupSettings) -> Option<Finding> {
     (server.slots >= server.max_slots).then(|| {
         Finding::new(
             Level::Wait,
@@ -250,7 +250,7 @@ pub fn catalog(catalog: Identities<'_>, server: &Server, slot: Option<&Slot>) ->
 }
 
 /// Checks the configured tables. `is_published` is true if their publication exists.
-pub fn tables(tables: &[Table], is_published: bool, options: &SetupOptions) -> Vec<Finding> {
+pub fn tables(tables: &[Table], is_published: bool, options: &SetupSettings) -> Vec<Finding> {
     let Some(wanted) = options.tables.entries() else { return Vec::new() };
     let mut findings = Vec::new();
     for name in wanted.iter().filter(|entry| !entry.is_pattern()) {
@@ -492,7 +492,7 @@ fn membership(
     found: &[Publication],
     published: &[Published],
     tables: &[Table],
-    options: &SetupOptions,
+    options: &SetupSettings,
 ) -> Vec<Finding> {
     let Some(wanted) = options.tables.entries() else { return Vec::new() };
     let is_published = |name: &TableName| published.iter().any(|it| it.table == *name);
@@ -640,7 +640,7 @@ fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<F
 /// The advice for those of `tables` that belong to an extension and that a pattern selects.
 fn exclude_extension_tables<'a>(
     tables: impl IntoIterator<Item = &'a Table>,
-    options: &SetupOptions,
+    options: &SetupSettings,
 ) -> Fix {
     let names =
         tables.into_iter().filter(|it| it.owner == TableOwner::Extension).map(|it| &it.table);
@@ -654,7 +654,7 @@ pub fn via_root(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.is_root && table.kind == 'p')
 }
 
-fn names(options: &SetupOptions) -> String {
+fn names(options: &SetupSettings) -> String {
     format!("publication {:?}", options.publication)
 }
 

@@ -26,7 +26,9 @@ impl RoutingBenchmark {
     pub fn new(plan: &Arc<CapturePlan>) -> RoutingBenchmark {
         let mut producer = Producer::with_plan(DeliveryPlan::of(plan));
         producer.start(Millis(0));
-        let (reader, encoder) = (ReplicationReader::new(plan), RowEncoder::new(plan));
+        let settings = plan.to_settings();
+        let reader = ReplicationReader::new(&settings);
+        let encoder = RowEncoder::new(&settings);
         RoutingBenchmark { reader, encoder, producer, rng: fastrand::Rng::with_seed(1) }
     }
 

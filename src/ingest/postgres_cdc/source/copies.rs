@@ -11,7 +11,7 @@ use super::QueryResult;
 use super::sessions::{CaptureQueryPurpose, CaptureSession};
 use super::snapshots::TableSnapshots;
 use crate::batch::KnownTable;
-use crate::config::{CaptureOptions, CapturePlan, EnvelopePlan, TableName};
+use crate::config::{CaptureOptions, CaptureSettings, EnvelopePlan, TableName};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::migrations::{MAX_WATCHED, Migrations, SentRows, Staleness};
@@ -24,7 +24,7 @@ use crate::status::problem::Problem;
 use crate::status::snapshots::SnapshotRequest;
 
 pub(super) struct TableCopies {
-    plan: Arc<CapturePlan>,
+    plan: Arc<CaptureSettings>,
     pub migrations: Migrations,
     partitions: TablePartitions,
     /// Whether the catalog should be queried ahead of its time, because a repair has made a step
@@ -37,7 +37,7 @@ pub(super) struct TableCopies {
 
 impl TableCopies {
     /// Takes its entries out of the saved tables.
-    pub fn take(plan: Arc<CapturePlan>, saved: &mut Vec<KnownTable>) -> TableCopies {
+    pub fn take(plan: Arc<CaptureSettings>, saved: &mut Vec<KnownTable>) -> TableCopies {
         let (migrations, partitions) = (Migrations::take(saved), TablePartitions::take(saved));
         TableCopies {
             plan,

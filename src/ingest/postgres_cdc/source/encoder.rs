@@ -11,7 +11,7 @@ use super::moved::{MOVED_ROW_ORDINAL_BIT, MarkedRowMessage};
 use super::row_headers::RowHeaders;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{
-    CapturePlan, ColumnRules, Decoder, DeliveryPlan, PartitionBy, TableName, Tables,
+    CaptureSettings, ColumnRules, Decoder, DeliveryPlan, PartitionBy, TableName, TableSelection,
 };
 use crate::fanout::naming::shortened;
 use crate::fanout::route::{BoundRoute, Columns};
@@ -135,7 +135,7 @@ impl RowRenderer {
 }
 
 impl RowEncoder {
-    pub fn new(plan: &CapturePlan) -> RowEncoder {
+    pub fn new(plan: &CaptureSettings) -> RowEncoder {
         RowEncoder {
             renderer: RowRenderer::new(EnvelopeOptions {
                 form: plan.envelope.clone(),
@@ -337,7 +337,7 @@ impl RowEncoder {
         tx: TxHead,
         ordinal: u64,
     ) -> Result<(), SourceError> {
-        let mut relations = Relations::new(Tables::All, false);
+        let mut relations = Relations::of(TableSelection::all(), false);
         relations.define(0, schema, name, b'd', std::iter::empty()).expect("room for a relation");
         let relation = relations.get(0).expect("the relation was just defined");
         // The envelope reuses its headers while transaction and version stay the same. These

@@ -46,7 +46,7 @@ use super::setup::{self, RowMoves, Session, Step, Watch, failover, of_skipped_ch
 use super::{Setup, SetupDone};
 use crate::batch::FeedId;
 use crate::config::{
-    CaptureOptions, CapturePlan, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName,
+    CaptureOptions, CaptureSettings, ColumnRules, DeliveryPlan, Dialect, SourceMode, TableName,
 };
 use crate::ingest::io::{Action, SourceCtx, SourceEvent};
 use crate::ingest::pg_io::{PgCommand, PgConnError, PgConnId, PgEvent};
@@ -97,7 +97,7 @@ enum CapturePhase {
 
 /// Captures the changes of one database.
 pub(crate) struct PostgresCdc {
-    plan: Arc<CapturePlan>,
+    plan: Arc<CaptureSettings>,
     row_move_policy: Option<RowMoves>,
     phase: CapturePhase,
     capture_stream: CaptureStream,
@@ -117,7 +117,7 @@ impl PostgresCdc {
     /// some changes, and records them as a gap.
     pub fn new(
         id: FeedId,
-        plan: Arc<CapturePlan>,
+        plan: Arc<CaptureSettings>,
         saved: Option<CaptureState>,
         accept_gap: bool,
     ) -> PostgresCdc {
@@ -218,7 +218,7 @@ impl PostgresCdc {
         let needs_text = self.capture_stream.error_classifier.needs_text_format
             || self.capture_stream.snapshots.queue.has_work();
         options.binary = self.plan.binary && !needs_text;
-        let setup = Setup::new(options).with_moves(self.row_move_policy.clone());
+        let setup = Setup::of(options).with_moves(self.row_move_policy.clone());
         let setup = setup.with_awaited(self.awaited_tables.clone());
         let setup = setup.with_snapshot_exclude(self.capture_stream.snapshots.excluded.clone());
         let setup = setup.with_lease(self.capture_stream.saved_slot_state.group_lease_duration);
@@ -572,7 +572,7 @@ impl PostgresCdc {
 
 impl Source for PostgresCdc {
     fn mode(&self) -> SourceMode {
-        self.plan.mode()
+        SourceMode::Cdc
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> CaptureResult {

@@ -12,14 +12,15 @@ use bytes::Bytes;
 use super::encoder::RowEncoder;
 use super::logical::LogicalMessageRouter;
 use super::snapshots::TableSnapshots;
-use crate::config::CapturePlan;
+use crate::config::CaptureSettings;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_session::{READ_BYTES, ReadBuffer};
 use crate::ingest::postgres::envelope::DebeziumEventWriter;
 use crate::ingest::postgres::row::{Item, Op, Spill};
 use crate::ingest::postgres_cdc::backlog::Backlog;
-use crate::ingest::postgres_cdc::{Position, SetupDone, Stream, StreamError, StreamOptions};
+use crate::ingest::postgres_cdc::stream::StreamSettings;
+use crate::ingest::postgres_cdc::{Position, SetupDone, Stream, StreamError};
 use crate::ingest::source::{Input, Polled, SourceError};
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::Rows;
@@ -97,8 +98,8 @@ pub(super) struct ReplicationReader {
 impl ReplicationReader {
     /// Creates a reader that expects values in text format, until
     /// [`ReplicationReader::restart_at_position`] says otherwise.
-    pub fn new(plan: &CapturePlan) -> ReplicationReader {
-        let options = StreamOptions {
+    pub fn new(plan: &CaptureSettings) -> ReplicationReader {
+        let options = StreamSettings {
             decoder: plan.decoder,
             tables: plan.tables.clone(),
             operations: plan.operations,
@@ -109,7 +110,7 @@ impl ReplicationReader {
             spool_memory: MAX_UNCOMMITTED_MEMORY_BYTES,
         };
         ReplicationReader {
-            stream_decoder: Stream::new(options, Position::default()),
+            stream_decoder: Stream::of(options, Position::default()),
             lag_estimator: Backlog::default(),
             logical_message_router: None,
             read_buffer: ReadBuffer::default(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::FeedId;
-use crate::config::CapturePlan;
+use crate::config::CaptureSettings;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnError, PgConnId};
 use crate::ingest::pg_session::{self, State};
@@ -54,7 +54,7 @@ pub(super) type CaptureSession = pg_session::Session<CaptureQueryPurpose>;
 
 /// A capture's two connections: one for ordinary queries, and one for replication.
 pub(super) struct CaptureSessions {
-    plan: Arc<CapturePlan>,
+    plan: Arc<CaptureSettings>,
     pub query_session: CaptureSession,
     pub replication_session: CaptureSession,
     /// The result of the latest query of the replication slot, and when it arrived.
@@ -69,7 +69,7 @@ pub(super) struct CaptureSessions {
 }
 
 impl CaptureSessions {
-    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> CaptureSessions {
+    pub fn new(feed: FeedId, plan: Arc<CaptureSettings>) -> CaptureSessions {
         let [query, replication] = PgConnId::pair(feed).map(CaptureSession::new);
         let (monitor_at, slot_queried_at) = (Millis(0), Millis(0));
         let (slot, headroom, wal_end_as_of) = Default::default();

@@ -10,7 +10,7 @@ use hashbrown::HashSet;
 use super::copies::TableCopies;
 use super::progress::WalProgress;
 use crate::batch::{CaptureStatus, KnownTable};
-use crate::config::{CapturePlan, Decoder, TableName};
+use crate::config::{CaptureSettings, Decoder, TableName};
 use crate::fanout::producer::Producer;
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::PgConnError;
@@ -22,9 +22,11 @@ use crate::ingest::postgres_cdc::partitions::TablePartitions;
 use crate::ingest::postgres_cdc::schemas::{
     NewTables, SchemaRoster, SchemaSelection, matches_schemas,
 };
-use crate::ingest::postgres_cdc::setup::{Gap, LOCK_TIMEOUT, Names, Saved, failover, fixes};
+use crate::ingest::postgres_cdc::setup::{
+    Gap, LOCK_TIMEOUT, Saved, SetupSettings, TableNameQuery, failover, fixes,
+};
 use crate::ingest::postgres_cdc::unwritable::{self, UnwritableTable};
-use crate::ingest::postgres_cdc::{Position, SetupDone, SetupOptions, Unfinished, lineage};
+use crate::ingest::postgres_cdc::{Position, SetupDone, Unfinished, lineage};
 use crate::ingest::reset::ForgottenPosition;
 use crate::ingest::source::SourceError;
 use crate::pg_wire::Lsn;
@@ -38,7 +40,7 @@ use crate::status::reason::{self, Reason};
 /// The capture's saved state for its replication slot. It is updated as batches are acked, and
 /// copied into each checkpoint.
 pub(super) struct SavedReplicationSlot {
-    plan: Arc<CapturePlan>,
+    plan: Arc<CaptureSettings>,
     pub capture_state: CaptureState,
     publication_members: PublicationMembers,
     tables_by_schema: SchemaRoster,
@@ -77,7 +79,7 @@ pub(super) struct SavedReplicationSlot {
 
 impl SavedReplicationSlot {
     pub fn new(
-        plan: Arc<CapturePlan>,
+        plan: Arc<CaptureSettings>,
         saved: Option<CaptureState>,
         accept_gap: bool,
     ) -> SavedReplicationSlot {
@@ -183,9 +185,9 @@ impl SavedReplicationSlot {
         self.plan.decoder == Decoder::TestDecoding
     }
 
-    pub fn setup_options(&self) -> SetupOptions {
+    pub fn setup_options(&self) -> SetupSettings {
         let CaptureState { system_id, timeline, end_lsn, .. } = self.capture_state;
-        SetupOptions {
+        SetupSettings {
             database: self.has_position.then(|| self.capture_state.database.clone()),
             saved: self.has_position.then_some(Saved {
                 system_id,
@@ -196,7 +198,7 @@ impl SavedReplicationSlot {
             failover: self.is_failover_slot,
             known: self.capture_state.tables.clone(),
             known_by: Some(self.capture_state.publication.clone()),
-            ..SetupOptions::of(&self.plan)
+            ..SetupSettings::of(&self.plan)
         }
     }
 
@@ -367,7 +369,7 @@ impl SavedReplicationSlot {
     }
 
     fn schema_selection(&self) -> SchemaSelection<'_> {
-        let CapturePlan { tables, decoder, publication, slot, .. } = &*self.plan;
+        let CaptureSettings { tables, decoder, publication, slot, .. } = &*self.plan;
         SchemaSelection { tables, decoder: *decoder, publication, slot }
     }
 
@@ -451,7 +453,7 @@ impl SavedReplicationSlot {
             }
         }
         let of_schemas = self.check_configured_schemas(cx, rows)?;
-        let CapturePlan { publication, tables, .. } = &*self.plan;
+        let CaptureSettings { publication, tables, .. } = &*self.plan;
         let position = Lsn(self.capture_state.end_lsn);
         let review = self.publication_members.review(rows, publication, tables, position)?;
         let empty = reason::PUBLICATION_EMPTY;
@@ -595,7 +597,7 @@ impl SavedReplicationSlot {
     /// arrives, or when it is created or renamed with a name that the configuration lists.
     pub fn add_known_tables(&mut self, tables: &mut Vec<KnownTable>) {
         for table in tables.drain(..) {
-            lineage::meet(&mut self.capture_state.tables, &self.plan.tables, table);
+            lineage::record_name(&mut self.capture_state.tables, &self.plan.tables, table);
         }
     }
 
@@ -604,7 +606,7 @@ impl SavedReplicationSlot {
     fn reconcile_known_tables(&mut self, cx: &mut SourceCtx<'_>, done: &SetupDone) -> bool {
         let before = self.capture_state.tables.clone();
         let known = &mut self.capture_state.tables;
-        lineage::review(known, &self.plan.tables, &done.facts, self.durable_lsn);
+        lineage::reconcile(known, &self.plan.tables, &done.facts, self.durable_lsn);
         for was in &before {
             let now = done.facts.iter().find(|fact| fact.oid == was.oid);
             let renamed = now.filter(|now| (&now.schema, &now.name) != (&was.schema, &was.name));
@@ -693,9 +695,9 @@ impl SavedReplicationSlot {
         fix.problem(reason::TABLE_RENAMED, seen.to_owned())
     }
 
-    pub fn table_name_query(&self) -> Names<'_> {
-        let CapturePlan { tables, decoder, publication, .. } = &*self.plan;
-        Names { tables, decoder: *decoder, publication }
+    pub fn table_name_query(&self) -> TableNameQuery<'_> {
+        let CaptureSettings { tables, decoder, publication, .. } = &*self.plan;
+        TableNameQuery { tables, decoder: *decoder, publication }
     }
 
     /// The tables that have been created or renamed to a configured name since set-up.
@@ -705,7 +707,7 @@ impl SavedReplicationSlot {
         wal_end: Lsn,
     ) -> Result<Vec<KnownTable>, Finding> {
         let known: HashSet<u32> = self.capture_state.tables.iter().map(|table| table.oid).collect();
-        let mut holders = Names::read_holders(rows, wal_end)?;
+        let mut holders = TableNameQuery::read_holders(rows, wal_end)?;
         holders.retain(|holder| !known.contains(&holder.oid));
         Ok(holders)
     }

@@ -18,7 +18,9 @@ use super::sessions::CaptureSession;
 use super::truncates::Truncates;
 use super::{CaptureResult, QueryResult};
 use crate::batch::FeedId;
-use crate::config::{CaptureOptions, CapturePlan, ColumnFilter, ColumnRules, Decoder, TableName};
+use crate::config::{
+    CaptureOptions, CaptureSettings, ColumnFilter, ColumnRules, Decoder, TableName,
+};
 use crate::ingest::io::{Action, SourceCtx};
 use crate::ingest::pg_io::{PgConnId, PgEvent};
 use crate::ingest::pg_session;
@@ -46,7 +48,7 @@ const RESUME: Duration = Duration::from_millis(100);
 
 /// The snapshots of one capture.
 pub(super) struct TableSnapshots {
-    plan: Arc<CapturePlan>,
+    plan: Arc<CaptureSettings>,
     pub queue: Queue,
     pub truncates: Truncates,
     /// The entries of `snapshot_exclude`, whose tables get no initial snapshot.
@@ -77,7 +79,7 @@ pub(super) struct TableSnapshots {
 }
 
 impl TableSnapshots {
-    pub fn new(feed: FeedId, plan: Arc<CapturePlan>) -> TableSnapshots {
+    pub fn new(feed: FeedId, plan: Arc<CaptureSettings>) -> TableSnapshots {
         TableSnapshots {
             plan,
             queue: Queue::default(),
@@ -510,6 +512,6 @@ fn is_served(chunk: &Input, stream: &Input) -> bool {
         || stream.oversized == Oversized::None && stream.wanted.is_none()
 }
 
-fn publication(plan: &CapturePlan) -> Option<&str> {
+fn publication(plan: &CaptureSettings) -> Option<&str> {
     (plan.decoder == Decoder::PgOutput).then_some(plan.publication.as_str())
 }

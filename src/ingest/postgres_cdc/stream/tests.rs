@@ -7,7 +7,7 @@ mod pieces;
 use std::collections::HashMap;
 
 use super::*;
-use crate::config::TableName;
+use crate::config::{TableName, Tables};
 use crate::ingest::postgres::row::Row;
 use crate::ingest::postgres_cdc::position::Unfinished;
 use crate::ingest::postgres_cdc::wire;

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::postgres::TargetSession;
-use crate::config::{CapturePlan, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, Tables};
+use crate::config::{
+    CaptureSettings, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, TableSelection,
+};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
 use crate::ingest::postgres_cdc::setup::failover::{self, Host, SlotSyncServer, of_connection};
 use crate::ingest::postgres_cdc::setup::{
-    Ask, RowMoves, Saved, Session, Setup, SetupOptions, Step,
+    Ask, RowMoves, Saved, Session, Setup, SetupSettings, Step,
 };
 use crate::ingest::postgres_poll::check::TableCheck;
 use crate::ingest::postgres_poll::settings::{SessionSettings, results};
@@ -48,7 +50,7 @@ struct DatabaseSessions {
 /// Queries the database. `saved` holds the position to resume from, if any, and the publication's
 /// members.
 pub(super) async fn ask(
-    (source, plan): (RoutedPlan, Arc<CapturePlan>),
+    (source, plan): (RoutedPlan, Arc<CaptureSettings>),
     (saved, members): (Option<CaptureState>, PublicationMembers),
     guarded: Vec<GuardedTable>,
     is_imported: bool,
@@ -64,8 +66,8 @@ pub(super) async fn ask(
             return standby.map_or(Database::Unusable(cause), |it| Database::Judged(vec![it]));
         }
     };
-    let options = SetupOptions { failover, ..options(&plan, saved) };
-    let setup = Setup::new(options).with_moves(moves).with_columns(columns, guarded);
+    let options = SetupSettings { failover, ..options(&plan, saved) };
+    let setup = Setup::of(options).with_moves(moves).with_columns(columns, guarded);
     let setup = setup.with_snapshot_exclude(snapshot_exclude);
     let mut database = sessions.all_questions(setup.with_imported_slot(is_imported)).await;
     if let Database::Judged(findings) = &mut database
@@ -90,7 +92,7 @@ pub(super) async fn ask(
 }
 
 /// Iggy's source reads a name without a schema in every schema, and a capture only in `public`.
-async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
+async fn namesakes(tables: &TableSelection, link: &mut PgLink) -> Option<Finding> {
     let listed = tables.entries()?;
     let names = listed.iter().filter(|table| table.schema == "public");
     let names: Vec<String> = names.map(|table| quote_literal(&table.name)).collect();
@@ -120,7 +122,7 @@ async fn namesakes(tables: &Tables, link: &mut PgLink) -> Option<Finding> {
 
 /// A start creates the publication of listed tables, and set-up has judged those.
 async fn missing_members(
-    plan: &CapturePlan,
+    plan: &CaptureSettings,
     mut members: PublicationMembers,
     link: &mut PgLink,
 ) -> Option<Finding> {
@@ -199,25 +201,25 @@ pub(super) async fn answer(
     }
 }
 
-fn options(plan: &CapturePlan, saved: Option<CaptureState>) -> SetupOptions {
+fn options(plan: &CaptureSettings, saved: Option<CaptureState>) -> SetupSettings {
     let position = saved.as_ref().map(|entry| Saved {
         system_id: entry.system_id,
         timeline: entry.timeline,
         end_lsn: Lsn(entry.end_lsn),
     });
-    SetupOptions {
+    SetupSettings {
         known: saved.iter().flat_map(|entry| entry.tables.clone()).collect(),
         known_by: saved.as_ref().map(|entry| entry.publication.clone()),
         database: saved.map(|entry| entry.database),
         saved: position,
         check: true,
-        ..SetupOptions::of(plan)
+        ..SetupSettings::of(plan)
     }
 }
 
 impl DatabaseSessions {
     async fn open(
-        plan: &CapturePlan,
+        plan: &CaptureSettings,
         resolver: Rc<Resolver>,
     ) -> Result<DatabaseSessions, PgConnError> {
         let query = PgLink::connect(plan.postgres.clone(), false, resolver.clone()).await?;
@@ -270,7 +272,7 @@ impl DatabaseSessions {
 }
 
 /// Asks every host of a capture with a failover slot whether it is ready for a promotion.
-async fn ask_standbys(plan: &CapturePlan, resolver: &Rc<Resolver>) -> Vec<Finding> {
+async fn ask_standbys(plan: &CaptureSettings, resolver: &Rc<Resolver>) -> Vec<Finding> {
     let mut hosts = Vec::new();
     for (index, host) in plan.postgres.hosts.iter().enumerate() {
         let only = PostgresPlan {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::database::Database;
-use crate::config::{CapturePlan, Decoder, RoutedPlan, TableName};
+use crate::config::{CaptureSettings, Decoder, RoutedPlan, TableName};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::snapshot::catalog;
 use crate::pg_wire::query::Rows;
@@ -32,7 +32,7 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
 /// Fails with a finding that concerns all tables.
 async fn judge_tables(
     source: &RoutedPlan,
-    plan: &CapturePlan,
+    plan: &CaptureSettings,
     link: &mut PgLink,
     findings: &mut Vec<Finding>,
 ) -> Result<(), Finding> {
@@ -55,7 +55,7 @@ async fn judge_tables(
 
 /// The captured tables, each with its publication unless a start has yet to publish it.
 async fn tables<'p>(
-    plan: &'p CapturePlan,
+    plan: &'p CaptureSettings,
     link: &mut PgLink,
 ) -> Result<BTreeMap<TableName, Option<&'p str>>, Finding> {
     let publication = (plan.decoder == Decoder::PgOutput).then_some(&*plan.publication);

@@ -1,7 +1,7 @@
 //! Reports the columns that captured changes may lack, and checks the columns that the
 //! configuration names.
 
-use super::super::SetupOptions;
+use super::super::SetupSettings;
 use super::super::facts::{ColumnFact, Published, Server};
 use super::identity::capture_only;
 use super::{Identities, few};
@@ -83,7 +83,7 @@ pub fn text_only(columns: &[ColumnFact]) -> Option<Finding> {
 
 /// Reports tables without the payload column, whose first change will stop the capture. This is not
 /// a refusal, because the WAL may hold rows from when the column existed.
-pub fn payload(columns: &[ColumnFact], options: &SetupOptions) -> Option<Finding> {
+pub fn payload(columns: &[ColumnFact], options: &SetupSettings) -> Option<Finding> {
     let name = options.payload_column.as_ref()?;
     let tables = columns.chunk_by(|one, other| one.table == other.table);
     let is_sent = |column: &ColumnFact| !column.generated || options.decoder != Decoder::PgOutput;
@@ -106,7 +106,7 @@ fn without_payload(column: &str, place: &str) -> Finding {
 
 /// Reports the data that row filters and column lists exclude. They are deliberate, so this is
 /// informational unless the plan needs an excluded column.
-pub fn narrowed(published: &[Published], options: &SetupOptions) -> Vec<Finding> {
+pub fn narrowed(published: &[Published], options: &SetupSettings) -> Vec<Finding> {
     let (mut findings, mut narrowings) = (Vec::new(), Vec::new());
     for Published { table, has_filter, filter, unlisted, .. } in published {
         if !options.tables.includes(&table.schema, &table.name) {

@@ -9,7 +9,7 @@
 
 use twox_hash::XxHash3_64;
 
-use super::super::SetupOptions;
+use super::super::SetupSettings;
 use super::super::facts::{ColumnFact, Publication, Published, Table};
 use super::{few, quoted};
 use crate::config::{Decoder, Operations, TableName};
@@ -28,7 +28,7 @@ pub struct Identities<'a> {
     pub published: &'a [Published],
     pub inventory: &'a SchemaInventory,
     pub unwritable: &'a [UnwritableTable],
-    pub options: &'a SetupOptions,
+    pub options: &'a SetupSettings,
 }
 
 impl Identities<'_> {

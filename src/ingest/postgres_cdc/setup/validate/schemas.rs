@@ -1,6 +1,6 @@
 //! Checks the entries of `tables` that capture a whole schema, such as `"sales.*"`.
 
-use super::super::SetupOptions;
+use super::super::SetupSettings;
 use super::super::facts::{ColumnFact, Server};
 use super::{Identities, few, names};
 use crate::config::{Decoder, TableName};
@@ -26,7 +26,7 @@ pub fn missing(catalog: Identities<'_>) -> Vec<Finding> {
 }
 
 /// Refuses to pass over the rows of a missing schema whose tables still exist.
-fn renamed(was: &str, inventory: &SchemaInventory, options: &SetupOptions) -> Option<Finding> {
+fn renamed(was: &str, inventory: &SchemaInventory, options: &SetupSettings) -> Option<Finding> {
     let entries = options.tables.entries()?;
     let now = inventory.successor(was, &options.known)?;
     let heir = TableName::of_schema(now);
@@ -167,7 +167,7 @@ pub fn routing(catalog: Identities<'_>) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::super::fixture::{Fake, rows, set};
-    use super::super::super::{Finding, Session, Setup, Step};
+    use super::super::super::{Finding, Session, Setup, SetupOptions, Step};
     use super::*;
     use crate::config::Tables;
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::scan::ScanEnd;
-use crate::config::Tables;
+use crate::config::TableSelection;
 use crate::fanout::writer::BatchWriter;
 use crate::ingest::io::SourceCtx;
 use crate::ingest::pg_io::{PgCommand, PgEvent};
@@ -61,7 +61,7 @@ impl RowBuilder {
         number: u32,
     ) -> Result<RowBuilder, StreamError> {
         let SnapshotLayout { table, oid, identity, columns, key, .. } = layout;
-        let mut relations = Relations::new(Tables::All, snake_case);
+        let mut relations = Relations::of(TableSelection::all(), snake_case);
         for LayoutColumn { type_oid, type_name, .. } in columns {
             if let Some((schema, name)) = type_name {
                 relations.learn_type(*type_oid, schema, name)?;
