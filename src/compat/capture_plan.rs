@@ -88,7 +88,7 @@ impl CapturePlan {
         });
         Some(Arc::new(CapturePlan {
             key: capture.key.clone(),
-            postgres: capture.postgres.clone(),
+            postgres: Arc::new(capture.postgres.pack()),
             slot: capture.slot.clone(),
             publication: capture.publication.clone(),
             tables: Tables::of(&capture.tables),
@@ -119,7 +119,7 @@ impl CapturePlan {
     pub(crate) fn to_settings(&self) -> Arc<CaptureSettings> {
         Arc::new(CaptureSettings {
             key: self.key.clone(),
-            postgres: self.postgres.clone(),
+            postgres: self.postgres.unpack(),
             slot: self.slot.clone(),
             publication: self.publication.clone(),
             tables: self.tables.to_selection(),

@@ -303,6 +303,9 @@ impl From<Command> for Output {
             Command::Persist { source, generation, image } => {
                 Output::Persist { source, generation, image }
             }
+            Command::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
+                Output::PgConnect { conn, login: plan.unpack(), replication }
+            }
             Command::Pg { conn, command } => Output::Pg { conn, command },
             Command::Spill { feed, op } => Output::Spill { feed, op },
             Command::Control(message) => Output::ToControl(message.into()),
@@ -411,6 +414,10 @@ impl Output {
             }
             Output::Persist { source, generation, image } => {
                 Command::Persist { source, generation, image }
+            }
+            Output::PgConnect { conn, login, replication } => {
+                let plan = Arc::new(login.pack());
+                Command::Pg { conn, command: PgCommand::Connect { plan, replication } }
             }
             Output::Pg { conn, command } => Command::Pg { conn, command },
             Output::Spill { feed, op } => Command::Spill { feed, op },

@@ -23,6 +23,7 @@ pub mod ingest;
 #[rustfmt::skip]
 pub mod paths;
 mod pipeline;
+mod postgres;
 mod routed;
 mod shard;
 mod state;

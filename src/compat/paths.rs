@@ -89,6 +89,7 @@ pub mod shard_mailbox { pub use crate::{compat::shard::{FromShard, Signed, ToSha
 pub mod shard_pipeline {
     pub use crate::ingest::postgres_cdc::source::benchmark::RoutingBenchmark as Press;
 }
+pub mod shard_driver_pg_conn { pub use crate::compat::postgres::PgDial; }
 pub mod shard_pipeline_budget { pub use crate::shard::pipeline::budget::{
     OVERSIZE_PERMIT_BYTES as LARGE_SLOT, Reservation as Holding}; }
 pub mod shard_pipeline_conns { pub use crate::{shard::pipeline::conns::ConnOptions as Wish,

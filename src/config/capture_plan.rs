@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::postgres::PostgresPlan;
+use super::postgres::PostgresLogin;
 use super::routing_plan::{OnAdmissionFailure, RoutingPlan};
 use super::selection::NamePattern;
 use crate::batch::SourceKey;
@@ -16,7 +16,7 @@ pub(crate) struct CaptureSettings {
     /// The source key: `[a-z0-9_-]`, because it is part of a file name.
     pub key: SourceKey,
     /// The database's address and login.
-    pub postgres: Arc<PostgresPlan>,
+    pub postgres: Arc<PostgresLogin>,
     /// Replication slot, `[a-z0-9_]{1,63}`. Default `tidegate_<key>`.
     pub slot: String,
     /// Publication. Default: the name of the slot.

@@ -117,6 +117,7 @@ pub use daemon::check_log_level;
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use load::SystemSecrets;
 pub use plan::*;
+pub(crate) use postgres::PostgresLogin;
 pub use postgres::{ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode};
 pub use routing_plan::*;
 pub use secret::{SecretError, Secrets};

@@ -7,6 +7,7 @@ use super::pg_io::{PgCommand, PgConnId, PgEvent};
 use super::postgres::row::Spill;
 use super::source::BatchId;
 use super::worker_io::{WorkerEvent, WorkerRequest};
+use crate::config::PostgresLogin;
 use crate::fanout::writer::BatchWriter;
 use crate::status::outcomes::MessageOutcome;
 use crate::status::problem::Problem;
@@ -49,6 +50,8 @@ impl SourceCtx<'_> {
 pub(crate) enum Action {
     /// The Iggy cluster with this key has several nodes, which must be compared.
     CompareNodes(Arc<str>),
+    /// Dial Postgres and log in, answered by [`SourceEvent::Pg`].
+    PgConnect { conn: PgConnId, login: Arc<PostgresLogin>, replication: bool },
     /// Work on a Postgres connection, answered by [`SourceEvent::Pg`].
     Pg(PgConnId, PgCommand),
     /// Work on a spill file, answered by [`SourceEvent::Spilled`].

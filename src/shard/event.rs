@@ -15,7 +15,7 @@ use crate::batch::{FeedId, SourceKey};
 #[doc(hidden, no_inline)]
 #[deprecated]
 pub use crate::compat::paths::shard_event::*;
-use crate::config::{CapturePlan, MirrorPlan, TopicPlan};
+use crate::config::{CapturePlan, MirrorPlan, PostgresLogin, TopicPlan};
 use crate::iggy_wire::Request;
 use crate::iggy_wire::dialect::{Dialect, Protocol};
 use crate::iggy_wire::management::{Answer, Call};
@@ -157,7 +157,9 @@ pub(crate) enum Output {
     /// Write `image` as the source's state file on this shard, which ends in [`Input::Persisted`].
     /// A source has at most one save outstanding, and its generations only grow (I4).
     Persist { source: SourceKey, generation: u64, image: Vec<u8> },
-    /// Perform an operation on a connection to Postgres.
+    /// Dial Postgres and log in, which ends in [`PgEvent::Up`] or [`PgEvent::Down`].
+    PgConnect { conn: PgConnId, login: Arc<PostgresLogin>, replication: bool },
+    /// Perform any other operation on a connection to Postgres.
     Pg { conn: PgConnId, command: PgCommand },
     /// Write, read or delete the file that holds a large transaction until its commit. Each
     /// operation ends in one [`Input::Spilled`], in order.

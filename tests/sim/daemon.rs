@@ -11,7 +11,7 @@ use crate::ingest::postgres::row::Spill;
 use crate::ingest::worker_io::{WorkerEvent, WorkerRequest};
 use crate::shard::cluster::view::ClusterView;
 use crate::shard::driver::queue::EventQueue;
-use crate::shard::event::{Failure, Input, Output};
+use crate::shard::event::{Failure, Input, Output, PgCommand};
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pipeline::{Pipeline, PipelineConfig};
 use crate::shard::snapshot::FeedSnapshot;
@@ -273,6 +273,11 @@ impl Daemon {
                     Some(Again::Routed(source)) => shard.add_routed(source),
                     None => {}
                 }
+            }
+            Output::PgConnect { conn, login, replication } => {
+                let command =
+                    PgCommand::Connect { plan: Arc::new(login.plan.clone()), replication };
+                self.execute(world, number, Output::Pg { conn, command });
             }
             other => self.execute(world, number, other),
         }

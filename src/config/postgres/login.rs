@@ -1,40 +1,43 @@
-//! Carries further start-up parameters of a Postgres login, such as `options`.
-//!
-//! [`PostgresPlan`] is a released type and cannot get new fields, so these parameters are appended
-//! to its `application_name`. Each is preceded by a NUL character, which no parameter can contain.
+//! The settings with which the daemon opens a session with Postgres.
 
-use super::PostgresPlan;
+use std::ops::Deref;
 
-const POOLED: &str = "pooled";
+use super::{ConnInfoError, PostgresPlan, conninfo, error, parameters};
+use crate::secret::Secret;
 
-/// What the start-up message says besides the role and the database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StartupParameters<'p> {
-    pub application_name: &'p str,
+/// A [`PostgresPlan`], with the start-up parameters for which that released type has no fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PostgresLogin {
+    pub plan: PostgresPlan,
     /// libpq's `options`; empty if there are none.
-    pub options: &'p str,
+    pub options: String,
     /// Other clients may share the server's session, so the login must not change its settings.
     pub may_be_pooled: bool,
 }
 
-impl StartupParameters<'_> {
-    /// The value of [`PostgresPlan::application_name`].
-    pub(super) fn pack(self) -> String {
-        let pooled = if self.may_be_pooled { POOLED } else { "" };
-        [self.application_name, self.options, pooled].join("\0").trim_end_matches('\0').to_owned()
+impl PostgresLogin {
+    /// Parses a connection string. `password` is the separate configuration key, and overrides a
+    /// password in the string.
+    pub fn parse(connection: &str, password: Option<&str>) -> Result<PostgresLogin, ConnInfoError> {
+        let mut login = parameters::interpret(conninfo::read(connection)?)?;
+        let usable = password.filter(|password| !password.is_empty());
+        if usable.is_some_and(|password| password.contains('\0')) {
+            return Err(error("a password with a NUL in it", "text", "correct the password"));
+        }
+        login.plan.password = usable.map(Secret::from).or(login.plan.password);
+        Ok(login)
+    }
+
+    /// The login of a client that keeps its settings local to each transaction.
+    pub fn into_pooled(self) -> PostgresLogin {
+        PostgresLogin { may_be_pooled: true, ..self }
     }
 }
 
-impl PostgresPlan {
-    pub(crate) fn login(&self) -> StartupParameters<'_> {
-        let mut parts = self.application_name.split('\0');
-        let [application_name, options, pooled] = [(); 3].map(|()| parts.next().unwrap_or(""));
-        StartupParameters { application_name, options, may_be_pooled: pooled == POOLED }
-    }
+impl Deref for PostgresLogin {
+    type Target = PostgresPlan;
 
-    /// The plan of a client that keeps its settings local to each transaction.
-    pub(crate) fn into_pooled(self) -> PostgresPlan {
-        let application_name = StartupParameters { may_be_pooled: true, ..self.login() }.pack();
-        PostgresPlan { application_name, ..self }
+    fn deref(&self) -> &PostgresPlan {
+        &self.plan
     }
 }

@@ -27,6 +27,8 @@ use std::time::Duration;
 use super::secret::MASK;
 use crate::secret::Secret;
 
+pub(crate) use login::PostgresLogin;
+
 /// Server and login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostgresPlan {
@@ -192,18 +194,6 @@ pub struct ConnInfoError {
 }
 
 impl PostgresPlan {
-    /// Parses a connection string. `password` is the separate configuration key, and overrides a
-    /// password in the string.
-    pub fn parse(connection: &str, password: Option<&str>) -> Result<PostgresPlan, ConnInfoError> {
-        let mut plan = parameters::interpret(conninfo::read(connection)?)?;
-        let usable = password.filter(|password| !password.is_empty());
-        if usable.is_some_and(|password| password.contains('\0')) {
-            return Err(error("a password with a NUL in it", "text", "correct the password"));
-        }
-        plan.password = usable.map(Secret::from).or(plan.password);
-        Ok(plan)
-    }
-
     /// The password for a host, by its index.
     pub fn password_of(&self, host: usize) -> Option<&str> {
         let found = self.host_passwords.get(host).and_then(Option::as_ref);

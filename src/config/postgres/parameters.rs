@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::conninfo::{EXAMPLE, Raw};
-use super::login::StartupParameters;
+use super::login::PostgresLogin;
 use super::{
     ChannelBinding, ConnInfoError, PostgresHost, PostgresPlan, RootCert, SslMode, TargetSession,
     error,
@@ -145,7 +145,7 @@ pub(super) fn all_names() -> impl Iterator<Item = &'static str> {
 }
 
 /// The plan that the parameters describe.
-pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
+pub(super) fn interpret(raw: Raw) -> Result<PostgresLogin, ConnInfoError> {
     for (parameter, value) in raw.iter() {
         match parameter.usage {
             ParameterUsage::Used => {}
@@ -169,10 +169,8 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
     let name = plain(&raw, "application_name")?;
     let name = name.or(plain(&raw, "fallback_application_name")?);
     let options = plain(&raw, "options")?.unwrap_or_default();
-    let application_name = name.as_deref().unwrap_or("tidegate");
-    let login = StartupParameters { application_name, options: &options, may_be_pooled: false };
     let wait = number(&raw, "connect_timeout", 1..=3600, "seconds")?;
-    Ok(PostgresPlan {
+    let plan = PostgresPlan {
         hosts,
         database: plain(&raw, "dbname")?.unwrap_or_else(|| user.clone()),
         user,
@@ -183,7 +181,7 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
         client_cert: tls.client_cert,
         channel_binding: tls.channel_binding,
         passfile: path(&raw, "passfile")?,
-        application_name: login.pack(),
+        application_name: name.unwrap_or_else(|| "tidegate".to_owned()),
         connect_timeout: Duration::from_secs(wait.unwrap_or(10)),
         keepalives: number(&raw, "keepalives", 0..=1, "0 or 1")? != Some(0),
         keepalives_idle: keepalive_seconds(&raw, "keepalives_idle")?,
@@ -196,7 +194,8 @@ pub(super) fn interpret(raw: Raw) -> Result<PostgresPlan, ConnInfoError> {
         cleartext_allowed_without_tls: false,
         warnings: Vec::new(),
         host_passwords: Vec::new(),
-    })
+    };
+    Ok(PostgresLogin { plan, options, may_be_pooled: false })
 }
 
 fn hosts(raw: &Raw) -> Result<Vec<PostgresHost>, ConnInfoError> {

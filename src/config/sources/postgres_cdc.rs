@@ -8,7 +8,7 @@ use crate::config::capture_options;
 use crate::config::column_rules::{ColumnRules, column_name, label_key};
 use crate::config::describe::Used;
 use crate::config::exclusions::{PATTERN_RULES, as_pattern, looks_like_regex};
-use crate::config::postgres::{ConnInfoError, PostgresPlan};
+use crate::config::postgres::{ConnInfoError, PostgresLogin};
 use crate::config::reader::{ExpandedText, FindingText, Section, short, words};
 use crate::config::routed::Dialect;
 use crate::config::routing::{changes, moves, prefixes, read_routing, template};
@@ -181,7 +181,7 @@ fn reads_text(
 }
 
 // The text may hold a password, so neither findings nor the parser's errors show it.
-pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
+pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
     if !section.has("connection") {
         let expected = "a connection URI or key=value string, such as \
                         \"postgresql://tidegate@db:5432/shop?sslmode=verify-full\"";
@@ -192,28 +192,32 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresPlan> {
     let password = section.credential("password");
     let ExpandedText { value, shown } = section.text("connection")?;
     let (text, _shown) = (Secret::from(value), Secret::from(shown));
-    let mut plan = match PostgresPlan::parse(text.expose(), password.as_ref().map(Secret::expose)) {
-        Ok(plan) => plan,
+    let mut login = match PostgresLogin::parse(text.expose(), password.as_ref().map(Secret::expose))
+    {
+        Ok(login) => login,
         Err(ConnInfoError { seen, expected, advice }) => {
             section.fail("connection", words(seen, expected, advice));
             return None;
         }
     };
     if let Some(secrets) = section.credentials() {
-        plan = plan.following_files(section).with_passfile(secrets);
-        if let Some(ConnInfoError { seen, expected, advice }) = plan.apply_default_roots(secrets) {
+        login.plan = login.plan.following_files(section).with_passfile(secrets);
+        if let Some(ConnInfoError { seen, expected, advice }) =
+            login.plan.apply_default_roots(secrets)
+        {
             section.warn("connection", words(seen, expected, advice));
         }
     }
-    for warning in &plan.warnings {
+    for warning in &login.warnings {
         let advice = "correct the connection, or what it names";
         section.warn(
             "connection",
             words(warning.clone(), "connection settings that cause no warning", advice),
         );
     }
-    let cleartext_allowed_without_tls = section.boolean_or("allow_cleartext_password", false);
-    Some(PostgresPlan { cleartext_allowed_without_tls, ..plan })
+    login.plan.cleartext_allowed_without_tls =
+        section.boolean_or("allow_cleartext_password", false);
+    Some(login)
 }
 
 /// Slot and publication.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SharedPlan;
-use crate::config::{ClusterPlan, PostgresPlan};
+use crate::config::{ClusterPlan, PostgresLogin};
 use crate::control::Control;
 use crate::control::sources::StartFailure;
 use crate::iggy_wire::Request;
@@ -23,7 +23,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct LoginProbe {
     /// Each with the reason for when it does not answer.
     clusters: Vec<(Arc<ClusterPlan>, Reason)>,
-    database: Option<Arc<PostgresPlan>>,
+    database: Option<Arc<PostgresLogin>>,
     /// When the probe in flight began.
     began_at: Cell<Option<Millis>>,
     /// When the latest one ended, and its result.
@@ -98,7 +98,7 @@ impl LoginProbe {
             }
         }
         let Some(database) = &self.database else { return Ok(()) };
-        match PgLink::connect(database.clone(), false, control.resolver.clone()).await {
+        match PgLink::open(database.clone(), false, control.resolver.clone()).await {
             Ok(mut link) => link.close().await,
             Err(cause) => {
                 let problem = disconnected(&cause).into_problem();

@@ -28,7 +28,7 @@ use super::conn::{Conn, Dial};
 use super::fence::Fence;
 use super::files::{self, FileFaults, StateDir};
 use super::in_process::{self, IggyConn, InProcessConn, MakeBroker};
-use super::pg::conn::{PgConn, PgDial};
+use super::pg::conn::{PgConn, PgConnSpec};
 use super::queue::{EventQueue, STEP_INPUTS};
 use super::resolve::{Resolver, ResolverThread};
 use super::runtime::{IoDriver, Runtimes};
@@ -42,7 +42,7 @@ use crate::config::ClusterPlan;
 use crate::iggy_wire::management::Call;
 use crate::shard::client::{MAX_SKIPPED_REPLY_BYTES, SessionCache};
 use crate::shard::event::{
-    ConnFailure, ConnId, Failure, Input, Output, PgCommand, PgConnId, PgEvent, Ticket, Wake,
+    ConnFailure, ConnId, Failure, Input, Output, PgConnId, PgEvent, Ticket, Wake,
 };
 use crate::shard::mailbox::{
     ChannelSender, FromShard, Inbox, ShardCommand, ShardMessage, SharedSave, ToShard, WorkerHandle,
@@ -425,11 +425,11 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 }
                 self.save(source, generation, image);
             }
-            Output::Pg { conn, command: PgCommand::Connect { plan, replication } } => {
+            Output::PgConnect { conn, login, replication } => {
                 let events = self.events.clone();
                 let resolver = self.resolver.clone();
-                let dial = PgDial { conn, plan, replication, events, resolver };
-                let previous = self.pg_conns.insert(conn, PgConn::open(dial));
+                let dial = PgConnSpec { conn, login, replication, events, resolver };
+                let previous = self.pg_conns.insert(conn, PgConn::dial(dial));
                 assert!(previous.is_none(), "slot {conn:?} was dialled while it was up");
             }
             Output::Pg { conn, command } => {

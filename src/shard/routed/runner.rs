@@ -423,6 +423,9 @@ impl SourceRunner {
     fn perform_source_action(&mut self, ctx: &mut Ctx<'_>, action: Action) {
         let delivery = &mut self.delivery;
         match action {
+            Action::PgConnect { conn, login, replication } => {
+                ctx.outputs.push(Output::PgConnect { conn, login, replication });
+            }
             Action::Pg(conn, command) => ctx.outputs.push(Output::Pg { conn, command }),
             Action::Spill(op) => ctx.outputs.push(Output::Spill { feed: self.id, op }),
             Action::Worker(request) => ctx.outputs.push(Output::Worker(self.id, request)),

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::config::postgres::TargetSession;
 use crate::config::{
-    CaptureSettings, Decoder, Dialect, PollPlan, PostgresPlan, RoutedPlan, TableSelection,
+    CaptureSettings, Decoder, Dialect, PollPlan, PostgresLogin, PostgresPlan, RoutedPlan,
+    TableSelection,
 };
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
@@ -153,7 +154,7 @@ async fn rows_or_finding(
 
 /// Asks about each table of a polling source.
 pub(super) async fn ask_polled(plan: Arc<PollPlan>, resolver: Rc<Resolver>) -> Database {
-    let mut link = match PgLink::connect(plan.postgres.clone(), false, resolver).await {
+    let mut link = match PgLink::open(plan.postgres.clone(), false, resolver).await {
         Ok(link) => link,
         Err(cause) => return Database::Unusable(cause),
     };
@@ -222,8 +223,8 @@ impl DatabaseSessions {
         plan: &CaptureSettings,
         resolver: Rc<Resolver>,
     ) -> Result<DatabaseSessions, PgConnError> {
-        let query = PgLink::connect(plan.postgres.clone(), false, resolver.clone()).await?;
-        let replication = match PgLink::connect(plan.postgres.clone(), true, resolver).await {
+        let query = PgLink::open(plan.postgres.clone(), false, resolver.clone()).await?;
+        let replication = match PgLink::open(plan.postgres.clone(), true, resolver).await {
             Ok(link) => Ok(link),
             // A connection pooler does not forward replication. The cause carries the advice for
             // that.
@@ -281,18 +282,19 @@ async fn ask_standbys(plan: &CaptureSettings, resolver: &Rc<Resolver>) -> Vec<Fi
             target: TargetSession::Any,
             ..PostgresPlan::clone(&plan.postgres)
         };
-        let node = ask_host(only, &plan.slot, resolver.clone()).await;
+        let login = PostgresLogin { plan: only, ..PostgresLogin::clone(&plan.postgres) };
+        let node = ask_host(login, &plan.slot, resolver.clone()).await;
         hosts.push(Host { address: host.to_string(), node });
     }
     failover::review(&plan.slot, &hosts)
 }
 
 async fn ask_host(
-    plan: PostgresPlan,
+    login: PostgresLogin,
     slot: &str,
     resolver: Rc<Resolver>,
 ) -> Result<SlotSyncServer, String> {
-    let link = PgLink::connect(Arc::new(plan), false, resolver).await;
+    let link = PgLink::open(Arc::new(login), false, resolver).await;
     let mut link = link.map_err(|cause| cause.to_string())?;
     let result = match SlotSyncServer::sql(slot, link.server().version_num) {
         Ok(sql) => answer(&mut link, PgCommand::Query(sql)).await,

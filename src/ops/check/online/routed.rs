@@ -30,7 +30,7 @@ pub(super) fn findings(
     let mut findings = match source.postgres().zip(inventory.database(&plan.key)) {
         None => Vec::new(),
         Some((postgres, Database::Judged(found))) => {
-            let daemon = running.then_some(postgres.login().application_name);
+            let daemon = running.then_some(postgres.application_name.as_str());
             found.iter().filter_map(|found| judged(plan, found, daemon)).collect()
         }
         Some((postgres, Database::Unusable(cause))) => {

@@ -19,7 +19,7 @@ pub(super) async fn ask(source: &RoutedPlan, database: &mut Database, resolver: 
     else {
         return;
     };
-    match PgLink::connect(plan.postgres.clone(), false, resolver).await {
+    match PgLink::open(plan.postgres.clone(), false, resolver).await {
         Ok(mut link) => {
             let outcome = judge_tables(source, plan, &mut link, findings).await;
             findings.extend(outcome.err());

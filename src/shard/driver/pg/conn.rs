@@ -14,7 +14,10 @@ use bytes::Bytes;
 
 use super::intake::{Front, Intake};
 use super::{login, traffic};
-use crate::config::PostgresPlan;
+#[doc(hidden, no_inline)]
+#[deprecated]
+pub use crate::compat::paths::shard_driver_pg_conn::*;
+use crate::config::PostgresLogin;
 use crate::ingest::postgres_cdc::coalesce::Coalescer;
 use crate::pg_wire::frame::Messages;
 use crate::pg_wire::query::{Collector, MOST_ANSWER_BYTES, MOST_NOTICES, QueryEnd, encode_query};
@@ -32,11 +35,11 @@ const MAX_UNSENT_BYTES: usize = 4 << 20;
 const IDLE_WATCHDOG_SLEEP: Duration = Duration::from_secs(3600);
 
 /// What a connection needs from its thread.
-pub struct PgDial {
+pub(crate) struct PgConnSpec {
     /// The id under which the connection's events are reported.
     pub conn: PgConnId,
     /// The server's address and login.
-    pub plan: Arc<PostgresPlan>,
+    pub login: Arc<PostgresLogin>,
     /// Whether to open a replication connection instead of an ordinary one.
     pub replication: bool,
     /// The queue that receives the connection's events.
@@ -53,7 +56,7 @@ pub struct PgConn {
 
 /// The state that a [`PgConn`] shares with its task, which runs on the same thread.
 pub(super) struct PgConnState {
-    pub(super) dial: PgDial,
+    pub(super) dial: PgConnSpec,
     /// The TLS session, once the server has agreed to use TLS.
     pub(super) tls: RefCell<Option<Session>>,
     /// How long the reader may let rows accumulate in the socket, as the latest grant allows.
@@ -118,7 +121,7 @@ pub(super) enum ReaderNeeds {
 
 impl PgConn {
     /// Starts to connect and to log in. The result arrives as an event.
-    pub fn open(dial: PgDial) -> PgConn {
+    pub(crate) fn dial(dial: PgConnSpec) -> PgConn {
         let (tls, linger, state) = Default::default();
         let shared = Rc::new(PgConnState { dial, tls, linger, task: ConnTask::new(), state });
         monoio::spawn(run(shared.clone()));

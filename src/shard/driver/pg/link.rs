@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::conn::{PgConn, PgDial};
-use crate::config::PostgresPlan;
+use super::conn::{PgConn, PgConnSpec};
+use crate::config::PostgresLogin;
 use crate::pg_wire::query::Rows;
 use crate::pg_wire::startup::ServerInfo;
 use crate::pg_wire::{Notice, ServerError};
@@ -44,15 +44,15 @@ pub enum PgLinkError {
 
 impl PgLink {
     /// Dials and logs in.
-    pub async fn connect(
-        plan: Arc<PostgresPlan>,
+    pub(crate) async fn open(
+        login: Arc<PostgresLogin>,
         replication: bool,
         resolver: Rc<Resolver>,
     ) -> Result<PgLink, PgConnError> {
         let events = Rc::<EventQueue>::default();
-        let conn = PgConn::open(PgDial {
+        let conn = PgConn::dial(PgConnSpec {
             conn: CONN,
-            plan,
+            login,
             replication,
             events: events.clone(),
             resolver,

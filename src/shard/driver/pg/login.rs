@@ -41,7 +41,7 @@ pub(super) struct Established {
 /// Tries the plan's hosts.
 pub(super) async fn establish(shared: &PgConnState) -> Result<Established, PgConnError> {
     let mut last = PgConnError::Dial { address: "nothing".into(), why: "no host".into() };
-    for index in 0..shared.dial.plan.hosts.len() {
+    for index in 0..shared.dial.login.hosts.len() {
         match try_host(shared, index).await {
             Ok(established) => return Ok(established),
             Err(_) if shared.task.is_ending() => break,
@@ -53,13 +53,13 @@ pub(super) async fn establish(shared: &PgConnState) -> Result<Established, PgCon
 }
 
 async fn try_host(shared: &PgConnState, index: usize) -> Result<Established, PgConnError> {
-    let host = &shared.dial.plan.hosts[index];
+    let host = &shared.dial.login.hosts[index];
     let mut last = None;
     for target in targets(shared, host).await? {
         let attempt = Attempt::new(&shared.task);
-        let startup = settings::startup(&shared.dial.plan, shared.dial.replication, index);
+        let startup = settings::startup(&shared.dial.login, shared.dial.replication, index);
         let run = log_in(shared, host, &attempt, &target, startup);
-        let error = match attempt.within(shared.dial.plan.connect_timeout, run).await {
+        let error = match attempt.within(shared.dial.login.connect_timeout, run).await {
             Ok(established) => return Ok(established),
             Err(error) => attempt.timeout().map_or(error, |why| unreachable(host, why)),
         };
@@ -77,7 +77,7 @@ async fn targets(shared: &PgConnState, host: &PostgresHost) -> Result<Vec<Target
     }
     let (address, lookup) = (host.to_string(), Attempt::new(&shared.task));
     let found =
-        lookup.resolve(&shared.dial.resolver, &address, shared.dial.plan.connect_timeout).await;
+        lookup.resolve(&shared.dial.resolver, &address, shared.dial.login.connect_timeout).await;
     let found = found.map_err(|why| PgConnError::Resolve { address, why })?;
     Ok(found.into_iter().map(Target::Tcp).collect())
 }
@@ -95,7 +95,7 @@ async fn log_in(
     mut startup: Startup,
 ) -> Result<Established, PgConnError> {
     let loopback_tcp = matches!(to, Target::Tcp(address) if address.ip().is_loopback());
-    let options = settings::socket(&shared.dial.plan, shared.dial.replication && loopback_tcp);
+    let options = settings::socket(&shared.dial.login, shared.dial.replication && loopback_tcp);
     loop {
         let stream = attempt.connect(to, &options).await;
         let mut stream = stream.map_err(|error| unreachable(host, error.to_string()))?;
@@ -141,7 +141,7 @@ impl Login<'_> {
                 Step::Reconnect { .. } => return Ok(None),
                 Step::Ready(info) => {
                     let address = self.address();
-                    if let Some(why) = settings::unsuitable(&self.shared.dial.plan, &info) {
+                    if let Some(why) = settings::unsuitable(&self.shared.dial.login, &info) {
                         return Err(PgConnError::Unsuitable { address, why });
                     }
                     return Ok(Some((self.source.receive_buffer, info)));
@@ -160,12 +160,12 @@ impl Login<'_> {
     }
 
     async fn handshake(&mut self) -> Result<Step, PgConnError> {
-        let options = settings::tls(&self.shared.dial.plan);
+        let options = settings::tls(&self.shared.dial.login);
         let host = match self.host {
             PostgresHost::Tcp { host, .. } => host,
             PostgresHost::Unix { .. } => "localhost",
         };
-        let further = self.shared.dial.plan.further_roots(&SystemSecrets);
+        let further = self.shared.dial.login.further_roots(&SystemSecrets);
         let session = Trust::new(&options, further.as_deref())
             .and_then(|trust| trust.begin(host))
             .map_err(|error| self.tls_failed(error))?;
@@ -195,7 +195,7 @@ impl Login<'_> {
                     let why = "the server did not choose the protocol postgresql".to_owned();
                     return Err(ReadError::Tls(TlsError { fault: TlsFault::Handshake, why }));
                 }
-                if self.shared.dial.plan.channel_binding == ChannelBinding::Require {
+                if self.shared.dial.login.channel_binding == ChannelBinding::Require {
                     tls.require_version_3().map_err(ReadError::Tls)?;
                 }
                 return Ok(tls.server_end_point());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use socket2::TcpKeepalive;
 
 use crate::config::postgres::{self, TargetSession};
-use crate::config::{PostgresHost, PostgresPlan, RootCert, SslMode};
+use crate::config::{PostgresHost, PostgresLogin, PostgresPlan, RootCert, SslMode};
 use crate::ingest::postgres_cdc::coalesce::HOST_BUFFER;
 use crate::pg_wire::startup::{ChannelBinding, ServerInfo, Startup, StartupConfig, StartupSslMode};
 use crate::shard::driver::socket::SocketOptions;
@@ -21,7 +21,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The login at one of the plan's hosts, with the present content of its files. A unix socket has
 /// no TLS and needs none.
-pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
+pub fn startup(login: &PostgresLogin, replication: bool, host: usize) -> Startup {
+    let plan = &login.plan;
     let is_local = matches!(plan.hosts.get(host), Some(PostgresHost::Unix { .. }));
     let ssl = match plan.ssl_mode {
         _ if is_local => StartupSslMode::Disable,
@@ -31,14 +32,13 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
         _ if plan.direct_tls => StartupSslMode::Direct,
         SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => StartupSslMode::Require,
     };
-    let login = plan.login();
     let (user, password) = plan.read_login(host).map(|now| (now.user, now.password)).unzip();
     let config = StartupConfig {
         user: user.flatten().unwrap_or_else(|| plan.user.clone()),
         database: plan.database.clone(),
         password,
         replication,
-        application_name: login.application_name.to_owned(),
+        application_name: plan.application_name.clone(),
         ssl,
         channel_binding: match plan.channel_binding {
             postgres::ChannelBinding::Disable => ChannelBinding::Disable,
@@ -47,7 +47,7 @@ pub fn startup(plan: &PostgresPlan, replication: bool, host: usize) -> Startup {
         },
         cleartext_allowed_without_tls: is_local || plan.cleartext_allowed_without_tls,
     };
-    Startup::new(config).with_options(login.options, login.may_be_pooled)
+    Startup::new(config).with_options(&login.options, login.may_be_pooled)
 }
 
 /// TLS settings. A root certificate makes every mode check the chain.
