@@ -409,7 +409,7 @@ fn dead_letters_carry_their_reason_wherever_it_is_found() {
 #[test]
 fn what_waits_is_named_by_its_first_row_until_it_is_given_up() {
     let mut world = World::new(&routed(""));
-    let refused = |world: &mut World, id| match world.write(id, &[Some(""), Some("s"), None]) {
+    let refused = |world: &mut World, id| match world.write(id, &[Some("\0"), Some("s"), None]) {
         Routed::Held(dest, ..) => dest,
         other => panic!("{other:?}"),
     };

@@ -195,7 +195,8 @@ fn a_dead_letter_names_what_its_row_was_meant_for() {
         format!("{}|{}", String::from_utf8_lossy(stream), String::from_utf8_lossy(topic))
     };
     let events = World::new(&routed(by_table));
-    assert_eq!(meant(&events, Some("a/b"), Some(" ")), " |a/b", "names or not");
+    assert_eq!(meant(&events, Some("a/b"), Some("\0")), "\0|a/b", "names or not");
+    assert_eq!(meant(&events, Some("a/b"), Some(" ")), "default|a/b", "a blank value is NULL");
     assert_eq!(meant(&events, None, Some("s")), "s|unknown");
     let orders = World::of(&routed(by_table), "orders");
     assert_eq!(meant(&orders, Some("t"), Some("s")), "commerce|orders");

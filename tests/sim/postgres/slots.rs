@@ -158,7 +158,7 @@ impl Postgres {
             let template = Fake::set_up().slot.expect("a slot");
             self.fake.slot = self.slots.get(&name).map(|slot| slot.record(&template));
         }
-        if let Some((_, names)) = sql.split_once("WHERE pubname IN") {
+        if let Some((_, names)) = sql.split_once("WHERE pubname ") {
             self.show_publication(&quoted(names, '\''));
         }
         let answer = self.fake.answer(ask);

@@ -197,7 +197,7 @@ fn a_transaction_with_a_row_that_is_kept_is_given_up_without_those_behind_it() {
     plan.routing.default = plan.routing.bound.take();
     plan.routing.topic_column = Some("note".into());
     let mut world = World::streaming(&Arc::new(plan));
-    let kept = vec![table(), begin(0x3800), row(b" "), commit(0x3800, 0x3820)];
+    let kept = vec![table(), begin(0x3800), row(b"\x07"), commit(0x3800, 0x3820)];
     world.bring(0, &[kept, transaction(0x3900), transaction(0x3a00)].concat());
     assert_eq!(world.cdc(0).capture_stream.wal_progress.oldest_unacked_lsn(), Some(Lsn(0x3820)));
     assert!(matches!(world.abandon(0, Some(0x3820)), Some(Ok(_))));
