@@ -11,10 +11,8 @@
 //! ```
 //!
 //! A repair takes these steps once it is *requested*, by an operator or because the table is small.
-//!
-//! A stale copy is better than an emptied one. Copies are therefore only *in doubt*, which is
-//! reported and never repaired unasked, if it is unknown whether rows are gone, or if the
-//! configuration does not let the capture remove rows.
+//! If it is unknown whether rows are gone, or the configuration forbids removing rows, the copies
+//! are *in doubt*. They are then only reported, because a stale copy is better than an emptied one.
 
 mod fingerprint;
 mod report;

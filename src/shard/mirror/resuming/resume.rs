@@ -684,15 +684,24 @@ impl Resume {
             return self.apply_stop_policy(copy, stop, end);
         }
         if end > expected_end && copy.checkpoint.has_stopped_cleanly() {
-            let detail = format!(
-                "the destination ends at offset {end}, but it ended at {expected_end} at the \
-                 last clean shutdown: another producer wrote to it, or an old state file was \
-                 restored"
-            );
-            self.confirm_difference(copy.checkpoint, &detail)?;
-            return fail_different_logs(copy, detail, end);
+            return self.fail_grown_since_shutdown(copy, end, expected_end);
         }
         self.begin_comparison(copy, ctx, tail)
+    }
+
+    /// Stops the feed, because the destination has grown since a shutdown with no send in flight.
+    fn fail_grown_since_shutdown(
+        &mut self,
+        copy: &mut CopyState<'_>,
+        end: u64,
+        expected_end: u64,
+    ) -> Flow<ResumeAction> {
+        let detail = format!(
+            "the destination ends at offset {end}, but it ended at {expected_end} at the last \
+             clean shutdown: another producer wrote to it, or an old state file was restored"
+        );
+        self.confirm_difference(copy.checkpoint, &detail)?;
+        fail_different_logs(copy, detail, end)
     }
 
     fn has_stopped_for_lost_destination(&self) -> bool {
