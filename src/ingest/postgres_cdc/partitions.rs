@@ -22,7 +22,7 @@ use self::rewrite::Rewrite;
 pub(super) use self::rewrite::RewriteVerdict;
 use super::migrations::SentRows;
 use super::setup::facts::{Record, records};
-use super::setup::{WAL_END, few, read_all, result_set};
+use super::setup::{WAL_END, few, published_tables, read_all, result_set};
 use super::snapshot::window::Visibility;
 use crate::batch::{CaptureStatus, KnownTable};
 use crate::config::{TableName, TableSelection};
@@ -207,9 +207,8 @@ impl TablePartitions {
     pub fn sql(publication: &str) -> String {
         format!(
             "WITH RECURSIVE tree (root, id, arrival) AS (SELECT c.oid, c.oid, '0'::pg_catalog.text \
-             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-             WHERE CASE WHEN c.relkind = 'p' THEN (n.nspname, c.relname) IN (SELECT schemaname, \
-             tablename FROM pg_catalog.pg_publication_tables WHERE pubname = {publication}) END \
+             FROM pg_catalog.pg_class c \
+             WHERE CASE WHEN c.relkind = 'p' THEN c.oid IN (SELECT relid FROM {published} t) END \
              UNION ALL SELECT t.root, h.inhrelid, h.xmin::pg_catalog.text FROM tree t \
              JOIN pg_catalog.pg_inherits h ON h.inhparent = t.id AND NOT h.inhdetachpending) \
              SELECT t.root AS partition_root, c.oid, n.nspname AS schema, c.relname AS name, \
@@ -222,7 +221,7 @@ impl TablePartitions {
              FROM tree t JOIN pg_catalog.pg_class c ON c.oid = t.id \
              JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
              ORDER BY t.root, c.oid <> t.root, c.oid",
-            publication = quote_literal(publication),
+            published = published_tables(&quote_literal(publication)),
             occupancy = Occupancy::sql(),
             is_truncated = rewrite::IS_TRUNCATED,
         )

@@ -69,7 +69,7 @@ pub(crate) use moves::RowMoves;
 pub(crate) use names::{MissedTable, TableNameQuery};
 pub(super) use ownership::TableOwner;
 pub(super) use publication::is_own_sql;
-pub(super) use published::published_tables;
+pub(super) use published::{IS_COLUMN_SENT, published_tables};
 pub use released::{
     Finding, Missed, Refusal, StreamFailure, of_notice, of_passing_login, of_stream_error,
 };

@@ -12,7 +12,7 @@ use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
 use crate::ingest::postgres_cdc::schemas::{is_named, may_select};
 use crate::ingest::postgres_cdc::setup::facts::Record;
-use crate::ingest::postgres_cdc::setup::name_row;
+use crate::ingest::postgres_cdc::setup::{IS_COLUMN_SENT, name_row, published_tables};
 use crate::pg_wire::query::quote_literal;
 
 /// The most tables that a query returns, the watched ones first. It leaves room for those in
@@ -43,13 +43,14 @@ const LABELS: &str =
 pub(crate) const LOCKED: &str = "SELECT relation FROM pg_catalog.pg_locks \
     WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL";
 
-/// The tables `t` whose changes the replication stream has, as FROM and WHERE of a query.
+/// A subquery for the tables whose changes the replication stream has, like [`published_tables`].
 fn streamed_tables(publication: Option<&str>) -> String {
-    match publication.map(quote_literal) {
-        Some(name) => format!("pg_catalog.pg_publication_tables t WHERE pubname = {name}"),
-        None => {
-            "pg_catalog.pg_tables t WHERE schemaname !~ '^(pg_|information_schema$)'".to_owned()
-        }
+    match publication {
+        Some(name) => published_tables(&quote_literal(name)),
+        None => "(SELECT schemaname, tablename, NULL::pg_catalog.jsonb AS column_list, \
+                 true AS sends_generated FROM pg_catalog.pg_tables \
+                 WHERE schemaname !~ '^(pg_|information_schema$)')"
+            .to_owned(),
     }
 }
 
@@ -59,7 +60,7 @@ fn streamed_tables(publication: Option<&str>) -> String {
 pub(super) fn sizes_sql(publication: Option<&str>, tables: &[&TableName]) -> String {
     format!(
         "SELECT k.schema AS stale_schema, k.name, CASE WHEN (n.nspname, c.relname) IN \
-         (SELECT schemaname, tablename FROM {}) THEN CASE WHEN NOT tree.ids && ARRAY({LOCKED}) \
+         (SELECT schemaname, tablename FROM {} t) THEN CASE WHEN NOT tree.ids && ARRAY({LOCKED}) \
          AND pg_catalog.has_any_column_privilege(c.oid, 'SELECT') \
          AND NOT pg_catalog.row_security_active(c.oid) AND (c.relreplident = 'f' OR c.oid IN \
          (SELECT indrelid FROM pg_catalog.pg_index WHERE indisprimary OR indisreplident)) \
@@ -98,10 +99,7 @@ pub(super) fn sql<'a>(
 ) -> String {
     let is_watched = is_named(watched);
     let tables = streamed_tables(publication);
-    let sends_generated = match publication {
-        Some(_) => "pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 180000",
-        None => "true",
-    };
+    let is_sent = if publication.is_some() { IS_COLUMN_SENT } else { "true" };
     let digests: Vec<String> = digests.iter().map(i64::to_string).collect();
     let (is_captured, rekeyed_by) = (may_select(captured), rekeyed_by_sql());
     let has_room = format!(
@@ -109,8 +107,8 @@ pub(super) fn sql<'a>(
          - c.relnatts < {COLUMNS_PER_QUERY}"
     );
     format!(
-        "WITH p AS (SELECT c.oid AS id, t.sent FROM (SELECT schemaname, tablename, \
-         pg_catalog.to_jsonb(t) -> 'attnames' AS sent FROM {tables} AND {is_captured}) t \
+        "WITH p AS (SELECT c.oid AS id, t.column_list, t.sends_generated \
+         FROM (SELECT * FROM {tables} t WHERE {is_captured}) t \
          JOIN pg_catalog.pg_namespace n ON n.nspname = t.schemaname \
          JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename \
          ORDER BY {is_watched} DESC, c.oid LIMIT {MAX_TABLES}) \
@@ -121,9 +119,7 @@ pub(super) fn sql<'a>(
          CASE WHEN NOT k.is_known THEN ({rekeyed_by}) END AS rekeyed_by, \
          CASE WHEN NOT k.is_known AND {has_room} THEN (SELECT COALESCE(pg_catalog.json_agg(x \
          ORDER BY x.number), '[]') FROM (SELECT a.attnum AS number, a.attname AS name, \
-         NOT a.attisdropped AND (p.sent ? a.attname::pg_catalog.text) IS NOT FALSE \
-         AND (a.attgenerated = '' OR {sends_generated}) AS is_sent, \
-         {IS_KEY} AS is_key, \
+         NOT a.attisdropped AND {is_sent} AS is_sent, {IS_KEY} AS is_key, \
          COALESCE(NULLIF(t.oid, 1043), 25)::pg_catalog.int8 AS type_oid, \
          ARRAY(SELECT pg_catalog.json_build_array(e.oid::pg_catalog.int8, e.enumlabel) \
          FROM {LABELS}) AS labels, a.xmin::pg_catalog.text AS version, \
@@ -136,7 +132,7 @@ pub(super) fn sql<'a>(
          pg_catalog.concat(pg_catalog.array_agg(relfilenode ORDER BY oid))) AS files \
          FROM pg_catalog.pg_class WHERE oid = ANY (tree.ids)) f \
          CROSS JOIN LATERAL (SELECT pg_catalog.hashtextextended(pg_catalog.concat_ws(' ', c.oid, \
-         n.nspname, c.relname, c.relnatts, f.files, p.sent, \
+         n.nspname, c.relname, c.relnatts, f.files, p.column_list, p.sends_generated, \
          pg_catalog.array_agg(pg_catalog.concat(a.xmin, \
          ARRAY(SELECT e.enumlabel FROM {LABELS})) ORDER BY a.attnum)), 0) AS digest \
          FROM {COLUMNS}) d CROSS JOIN LATERAL (SELECT \
@@ -188,8 +184,8 @@ pub(super) struct CatalogTable {
     pub columns: Option<Vec<CatalogColumn>>,
 }
 
-/// What a migration has changed in the rows of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a migration has changed in the rows of a table, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MigrationEffect {
     Values,
     /// The table was rewritten, and a key column was altered but has kept its name and type.

@@ -1,20 +1,26 @@
 //! Builds the queries for the tables of a publication from the catalog alone.
 //!
 //! The view `pg_publication_tables` locks every published table in newer versions of Postgres. If
-//! set-up read it, the migration of one table would keep the capture of all others from starting.
+//! the capture read it, the migration of one table would hold up its start, and the snapshots and
+//! repairs of all other tables.
 
 use crate::ingest::postgres_cdc::migrations::LOCKED;
 use crate::pg_wire::query::quote_literal;
 
-/// Whether column `a` is in the column list of the row `r` of `pg_publication_rel`, or NULL without
-/// a list. The detour through JSON works on versions that lack the catalog column.
-const IS_IN_COLUMN_LIST: &str = "NULLIF(pg_catalog.to_jsonb(r) -> 'prattrs', 'null') \
-    @> pg_catalog.to_jsonb(a.attnum)";
+/// The column list of the row `r` of `pg_publication_rel`, or NULL without one. The detour through
+/// JSON works on versions that lack the catalog column.
+const COLUMN_LIST: &str = "NULLIF(pg_catalog.to_jsonb(r) -> 'prattrs', 'null')";
+/// Whether publication `p` sends stored generated columns, which it can from Postgres 18 on.
+const SENDS_GENERATED: &str = "(pg_catalog.to_jsonb(p) ->> 'pubgencols' = 's') IS TRUE";
+
+/// Whether column `a` is sent, if `p` is its table's row of [`published_tables`].
+pub(crate) const IS_COLUMN_SENT: &str = "COALESCE(p.column_list @> pg_catalog.to_jsonb(a.attnum), \
+    a.attgenerated = '' OR a.attgenerated = 's' AND p.sends_generated)";
 
 /// A subquery for the tables under whose names a publication sends changes. `publication` is an SQL
 /// literal. The columns are `schemaname`, `tablename`, `relid`, the OID `member` of the row of
-/// `pg_publication_rel` that applies, and the JSON array `generated` of the generated columns that
-/// Postgres 18 sends.
+/// `pg_publication_rel` that applies, the two that [`IS_COLUMN_SENT`] reads, and the JSON array
+/// `generated` of the generated columns that are sent.
 pub(crate) fn published_tables(publication: &str) -> String {
     let id =
         format!("(SELECT o.oid FROM pg_catalog.pg_publication o WHERE pubname = {publication})");
@@ -43,9 +49,10 @@ pub(crate) fn published_tables(publication: &str) -> String {
     // Without OFFSET 0, the join takes quadratic time until the catalog is analyzed.
     format!(
         "(SELECT n.nspname AS schemaname, c.relname AS tablename, c.oid AS relid, r.oid AS member, \
+         {COLUMN_LIST} AS column_list, {SENDS_GENERATED} AS sends_generated, \
          (SELECT pg_catalog.jsonb_agg(a.attname) FROM pg_catalog.pg_attribute a \
-         WHERE a.attrelid = c.oid AND a.attgenerated = 's' AND COALESCE({IS_IN_COLUMN_LIST}, \
-         pg_catalog.to_jsonb(p) ->> 'pubgencols' = 's')) AS generated \
+         WHERE a.attrelid = c.oid AND a.attgenerated = 's' AND COALESCE({COLUMN_LIST} @> \
+         pg_catalog.to_jsonb(a.attnum), {SENDS_GENERATED})) AS generated \
          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          JOIN pg_catalog.pg_publication p ON p.pubname = {publication} \
          LEFT JOIN LATERAL (SELECT * FROM pg_catalog.pg_publication_rel WHERE prrelid = c.oid \

@@ -341,8 +341,7 @@ pub fn watch_sql(slot: &str, version: u32) -> String {
 pub const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout TO '1s'";
 
 /// Finds the table that now has each name, and whether it, or else the original table, is in
-/// `publication`. A dropped publication is reported by the stream instead. Postgres 18 locks the
-/// published tables for this query, so it gives up quickly to avoid blocking others.
+/// `publication`. A dropped publication is reported by the stream instead.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let table = |(at, KnownTable { oid, schema, name, .. }): (usize, &KnownTable)| {
         let (schema, name) = (quote_literal(schema), quote_literal(name));
@@ -353,8 +352,8 @@ pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
         format!(
             "NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname = {publication}) \
              OR (CASE WHEN t.oid IS NULL THEN n.nspname ELSE k.schema END, \
-             COALESCE(t.relname, c.relname)) IN (SELECT schemaname, tablename \
-             FROM pg_catalog.pg_publication_tables WHERE pubname = {publication})"
+             COALESCE(t.relname, c.relname)) IN (SELECT schemaname, tablename FROM {} t)",
+            published_tables(&publication)
         )
     });
     format!(

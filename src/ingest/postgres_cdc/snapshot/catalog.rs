@@ -7,8 +7,8 @@ use crate::ingest::postgres::finding;
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
 use crate::ingest::postgres_cdc::deferrable_key::{DEFERRABLE_KEY, DeferrableKey};
-use crate::ingest::postgres_cdc::setup::LOCK_TIMEOUT;
 use crate::ingest::postgres_cdc::setup::facts::{Record, read_all, records};
+use crate::ingest::postgres_cdc::setup::{IS_COLUMN_SENT, LOCK_TIMEOUT, published_tables};
 use crate::pg_wire::oid;
 use crate::pg_wire::query::{Rows, quote_literal};
 use crate::status::advice::sql_name;
@@ -78,11 +78,10 @@ pub(crate) fn missed_moves(operations: Operations, table: &str) -> Option<Findin
 /// Lists the tables whose changes the stream has.
 pub(crate) fn tables_sql(publication: Option<&str>) -> String {
     let condition = match publication {
-        Some(publication) => format!(
-            "(n.nspname, c.relname) IN (SELECT schemaname, tablename \
-             FROM pg_catalog.pg_publication_tables WHERE pubname = {})",
-            quote_literal(publication)
-        ),
+        Some(publication) => {
+            let published = published_tables(&quote_literal(publication));
+            format!("c.oid IN (SELECT relid FROM {published} t)")
+        }
         None => "c.relkind = 'r' AND c.relpersistence = 'p' \
                  AND n.nspname <> 'information_schema' AND n.nspname !~ '^pg_'"
             .to_owned(),
@@ -104,18 +103,19 @@ pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version
     let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
     let (published, is_sent) = match publication.map(quote_literal) {
         None => ("SELECT true AS found, NULL AS rowfilter".to_owned(), "a.attgenerated <> 'v'"),
-        Some(publication) => (
-            format!(
-                "SELECT true AS found, {} FROM pg_catalog.pg_publication_tables \
-                 WHERE pubname = {publication} AND schemaname = {schema} AND tablename = {name}",
-                if version >= 150_000 { "rowfilter, attnames" } else { "NULL AS rowfilter" }
-            ),
-            match version {
-                180_000.. => "a.attname = ANY (p.attnames)",
-                150_000.. => "a.attname = ANY (p.attnames) AND a.attgenerated = ''",
-                _ => "a.attgenerated = ''",
-            },
-        ),
+        Some(publication) => {
+            let filter = match version {
+                150_000.. => "pg_catalog.pg_get_expr(r.prqual, t.relid)",
+                _ => "NULL",
+            };
+            let published = format!(
+                "SELECT true AS found, {filter} AS rowfilter, t.column_list, t.sends_generated \
+                 FROM {} t LEFT JOIN pg_catalog.pg_publication_rel r ON r.oid = t.member \
+                 WHERE schemaname = {schema} AND tablename = {name}",
+                published_tables(&publication)
+            );
+            (published, IS_COLUMN_SENT)
+        }
     };
     format!(
         "WITH p AS MATERIALIZED ({published}) \
