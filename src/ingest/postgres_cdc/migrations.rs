@@ -102,6 +102,7 @@ impl Migrations {
             match name {
                 Some(name) if table.is_excluded => _ = migrations.excluded.insert(name),
                 Some(name) => _ = migrations.tables.insert(name, table),
+                None if table.is_in_doubt => migrations.follows_gap = true,
                 None => {
                     migrations.unnamed.insert(table.fingerprint.unwrap_or_default().name, table);
                 }
@@ -115,7 +116,11 @@ impl Migrations {
         let named = self.tables.iter().map(|(name, table)| table.to_saved(Some(name)));
         let left_out = WatchedTable { is_excluded: true, ..WatchedTable::default() };
         let excluded = self.excluded.iter().map(move |name| left_out.to_saved(Some(name)));
-        named.chain(self.unnamed.values().map(|table| table.to_saved(None))).chain(excluded)
+        let unnamed = self.unnamed.values().map(|table| table.to_saved(None));
+        // An entry in doubt without a name stands for the tables of the next query.
+        let doubted = WatchedTable { is_in_doubt: true, ..WatchedTable::default() };
+        let gap = (self.follows_gap && self.promises_copies).then(|| doubted.to_saved(None));
+        named.chain(unnamed).chain(excluded).chain(gap)
     }
 
     pub fn saved_entry(&self, name: &TableName) -> Option<KnownTable> {
@@ -192,13 +197,14 @@ impl Migrations {
             outcome.is_partial |= digest.is_none();
             self.digests.extend(digest);
         }
-        if std::mem::take(&mut self.follows_gap) {
+        let follows_gap = std::mem::take(&mut self.follows_gap);
+        if follows_gap {
             self.doubt(|_| true);
         }
         self.forgo_forbidden_truncates();
         outcome.is_partial |=
             self.tables.values().any(|it| self.awaits_size(it) && !it.needs_operator);
-        outcome.must_save = self.tables != before;
+        outcome.must_save = self.tables != before || follows_gap;
         Ok(outcome)
     }
 
@@ -223,8 +229,10 @@ impl Migrations {
     }
 
     fn forgo_forbidden_truncates(&mut self) {
-        if !self.may_remove_rows {
-            self.tables.values_mut().for_each(WatchedTable::forgo_truncate);
+        for table in self.tables.values_mut() {
+            if !self.may_remove_rows || table.has_kept_rows {
+                table.forgo_truncate();
+            }
         }
     }
 
@@ -302,6 +310,14 @@ impl Migrations {
     pub fn handle_truncated(&mut self, name: &TableName, xid: u32) {
         if let Some(table) = self.entry(name, false) {
             table.first_xid = table.first_xid.map(|_| xid.wrapping_add(1));
+            table.has_kept_rows = false;
+        }
+    }
+
+    /// Records that consumers keep the rows of a partition that has left this table.
+    pub fn handle_rows_kept(&mut self, name: &TableName) {
+        if let Some(table) = self.entry(name, false) {
+            table.has_kept_rows = true;
         }
     }
 
@@ -312,9 +328,9 @@ impl Migrations {
         name: &TableName,
         staleness: Staleness,
     ) -> Option<u32> {
-        let is_forbidden = staleness == Staleness::Rows && !self.may_remove_rows;
+        let may_remove_rows = self.may_remove_rows;
         let table = self.entry(name, false)?;
-        if is_forbidden {
+        if staleness == Staleness::Rows && (!may_remove_rows || table.has_kept_rows) {
             table.doubt();
             return None;
         }

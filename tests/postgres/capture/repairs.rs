@@ -4,7 +4,7 @@
 use super::copies::{SOURCE, copy_of, request_snapshot};
 use super::migrations::{advised_tables, operations, started};
 use crate::support::stage::{Stage, limit};
-use crate::support::{Advice, Daemon, eventually, when};
+use crate::support::{Advice, Daemon, Postgres, eventually, when};
 
 /// Tables of 100 rows, with 49 of them in `$t_old` and none in `$t_spare`.
 fn tables(names: &[&str]) -> String {
@@ -67,6 +67,15 @@ fn consumers_can_keep_the_rows_of_an_expired_partition() {
     await_rows(&stage, "truncated", 51);
     assert_eq!(stage.reason(&mut daemon, "")["reason"], "");
     assert_eq!(operations(&stage, "expired"), "S");
+
+    // A repair could not send the kept rows again, so it needs an operator from now on.
+    daemon.stop();
+    stage.pg.sql("truncate expired_new");
+    let mut daemon = stage.streaming();
+    stage.reason(&mut daemon, "rows_migrated");
+    assert_eq!(copy_of(&stage, "expired").len(), 100);
+    repair_as_advised(&stage, &daemon, &["expired"]);
+    await_rows(&stage, "expired", 0);
 }
 
 #[test]
@@ -95,6 +104,18 @@ fn a_copy_is_not_emptied_while_its_table_cannot_be_read() {
     stage.reason(&mut daemon, "snapshot_blocked");
     assert_eq!(operations(&stage, "t"), "S");
     session.sql("commit");
+    eventually(limit(), "the repair", || when(operations(&stage, "t") == "STS"));
+    await_rows(&stage, "t", 100);
+}
+
+#[test]
+fn a_repair_does_not_wait_for_the_migration_of_another_table() {
+    let pg = Postgres::start_second(&[]).unwrap_or_else(Postgres::start);
+    let stage = Stage::on(pg, &tables(&["t", "migrated"]), SOURCE);
+    let _daemon = started(&stage, 2);
+    let mut migration = stage.pg.session("postgres");
+    migration.sql("begin; alter table migrated add note text");
+    request_snapshot(&stage, "t", &["--truncate"]).unwrap();
     eventually(limit(), "the repair", || when(operations(&stage, "t") == "STS"));
     await_rows(&stage, "t", 100);
 }

@@ -112,6 +112,23 @@ fn a_saved_repair_sends_no_truncate_that_is_turned_off() {
 }
 
 #[test]
+fn a_gap_that_no_query_has_followed_is_saved() {
+    let saved = written(&Migrations { follows_gap: true, ..read(GOLDEN) });
+    assert_eq!(saved.strip_prefix(GOLDEN), Some("0\t\t0 0 0 0 0 0 0 0 0 0 c \n"));
+    assert!(read(&saved).follows_gap && !read(GOLDEN).follows_gap);
+}
+
+#[test]
+fn a_known_key_that_is_altered_right_after_the_first_row_is_only_reported() {
+    let mut migrations = read(GOLDEN);
+    let watched = migrations.entry(&named("a"), false).unwrap();
+    watched.first_xid = Some(740);
+    let altered = CatalogTable { rekeyed_by: Some(741), ..table("a") };
+    assert_eq!(watched.compare(&altered), Some(Staleness::Values));
+    assert!(watched.is_in_doubt);
+}
+
+#[test]
 fn a_rewrite_with_an_altered_key_column_is_resent_and_reported_in_every_format() {
     let mut converted = CatalogTable { files: 0xdef, ..table("a") };
     converted.columns.as_mut().unwrap()[0].version = "750".to_owned();

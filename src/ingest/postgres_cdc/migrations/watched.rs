@@ -20,6 +20,7 @@ const IS_VERSION_3: u32 = 4;
 const IS_IN_DOUBT: u32 = 8;
 const IS_EMPTIED: u32 = 16;
 const IS_EXCLUDED: u32 = 32;
+const HAS_KEPT_ROWS: u32 = 64;
 
 /// How the copies of a table differ from it, from the lesser to the greater fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +58,8 @@ pub(super) struct WatchedTable {
     pub is_emptied: bool,
     /// Whether the configuration has left the table out since rows of it were sent.
     pub is_excluded: bool,
+    /// Whether the copies keep rows of a removed partition, which no snapshot could send again.
+    pub has_kept_rows: bool,
     /// Whether the copies are to be repaired. The fields after this one are not saved.
     pub is_requested: bool,
     /// Whether an operator has requested the TRUNCATE.
@@ -139,10 +142,14 @@ impl WatchedTable {
         let mut unknown = std::mem::take(table.columns.as_ref().map(|_| &mut self.sent_columns)?);
         table.columns.iter().flatten().for_each(|column| _ = unknown.remove(&column.name));
         let before = self.fingerprint.replace(table.fingerprint());
+        let mut effect = before.and_then(|before| table.effect_since(&before));
         if self.first_xid.take().is_some_and(|xid| table.may_have_lost_keys_since(xid)) {
-            return Some(Staleness::Rows);
+            // Only an earlier definition can show that the key has kept its name and type.
+            let least =
+                before.map_or(MigrationEffect::Keys, |_| MigrationEffect::ValuesAndPerhapsKeys);
+            effect = effect.max(Some(least));
         }
-        match before.and_then(|before| table.effect_since(&before)) {
+        match effect {
             Some(MigrationEffect::Keys) => Some(Staleness::Rows),
             Some(MigrationEffect::ValuesAndPerhapsKeys) => {
                 self.doubt();
@@ -163,6 +170,7 @@ impl WatchedTable {
         self.truncate = Some(TruncateStage::AwaitsAck);
         self.is_emptied = true;
         self.is_in_doubt = false;
+        self.has_kept_rows = false;
         self.sent_key = self.sent_key.map(|_| UNKNOWN_KEY);
     }
 
@@ -186,6 +194,7 @@ impl WatchedTable {
             sent_key,
             first_xid,
             is_in_doubt,
+            has_kept_rows: self.has_kept_rows,
             ..WatchedTable::default()
         };
     }
@@ -199,6 +208,7 @@ impl WatchedTable {
             | (u32::from(self.is_in_doubt) * IS_IN_DOUBT)
             | (u32::from(self.is_emptied) * IS_EMPTIED)
             | (u32::from(self.is_excluded) * IS_EXCLUDED)
+            | (u32::from(self.has_kept_rows) * HAS_KEPT_ROWS)
             | IS_VERSION_3;
         let numbers = self.fingerprint.unwrap_or_default().to_numbers().into_iter();
         let numbers = numbers.chain([self.sent_key.unwrap_or(0), flags]);
@@ -238,6 +248,7 @@ impl WatchedTable {
             // An older release does not say whether a TRUNCATE has preceded the snapshot.
             is_emptied: flags & IS_EMPTIED != 0 || flags == IS_REQUESTED,
             is_excluded: flags & IS_EXCLUDED != 0,
+            has_kept_rows: flags & HAS_KEPT_ROWS != 0,
             ..WatchedTable::default()
         };
         Some((TableName::parse(words.next().unwrap_or(&entry.schema)).ok(), table))

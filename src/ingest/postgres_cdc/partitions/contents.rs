@@ -28,7 +28,8 @@ impl Occupancy {
              WHEN c.relpages = 0 AND COALESCE(pg_catalog.pg_relation_size(c.oid), 0) = 0 \
              THEN CASE WHEN pg_catalog.pg_relation_filenode(c.oid) = c.relfilenode THEN 0 END \
              WHEN pg_catalog.pg_stat_get_live_tuples(c.oid) = 0 \
-             AND pg_catalog.pg_stat_get_dead_tuples(c.oid) > 0 THEN 1 ELSE 2 END"
+             AND (pg_catalog.pg_stat_get_dead_tuples(c.oid) > 0 OR c.reltuples = 0) \
+             THEN 1 ELSE 2 END"
         )
     }
 

@@ -148,6 +148,7 @@ impl TableCopies {
             PartitionEvent::Removed | PartitionEvent::PerhapsRemoved
                 if self.keeps_removed_partitions =>
             {
+                self.migrations.handle_rows_kept(&change.root);
                 return cx.info(format!("{change}; consumers keep their rows"));
             }
             PartitionEvent::Attached => Some(Staleness::Values),
