@@ -212,6 +212,16 @@ impl DeliveryPlan {
         self.value_template().is_some_and(|template| template.can_name(to))
     }
 
+    /// Whether a TRUNCATE must reach this topic, and could not find it by the configuration alone,
+    /// because the values of rows have chosen it.
+    pub fn must_remember(&self, to: &TopicName) -> bool {
+        let routing = &self.routing;
+        let has_column = routing.topic_column.is_some() || routing.stream_column.is_some();
+        (self.changes.has_row_headers || self.changes.truncates_every_partition)
+            && (has_column || self.can_name_after_value(to))
+            && !self.literals().contains(to)
+    }
+
     /// What gives the partition key, if a transform does.
     pub fn partition_key(&self) -> Option<&Selector> {
         self.transforms.iter().find_map(|transform| transform.selectors()[1])

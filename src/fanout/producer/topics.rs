@@ -313,7 +313,8 @@ impl TopicLookups {
     }
 
     /// Detects topics that were recreated while the daemon was stopped, and updates `saved`, which
-    /// has the creation time of each topic that has acked a message. Returns whether it changed.
+    /// has the creation time of each topic that has acked a message, or that a TRUNCATE could not
+    /// find otherwise. Returns whether it changed.
     pub fn detect_recreated_topics(
         &mut self,
         cx: &mut LookupCtx<'_>,
@@ -325,12 +326,13 @@ impl TopicLookups {
             let Some(created_at) = entry.created_at else { continue };
             let before = saved.get(&entry.topic).copied();
             entry.has_acked |= is_first && before == Some(created_at);
-            if entry.has_acked {
+            let is_saved = entry.has_acked || self.plan.must_remember(&entry.topic);
+            if is_saved {
                 saved.insert(entry.topic.clone(), created_at);
             } else {
                 saved.remove(&entry.topic);
             }
-            has_changed |= before != entry.has_acked.then_some(created_at);
+            has_changed |= before != is_saved.then_some(created_at);
             if is_first && before.is_some_and(|before| before != created_at) {
                 report_vanished_acks(cx, dest, "recreated", true);
             }

@@ -230,9 +230,15 @@ impl FeedDelivery {
         self.state.counters.messages += messages - before.0;
         self.state.counters.bytes += bytes - before.1;
         let known = &mut self.state.destinations;
+        // If rows reached such a topic before a kill, a later TRUNCATE would miss them.
+        let mut found = self.producer.unchecked_topics().into_iter();
+        let must_save_first =
+            found.any(|(topic, _)| self.plan.must_remember(&topic) && !known.contains_key(&topic));
         let needs_save = self.producer.update_saved_topics(ctx.now.mono, known);
         keep_newest_destinations(known, 0);
-        if needs_save && self.has_state_file_entry {
+        if must_save_first && self.has_state_file_entry {
+            self.awaited_save_generation = Some(self.request_immediate_save(ctx));
+        } else if needs_save && self.has_state_file_entry {
             self.request_save(ctx);
         }
         self.log_notices(ctx);

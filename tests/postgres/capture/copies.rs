@@ -145,7 +145,8 @@ impl Application {
 
     fn change_partitions(&mut self) -> String {
         let (root, loaded) = (self.tables[0].name.clone(), self.fresh_name());
-        self.shrunk.extend([root.clone(), loaded.clone()]);
+        // A detached partition is a table of its own until it is dropped.
+        self.shrunk.extend([root.clone(), loaded.clone(), "far".to_owned()]);
         let first = FAR + self.serial * 100;
         let rows = format!("(id) select generate_series({first}, {first} + 30)");
         let bounds = format!("for values from ({FAR}) to (maxvalue)");
