@@ -97,9 +97,14 @@ fn print_result(args: &CheckArgs, result: CheckResult) -> Exit {
     exit
 }
 
-/// Whether the remedies of two findings need to be printed only once.
+/// Whether the remedies of two findings need to be printed only once. Topics of one source
+/// that have the same fault get the commands for the last of them, which stand for the others.
 fn have_one_cause(one: &Finding, other: &Finding) -> bool {
-    (one.class, &one.expected, &one.advice) == (other.class, &other.expected, &other.advice)
+    let cause = &one.advice.cause;
+    let has_same_fault =
+        !cause.is_empty() && *cause == other.advice.cause && one.source() == other.source();
+    (one.class, &one.expected) == (other.class, &other.expected)
+        && (has_same_fault || one.advice == other.advice)
 }
 
 /// The end of the last line, such as `ok`, `ok, 1 warning` or `2 findings, 3 warnings`.

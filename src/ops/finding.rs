@@ -76,6 +76,11 @@ impl Finding {
         Finding::new(Class::Note, subject, seen, "", AdviceTemplate::default())
     }
 
+    /// The first part of the subject, such as `sources.orders`.
+    pub fn source(&self) -> &str {
+        self.subject.split_once(": ").map_or(&self.subject, |(source, _)| source)
+    }
+
     /// Renders the finding as text.
     pub fn text(&self) -> String {
         let mut text = format!("{}: {}: {}", self.class.as_str(), self.subject, self.seen);

@@ -306,7 +306,7 @@ fn shorten(findings: Vec<Finding>) -> Vec<Finding> {
     // The count of each kind, and the place of the last one that is shown.
     let mut kinds = HashMap::new();
     for finding in findings {
-        let source = finding.subject.split(": ").next().unwrap_or_default().to_owned();
+        let source = finding.source().to_owned();
         let words = finding.seen.split(' ').filter(|word| word.chars().all(char::is_alphabetic));
         let words: String = words.take(3).collect();
         let kind = (source, finding.class.as_str(), finding.expected.clone(), words);

@@ -2,6 +2,7 @@
 //! database do. A TRUNCATE names only its table, so it removes the rows of both at a consumer.
 
 use crate::batch::TopicName;
+use crate::config::selection::NamePattern;
 use crate::config::{EnvelopePlan, RoutedPlan, TableName};
 use crate::ops::finding::{Class, Finding};
 
@@ -34,7 +35,8 @@ fn warning(source: &RoutedPlan, other: &RoutedPlan) -> Option<Finding> {
     }
     let (table, topic) = common_tables(source, other).into_iter().find_map(|table| {
         let theirs = topics(other, &table);
-        let shared = topics(source, &table).into_iter().find(|topic| theirs.contains(topic))?;
+        let is_shared = |topic: &TopicName| theirs.iter().any(|it| overlap(topic, it));
+        let shared = topics(source, &table).into_iter().find(is_shared)?;
         Some((table, shared))
     })?;
     let subject = format!("sources.{}: shared_topic", own_plan.key);
@@ -82,5 +84,12 @@ fn topics(source: &RoutedPlan, table: &TableName) -> Vec<TopicName> {
         let topic = if routing.topic_column.is_some() { "*" } else { &*default.topic };
         TopicName::new(stream, topic)
     });
-    chosen.into_iter().chain(plan.targets().chain(&routing.default).cloned()).collect()
+    let named_after_value = plan.value_template().map(|template| template.destination("*"));
+    let literal = plan.targets().chain(&routing.default).cloned();
+    chosen.into_iter().chain(named_after_value).chain(literal).collect()
+}
+
+fn overlap(one: &TopicName, other: &TopicName) -> bool {
+    let meet = |one: &str, other: &str| NamePattern::new(one).overlaps(&NamePattern::new(other));
+    meet(&one.stream, &other.stream) && meet(&one.topic, &other.topic)
 }
