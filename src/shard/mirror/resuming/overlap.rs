@@ -155,12 +155,9 @@ impl OverlapCheck {
             {
                 return Break(FeedTransition::Recheck);
             }
-            OverlapStep::SearchingUpstream(bytes) => self.search_upstream(
-                first,
-                &records,
-                bytes + polled.body_len(),
-                copy.history.looked_up_end(),
-            ),
+            OverlapStep::SearchingUpstream(bytes) => {
+                self.search_upstream(copy, first, &records, bytes + polled.body_len())
+            }
         })
     }
 
@@ -277,16 +274,18 @@ impl OverlapCheck {
 
     fn search_upstream(
         &mut self,
+        copy: &CopyState<'_>,
         first: LastMessage,
         records: &[Record],
         bytes: u64,
-        end: u64,
     ) -> OverlapOutcome {
         if let Some(offset) = find_any(records, &self.outer_copies) {
             return refuse_shared(offset);
         }
-        if records.last().is_some_and(|last| last.next_offset() >= end) {
-            return NO_REPEATS;
+        if records.last().is_some_and(|last| last.next_offset() >= copy.history.looked_up_end()) {
+            // A topic that was restored from a backup may have only messages whose copies expired.
+            let has_expired = self.outer_copies.last().is_some_and(|oldest| oldest.offset > 0);
+            return conclude(!has_expired || copy.history.is_replaced(copy.checkpoint));
         }
         match self.next_page(CompareUpstream, records, bytes) {
             Some(query) => self.poll(first, OverlapStep::SearchingUpstream(bytes), query),
