@@ -131,6 +131,12 @@ impl<'a> NodeInRound<'a> {
         self.ends(name).any(|(shown, agreed)| shown > agreed)
     }
 
+    /// Whether the node has every topic and every message of the cluster.
+    pub fn is_complete(self, node_count: usize) -> bool {
+        self.agreed.keys().all(|name| self.node.topics.contains_key(name))
+            && self.deviation(self, node_count).short_topics.is_empty()
+    }
+
     pub fn deviation(self, before: NodeInRound<'_>, node_count: usize) -> NodeDeviation {
         let mut deviation = NodeDeviation::default();
         let names: BTreeSet<_> = self.node.topics.keys().chain(self.agreed.keys()).collect();

@@ -373,7 +373,8 @@ impl ClusterSurvey {
         let mut failures = self.nodes.iter().filter_map(|node| node.missing_since);
         let may_be_electing =
             is_leader_silent || failures.any(|at| round.began_at.since(at) < ELECTION_PERIOD);
-        self.update_evidence(round, heard, hidden_period(may_be_electing));
+        let as_of = self.date_evidence(round, votes, hidden_period(may_be_electing));
+        self.update_evidence(round, heard, as_of);
         self.view.in_use = self.choice.chosen().cloned();
         self.view.node_count = node_count;
         let shown = self.nodes.iter().filter(|node| self.is_shown(node));
@@ -480,15 +481,33 @@ impl ClusterSurvey {
         self.choice.update(&candidates, self.view.leader.as_ref());
     }
 
-    fn update_evidence(&mut self, round: &Round, heard: usize, hidden_period: Duration) {
+    /// The time up to which the votes show every commit, provided that they are a majority.
+    ///
+    /// A majority shares a node with the quorum of each commit, but that node may have lost its
+    /// disk since. While another node is silent, the time therefore advances only if a majority
+    /// still has all that the cluster had before.
+    fn date_evidence(&self, round: &Round, votes: &[Vote], hidden: Duration) -> Option<Millis> {
+        let node_count = self.roster.count();
+        let earlier = self.view.evidence.majority();
+        let agreed = earlier.map_or(&self.agreed, |it| &it.topics);
+        let is_complete =
+            |vote: &&Vote| NodeInRound { node: &vote.inventory, agreed }.is_complete(node_count);
+        if votes.len() < node_count
+            && votes.iter().filter(is_complete).count() < self.roster.majority()
+        {
+            return earlier?.as_of;
+        }
+        round.began_at.0.checked_sub(hidden.as_millis() as u64).map(Millis)
+    }
+
+    fn update_evidence(&mut self, round: &Round, heard: usize, as_of: Option<Millis>) {
         let failed = self.nodes.iter().filter(|node| node.is_configured && node.has_failed);
         let could_reach_majority = heard + failed.count() >= self.roster.majority();
         let view = &mut self.view;
         if heard >= self.roster.majority() {
-            let delay = hidden_period.as_millis() as u64;
             view.quorum = Quorum::Reached;
             view.evidence = Evidence::Majority(MajorityTopics {
-                as_of: round.began_at.0.checked_sub(delay).map(Millis),
+                as_of,
                 is_current: true,
                 steady_for: self.steady.as_ref().map(|(_, since)| round.began_at.since(*since)),
                 scope: round.scope.clone(),

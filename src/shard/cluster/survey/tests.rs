@@ -143,6 +143,22 @@ fn a_silent_node_may_have_everything_and_a_minority_proves_nothing() {
 }
 
 #[test]
+fn a_node_that_has_lost_its_disk_does_not_vouch_for_a_silent_one() {
+    let mut rig = Rig::new(&ADVERTISED);
+    rig.round([answer(0, 5), answer(0, 5), answer(0, 5)]);
+    let before = rig.round([answer(0, 5), answer(0, 5), answer(0, 5)]);
+    for _ in 0..5 {
+        assert_eq!(dated(&rig.round([answer(0, 5), answer(0, 0), None])), dated(&before));
+    }
+    assert!(dated(&rig.round([answer(0, 5), answer(0, 5), None])) > dated(&before));
+
+    let mut rig = Rig::new(&ADVERTISED);
+    for _ in 0..3 {
+        assert_eq!(dated(&rig.round([answer(0, 5), answer(0, 0), None])), None);
+    }
+}
+
+#[test]
 fn a_load_balancer_has_no_vote_of_its_own() {
     let reachable = |addresses: &'static [&str]| {
         move |address: &str| answer(0, 5).filter(|_| addresses.contains(&address))
