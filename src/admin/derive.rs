@@ -146,8 +146,7 @@ impl Aggregator {
             self.derive_source(now, source);
             source.full_link = FullLink::of(source, &clusters);
             let unstarted = all_unstarted.iter().filter(|(key, _)| *key == source.info.key);
-            let latest = unstarted.map(|(_, it)| *it).max_by_key(|(at, _)| *at);
-            source.unstarted = latest.unwrap_or_default().1;
+            source.unstarted = UnstartedLag::of_all_shards(unstarted.map(|(_, it)| *it));
             let upstream = clusters.iter().find(|cluster| cluster.key == source.info.from);
             let nodes = upstream.and_then(|cluster| cluster.nodes.as_ref());
             source.lacks_majority = nodes.is_some_and(|nodes| nodes.majority.is_missing());

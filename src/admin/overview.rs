@@ -310,7 +310,9 @@ impl SourceOverview {
 
     /// Whether upstream is known to have no messages beyond those that the lag counts.
     pub fn counts_everything(&self) -> bool {
-        !(self.unstarted.is_partial || self.unstarted.is_unconfirmed || self.lacks_majority)
+        let UnstartedLag { is_partial, is_unconfirmed, has_copies_at_minority, .. } =
+            self.unstarted;
+        !(is_partial || is_unconfirmed || has_copies_at_minority || self.lacks_majority)
     }
 }
 

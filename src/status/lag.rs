@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::time::UnixMicros;
+use crate::time::{Millis, UnixMicros};
 
 /// A shorter backlog has no rates yet. Every busy feed has one now and then.
 pub(crate) const MIN_RATE_SPAN: Duration = Duration::from_secs(2);
@@ -35,12 +35,26 @@ pub(crate) struct UnstartedLag {
     /// No majority of upstream's nodes confirms that all partitions are counted. A zero lag is
     /// unknown then too, but the loss in a failover is still bounded by the last confirmation.
     pub is_unconfirmed: bool,
+    /// A feed takes messages for copied that a majority of the destination lacks. Unlike the other
+    /// fields, this covers only the feeds of the shard that reports it.
+    pub has_copies_at_minority: bool,
     /// The listed topics that upstream does not have yet. A failover would lose nothing of them.
     pub awaited_topics: usize,
     /// When the oldest of the new, empty topics was found whose copies are yet to be created.
     pub pending_since: Option<UnixMicros>,
     /// The partitions of deleted topics, whose feeds status leaves out.
     pub retired_partitions: usize,
+}
+
+impl UnstartedLag {
+    /// Joins the reports of all shards, each with its time.
+    pub fn of_all_shards(
+        reports: impl Iterator<Item = (Millis, UnstartedLag)> + Clone,
+    ) -> UnstartedLag {
+        let has_copies_at_minority = reports.clone().any(|(_, it)| it.has_copies_at_minority);
+        let (_, latest) = reports.max_by_key(|(at, _)| *at).unwrap_or_default();
+        UnstartedLag { has_copies_at_minority, ..latest }
+    }
 }
 
 impl LagFigures {

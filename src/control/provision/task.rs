@@ -455,7 +455,7 @@ impl MirrorTask {
         unstarted.is_partial |= machine.has_unseen() || !feeds.are_reported();
         unstarted.is_unconfirmed = !self.check_against_majority(control, machine, &feeds, status);
         if self.has_copies_at_minority(control, status) {
-            unstarted.is_unconfirmed = true;
+            unstarted.has_copies_at_minority = true;
             status.add_discovery_time(&self.plan.key, None);
         }
         unstarted.pending_since = machine.pending_topics_since();
@@ -477,6 +477,11 @@ impl MirrorTask {
         if machine.has_events() || machine.listing_due() < listing_due {
             self.poke();
         }
+        self.date_report(machine, &feeds, status);
+    }
+
+    /// Dates a shard's report by the latest searches for new partitions and topics.
+    fn date_report(&self, machine: &Provisioner, feeds: &MirrorFeeds, status: &mut ShardStatus) {
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
         if self.options.idle_pace.delays_discovery() {
