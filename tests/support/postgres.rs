@@ -242,6 +242,8 @@ impl Postgres {
     /// that is installed, and else of its own version.
     pub fn upgrade(&self) -> Postgres {
         let new = Postgres::create(second().unwrap_or_else(|_| installed()), &[], Files::Made);
+        // From 15.20 on, columns have this option, which the older minor releases of 18 refuse.
+        self.sql("update pg_attribute set attoptions = null where attoptions[1] ~ '^pg_attver='");
         let checksums = [self, &new].map(|pg| pg.value("show data_checksums"));
         [self, &new].iter().for_each(|pg| pg.stop(Stop::Fast));
         let run = |command: &mut Command| {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Rig, each, limit, ready, text, write};
+use super::{Rig, each, limit, ready, write};
 use crate::support::{Advice, Config, Loopbacks, Pair, eventually, when};
 
 /// The exit code and the report of a command with `--json`.
@@ -58,7 +58,7 @@ fn the_first_advice_continues_at_a_new_primary() {
 }
 
 #[test]
-fn verify_finds_a_history_that_a_restart_has_doubled() {
+fn verify_lists_the_repeats_of_a_history_that_a_restart_has_doubled() {
     let Some(rig) = after_failover(&[20]) else { return };
     let rig = rig.with(|config| config.source("on_history_changed", "restart"));
     rig.write(0, 0..30);
@@ -66,8 +66,10 @@ fn verify_finds_a_history_that_a_restart_has_doubled() {
     rig.ends_at(&mut daemon, 0, 50);
     daemon.stop();
     let (code, verified) = report(&rig, "verify");
-    let field = &verified["sources"][0]["partitions"][0]["difference"]["field"];
-    assert_eq!((code, text(field)), (1, "duplicate"), "{verified}");
+    assert_eq!(code, 0, "{verified}");
+    let repeats = verified["sources"][0]["partitions"][0]["repeats"].as_array().expect("a list");
+    let ranges = repeats.iter().map(|repeat| (repeat["first"].as_u64(), repeat["last"].as_u64()));
+    assert_eq!(Vec::from_iter(ranges), [(Some(0), Some(19))], "{verified}");
 }
 
 #[test]

@@ -105,6 +105,7 @@ fn membership_in_the_role_of_an_administrator_is_never_advised() {
         assert!(advice.contains("one by one") && !advice.contains("GRANT"), "{sql}");
     }
     stage.source = stage.source.replace("public.*", "a");
+    std::fs::write(stage.home.config_file(), stage.config()).expect("a file");
     let advice = Advice::of(&finding(&stage, "publication_privileges"));
     assert!(advice.contains("as the owner of the tables: CREATE PUBLICATION"));
 }
@@ -120,6 +121,7 @@ fn the_table_of_an_extension_is_to_be_excluded() {
     stage.pg.sql(&format!("alter role shop replication; {}", extension_table("early")));
     assert_eq!(statement(&stage, "publication_privileges"), "exclude_tables");
     stage.source = format!("exclude_tables = ['early']\n{}", stage.source);
+    std::fs::write(stage.home.config_file(), stage.config()).expect("a file");
     stage.pg.sql(&statement(&stage, "publication_privileges"));
     stage.streaming().stop();
     stage.pg.sql(&extension_table("late"));

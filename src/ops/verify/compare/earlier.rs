@@ -2,7 +2,8 @@
 //!
 //! A copy that starts over, as with `on_history_changed = "restart"`, follows the destination's
 //! earlier messages and is itself equal to upstream. If those earlier messages came from the same
-//! history, the first or the last of them occurs again in the copy.
+//! history, the first or the last of them occurs again in the copy. The feed has recorded such
+//! repeats only if both logs had them at the same offsets.
 
 use super::super::difference::{DifferingField, MessageDifference};
 use super::super::spans::OffsetSpan;
