@@ -1,8 +1,13 @@
 //! Examines copies whose originals were deleted, for `failback`, `prune`, `cutover` and `verify`.
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, PartitionClient, side_by_side};
+use std::collections::BTreeSet;
+
+use crate::admin_client::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
+    try_side_by_side,
+};
 use crate::batch::{TopicName, target};
-use crate::iggy_wire::{PollFrom, TopicInfo};
+use crate::iggy_wire::{PollFrom, Reply, Request, TopicInfo};
 use crate::ingest::history::fingerprint;
 use crate::statefile::leftover::Leftover;
 use crate::statefile::{FeedState, LastMessage};
@@ -53,8 +58,27 @@ impl OldCopyEnd {
     }
 }
 
-/// Whether the topic of `entry` has existed beside the oldest topic that its cluster still has.
-/// If not, the cluster may have lost all its data, and applications have only created some anew.
+/// The time since which `cluster` has certainly not lost all its data, or `None` if no copied topic
+/// is left. `oldest_topic` is the creation time of the oldest one. Topics come and go while their
+/// streams stay, so the streams of the `originals` can prove an earlier time.
+pub(crate) async fn oldest_survivor(
+    cluster: &AdminClient,
+    oldest_topic: Option<u64>,
+    originals: impl Iterator<Item = &TopicName>,
+) -> Result<Option<u64>, AdminError> {
+    let Some(oldest_topic) = oldest_topic else { return Ok(None) };
+    let streams = BTreeSet::from_iter(originals.map(|name| name.stream.clone()));
+    let creation_times = try_side_by_side(streams, async |stream| {
+        Ok(match or_refusal(cluster.ask(Request::Stream { stream }).await)? {
+            Ok(Reply::Stream(Some(info))) => info.created_at,
+            _ => oldest_topic,
+        })
+    });
+    Ok(creation_times.await?.into_iter().chain([oldest_topic]).min())
+}
+
+/// Whether the topic of `entry` has existed beside the [`oldest_survivor`] of its cluster. If not,
+/// the cluster may have lost all its data, and applications have only created some anew.
 pub(crate) fn was_outlived(entry: &FeedState, oldest_survivor: Option<u64>) -> bool {
     let written_at = entry.last.map_or(0, |last| last.fingerprint.origin_timestamp);
     let alive_at = entry.upstream_created_at.max(entry.downstream_created_at).max(written_at);

@@ -13,7 +13,7 @@ use self::examine::{Candidate, PruneVerdict};
 use self::summary::PruneSummary;
 use super::clusters::{MirrorClusters, MirrorConnections};
 use super::exit::{CommandError, Exit};
-use super::old_copies::was_outlived;
+use super::old_copies::{oldest_survivor, was_outlived};
 use super::operator::Operator;
 use super::verify::{self, SavedEntries};
 use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
@@ -49,7 +49,9 @@ pub(crate) fn prune(
         let examined = try_side_by_side(&candidates, async |it| it.examine(both).await).await?;
         let mut copies: Vec<_> = examined.into_iter().flatten().collect();
         if request.topics.is_empty() && !copies.is_empty() {
-            let oldest = oldest_survivor(both, &saved).await?;
+            let oldest = oldest_surviving_topic(both, &saved).await?;
+            let originals = saved.iter().map(|(topic, _)| &topic.upstream);
+            let oldest = oldest_survivor(&both.up, oldest, originals).await?;
             for copy in copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
                 let own = saved.iter().find(|(topic, _)| topic.upstream == copy.candidate.original);
                 let is_outlived = own.map_or(oldest.is_some(), |(_, entries)| {
@@ -109,7 +111,7 @@ fn select(candidates: &mut Vec<Candidate>, request: &PruneRequest<'_>) -> Result
 }
 
 /// The creation time of the oldest topic that was copied, and that upstream still has.
-async fn oldest_survivor(
+async fn oldest_surviving_topic(
     clusters: &MirrorClusters,
     saved: &SavedEntries,
 ) -> Result<Option<u64>, AdminError> {

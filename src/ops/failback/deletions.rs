@@ -152,10 +152,14 @@ impl ReversedTopic<'_> {
         let count = self.original.as_ref().map_or(0, |info| info.partitions_count);
         let absent = || deletions.iter().filter(|it| it.partition >= count);
         let newest = absent().filter_map(|it| it.last).map(|(_, time)| time.0).max();
+        let has_only_known_copies = |old: &FeedState| {
+            let own = deletions.iter().find(|it| it.partition == old.partition);
+            has_only_copies(old) && own.is_none_or(|it| it.offsets.end <= copy_end(old))
+        };
         let kind = match is_deleted {
             false if newest.is_none() => return None,
             false => LeftoverKind::Messages,
-            true if self.outcomes.iter().all(|(_, old)| has_only_copies(old)) => {
+            true if self.outcomes.iter().all(|(_, old)| has_only_known_copies(old)) => {
                 LeftoverKind::Topic
             }
             true => LeftoverKind::MixedTopic,
@@ -177,6 +181,8 @@ impl DeletionSearch<'_> {
         // A cluster that has none of its topics left has lost its data.
         let survivors = topics.iter().filter(|topic| topic.has_survived());
         let oldest = survivors.filter_map(|topic| Some(topic.original.as_ref()?.created_at)).min();
+        let originals = self.outcomes.iter().map(|outcome| &outcome.downstream);
+        let oldest = old_copies::oldest_survivor(&self.clusters.down, oldest, originals).await?;
         let examined = try_side_by_side(&topics, async |topic| {
             let is_outlived =
                 topic.outcomes.iter().any(|(_, old)| old_copies::was_outlived(old, oldest));
@@ -278,7 +284,7 @@ impl DeletionSearch<'_> {
         is_deleted: bool,
     ) -> Result<Vec<Deletion>, AdminError> {
         let deletions = try_side_by_side(&topic.outcomes, async |&(outcome, old)| {
-            let (kind, end) = if is_deleted {
+            let (kind, mut end) = if is_deleted {
                 (DeletionKind::Topic, copy_end(old))
             } else {
                 topic.deleted_part(old)
@@ -288,6 +294,13 @@ impl DeletionSearch<'_> {
             }
             let log =
                 self.clusters.up.partition(&old.downstream, old.partition, &topic.copy).await?;
+            // After a kill, the copy can be longer than its saved position. If the topic was
+            // deleted before the next start, no feed has found that out.
+            let log_end = log.log_end().await?;
+            let retired_at = self.control.retired_at(&old.upstream);
+            if let Some(retired_at) = retired_at.filter(|_| is_deleted && log_end > end) {
+                end = end.max(log.first_since(UnixMicros(retired_at)).await?.unwrap_or(log_end));
+            }
             let last = match OldCopyEnd::read(&log, old, end, self.cut_over_at).await? {
                 OldCopyEnd::Intact(message, appended_at) => Some((message, appended_at)),
                 OldCopyEnd::Empty | OldCopyEnd::Replaced => None,
@@ -300,7 +313,7 @@ impl DeletionSearch<'_> {
                 partition: old.partition,
                 offsets: start..end,
                 last,
-                later: log.log_end().await?.saturating_sub(end),
+                later: log_end.saturating_sub(end),
             }))
         });
         Ok(deletions.await?.into_iter().flatten().collect())

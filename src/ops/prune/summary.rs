@@ -27,8 +27,8 @@ impl PruneVerdict {
                 Some("it has messages that this mirror is not known to have written")
             }
             PruneVerdict::AllVanished => Some(
-                "upstream has no mirrored topic of that time, so it may have lost its data; if the \
-                 topic was deleted on purpose, name it with --topic",
+                "upstream has no mirrored topic, or no stream of that time, so it may have lost \
+                 its data; if the topic was deleted on purpose, name it with --topic",
             ),
         }
     }

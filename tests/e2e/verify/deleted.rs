@@ -194,6 +194,65 @@ fn an_upstream_without_any_of_its_topics_counts_as_lost() {
 }
 
 #[test]
+fn copies_beyond_the_saved_position_of_a_deleted_topic_do_not_return() {
+    let mut rig = standby("follow");
+    let Pair { up, down } = &rig.pair.clone();
+    let deleted = TopicName::new(&rig.topic.stream, "deleted");
+    up.create_topic(&deleted, 1);
+    write(&**up, &deleted, 0..5);
+    let daemon = rig.mirror();
+    await_end(&**down, &deleted, 5);
+    daemon.stop();
+    let usual = rig.config.clone();
+    rig.config = usual.clone().source("state_interval", "10m");
+    let daemon = rig.start();
+    write(&**up, &deleted, 5..6);
+    await_end(&**down, &deleted, 6);
+    write(&**up, &deleted, 6..8);
+    await_end(&**down, &deleted, 8);
+    daemon.kill();
+    up.delete_topic(&deleted);
+    rig.config = usual;
+    let _daemon = rig.start();
+    await_list(&rig, "other_messages");
+    rig.says(&CUTOVER, 0, &[]);
+    rig.says(&FAILBACK, 0, &["8 old messages", "it is not copied back"]);
+    rig.says(&CAUGHT_UP, 0, &[]);
+    assert!(up.topic(&deleted).is_none());
+    rig.says(&PRUNE, 1, &["other_messages"]);
+}
+
+#[test]
+fn a_stream_proves_a_deletion_even_if_only_later_topics_are_left() {
+    for (is_stream_lost, verdict) in
+        [(false, "1 of 1 copies can be removed"), (true, "all_vanished")]
+    {
+        let rig = standby("follow");
+        let Pair { up, down } = &rig.pair;
+        let daemon = rig.mirror();
+        match is_stream_lost {
+            true => up.delete_stream(&rig.topic.stream),
+            false => up.delete_topic(&rig.topic),
+        }
+        let later = TopicName::new(&rig.topic.stream, "later");
+        up.create_topic(&later, 1);
+        write(&**up, &later, 0..5);
+        eventually(LIMIT, "a copy", || when(daemon.feed(&later, 0)?["durable_position"] == 5));
+        await_list(&rig, verdict);
+        rig.says(&CUTOVER, 0, &[]);
+        rig.says(&FAILBACK, 0, &[]);
+        write(&**down, &later, 5..6);
+        await_end(&**up, &later, 6);
+        rig.says(&CAUGHT_UP, 0, &[]);
+        if is_stream_lost {
+            await_end(&**up, &rig.topic, 20);
+        } else {
+            assert!(up.topic(&rig.topic).is_none());
+        }
+    }
+}
+
+#[test]
 fn a_removed_partition_returns_without_its_old_messages() {
     let rig = standby("follow");
     let Pair { up, down } = &rig.pair;
