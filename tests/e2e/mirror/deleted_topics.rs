@@ -34,6 +34,24 @@ fn the_messages_of_a_deleted_topic_do_not_make_a_new_destination_nonempty() {
     });
 }
 
+#[test]
+fn the_messages_of_a_deleted_upstream_topic_do_not_make_its_successor_a_fork() {
+    let Some(brokers) = Loopbacks::of("deleted_upstream", Versions::default(), 1) else { return };
+    let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("on_history_changed", "follow"));
+    let TopicName { stream, topic } = &rig.topic;
+    write(&*rig.pair.up, &rig.topic, &Workload::new(1), 0, 0..100);
+    let mut daemon = rig.start();
+    rig.ends_at(&mut daemon, 0, 100);
+    daemon.stop();
+    brokers.up.recreate_before_removal(stream, topic).expect("a topic");
+
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "waiting_upstream");
+    brokers.up.finish_removal(stream, topic).expect("a topic");
+    rig.write(0, 0..40);
+    rig.ends_at(&mut daemon, 0, 140);
+}
+
 /// Carries out the first remedy of UPSTREAM_REMOVING.
 #[test]
 fn the_messages_of_a_deleted_upstream_topic_are_not_copied_and_do_not_move_the_start() {

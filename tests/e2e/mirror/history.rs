@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidegate::loopback::ServerVersion;
 
-use super::{Rig, each, limit, loopbacks, number, ready, text, write};
+use super::{Rig, THEN, each, limit, loopbacks, number, ready, text, write};
 use crate::support::{
     Daemon, Loopbacks, Pair, Versions, Workload, compare_logs, eventually, throughout,
 };
@@ -98,6 +98,26 @@ fn another_history_is_copied_behind_the_old_one_when_told_so() {
 #[test]
 fn a_history_of_new_messages_is_followed() {
     assert_copied_behind_the_old_history("follow");
+}
+
+#[test]
+fn a_restored_backup_is_not_followed_even_if_its_copies_have_expired() {
+    let Some(brokers) = loopbacks("a restored backup") else { return };
+    let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("on_history_changed", "follow"));
+    let mut daemon = rig.start();
+    // The origin timestamps grow, as those of real producers do.
+    let message = |number| rig.workload.message(0, number, THEN + number * 10_000);
+    for numbers in [0..30, 30..50, 50..100] {
+        rig.pair.up.append(&rig.topic, 0, &Vec::from_iter(numbers.map(message)));
+        rig.copied(&mut daemon);
+    }
+    daemon.stop();
+    let (stream, topic) = (&rig.topic.stream, &rig.topic.topic);
+    brokers.down.retain_from(stream, topic, 0, 50).expect("a partition");
+    brokers.up.lose_tail(stream, topic, 0, 70).expect("a partition");
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 0, "history_changed");
+    assert_eq!(rig.down_end(0), 100);
 }
 
 fn assert_copied_behind_the_old_history(policy: &str) {

@@ -365,6 +365,9 @@ impl Resume {
                 self.continue_tail_search(copy, ctx, search)
             }
             ResumeStep::CheckingOverlap(mut check, search) => {
+                if purpose == RequestPurpose::CompareUpstream {
+                    copy.history.reject_reply_of_deleted_topic(ctx, polled)?;
+                }
                 match check.handle_reply(copy, ctx.now.mono, polled)? {
                     OverlapOutcome::Poll(query) => {
                         self.step = ResumeStep::CheckingOverlap(check, search);
