@@ -242,6 +242,8 @@ impl DeletedTopics {
             {
                 *stage = DeletionStage::Retired(now.wall);
                 rounds.records.set_retired(&name.upstream, Some(now.wall));
+                // The feeds may have found the deletion before any round did, and none follows.
+                rounds.checks.iter_mut().for_each(|checks| checks.handle_missing(name));
             }
             if let DeletionStage::Retired(since) = *stage {
                 retired.push((since, topic));
