@@ -25,6 +25,17 @@ impl Core {
         Some(groups.named_mut(name)?.members.len())
     }
 
+    /// Deletes the group with its offsets.
+    #[cfg(test)]
+    pub(crate) fn forget_group(&mut self, (stream, topic, name): Names<'_>) -> Option<Group> {
+        let topic = self.streams.named_mut(stream)?.topics.named_mut(topic)?;
+        let id = topic.groups.id_of(name)?;
+        for partition in &mut topic.partitions {
+            partition.offsets.remove(&ConsumerKey::group(id));
+        }
+        topic.groups.remove(id)
+    }
+
     pub(crate) fn group_offset(&self, (stream, topic, name): Names<'_>, id: u32) -> Option<u64> {
         let target = self.target(stream, topic, id)?;
         let topic = self.topic(target.stream, target.topic)?;

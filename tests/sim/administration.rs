@@ -5,6 +5,7 @@
 //!
 //! * No copy has a message twice, or leaves one out before another of the same log.
 //! * Each copy ends with what upstream holds. Only a log that shares messages with it may stop it.
+//! * A consumer group that fails over skips and repeats nothing ([`readers`]).
 //! * The certain losses count no message that the copy holds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +19,11 @@ use crate::status::losses::LossKind;
 use crate::status::{Status, reason};
 
 use crate::sim::faults::{Fault, GRACE};
+use crate::sim::offsets::Consumers;
 use crate::sim::run::Sim;
 use crate::sim::scenario::{EAST, Policy, STREAM, Scenario, Topic, WEST};
-use crate::sim::seeds;
 use crate::sim::shadow::lines;
+use crate::sim::{readers, seeds};
 
 /// The names that the administrator uses. One more topic always stays.
 const NAMES: [&str; 4] = ["t1", "t2", "t3", "t4"];
@@ -118,6 +120,7 @@ impl Standby {
         let logs = self.new_logs(self.topics[name].len());
         for partition in 0..logs.len() as u32 {
             self.sim.world.clusters[EAST].log((STREAM, name), partition).expect("a log").clear();
+            readers::handle_shorter_log(&mut self.sim.world, name, partition);
         }
         self.topics.insert(name, logs);
     }
@@ -149,6 +152,7 @@ impl Standby {
             .log((STREAM, name), partition)
             .expect("a log")
             .lose_tail(count);
+        readers::handle_shorter_log(&mut self.sim.world, name, partition);
         self.topics.get_mut(name).expect("a topic")[partition as usize] = self.new_logs(1)[0];
         self.sim.cut(EAST);
     }
@@ -216,6 +220,29 @@ impl Standby {
                 self.sim.start();
             }
             _ => self.write(place, messages),
+        }
+    }
+
+    /// Moves the consumer group of a topic, or makes upstream unreachable.
+    fn act_beside_topics(&mut self) {
+        let rng = &mut self.sim.rng;
+        let Some((name, logs)) = rng.choice(&self.topics) else { return };
+        let partition = rng.u32(0..logs.len() as u32);
+        match rng.u8(0..16) {
+            0 => self.sim.strike(Fault::UpstreamAway),
+            1 => _ = self.sim.cut(EAST),
+            _ => readers::act(&mut self.sim.world, rng, name, partition),
+        }
+    }
+
+    /// Checks the consumer group of each topic in which no partition has stopped.
+    fn check_readers(&mut self) {
+        for (name, logs) in &self.topics {
+            let partitions = 0..logs.len() as u32;
+            let runs = |id| self.feed((name, id)).is_some_and(|it| it.condition.reason.is_empty());
+            if partitions.clone().all(runs) {
+                partitions.for_each(|id| readers::check(&mut self.sim.world, name, id));
+            }
         }
     }
 
@@ -303,6 +330,25 @@ fn run(seed: u64) {
 #[test]
 fn following_the_advice_neither_repeats_nor_skips_a_message() {
     seeds::run_trials(100, run);
+}
+
+#[test]
+fn a_consumer_group_follows_rewinds_and_deletions_through_outages() {
+    seeds::run_trials(24, |seed| {
+        let mut standby = Standby::new(seed, Policy::Follow);
+        standby.sim.consumers = Some(Consumers::new(seed));
+        standby.sim.restart_with(Policy::Follow);
+        for _ in 0..3 {
+            for _ in 0..20 {
+                standby.act();
+                standby.act_beside_topics();
+                let pause = standby.sim.rng.u64(1..2000);
+                standby.sim.run_for(pause);
+            }
+            standby.check();
+            standby.check_readers();
+        }
+    });
 }
 
 #[test]

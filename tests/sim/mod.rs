@@ -38,6 +38,7 @@ mod policies;
 mod poll;
 mod postgres;
 mod random;
+mod readers;
 mod removal;
 mod run;
 mod sabotage;

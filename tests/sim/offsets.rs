@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
-use crate::control::offsets::{Copies, OffsetSyncRounds, SyncScope};
+use crate::control::offsets::{Copies, OffsetSyncRounds, Rules, SyncScope};
 use crate::iggy_wire::management::Call;
 use crate::loopback::ServerVersion;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Ticket};
@@ -71,9 +71,10 @@ pub struct Task {
 }
 
 impl Task {
-    pub fn new() -> Task {
+    /// With `follows`, the task rewinds and deletes groups as upstream does.
+    pub fn new(follows: bool) -> Task {
         let shared = Rc::new(Shared {
-            rounds: OffsetSyncRounds::new(Default::default()),
+            rounds: OffsetSyncRounds::new(Rules { follows, ..Rules::default() }),
             copies: RefCell::default(),
             clusters: ["east", "west"].map(QueuedAdmin::new),
             is_cancelled: Cell::new(false),
@@ -95,6 +96,8 @@ impl Task {
         let (now, shared) = (world.agenda.clock(), self.shared.clone());
         if now.mono.0 >= self.report_at {
             self.report_at = now.mono.0 + REPORT_MS;
+            // Topics and partitions come and go.
+            shared.copies.take();
             for shard in &daemon.shards {
                 let mut maps = shard.pipeline.feeds.offset_maps();
                 for feed in shard.pipeline.snapshot(now) {
@@ -214,7 +217,7 @@ fn split(world: &mut World, side: usize, names: (&str, &str, &str), line: &Line)
 impl Consumers {
     pub fn new(seed: u64) -> Consumers {
         let rng = fastrand::Rng::with_seed(!seed);
-        Consumers { rng, task: Task::new(), processed: Vec::new(), before: Vec::new() }
+        Consumers { rng, task: Task::new(false), processed: Vec::new(), before: Vec::new() }
     }
 
     /// A consumer processes some messages of one partition.

@@ -74,7 +74,7 @@ pub struct Sim {
     senders: Option<Senders>,
     plan: Arc<Config>,
     logs: Option<Logs>,
-    consumers: Option<Consumers>,
+    pub consumers: Option<Consumers>,
     /// When a poll was damaged last.
     damaged_at: Option<u64>,
     /// Steps since time passed.
@@ -192,7 +192,8 @@ impl Sim {
         self.world.story.tell(|| format!("the daemon starts with {shards} shards"));
         let tight = self.scenario.tight_part(shards, self.plan.routed.len());
         self.daemon = Some(Daemon::start(&mut self.world, self.plan.clone(), shards, tight));
-        self.consumers.iter_mut().for_each(|it| it.task = Task::new());
+        let follows = self.scenario.policy == Policy::Follow;
+        self.consumers.iter_mut().for_each(|it| it.task = Task::new(follows));
         self.claims = Claims::default();
     }
 
