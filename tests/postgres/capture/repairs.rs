@@ -1,6 +1,8 @@
 //! A repair empties a consumer's copy only if rows are gone, if the configuration allows it, and if
 //! the remaining rows follow at once. In every other case, status names the table.
 
+use tidegate::loopback::faults::{Fault, Scope, Times};
+
 use super::copies::{SOURCE, copy_of, request_snapshot};
 use super::migrations::{advised_tables, operations, started};
 use crate::support::stage::{Stage, limit};
@@ -133,6 +135,27 @@ fn a_repair_interrupts_the_snapshot_of_another_table() {
 }
 
 #[test]
+fn a_truncate_reaches_a_topic_that_got_its_first_row_just_before_a_kill() {
+    let test = "a_truncate_reaches_a_topic_that_got_its_first_row_just_before_a_kill";
+    let source = SOURCE
+        .replace("stream_template", "default_stream")
+        .replace("topic_template = \"{table}\"", "default_topic = 'other'\ntopic_column = 'id'");
+    // Only the snapshot sends the row, so nothing names its topic again once the table is gone.
+    let sql = "create table t (id int primary key); insert into t values (7)";
+    let stage = Stage::new(sql, &source);
+    let Some(control) = stage.switches(test) else { return };
+    control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
+    let daemon = stage.start();
+    eventually(limit(), "the row", || when(control.held() > 0));
+    daemon.kill();
+    control.clear_all();
+    await_rows(&stage, "7", 1);
+    stage.pg.sql("drop table t");
+    let _daemon = stage.start();
+    await_rows(&stage, "7", 0);
+}
+
+#[test]
 fn status_names_the_tables_after_an_accepted_gap() {
     let stage = Stage::new(&tables(&["t"]), SOURCE);
     started(&stage, 1).stop();
@@ -170,11 +193,15 @@ fn status_names_a_table_that_was_excluded_for_a_time() {
 #[test]
 fn check_warns_of_a_topic_that_gets_the_same_table_from_two_captures() {
     let stage = Stage::new(&tables(&["t"]), SOURCE);
-    for (topic, is_shared) in [("t", true), ("elsewhere", false)] {
+    let chosen = "routing = { default_stream = '$', default_topic = 'other', topic_column = 'n' }";
+    let destinations =
+        [("stream = '$'\ntopic = 't'", true), ("stream = '$'\ntopic = 'u'", false), (chosen, true)];
+    for (topic, is_shared) in destinations {
         let shard = format!(
             "[sources.shard]\nkind = 'postgres_cdc'\nto = 'west'\nconnection = {:?}\n\
-             tables = ['t']\nstream = {:?}\ntopic = {topic:?}",
-            stage.connection, stage.stream
+             tables = ['t']\n{}",
+            stage.connection,
+            topic.replace('$', &stage.stream)
         );
         std::fs::write(stage.home.config_file(), stage.config() + &shard).expect("a file");
         assert_eq!(stage.checked("shared_topic").0.is_some(), is_shared, "{topic}");
