@@ -316,7 +316,8 @@ fn a_locked_table_keeps_no_transaction_with_savepoints_waiting() {
     let stage = Stage::on(pg, TABLES, &format!("{source}streaming = \"on\"\n"));
     let mut daemon = stage.streaming();
     let mut session = stage.pg.session("postgres");
-    session.sql("begin; lock busy");
+    // The look at the tables waits only for a lock on the catalog.
+    session.sql("begin; lock busy, pg_catalog.pg_depend");
     eventually(bulk_limit(), "the look at the tables to wait", || {
         when(stage.pg.value("select count(*) from pg_locks where not granted") != "0")
     });
