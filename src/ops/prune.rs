@@ -50,7 +50,7 @@ pub(crate) fn prune(
         let mut copies: Vec<_> = examined.into_iter().flatten().collect();
         if request.topics.is_empty() && !copies.is_empty() {
             let oldest = oldest_surviving_topic(both, &saved).await?;
-            let originals = saved.iter().map(|(topic, _)| &topic.upstream);
+            let originals = saved.keys().map(|topic| &topic.upstream);
             let oldest = oldest_survivor(&both.up, oldest, originals).await?;
             for copy in copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
                 let own = saved.iter().find(|(topic, _)| topic.upstream == copy.candidate.original);
