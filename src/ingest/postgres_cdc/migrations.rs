@@ -117,7 +117,7 @@ impl Migrations {
         let left_out = WatchedTable { is_excluded: true, ..WatchedTable::default() };
         let excluded = self.excluded.iter().map(move |name| left_out.to_saved(Some(name)));
         let unnamed = self.unnamed.values().map(|table| table.to_saved(None));
-        // An entry in doubt without a name stands for the tables of the next query.
+        // A gap that no catalog query has followed yet is saved as a doubt without a name.
         let doubted = WatchedTable { is_in_doubt: true, ..WatchedTable::default() };
         let gap = (self.follows_gap && self.promises_copies).then(|| doubted.to_saved(None));
         named.chain(unnamed).chain(excluded).chain(gap)
@@ -228,9 +228,14 @@ impl Migrations {
         }
     }
 
+    /// Whether a repair of this table may begin with a TRUNCATE that no operator has asked for.
+    pub fn may_empty(&self, name: &TableName) -> bool {
+        self.tables.get(name).is_some_and(|table| table.may_be_emptied(self.may_remove_rows))
+    }
+
     fn forgo_forbidden_truncates(&mut self) {
         for table in self.tables.values_mut() {
-            if !self.may_remove_rows || table.has_kept_rows {
+            if !table.may_be_emptied(self.may_remove_rows) {
                 table.forgo_truncate();
             }
         }
@@ -330,7 +335,7 @@ impl Migrations {
     ) -> Option<u32> {
         let may_remove_rows = self.may_remove_rows;
         let table = self.entry(name, false)?;
-        if staleness == Staleness::Rows && (!may_remove_rows || table.has_kept_rows) {
+        if staleness == Staleness::Rows && !table.may_be_emptied(may_remove_rows) {
             table.doubt();
             return None;
         }

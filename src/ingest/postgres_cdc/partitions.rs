@@ -32,6 +32,8 @@ use crate::pg_wire::query::{Rows, quote_literal};
 
 /// The partitions and roots that are remembered (I5).
 pub(super) const MAX_PARTITIONS: usize = 4096;
+/// The most removed partitions that are remembered in order to recognize their replacements.
+const MAX_KEPT: usize = 256;
 /// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
 /// reaches. The lower half is the entry's `arrival`.
 const MARK: u64 = 0xFFFF_FFFD;
@@ -40,12 +42,19 @@ const MARK: u64 = 0xFFFF_FFFD;
 /// No transaction has these ids.
 const DESCRIBED: u32 = 1;
 const MISSED: u32 = 2;
+/// The `arrival` of a removed partition whose rows the consumers keep.
+const KEPT: u32 = 3;
 
 /// Whether table `c` may have been attached or detached since it was created. Either rewrites the
 /// catalog rows of all its columns, but not that of a system column.
 pub(crate) const HAS_MOVED: &str = "NOT EXISTS (SELECT FROM pg_catalog.pg_attribute own \
     JOIN pg_catalog.pg_attribute sys ON sys.attrelid = own.attrelid AND sys.attnum = -1 \
     WHERE own.attrelid = c.oid AND own.attnum > 0 AND own.xmin = sys.xmin AND own.cmin = sys.cmin)";
+
+/// The bounds of partition `c`, without their positions in the statement that has set them.
+/// `pg_get_expr` would lock the partition.
+const BOUNDS: &str =
+    "pg_catalog.regexp_replace(c.relpartbound::pg_catalog.text, ':location [-0-9]+', '', 'g')";
 
 /// A partition, or a root as its own partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,14 +65,22 @@ struct TablePartition {
     arrival: u32,
     /// Its `relfilenode`, which TRUNCATE replaces, or 0 while that is unknown.
     file: u32,
+    /// A hash of its bounds and of those of its ancestors, or 0 while that is unknown.
+    bounds: u32,
     contents: Contents,
 }
 
 impl TablePartition {
     /// A partition that no catalog query has shown yet.
     fn described(name: &TableName, root: u32) -> TablePartition {
-        let contents = Contents::default();
-        TablePartition { name: name.clone(), root, arrival: DESCRIBED, file: 0, contents }
+        TablePartition {
+            name: name.clone(),
+            root,
+            arrival: DESCRIBED,
+            file: 0,
+            bounds: 0,
+            contents: Contents::default(),
+        }
     }
 
     fn is_only_described(&self) -> bool {
@@ -79,6 +96,7 @@ struct CatalogPartition {
     root: u32,
     arrival: u32,
     file: u32,
+    bounds: u32,
     /// Whether it may have been a table of its own.
     has_moved: bool,
     /// `None` if a lock has kept the query from finding out.
@@ -99,6 +117,7 @@ impl CatalogPartition {
             root: row.parsed("partition_root")?,
             arrival: row.parsed("arrival")?,
             file: row.parsed("file")?,
+            bounds: row.optional::<i32>("bounds")?.unwrap_or(0).cast_unsigned(),
             has_moved: row.flag("has_moved")?,
             occupancy: row.optional("occupancy")?.map(Occupancy::from_number),
             writer: row.parsed("writer")?,
@@ -115,6 +134,8 @@ pub(super) enum PartitionEvent {
     Removed,
     /// It was removed but was probably empty, or it was attached again.
     PerhapsRemoved,
+    /// It has taken the place of a removed partition whose rows the consumers keep.
+    Replaced,
     Truncated,
     PerhapsTruncated,
 }
@@ -135,6 +156,9 @@ impl fmt::Display for PartitionChange {
             }
             PartitionEvent::Removed | PartitionEvent::PerhapsRemoved => {
                 ("partition_removed", "detached or dropped without a DELETE")
+            }
+            PartitionEvent::Replaced => {
+                ("partition_removed", "replaced, and may lack rows that consumers have kept")
             }
             PartitionEvent::Truncated => ("partition_truncated", "truncated without a message"),
             PartitionEvent::PerhapsTruncated => {
@@ -157,6 +181,10 @@ pub(super) struct PartitionReview {
 #[derive(Debug, Default)]
 pub(crate) struct TablePartitions {
     known: BTreeMap<u32, TablePartition>,
+    /// `on_partition_removed = "keep_rows"`.
+    pub keeps_removed: bool,
+    /// The newest of the removed partitions whose rows the consumers keep, by OID.
+    kept: BTreeMap<u32, TablePartition>,
     /// The partitions whose new file awaits a verdict. Until then, `known` keeps the former file.
     rewrites: BTreeMap<u32, Rewrite>,
     /// Whether the caller passes on what the stream and the snapshots say about partitions.
@@ -179,24 +207,30 @@ impl TablePartitions {
         };
         let entry = |table: KnownTable| {
             let (name, contents) = Contents::split_from(&table.name);
+            let (schema, bounds) = table.schema.split_once('\0').unwrap_or((&table.schema, ""));
             let partition = TablePartition {
-                name: TableName { schema: table.schema.clone(), name: name.to_owned() },
+                name: TableName { schema: schema.to_owned(), name: name.to_owned() },
                 root: (table.since >> 32) as u32,
                 arrival: arrival(&table)?,
                 file: table.since as u32,
+                bounds: bounds.parse().unwrap_or(0),
                 contents,
             };
             Some((table.oid, partition))
         };
         let entries = saved.extract_if(.., |table| arrival(table).is_some());
-        TablePartitions { known: entries.filter_map(entry).collect(), ..TablePartitions::default() }
+        let (kept, known) = entries.filter_map(entry).partition(|(_, it)| it.arrival == KEPT);
+        TablePartitions { known, kept, ..TablePartitions::default() }
     }
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.known.iter().map(|(oid, partition)| KnownTable {
+        self.known.iter().chain(&self.kept).map(|(oid, partition)| KnownTable {
             oid: *oid,
-            schema: partition.name.schema.clone(),
+            schema: match partition.bounds {
+                0 => partition.name.schema.clone(),
+                bounds => format!("{}\0{bounds}", partition.name.schema),
+            },
             name: partition.contents.append_to(&partition.name.name),
             since: (u64::from(partition.root) << 32) | u64::from(partition.file),
             custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(partition.arrival)),
@@ -206,14 +240,16 @@ impl TablePartitions {
     /// One statement. Each root comes before its partitions, and says when the catalog was read.
     pub fn sql(publication: &str) -> String {
         format!(
-            "WITH RECURSIVE tree (root, id, arrival) AS (SELECT c.oid, c.oid, '0'::pg_catalog.text \
-             FROM pg_catalog.pg_class c \
+            "WITH RECURSIVE tree (root, id, arrival, bounds) AS \
+             (SELECT c.oid, c.oid, '0'::pg_catalog.text, 0 FROM pg_catalog.pg_class c \
              WHERE CASE WHEN c.relkind = 'p' THEN c.oid IN (SELECT relid FROM {published} t) END \
-             UNION ALL SELECT t.root, h.inhrelid, h.xmin::pg_catalog.text FROM tree t \
+             UNION ALL SELECT t.root, h.inhrelid, h.xmin::pg_catalog.text, \
+             (SELECT pg_catalog.hashtext(t.bounds || {BOUNDS}) FROM pg_catalog.pg_class c \
+             WHERE c.oid = h.inhrelid) FROM tree t \
              JOIN pg_catalog.pg_inherits h ON h.inhparent = t.id AND NOT h.inhdetachpending) \
              SELECT t.root AS partition_root, c.oid, n.nspname AS schema, c.relname AS name, \
-             t.arrival, c.relfilenode AS file, {HAS_MOVED} AS has_moved, c.xmin AS writer, \
-             {occupancy} AS occupancy, {is_truncated} AS is_truncated, \
+             t.arrival, t.bounds, c.relfilenode AS file, {HAS_MOVED} AS has_moved, \
+             c.xmin AS writer, {occupancy} AS occupancy, {is_truncated} AS is_truncated, \
              pg_catalog.has_table_privilege(c.oid, 'SELECT') \
              AND pg_catalog.has_schema_privilege(n.oid, 'USAGE') AS is_readable, \
              CASE WHEN c.oid = t.root THEN pg_catalog.pg_current_snapshot() END AS snapshot, \
@@ -263,6 +299,7 @@ impl TablePartitions {
     /// a repair, so a repair keeps them.
     pub fn handle_truncated(&mut self, root: u32, xid: u32) {
         self.known.retain(|_, it| it.root != root || !it.is_only_described());
+        self.kept.retain(|_, it| it.root != root);
         for (oid, partition) in &mut self.known {
             // If the stream lags, the catalog may have shown a partition that was attached later.
             if partition.root == root && *oid != root && !rewrite::precedes(xid, partition.arrival)
@@ -310,6 +347,10 @@ impl TablePartitions {
                     .or_insert(TablePartition { arrival: MISSED, ..partition.clone() });
             }
         }
+        self.kept.retain(|_, it| known.contains_key(&it.root));
+        while self.kept.len() > MAX_KEPT {
+            self.kept.pop_first();
+        }
         review.must_save = known != self.known;
         review.has_become_full = is_full && !self.is_full;
         self.known = known;
@@ -318,21 +359,23 @@ impl TablePartitions {
     }
 
     /// The changes of one root, which is the first of its `tree`.
-    fn compare(&self, tree: &[CatalogPartition]) -> Vec<PartitionChange> {
+    fn compare(&mut self, tree: &[CatalogPartition]) -> Vec<PartitionChange> {
         let root = &tree[0];
         let is_root_known = self.known.contains_key(&root.oid);
         let is_below = |(oid, it): &(&u32, &TablePartition)| {
             it.root == root.oid && **oid != root.oid && it.arrival != DESCRIBED
         };
-        let mut before: BTreeMap<_, _> = self.known.iter().filter(is_below).collect();
+        let mut removed: BTreeMap<_, _> = self.known.iter().filter(is_below).collect();
+        let mut arrived = Vec::new();
         let mut events = BTreeMap::<PartitionEvent, Vec<String>>::new();
         let mut record =
             |event, name: &TableName| events.entry(event).or_default().push(name.to_string());
         for now in &tree[1..] {
-            let was = before.remove(&now.oid).filter(|was| !was.is_only_described());
+            let was = removed.remove(&now.oid).filter(|was| !was.is_only_described());
             let has_arrived = is_root_known && was.is_none_or(|was| was.arrival != now.arrival);
-            if has_arrived && was.is_some_and(|was| was.contents.may_have_rows()) {
-                record(PartitionEvent::PerhapsRemoved, &now.name);
+            if has_arrived {
+                arrived.push(now);
+                removed.extend(was.map(|was| (&now.oid, was)));
             }
             // A table's first file has the number of the table.
             let has_new_file = now.file != 0 && now.file != was.map_or(now.oid, |was| was.file);
@@ -343,11 +386,23 @@ impl TablePartitions {
                 record(PartitionEvent::PerhapsTruncated, &now.name);
             }
         }
-        for was in before.values().filter(|was| was.contents.may_have_rows()) {
-            let is_certain = was.contents.probably_has_rows();
+        for (&oid, was) in removed.into_iter().filter(|(_, was)| was.contents.may_have_rows()) {
+            let has_returned = arrived.iter().any(|now| now.oid == oid);
+            let is_certain = was.contents.probably_has_rows() && !has_returned;
             let event =
                 if is_certain { PartitionEvent::Removed } else { PartitionEvent::PerhapsRemoved };
             record(event, &was.name);
+            if self.keeps_removed {
+                self.kept.insert(oid, TablePartition { arrival: KEPT, ..was.clone() });
+            }
+        }
+        for now in arrived {
+            let is_replaced = |oid: &u32, was: &mut TablePartition| {
+                was.root == now.root && (*oid == now.oid || was.bounds == now.bounds)
+            };
+            if self.kept.extract_if(.., is_replaced).count() > 0 {
+                record(PartitionEvent::Replaced, &now.name);
+            }
         }
         let change =
             |(event, partitions)| PartitionChange { root: root.name.clone(), event, partitions };
@@ -388,6 +443,7 @@ impl TablePartitions {
             root: now.root,
             arrival: now.arrival,
             file,
+            bounds: now.bounds,
             contents,
         }
     }

@@ -288,7 +288,7 @@ fn the_key_of_rows_that_were_sent_just_before_a_kill_is_remembered() {
 }
 
 #[test]
-fn keys_that_disappear_before_the_first_check_of_a_table_are_repaired() {
+fn keys_that_may_disappear_before_the_first_check_of_a_table_are_reported() {
     let publication = "create publication tidegate_shop for tables in schema public \
         with (publish_via_partition_root)";
     let stage = Stage::new(publication, SOURCE);
@@ -307,7 +307,13 @@ fn keys_that_disappear_before_the_first_check_of_a_table_are_repaired() {
     for (table, sql, ..) in &cases {
         stage.pg.sql(&sql.replace("$t", table));
     }
-    let _daemon = started(&stage, cases.len());
+    let daemon = started(&stage, cases.len());
+    let source = eventually(limit(), "the report", || {
+        let is_whole = |it: &Value| Vec::from_iter(advised_tables(it)) == ["at_once", "converted"];
+        stage.source(&daemon).filter(is_whole)
+    });
+    assert!(!operations(&stage, "converted").contains('T'));
+    Advice::of(&source).follow(&stage.home, None, None);
     for (table, _, id, needs_truncate) in cases {
         await_ids(&stage, table, &[id]);
         assert_eq!(operations(&stage, table).contains('T'), needs_truncate, "{table}");

@@ -77,7 +77,37 @@ fn consumers_can_keep_the_rows_of_an_expired_partition() {
     stage.reason(&mut daemon, "rows_migrated");
     assert_eq!(copy_of(&stage, "expired").len(), 100);
     repair_as_advised(&stage, &daemon, &["expired"]);
+    assert_eq!(copy_of(&stage, "expired").len(), 100);
+    request_snapshot(&stage, "expired", &["--truncate"]).unwrap();
     await_rows(&stage, "expired", 0);
+}
+
+#[test]
+fn a_partition_that_replaces_a_kept_one_is_reported_and_a_new_range_is_not() {
+    let names = ["recreated", "returned", "rolling", "swapped"];
+    let selected = SOURCE.replace("[\"public.*\"]", &format!("{names:?}"));
+    let stage =
+        Stage::new(&tables(&names), &format!("on_partition_removed = 'keep_rows'\n{selected}"));
+    started(&stage, names.len()).stop();
+    stage.pg.sql("alter table returned detach partition returned_old; drop table recreated_old");
+    let daemon = stage.streaming();
+    daemon.says("returned_old; consumers keep their rows");
+    daemon.stop();
+    stage.pg.sql(
+        "create table refilled partition of recreated for values from (0) to (50); \
+         delete from returned_old where id < 10; \
+         alter table returned attach partition returned_old for values from (10) to (50); \
+         drop table rolling_old; \
+         create table next (like rolling including all); insert into next values (300); \
+         alter table rolling attach partition next for values from (300) to (400); \
+         drop table swapped_old; \
+         create table staged (like swapped including all); insert into staged values (1); \
+         alter table swapped attach partition staged for values from (0) to (50)",
+    );
+    let daemon = stage.streaming();
+    await_rows(&stage, "rolling", 101);
+    repair_as_advised(&stage, &daemon, &["recreated", "returned", "swapped"]);
+    assert!(names.iter().all(|name| !operations(&stage, name).contains('T')));
 }
 
 #[test]

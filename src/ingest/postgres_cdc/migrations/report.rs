@@ -51,19 +51,39 @@ impl Migrations {
                 quoted(name)
             )
         });
-        let effect = if self.may_remove_rows {
-            "leaves those of a dropped or unpublished table empty"
-        } else {
-            "removes no row, because capture_operations lacks DELETE or TRUNCATE; if a consumer \
-             must not keep rows that are gone or have new keys, empty its copy first"
-        };
+        let effect = self.repair_effect(tables);
         format!("{prevention}repair the copies with {commands}<needs-admin>, which {effect}")
+    }
+
+    /// Says which rows the commands remove, and which ones they leave.
+    fn repair_effect(&self, tables: &[(&TableName, &WatchedTable)]) -> String {
+        if !self.may_remove_rows {
+            return "removes no row, because capture_operations lacks DELETE or TRUNCATE; if a \
+                    consumer must not keep rows that are gone or have new keys, empty its copy \
+                    first"
+                .to_owned();
+        }
+        let keeping = tables.iter().filter(|(_, table)| table.has_kept_rows);
+        let keeping: Vec<String> = keeping.map(|(name, _)| name.to_string()).collect();
+        let mut effects = Vec::new();
+        if keeping.len() < tables.len() {
+            effects.push("leaves those of a dropped or unpublished table empty".to_owned());
+        }
+        if !keeping.is_empty() {
+            effects.push(format!(
+                "removes no row of {}, because consumers keep the rows of removed partitions; if \
+                 they must not keep rows that are gone or have new keys, add --truncate, which \
+                 also removes the kept rows for good",
+                few(&keeping)
+            ));
+        }
+        effects.join(", and ")
     }
 
     fn repair_command(&self, name: &TableName, table: &WatchedTable) -> String {
         let may_have_surplus = table.is_in_doubt || table.staleness == Some(Staleness::Rows);
         let flag = match may_have_surplus {
-            true if self.may_remove_rows => " --truncate",
+            true if table.may_be_emptied(self.may_remove_rows) => " --truncate",
             true if table.oid == 0 => " --where false",
             _ => "",
         };

@@ -119,13 +119,15 @@ fn a_gap_that_no_query_has_followed_is_saved() {
 }
 
 #[test]
-fn a_known_key_that_is_altered_right_after_the_first_row_is_only_reported() {
-    let mut migrations = read(GOLDEN);
-    let watched = migrations.entry(&named("a"), false).unwrap();
-    watched.first_xid = Some(740);
-    let altered = CatalogTable { rekeyed_by: Some(741), ..table("a") };
-    assert_eq!(watched.compare(&altered), Some(Staleness::Values));
-    assert!(watched.is_in_doubt);
+fn a_key_that_is_altered_right_after_the_first_row_is_only_reported() {
+    for name in ["a", "undescribed"] {
+        let mut migrations = read(GOLDEN);
+        let watched = migrations.entry(&named(name), true).unwrap();
+        watched.first_xid = Some(740);
+        let altered = CatalogTable { rekeyed_by: Some(741), ..table(name) };
+        assert_eq!(watched.compare(&altered), Some(Staleness::Values), "{name}");
+        assert!(watched.is_in_doubt, "{name}");
+    }
 }
 
 #[test]

@@ -90,6 +90,11 @@ impl WatchedTable {
         self.truncate.take_if(|stage| *stage == TruncateStage::AwaitsWatermark);
     }
 
+    /// Whether a snapshot sends every row that a TRUNCATE would remove and consumers should have.
+    pub fn may_be_emptied(&self, may_remove_rows: bool) -> bool {
+        may_remove_rows && !self.has_kept_rows
+    }
+
     /// Replaces a TRUNCATE that no operator has requested by a report. The rows are still sent.
     pub fn forgo_truncate(&mut self) {
         if self.staleness == Some(Staleness::Rows) && !self.has_consent {
@@ -144,10 +149,8 @@ impl WatchedTable {
         let before = self.fingerprint.replace(table.fingerprint());
         let mut effect = before.and_then(|before| table.effect_since(&before));
         if self.first_xid.take().is_some_and(|xid| table.may_have_lost_keys_since(xid)) {
-            // Only an earlier definition can show that the key has kept its name and type.
-            let least =
-                before.map_or(MigrationEffect::Keys, |_| MigrationEffect::ValuesAndPerhapsKeys);
-            effect = effect.max(Some(least));
+            // Harmless commands write a key column's catalog row too, such as SET DEFAULT.
+            effect = effect.max(Some(MigrationEffect::ValuesAndPerhapsKeys));
         }
         match effect {
             Some(MigrationEffect::Keys) => Some(Staleness::Rows),

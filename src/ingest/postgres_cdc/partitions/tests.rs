@@ -3,8 +3,8 @@
 use super::*;
 use crate::ingest::postgres_cdc::setup::fixture::{rows, table};
 
-/// The fields `oid`, `since`, `custody` and `name` of each entry. The first two are as older
-/// releases have saved them.
+/// The fields `oid`, `since`, `custody`, `name` and optionally `schema` of each entry. The first
+/// two entries are as older releases have saved them.
 const GOLDEN: &str = include_str!("../../../../tests/golden/state/v2.partitions");
 const ROOT: &str = "20 events 0 0 700 0 f";
 const EMPTY: &str = "21 part 700 21 700 0 f";
@@ -12,10 +12,10 @@ const TRUNCATED: &str = "21 part 700 30 820 0 t";
 
 /// Reviews an answer that sees the transactions below 800.
 fn review(partitions: &mut TablePartitions, records: &[&str]) -> Vec<PartitionEvent> {
-    let columns = "partition_root schema has_moved snapshot wal_end \
+    let columns = "partition_root schema bounds has_moved snapshot wal_end \
                    oid name arrival file writer occupancy is_truncated";
     let values = |record: &&str| {
-        let record = format!("20 public f 800:800: 0/9 {record}");
+        let record = format!("20 public 77 f 800:800: 0/9 {record}");
         record.split(' ').map(|it| Some(it.to_owned())).collect()
     };
     let answer = rows(&Vec::from_iter(columns.split(' ')), records.iter().map(values).collect());
@@ -49,6 +49,17 @@ fn a_partition_counts_as_empty_only_if_the_query_has_seen_its_writers() {
 }
 
 #[test]
+fn a_partition_with_the_bounds_of_a_kept_one_replaces_it_even_after_a_restart() {
+    let mut partitions = TablePartitions { keeps_removed: true, ..TablePartitions::default() };
+    review(&mut partitions, &[ROOT, "21 part 700 21 700 2 f"]);
+    assert_eq!(review(&mut partitions, &[ROOT]), [PartitionEvent::Removed]);
+    let mut partitions = TablePartitions::take(&mut partitions.saved().collect());
+    let successor = "22 successor 790 22 790 0 f";
+    assert_eq!(review(&mut partitions, &[ROOT, successor]), [PartitionEvent::Replaced]);
+    assert_eq!(review(&mut partitions, &[ROOT, successor]), []);
+}
+
+#[test]
 fn the_verdict_on_a_new_file_waits_for_the_stream() {
     let mut partitions = TablePartitions::default();
     review(&mut partitions, &[ROOT, EMPTY]);
@@ -71,7 +82,7 @@ fn the_entries_of_older_releases_have_rows_and_the_saved_form_is_frozen() {
             oid: number(0) as u32,
             since: number(1),
             custody: CaptureStatus::Succeeded(number(2)),
-            schema: "public".to_owned(),
+            schema: fields.get(4).unwrap_or(&"public").replace("\\0", "\0"),
             name: fields[3].replace("\\0", "\0"),
         }
     };
@@ -81,4 +92,6 @@ fn the_entries_of_older_releases_have_rows_and_the_saved_form_is_frozen() {
     let with_rows = partitions.known.values().filter(|it| it.contents.may_have_rows());
     let names = Vec::from_iter(with_rows.map(|it| it.name.name.as_str()));
     assert_eq!(names, ["events", "old", "written", "vacated"]);
+    let kept = Vec::from_iter(partitions.kept.values().map(|it| (it.name.to_string(), it.bounds)));
+    assert_eq!(kept, [("public.expired".to_owned(), 77)]);
 }

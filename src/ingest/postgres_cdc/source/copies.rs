@@ -31,22 +31,13 @@ pub(super) struct TableCopies {
     /// or the latest query has left something open.
     pub needs_query: bool,
     has_warned_of_limit: bool,
-    /// `on_partition_removed = "keep_rows"`.
-    keeps_removed_partitions: bool,
 }
 
 impl TableCopies {
     /// Takes its entries out of the saved tables.
     pub fn take(plan: Arc<CaptureSettings>, saved: &mut Vec<KnownTable>) -> TableCopies {
         let (migrations, partitions) = (Migrations::take(saved), TablePartitions::take(saved));
-        TableCopies {
-            plan,
-            migrations,
-            partitions,
-            needs_query: false,
-            has_warned_of_limit: false,
-            keeps_removed_partitions: false,
-        }
+        TableCopies { plan, migrations, partitions, needs_query: false, has_warned_of_limit: false }
     }
 
     pub fn use_options(&mut self, options: &CaptureOptions, has_row_headers: bool) {
@@ -54,7 +45,7 @@ impl TableCopies {
         self.migrations.may_remove_rows = operations.delete && operations.truncate;
         self.migrations.promises_copies = options.has_initial_snapshot && has_row_headers;
         self.migrations.max_repair_bytes = options.max_repair_bytes;
-        self.keeps_removed_partitions = options.keeps_removed_partitions;
+        self.partitions.keeps_removed = options.keeps_removed_partitions;
         self.partitions.follows_rows = self.are_promised();
     }
 
@@ -146,14 +137,16 @@ impl TableCopies {
     ) {
         let staleness = match change.event {
             PartitionEvent::Removed | PartitionEvent::PerhapsRemoved
-                if self.keeps_removed_partitions =>
+                if self.partitions.keeps_removed =>
             {
                 self.migrations.handle_rows_kept(&change.root);
                 return cx.info(format!("{change}; consumers keep their rows"));
             }
             PartitionEvent::Attached => Some(Staleness::Values),
             PartitionEvent::Removed | PartitionEvent::Truncated => Some(Staleness::Rows),
-            PartitionEvent::PerhapsRemoved | PartitionEvent::PerhapsTruncated => None,
+            PartitionEvent::PerhapsRemoved
+            | PartitionEvent::Replaced
+            | PartitionEvent::PerhapsTruncated => None,
         };
         if !self.are_promised() {
             return cx.warn(format!("{change}; a consumer's copy of the table may need a repair"));
@@ -283,9 +276,9 @@ impl TableCopies {
         } else if is_dismissal && self.migrations.dismiss(&request.table) {
             cx.request(Action::Save);
         } else {
-            // Where no rows may be removed, a whole snapshot is all that an operator can ask for.
-            let ends_doubt = request.condition.is_none() && !self.migrations.may_remove_rows;
+            // Where consumers keep rows on purpose, a whole snapshot is what status advises.
             let table = request.table.clone();
+            let ends_doubt = request.condition.is_none() && !self.migrations.may_empty(&table);
             snapshots.request(cx, request)?;
             if ends_doubt {
                 self.migrations.end_doubt(&table);
