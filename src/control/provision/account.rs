@@ -1,5 +1,6 @@
 //! Counts the known messages of the logs that no feed would report as lost: those in which no feed
-//! has a position, and those that have taken the name of a retired topic.
+//! has a position, and those that have taken the name of a retired topic. A feed may begin just
+//! after a purge, so it takes a log over only once it or a later lookup has seen the known end.
 //!
 //! However such a log ends, [`Account::close`] takes its backlog out of the account. Only lookups
 //! are compared, so a purge goes unnoticed if the log has regained its length by the next one.
@@ -180,6 +181,18 @@ impl Account {
         if let Some(log) = self.logs.get_mut(&partition).filter(|_| !self.has_had_ending) {
             log.shown_end = log.shown_end.max(end);
         }
+    }
+
+    /// Prepares for a lookup that begins now, which must show at least the ends that status has.
+    pub fn expect_shown_ends(&mut self) {
+        for log in self.logs.values_mut() {
+            log.end = log.end.max(log.shown_end);
+        }
+    }
+
+    /// Whether the log of this partition is known to have gone beyond this end offset.
+    pub fn exceeds(&self, partition: u32, end: u64) -> bool {
+        self.logs.get(&partition).is_some_and(|log| log.end.max(log.shown_end) > end)
     }
 
     /// Leaves the log of this partition to its feed.

@@ -133,6 +133,7 @@ impl DeletedTopics {
             }
             return;
         }
+        topic.copy_check_at = now.mono + COPY_CHECK_INTERVAL;
         let detail = describe_deleted(&topic.name.upstream);
         let text = format!("{detail}; the destination keeps {}", topic.name.downstream);
         rounds.outputs.push(Output::Notice(Notice::Unusual(text)));

@@ -17,7 +17,7 @@ use crate::status::losses::Loss;
 use crate::time::{Millis, Now, UnixMicros};
 
 /// The pause between two sweeps, and what each topic of a sweep adds to it.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_MILLIS_PER_TOPIC: u64 = 10;
 
 /// A feed that reports its first position this soon after an ending may have copied the ended log.
@@ -55,10 +55,13 @@ impl Endings {
         times.filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
     }
 
-    /// Records that the feed of a partition has reported a position.
-    pub fn handle_position(&mut self, name: &TopicPlan, partition: u32) {
+    /// Records that the feed of a partition has reported its first position. It accounts for an
+    /// ended log unless that log had more messages than the feed has `seen`.
+    pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
-            if loss.unreported.remove(&partition) {
+            let is_purged = loss.backlog.ending == Ending::Purged;
+            let is_unseen = loss.backlog.counts.get(&partition).is_some_and(|count| *count > seen);
+            if loss.unreported.remove(&partition) && !(is_purged && is_unseen) {
                 loss.backlog.counts.remove(&partition);
             }
         }
@@ -80,6 +83,9 @@ impl Provisioner {
             Some(_) => BacklogStart::FirstMessage,
             None => BacklogStart::Configured,
         };
+        if deleted_created_at.is_none() {
+            topic.positioned.iter().for_each(|partition| topic.account.hand_over(*partition));
+        }
         let rows = info.partitions.iter();
         let rows =
             rows.filter(|row| deleted_created_at.is_some() || !topic.positioned.contains(&row.id));
@@ -115,7 +121,12 @@ impl Provisioner {
         }
         // In a group, etcd has a feed's position before the feed sends anything.
         let awaits_feeds = info.is_some() && self.rounds.sharing.is_none();
-        for backlog in topic.account.close(info) {
+        let has_own_feeds = self.deleted.predecessor(name).is_none();
+        for mut backlog in topic.account.close(info) {
+            // Only a purge can have put a feed into another log without its noticing.
+            if has_own_feeds && backlog.ending != Ending::Purged {
+                backlog.counts.retain(|partition, _| !topic.positioned.contains(partition));
+            }
             let unreported = topic.added.difference(&topic.positioned).filter(|_| awaits_feeds);
             self.endings.pending.push(PendingLoss {
                 name: name.clone(),
@@ -132,7 +143,10 @@ impl Provisioner {
     pub(super) fn handle_shared_entry(&mut self, name: &TopicPlan, entry: &FeedState) {
         let Some(topic) = self.topics.get_mut(name) else { return };
         let is_first = topic.positioned.insert(entry.partition);
-        if is_first || entry.upstream_created_at == topic.account.topic_created_at() {
+        let is_dormant = self.deleted.has_dormant_feeds(name);
+        if !is_dormant && topic.account.exceeds(entry.partition, entry.position) {
+            topic.request_own_lookup(topic.round_at);
+        } else if is_first || entry.upstream_created_at == topic.account.topic_created_at() {
             topic.account.hand_over(entry.partition);
         }
         topic.bearers.insert(entry.upstream_created_at);

@@ -1,5 +1,6 @@
 //! Applies what upstream's listings and the reports of the feeds show to a provisioner's topics.
 
+use super::endings::SWEEP_INTERVAL;
 use super::topic::{CLOCK_SLACK, ProvisionStep};
 use super::watched::WatchedReplies;
 use super::{Notice, Output, Provisioner, Side, copies_of};
@@ -189,20 +190,33 @@ impl Provisioner {
                 if matches!(verdict, Some(CopyVerdict::InDoubt)) { 0 } else { feed.position };
             topic.bearers.set_position(*upstream_created_at, feed.partition, position);
         }
-        let has_position = match verdict {
-            None => true,
-            Some(CopyVerdict::NotBegun) => {
-                topic.account.record_shown_end(feed.partition, feed.upstream_end);
-                false
-            }
-            Some(_) => feed.position > 0 || !feed.gaps.is_empty(),
-        };
-        if has_position && topic.positioned.insert(feed.partition) {
-            topic.account.hand_over(feed.partition);
-            self.endings.handle_position(&topic.name, feed.partition);
-        }
         if is_missing && matches!(verdict, Some(CopyVerdict::CompleteAt(_))) {
             self.deleted.handle_closed(topic, feed.partition, &mut self.rounds);
+        }
+        let has_position = match verdict {
+            None => true,
+            Some(CopyVerdict::NotBegun) => false,
+            Some(_) => feed.position > 0 || !feed.gaps.is_empty(),
+        };
+        // The counter includes the messages of a log that the feed has seen purged.
+        let seen = feed.upstream_end.max(feed.counters.messages);
+        if has_position && topic.positioned.insert(feed.partition) {
+            self.endings.handle_position(&topic.name, feed.partition, seen);
+        }
+        if self.deleted.has_dormant_feeds(&topic.name) {
+            return;
+        }
+        if topic.account.exceeds(feed.partition, seen) {
+            // The log may have been purged. A lookup must show that before the log has grown again.
+            if has_position {
+                topic.request_own_lookup(now.mono);
+            } else if feed.knows_end {
+                topic.request_own_lookup(topic.round_at + SWEEP_INTERVAL);
+            }
+        } else if has_position {
+            topic.account.hand_over(feed.partition);
+        } else {
+            topic.account.record_shown_end(feed.partition, feed.upstream_end);
         }
     }
 

@@ -661,7 +661,7 @@ impl Provisioner {
         let topic = self.topics.get_mut(key).expect("a topic of this source");
         // A topic without feeds may be waiting for its first message, or for its start.
         let is_settled = !topic.added.is_empty() || self.rounds.is_skipped(key);
-        let is_settled = is_settled && self.unproven_renames.is_empty();
+        let is_settled = is_settled && self.unproven_renames.is_empty() && !topic.needs_own_lookup;
         let known = topic.upstream.as_ref().filter(|_| is_settled && topic.awaits_periodic_round());
         let Some(known) = known.filter(|_| !self.deleted.has_dormant_feeds(key)) else {
             return false;
@@ -750,6 +750,9 @@ impl Provisioner {
         } else if topic.step == ProvisionStep::CreateTopic && self.rounds.catalogue.is_none() {
             // Another topic has lost the connection since the options were asked for.
             topic.step = ProvisionStep::AskOptions;
+        } else if topic.step == ProvisionStep::FindUpstream {
+            topic.needs_own_lookup = false;
+            topic.account.expect_shown_ends();
         }
         let side = topic.step.side();
         // The settle time must be known before a change, and before feeds that wait for one.

@@ -58,6 +58,8 @@ pub(super) struct ProvisionedTopic {
     pub ending_shown_since: Option<Millis>,
     /// The partitions in which a feed has a position, on whichever member.
     pub positioned: BTreeSet<u32>,
+    /// Whether the next round must not reuse the watcher's lookup, which cannot show a purge.
+    pub needs_own_lookup: bool,
     /// The creation time of each upstream partition when a round last found its destination.
     pub supplied: BTreeMap<u32, u64>,
     /// When the copy is looked up next, if the topic is retired.
@@ -196,6 +198,7 @@ impl ProvisionedTopic {
             account: Account::default(),
             ending_shown_since: None,
             positioned: BTreeSet::new(),
+            needs_own_lookup: false,
             supplied: BTreeMap::new(),
             copy_check_at: Millis(0),
             has_missed_copy: false,
@@ -377,6 +380,14 @@ impl ProvisionedTopic {
             && self.condition.status == Status::Running
             && !self.is_missing
             && self.ensuring.is_empty()
+    }
+
+    /// Makes the next round begin with a lookup of its own, and by this time if it is periodic.
+    pub fn request_own_lookup(&mut self, at: Millis) {
+        self.needs_own_lookup = true;
+        if self.awaits_periodic_round() {
+            self.due = self.due.min(at);
+        }
     }
 
     /// Whether the topic is listed by name, and is being waited for because it has never existed.
