@@ -91,6 +91,9 @@ fn print_result(args: &CheckArgs, result: CheckResult) -> Exit {
                 report::out(&Finding { expected, advice, ..finding.clone() }.text());
             }
             report::out(&report::without_default_config(&last.text()));
+            if others.iter().any(|other| other.advice != last.advice) {
+                report::out("  The topics before this one need the same steps; --json lists them.");
+            }
         }
         report::out(&format!("{}: {}", file_of(args).display(), verdict(&findings)));
     }

@@ -204,8 +204,8 @@ fn expanded(config: &Config, selected: &[Selected]) -> Config {
 /// Joins the notes that say the same about more than [`LISTED_TOPICS`] topics of one source.
 fn join_notes(findings: Vec<Finding>) -> Vec<Finding> {
     let key = |finding: &Finding| {
-        let (source, _) = finding.subject.split_once(": ")?;
-        (finding.class == Class::Note).then(|| (source.to_owned(), finding.seen.clone()))
+        let is_of_topic = finding.class == Class::Note && finding.source() != finding.subject;
+        is_of_topic.then(|| (finding.source().to_owned(), finding.seen.clone()))
     };
     let mut counts: HashMap<_, usize> = HashMap::new();
     findings.iter().filter_map(key).for_each(|key| *counts.entry(key).or_default() += 1);
