@@ -331,8 +331,19 @@ pub(crate) fn reset(args: &ResetArgs, mode: Option<RecopyMode>) -> Result<Exit, 
         connect: &|| SourceHandle::connect(&args.source, &args.config, &DaemonFlags::default()),
     };
     if let Some((selection, mode)) = request.selection.zip(mode) {
-        let removed = RecopyRequest { reset: &request, selection, mode }.run()?;
-        print_removed(args, selection, &removed, "at upstream's first message");
+        let start = match mode {
+            RecopyMode::Append => "at upstream's first message",
+            RecopyMode::Refill => "at upstream's first message where its copy is lost",
+        };
+        let recopy = RecopyRequest { reset: &request, selection, mode };
+        match recopy.run()? {
+            None if !args.json => report::out(&format!(
+                "{}: {} has no lost copy left to refill; nothing was changed",
+                args.source,
+                selection.text()
+            )),
+            removed => print_removed(args, selection, &removed.unwrap_or_default(), start),
+        }
         return Ok(Exit::Ok);
     }
     match state::reset::reset(&request)? {

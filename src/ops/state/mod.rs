@@ -11,6 +11,7 @@ pub(crate) mod export;
 pub(crate) mod forget;
 mod forgotten;
 pub(crate) mod local_source;
+mod lost_copies;
 pub(crate) mod recopy;
 pub(crate) mod records;
 pub(crate) mod reset;

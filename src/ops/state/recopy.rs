@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::forget::{self, EntrySelection, RemovedEntry};
 use super::local_source::{IfRunning, LocalSource};
+use super::lost_copies::LostCopySearch;
 use super::records::{keep_copy, remember};
 use super::reset::{ResetRequest, delete, end_import};
 use super::saved::SavedState;
@@ -17,7 +18,7 @@ use super::shared_source::EtcdSource;
 use super::store::StateStore;
 use super::{check_source, control, load};
 use crate::batch::TopicName;
-use crate::config::{Config, MirrorPlan, Partitions, ROUTED_MIRROR, RoutedMirrorPlan};
+use crate::config::{Config, MirrorPlan, ROUTED_MIRROR, RoutedMirrorPlan};
 use crate::control::control_file;
 use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
@@ -25,7 +26,7 @@ use crate::ingest::iggy_routed;
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::statedir;
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{ControlState, Recopy, StopCause, TopicPair, is_remnant};
+use crate::statefile::control::{ControlState, Recopy, TopicPair, is_remnant, recopy_key};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, SourceState, StateFile, StateFiles};
@@ -53,8 +54,8 @@ struct TopicRecopy {
 }
 
 impl RecopyRequest<'_> {
-    /// Returns the positions that a mirror has forgotten.
-    pub fn run(&self) -> Result<Vec<RemovedEntry>, CommandError> {
+    /// Returns the positions that a mirror has forgotten, or `None` if no copy needs a refill.
+    pub fn run(&self) -> Result<Option<Vec<RemovedEntry>>, CommandError> {
         let config = load(self.reset.config)?;
         let key = self.reset.source.as_str();
         check_source(&config, &SavedState::default(), key)?;
@@ -68,7 +69,7 @@ impl RecopyRequest<'_> {
                 Err(self.refusal("is a routed mirror, which takes --append instead of --refill"))
             }
             (Some(mirror), RecopyMode::Append) => {
-                self.run_for_routed_mirror(&config, mirror).map(|()| Vec::new())
+                self.run_for_routed_mirror(&config, mirror).map(|()| Some(Vec::new()))
             }
         }
     }
@@ -77,19 +78,32 @@ impl RecopyRequest<'_> {
         &self,
         config: &Config,
         mirror: &MirrorPlan,
-    ) -> Result<Vec<RemovedEntry>, CommandError> {
+    ) -> Result<Option<Vec<RemovedEntry>>, CommandError> {
         let topic = self.mirrored_topic(config, mirror).ok_or_else(|| self.unknown_topic())?;
         let (mut store, files) = self.lock(config)?;
         let rewrite = forget::plan(&files, self.selection, 0).map_err(|why| (Exit::State, why))?;
         let mut state = control::current(&files, &mirror.key);
         let entries = newest_feeds(files.usable());
         let mut recopy = TopicRecopy::new(topic, self.selection.partition, entries, &state);
-        if self.mode == RecopyMode::Refill && mirror.partitions == Partitions::Preserve {
-            recopy.limit_to_lost_copies(&state);
-        }
-        if recopy.orders.is_empty() {
+        let is_refill = self.mode == RecopyMode::Refill;
+        let is_ordered = state.starts.contains_key(&recopy_key(&recopy.topic.0));
+        if recopy.orders.is_empty() && !(is_refill && is_ordered) {
             let topic = self.selection.topic;
             return Err(self.refusal(&format!("knows no partition of {topic}; add --partition")));
+        }
+        if is_refill {
+            let search = LostCopySearch {
+                mirror,
+                topic: &recopy.topic,
+                partitions: recopy.orders.keys().copied().collect(),
+                entries: &recopy.entries,
+                state: &state,
+            };
+            let orders = search.run(config, self.reset.config)?;
+            recopy.limit_to(orders);
+        }
+        if recopy.orders.is_empty() {
+            return Ok(None);
         }
         self.confirm(&recopy.describe())?;
         end_import(self.reset, config)?;
@@ -102,7 +116,7 @@ impl RecopyRequest<'_> {
         removed.retain(|it| {
             it.downstream == recopy.topic.1 && recopy.orders.contains_key(&it.partition)
         });
-        Ok(removed)
+        Ok(Some(removed))
     }
 
     /// The selected topic and its copy. Either part of its name may contain a slash.
@@ -239,20 +253,10 @@ impl TopicRecopy {
         TopicRecopy { topic, orders, entries }
     }
 
-    /// Keeps a refill from doubling an intact copy. If partitions have stopped for a lost copy,
-    /// those that still run keep their positions. Only the former may follow messages, which a
-    /// crash of the destination can leave behind.
-    fn limit_to_lost_copies(&mut self, state: &ControlState) {
-        let cause = |id: u32| state.stops.get(&(self.topic.clone(), Some(id)))?.cause;
-        let is_lost = |id| cause(id) == Some(StopCause::DestinationLost);
-        if self.orders.keys().copied().any(is_lost) {
-            self.orders.retain(|id, _| state.stops.contains_key(&(self.topic.clone(), Some(*id))));
-            self.entries.retain(|entry| self.orders.contains_key(&entry.partition));
-        }
-        self.orders.values_mut().for_each(|order| *order = Recopy::IntoEmpty);
-        for entry in self.entries.iter().filter(|entry| is_lost(entry.partition)) {
-            self.orders.insert(entry.partition, Recopy::AfterRemains(entry.downstream_created_at));
-        }
+    /// Keeps only the partitions that have one of these `orders`.
+    fn limit_to(&mut self, orders: BTreeMap<u32, Recopy>) {
+        self.entries.retain(|entry| orders.contains_key(&entry.partition));
+        self.orders = orders;
     }
 
     /// Says for each partition what may be repeated.
@@ -317,42 +321,5 @@ impl TopicRecopy {
             records.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
         source.write(writes.collect())?;
         delete(source, units)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::statefile::control::Stop;
-
-    /// The orders of a refill of two partitions, of which one may have stopped.
-    fn refill(lost: Option<u32>) -> Vec<(u32, Recopy)> {
-        let name = TopicName::new("s", "t");
-        let topic = (name.clone(), name.clone());
-        let entry = |partition| FeedState {
-            downstream_created_at: 7,
-            ..FeedState::fresh(name.clone(), name.clone(), partition)
-        };
-        let stop = Stop {
-            reason: "destination_lost".into(),
-            detail: String::new(),
-            since: 0,
-            epoch: 0,
-            position: 0,
-            cause: Some(StopCause::DestinationLost),
-        };
-        let mut state = ControlState::default();
-        state.stops.extend(lost.map(|id| ((topic.clone(), Some(id)), stop)));
-        let mut recopy = TopicRecopy::new(topic, None, vec![entry(0), entry(1)], &state);
-        recopy.limit_to_lost_copies(&state);
-        assert_eq!(recopy.entries.len(), recopy.orders.len());
-        recopy.orders.into_iter().collect()
-    }
-
-    #[test]
-    fn a_refill_never_appends_to_an_intact_copy() {
-        assert_eq!(refill(None), [(0, Recopy::IntoEmpty), (1, Recopy::IntoEmpty)]);
-        assert_eq!(refill(Some(1)), [(1, Recopy::AfterRemains(7))]);
-        assert!(!Recopy::AfterRemains(7).may_append_to(8));
     }
 }

@@ -7,7 +7,7 @@ use tidegate::batch::TopicName;
 use tidegate::loopback::{Fault, Message, Scope, Times};
 
 use super::saved_stops::copy;
-use super::{Rig, each, limit, ready, text, write};
+use super::{Rig, each, limit, loopbacks, ready, text, write};
 use crate::support::{
     Advice, Client, Config, Daemon, Loopbacks, Pair, Proxy, Switches, Workload, eventually, unique,
     when,
@@ -286,12 +286,52 @@ fn an_append_copies_one_running_partition_from_its_first_message_and_applies_onc
 }
 
 #[test]
-fn a_refill_stops_at_a_copy_that_is_intact() {
-    let rig = rig(&Pair::start(), 1);
-    let mut daemon = copy(&rig, 20);
-    reset(&rig, &["--refill"]);
-    rig.reason(&mut daemon, 0, "nonempty_destination");
-    assert_eq!(rig.down_end(0), 20);
+fn a_second_refill_changes_nothing() {
+    each(&["preserve", "balanced"], |partitions| {
+        let rig = rig(&Pair::start(), 2).with(|it| it.source("partitions", *partitions));
+        let total = || rig.pair.down.total(&rig.topic, 2);
+        copy(&rig, 20).stop();
+        rig.pair.down.delete_topic(&rig.topic);
+        // No daemon has seen the loss, and none has begun the refill when it is ordered again.
+        assert!(reset(&rig, &["--refill"]).contains("removed"));
+        assert!(reset(&rig, &["--refill"]).contains("nothing was changed"));
+        let mut daemon = rig.start();
+        eventually(limit(), "the refill", || when(total() == 40));
+        assert!(reset(&rig, &["--refill"]).contains("nothing was changed"));
+        rig.write_all(20..25);
+        eventually(limit(), "the new messages", || when(total() >= 50));
+        ready(&mut daemon);
+        daemon.stop();
+        assert_eq!(total(), 50);
+    });
+}
+
+#[test]
+fn a_refill_leaves_a_partition_that_has_stopped_for_another_reason() {
+    let Some(brokers) = loopbacks("a refill of one partition") else { return };
+    let rig = rig(&brokers.pair, 3);
+    let TopicName { stream, topic } = &rig.topic;
+    copy(&rig, 20).stop();
+    rig.pair.down.purge(&rig.topic);
+    let mut daemon = rig.start();
+    (0..3).for_each(|partition| _ = rig.reason(&mut daemon, partition, "destination_lost"));
+    for partition in [1, 2] {
+        reset(&rig, &["--partition", &partition.to_string(), "--refill"]);
+        rig.ends_at(&mut daemon, partition, 20);
+    }
+    daemon.stop();
+    brokers.up.lose_tail(stream, topic, 1, 10).expect("a partition");
+    rig.write(1, 100..120);
+    let mut daemon = rig.start();
+    rig.reason(&mut daemon, 1, "history_changed");
+
+    let said = reset(&rig, &["--refill"]);
+    assert_eq!(said.matches("is repeated").count(), 1, "{said}");
+    rig.ends_at(&mut daemon, 0, 20);
+    rig.write(2, 20..25);
+    rig.ends_at(&mut daemon, 2, 25);
+    rig.reason(&mut daemon, 1, "history_changed");
+    daemon.stop();
 }
 
 #[test]
