@@ -13,6 +13,7 @@ pub(crate) mod kind {
     pub const GROUP_AHEAD: &str = "group_ahead";
     pub const GROUPS_BEHIND: &str = "groups_behind";
     pub const GROUP_ONLY_AT_DESTINATION: &str = "group_only_at_destination";
+    pub const OLD_MESSAGES_SKIPPED: &str = "old_messages_skipped";
     pub const UNREAD_MISSING: &str = "unread_missing";
     pub const STANDALONE_CONSUMERS: &str = "standalone_consumers";
     pub const PARTITION_COUNT: &str = "partition_count";

@@ -44,6 +44,11 @@ impl CopiedPartition {
         copied.fold(start.saturating_sub(next), u64::saturating_add)
     }
 
+    /// The destination offset at which upstream's present log begins, if the map reaches so far.
+    pub fn log_start(&self) -> Option<u64> {
+        self.map.pieces().first().filter(|piece| piece.from_upstream == 0).map(target)
+    }
+
     /// Translates the offset of the last message that a consumer has processed, if any.
     pub fn translate(&self, stored: Option<u64>) -> Translated {
         let wanted = stored.map_or(0, |offset| offset.saturating_add(1));
@@ -122,6 +127,10 @@ impl Copies {
     pub(super) fn partitions(&self, topic: &TopicPlan) -> Vec<(u32, Option<CopiedPartition>)> {
         let partitions = self.0.get(topic).into_iter().flatten();
         partitions.map(|(id, copied)| (*id, copied.clone())).collect()
+    }
+
+    pub(super) fn contains(&self, topic: &TopicPlan, partition: u32) -> bool {
+        self.0.get(topic).is_some_and(|partitions| partitions.contains_key(&partition))
     }
 
     /// Whether what was translated in `epoch` still holds.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::group::{GroupSync, IfAhead, WantedOffset};
 use super::pass::PassInterruption;
-use super::receipts::{OffsetKey, Offsets, Receipts};
+use super::receipts::{OffsetKey, Offsets, ReceiptChanges, Receipts};
 use crate::admin_client::{AdminError, ClusterAdmin};
 use crate::batch::{TopicName, target};
 use crate::iggy_wire::management::{Call, Consumer};
@@ -76,7 +76,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         Ok(true)
     }
 
-    /// Whether the group has offsets, and all of them precede upstream's present logs. It then
+    /// Whether the group stands in earlier logs, and nowhere in upstream's present ones. It then
     /// skips none of their messages, and holds the only offsets left if upstream has lost its data.
     async fn is_in_earlier_history(&self) -> Result<bool, PassInterruption> {
         let partitions = self.pass.scope.copies.borrow().partitions(self.topic);
@@ -89,8 +89,10 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             ids.clone().map(|partition| OffsetKey { partition, is_external: false }),
         );
         let stored = ids.zip(self.read_offsets(&keys).await?);
-        let is_earlier =
-            Vec::from_iter(stored.filter_map(|(id, offset)| Some(offset? < start(id)?)));
+        let is_earlier = Vec::from_iter(stored.filter_map(|(id, offset)| match offset {
+            Some(offset) => Some(offset < start(id)?),
+            None => (start(id)? > 0).then_some(true),
+        }));
         Ok(!is_earlier.is_empty() && !is_earlier.contains(&false))
     }
 
@@ -146,6 +148,13 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
 
     pub async fn write_receipts(&mut self, versions: &[&Offsets]) -> Result<(), PassInterruption> {
         let changes = self.receipts.replace(versions);
+        self.apply_receipt_changes(&changes).await
+    }
+
+    pub async fn apply_receipt_changes(
+        &self,
+        changes: &ReceiptChanges,
+    ) -> Result<(), PassInterruption> {
         for name in &changes.missing {
             self.pass.create_group(&self.topic.downstream, name).await?;
         }

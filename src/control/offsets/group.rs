@@ -81,6 +81,8 @@ pub(super) struct GroupSync<'a, A> {
     /// The destination topic.
     pub copy: &'a TopicInfo,
     pub receipts: Receipts,
+    /// The receipts of the messages that the consumer has skipped.
+    pub skips: Receipts,
     /// Upstream does not have the group.
     pub is_orphan: bool,
     /// The destination keeps external offsets for the group.
@@ -138,6 +140,7 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         }
         let mut differing = compared.clone();
         differing.retain(|(wanted, stored)| self.must_move(*wanted, *stored));
+        self.record_skips(&compared, if self.has_members { &[] } else { &differing }).await?;
         if self.has_members && !differing.is_empty() {
             return Err(GroupStop::GaveUp(OffsetSyncOutcome::Active));
         }

@@ -6,7 +6,8 @@
 //! [`task`] repeats in the daemon.
 //!
 //! Under `on_history_changed = "follow"` a pass also rewinds and deletes groups ([`follow`]), if
-//! their [`receipts`] show that nobody else has written them.
+//! their [`receipts`] show that nobody else has written them. It reports the consumers that it
+//! moves past unread messages of an earlier upstream log ([`skips`]).
 
 mod copies;
 mod follow;
@@ -15,6 +16,7 @@ mod pass;
 mod receipts;
 mod report;
 mod rounds;
+mod skips;
 pub(super) mod task;
 #[cfg(test)]
 mod tests;

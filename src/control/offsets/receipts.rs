@@ -11,6 +11,9 @@
 //!
 //! The offset is empty if there is none, and an `x` precedes the entry of an external offset. This
 //! format must never change, because receipts stay on users' servers across our releases.
+//!
+//! If `-skipped` follows the hash, the receipts list the first and the last offset that the
+//! consumer has [skipped](super::skips) in each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +66,15 @@ pub(super) fn unowned(groups: &[GroupInfo], consumers: &[Consumer]) -> Vec<Strin
 impl Receipts {
     /// Finds the consumer's receipts among the groups of the destination topic.
     pub fn of(consumer: &Consumer, groups: &[GroupInfo]) -> Receipts {
-        let stem = stem(consumer);
+        Receipts::with_stem(stem(consumer), groups)
+    }
+
+    /// Finds the receipts of the offsets that the consumer has skipped.
+    pub fn of_skips(consumer: &Consumer, groups: &[GroupInfo]) -> Receipts {
+        Receipts::with_stem(format!("{}-skipped", stem(consumer)), groups)
+    }
+
+    fn with_stem(stem: String, groups: &[GroupInfo]) -> Receipts {
         let parsed = groups.iter().filter_map(|group| {
             let entries = group.name.strip_prefix(&stem)?.strip_prefix('.')?.split('.');
             Some((group.name.clone(), entries.map(parse_entry).collect::<Option<Offsets>>()?))
@@ -78,6 +89,15 @@ impl Receipts {
 
     pub fn names(&self) -> Vec<String> {
         self.by_name.keys().cloned().collect()
+    }
+
+    pub fn keys(&self) -> BTreeSet<OffsetKey> {
+        self.by_name.values().flat_map(Offsets::keys).copied().collect()
+    }
+
+    /// The least and the greatest entry of an offset, if it has any.
+    pub fn span(&self, key: OffsetKey) -> Option<(Option<u64>, Option<u64>)> {
+        self.listed(key).min().zip(self.listed(key).max())
     }
 
     /// Whether the offset at the destination is absent, or is one that the sync has stored.
@@ -175,6 +195,18 @@ mod tests {
         let offsets = Offsets::from([(key(0), Some(49)), (key(1), None), (external, Some(7))]);
         assert_eq!(read(Vec::new()).replace(&[&offsets]).missing, [golden]);
         assert_eq!(read(vec![golden.to_owned()]).replace(&[&offsets]), ReceiptChanges::default());
+    }
+
+    #[test]
+    fn the_name_of_a_skip_never_changes_and_belongs_to_its_consumer() {
+        let golden = include_str!("../../../tests/golden/offset-skip-receipt.txt").trim_end();
+        let consumer = Consumer::Group("billing".into());
+        let offsets = Offsets::from([(key(0), Some(10))]);
+        assert_eq!(Receipts::of_skips(&consumer, &[]).replace(&[&offsets]).missing, [golden]);
+        let groups = [GroupInfo { name: golden.to_owned(), members: 0, may_be_external: false }];
+        assert!(Receipts::of(&consumer, &groups).is_empty());
+        assert!(unowned(&groups, &[consumer]).is_empty());
+        assert_eq!(unowned(&groups, &[]), [golden]);
     }
 
     #[test]

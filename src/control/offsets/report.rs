@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 
 use crate::admin_client::AdminError;
 use crate::batch::TopicName;
@@ -17,6 +18,7 @@ pub(crate) struct Report {
     pub groups: Vec<GroupReport>,
     /// The idle groups that only the destination has, with their offsets as `ahead`.
     pub orphans: Vec<GroupReport>,
+    pub skips: Vec<Skip>,
     pub wider: Vec<WiderCopy>,
     /// Some copy holds fewer messages than upstream does below the position.
     pub has_shorter_copy: bool,
@@ -24,6 +26,16 @@ pub(crate) struct Report {
     pub problems: Vec<String>,
     /// The upstream topics whose consumers were not all compared with the destination.
     pub unexamined: BTreeSet<TopicName>,
+}
+
+/// A consumer that the sync has moved past messages of an earlier upstream log.
+#[derive(Clone, Debug)]
+pub(crate) struct Skip {
+    topic: TopicName,
+    /// The consumer and its topic.
+    name: String,
+    /// The skipped offsets of each partition, as text.
+    offsets: String,
 }
 
 /// A copy with more partitions than its upstream topic.
@@ -52,6 +64,8 @@ pub(crate) struct GroupReport {
     pub ahead: Vec<Move>,
     /// The least number of its unread upstream messages that the destination does not hold.
     pub unread_missing: u64,
+    /// By partition, the destination's offsets of an earlier log that it was moved past.
+    pub skipped: Vec<(u32, Range<u64>)>,
 }
 
 /// From the best to the worst.
@@ -78,9 +92,17 @@ pub(crate) struct Move {
 
 impl GroupReport {
     pub(super) fn new(topic: TopicName, consumer: Consumer) -> GroupReport {
-        let (is_new, is_in_use, moves, ahead, unread_missing) = Default::default();
-        let outcome = OffsetSyncOutcome::Synced;
-        GroupReport { topic, consumer, outcome, is_new, is_in_use, moves, ahead, unread_missing }
+        GroupReport {
+            topic,
+            consumer,
+            outcome: OffsetSyncOutcome::Synced,
+            is_new: false,
+            is_in_use: false,
+            moves: Vec::new(),
+            ahead: Vec::new(),
+            unread_missing: 0,
+            skipped: Vec::new(),
+        }
     }
 
     /// The consumer and its topic, escaped.
@@ -120,11 +142,36 @@ impl GroupReport {
     }
 }
 
+impl Skip {
+    pub(super) fn of(group: &GroupReport) -> Option<Skip> {
+        let each = group.skipped.iter().map(|(partition, Range { start, end })| {
+            format!("offsets {start} to {} of partition {partition}", end - 1)
+        });
+        let each: Vec<String> = each.collect();
+        (!each.is_empty()).then(|| Skip {
+            topic: group.topic.clone(),
+            name: group.name(),
+            offsets: list(&each, ", "),
+        })
+    }
+
+    fn detail(&self) -> String {
+        format!(
+            "{} continues in upstream's new log, and so skips messages of an earlier one that it \
+             may not have read (at the destination, {}). No action is needed after a deliberate \
+             purge or recreation. If upstream has lost them by accident, save them from the \
+             destination with `tidegate tail`, or set the offsets back there after the cutover",
+            self.name, self.offsets
+        )
+    }
+}
+
 impl Report {
     /// Adds the report of another topic.
     pub(super) fn extend(&mut self, other: Report) {
         self.groups.extend(other.groups);
         self.orphans.extend(other.orphans);
+        self.skips.extend(other.skips);
         self.wider.extend(other.wider);
         self.has_shorter_copy |= other.has_shorter_copy;
         self.problems.extend(other.problems);
@@ -147,6 +194,11 @@ impl Report {
         for known in earlier.orphans.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
             if !self.orphans.iter().any(|it| it.is_about_the_same(&known)) {
                 self.orphans.push(known);
+            }
+        }
+        for known in earlier.skips.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
+            if self.skips.iter().all(|it| it.name != known.name) {
+                self.skips.push(known);
             }
         }
         for known in earlier.wider.into_iter().filter(|it| self.unexamined.contains(&it.topic)) {
@@ -233,6 +285,9 @@ impl Report {
                 orphan.name()
             );
             report.warn(kind::GROUP_ONLY_AT_DESTINATION, detail);
+        }
+        for skip in &self.skips {
+            report.add_about(false, kind::OLD_MESSAGES_SKIPPED, skip.name.clone(), skip.detail());
         }
         for WiderCopy { topic, counts: (up, down), is_obstacle } in &self.wider {
             let detail = format!(

@@ -8,7 +8,7 @@ use super::copies::{CopiedPartition, Translated};
 use super::group::{GroupSync, IfAhead, WantedOffset};
 use super::pass::{OffsetSyncPass, PassInterruption};
 use super::receipts::{self, Receipts};
-use super::report::{GroupReport, OffsetSyncOutcome, Report, WiderCopy, describe};
+use super::report::{GroupReport, OffsetSyncOutcome, Report, Skip, WiderCopy, describe};
 use crate::admin_client::{AdminError, ClusterAdmin, side_by_side_at_most};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
@@ -105,8 +105,9 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             group.report.note(outcome.clone());
             self.record(group);
         }
-        let Report { groups, orphans, wider, problems, .. } = &self.report;
-        let is_empty = groups.len() + orphans.len() + wider.len() + problems.len() == 0;
+        let Report { groups, orphans, skips, wider, problems, .. } = &self.report;
+        let is_empty =
+            groups.len() + orphans.len() + skips.len() + wider.len() + problems.len() == 0;
         (self.report, is_empty && (was_plain || self.has_seen_destination))
     }
 
@@ -307,6 +308,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
             topic: self.topic,
             copy,
             receipts: Receipts::of(&group.report.consumer, there),
+            skips: Receipts::of_skips(&group.report.consumer, there),
             is_orphan: group.is_orphan,
             may_be_external: is_group && there.iter().any(|it| it.may_be_external),
             if_ahead,
@@ -318,6 +320,7 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
     }
 
     fn record(&mut self, UpstreamGroup { report, next, is_orphan, .. }: UpstreamGroup) {
+        self.report.skips.extend(Skip::of(&report));
         let is_unused = next.is_empty() && report.ahead.is_empty() && report.moves.is_empty();
         let is_group = matches!(report.consumer, Consumer::Group(_));
         if is_orphan {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use super::deletions::Deletion;
-use crate::batch::{Direction, TopicName};
+use crate::batch::{Direction, TopicName, target};
 use crate::config::TopicPlan;
 use crate::ops::consumer_restart::ConsumerRestart;
 use crate::ops::exit::{CommandFailure, Exit};
@@ -169,8 +169,28 @@ impl FailbackSummary {
             false => "leaves that out, unless it is run with --restore-deleted",
         };
         if let count @ 1.. = deletions.len() {
-            let what = format!("{count} partitions hold what the old primary had deleted");
+            let what = format!("{count} partitions hold what the old primary had deleted or lost");
             self.warnings.push(format!("{what}; the failback {effect}"));
+        }
+    }
+
+    /// Warns of the earlier logs that cannot be copied back, because the old primary has the later
+    /// messages. It must be called before any position is moved past a [`Deletion`].
+    pub fn handle_earlier_logs(&mut self, outcomes: &[RebuildOutcome]) {
+        let mut passed = outcomes.iter().filter_map(|it| {
+            let first = it.replaced.as_ref()?.deltas.first()?;
+            let end = target(first);
+            let is_passed = it.entry.as_ref()?.position >= end;
+            (first.from_upstream == 0 && end > 0 && is_passed).then_some((it, end))
+        });
+        if let Some((first, end)) = passed.next() {
+            self.warnings.push(format!(
+                "in {} partitions the new primary may hold messages that precede the old \
+                 primary's present log, such as those below offset {end} of {}; they are not \
+                 copied back, and `tidegate tail` can save them if they were lost by accident",
+                1 + passed.count(),
+                first.name()
+            ));
         }
     }
 

@@ -94,6 +94,48 @@ fn rewinds_and_deletions_are_followed_after_a_restart_unless_a_consumer_has_move
 }
 
 #[test]
+fn groups_that_skip_the_messages_of_a_lost_upstream_are_reported_until_the_cutover() {
+    const SKIPPED: &str = "old_messages_skipped";
+    let mut rig = standby(&Pair::start(), 30);
+    rig.config = rig.config.clone().source("on_history_changed", "follow");
+    let [mut up, mut down] = sessions(&rig);
+    let topic = &rig.topic;
+    up.commit(topic, "slow", 0, 9);
+    up.commit(topic, "done", 0, 29);
+    up.create(topic, "idle");
+    let daemon = rig.mirror();
+    eventually(LIMIT, "three groups", || {
+        when(daemon.status()?["sources"][0]["consumer_offsets"]["groups_synced"] == 3)
+    });
+    daemon.stop();
+    rig.pair.up.delete_stream(&topic.stream);
+    rig.pair.up.create_topic(topic, 1);
+    rig.write(&*rig.pair.up, 0, 100..105);
+
+    // The sync sees the new topic without groups before the applications create them again.
+    let daemon = rig.start();
+    eventually(LIMIT, "the new log", || when(rig.pair.down.end(topic, 0) == 35));
+    up.commit(topic, "new", 0, 2);
+    eventually(LIMIT, "a round", || when(down.offset(topic, "new", 0) == Some(32)));
+    for group in ["slow", "done", "idle"] {
+        up.commit(topic, group, 0, 2);
+        eventually(LIMIT, group, || when(down.offset(topic, group, 0) == Some(32)));
+    }
+    shown(&daemon, "warnings", (2, SKIPPED));
+    daemon.stop();
+
+    let daemon = rig.mirror();
+    assert_eq!(shown(&daemon, "warnings", (2, SKIPPED))["obstacles"], json!([]));
+    let ranges = ["offsets 10 to 29 of partition 0", "offsets 0 to 29 of partition 0"];
+    rig.says(&["status"], 0, &ranges);
+    down.delete(topic, "idle");
+    shown(&daemon, "warnings", (1, SKIPPED));
+    rig.says(&CUTOVER, 0, &["warning: group \"slow\"", ranges[0]]);
+    assert_eq!(down.list(topic).len(), 4, "no receipt is left");
+    rig.says(&["failback", "mirror", "--quiet-period", "0s"], 0, &["below offset 30"]);
+}
+
+#[test]
 fn kafka_groups_and_named_consumers_continue_at_their_next_message() {
     for down in [ServerVersion::V0_10, ServerVersion::V0_9] {
         let versions = Versions { up: ServerVersion::V0_10, down };
