@@ -226,9 +226,15 @@ impl Cutover<'_> {
         let kept =
             self.connections.run(async |both| old_copies::describe(&both.down, copies).await);
         self.summary.warnings.extend(kept);
-        if self.config.mirror_options(&self.source.key).follows_history {
-            // A mark that stays tells a failback that the topic was deleted before the cutover.
-            self.topics.retain(|topic| !self.deleted.contains(topic));
+        // A mark that stays tells a failback that the topic was deleted before the cutover. Nothing
+        // else does so for a copy without positions, so that keeps its mark under every policy.
+        let follows_history = self.config.mirror_options(&self.source.key).follows_history;
+        if !self.deleted.is_empty() {
+            let (_, saved) = self.read_state()?;
+            for topic in self.deleted.iter().filter(|it| follows_history || !saved.contains_key(it))
+            {
+                self.topics.remove(topic);
+            }
         }
         let marked = match self.args.dry_run {
             true => self.count_marked(),
@@ -293,8 +299,8 @@ impl Cutover<'_> {
     fn take_inventory(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
         let ((files, saved), now) = (self.read_state()?, wall());
         let control = files.control(&self.source.key);
-        self.deleted =
-            saved.keys().filter(|it| control.retired_at(&it.upstream).is_some()).cloned().collect();
+        let retired = self.topics.iter().filter(|it| control.retired_at(&it.upstream).is_some());
+        self.deleted = retired.cloned().collect();
         let Cutover { config, source, .. } = *self;
         let mirror = &self.mirror;
         let inventory = self.connections.run(async |both| {

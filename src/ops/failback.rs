@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use self::deletions::DeletionSearch;
+use self::deletions::{Deletion, DeletionSearch};
 use self::summary::{FailbackObstacle, FailbackStage, FailbackSummary, Uncopied};
 use super::clusters::with_clusters;
 use super::exit::{CommandError, Exit};
@@ -208,7 +208,7 @@ fn compare(
         .collect();
     decided.forget_deleted(&found.deleted);
     decided.forget_deleted(&missing);
-    let control = handle_deletions(args, config, all, &mut decided, summary)?;
+    let control = handle_deletions(args, config, all, &source.topics, &mut decided, summary)?;
     summary.handle_outcomes(&decided.outcomes);
     summary.handle_refused(&found.refused);
     summary.uncopied.extend(uncopied);
@@ -217,11 +217,12 @@ fn compare(
 }
 
 /// Reports what the old primary had deleted, and leaves it out of the copy unless it is to be
-/// restored. Returns the new control file.
+/// restored. `topics` are all those of the new direction. Returns the new control file.
 fn handle_deletions(
     args: &FailbackRequest<'_>,
     config: &Config,
     all: &StateFiles,
+    topics: &[TopicPlan],
     decided: &mut PlannedRebuild,
     summary: &mut FailbackSummary,
 ) -> Result<ControlState, CommandError> {
@@ -234,6 +235,8 @@ fn handle_deletions(
             clusters,
             selection: &options.selection,
             listed: &source.topics,
+            topics,
+            files: all,
             outcomes: &decided.outcomes,
             control: &control,
             cut_over_at: cutover_time(config, &source.key, all),
@@ -242,12 +245,18 @@ fn handle_deletions(
         search.run().await
     });
     let deletions = deletions.map_err(|error| peer(error.to_string()))?;
+    summary.handle_earlier_logs(&decided.outcomes);
     for deletion in &deletions.partitions {
         let is_its = |it: &RebuildOutcome| {
             it.partition == Some(deletion.partition) && it.upstream == deletion.topic
         };
-        let Some(index) = decided.outcomes.iter().position(is_its) else { continue };
-        decided.outcomes[index].detail = deletion.describe(&source.to.key, restores);
+        let detail = deletion.describe(&source.to.key, restores);
+        let Some(index) = decided.outcomes.iter().position(is_its) else {
+            let Deletion { topic, partition, .. } = deletion;
+            summary.warnings.push(format!("{topic} partition {partition}: {detail}"));
+            continue;
+        };
+        decided.outcomes[index].detail = detail;
         if let Some((last, _)) = deletion.last.filter(|_| !restores) {
             decided.start_after(index, last);
         }

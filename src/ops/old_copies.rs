@@ -6,8 +6,9 @@ use crate::admin_client::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, or_refusal, side_by_side,
     try_side_by_side,
 };
-use crate::batch::{TopicName, target};
-use crate::iggy_wire::{PollFrom, Reply, Request, TopicInfo};
+use crate::batch::{Fingerprint, TopicName, target};
+use crate::control::provision::mark::{self, Origin};
+use crate::iggy_wire::{PollFrom, Record, Reply, Request, TopicInfo};
 use crate::ingest::history::fingerprint;
 use crate::statefile::leftover::Leftover;
 use crate::statefile::{FeedState, LastMessage};
@@ -15,6 +16,8 @@ use crate::time::UnixMicros;
 
 /// The most copies that one line names.
 const MAX_NAMED: usize = 20;
+/// The most messages that one poll of a comparison requests.
+const MAX_COMPARED: u32 = 1000;
 
 /// What a partition holds just below the offset at which an old copy has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,12 +80,26 @@ pub(crate) async fn oldest_survivor(
     Ok(creation_times.await?.into_iter().chain([oldest_topic]).min())
 }
 
-/// Whether the topic of `entry` has existed beside the [`oldest_survivor`] of its cluster. If not,
-/// the cluster may have lost all its data, and applications have only created some anew.
-pub(crate) fn was_outlived(entry: &FeedState, oldest_survivor: Option<u64>) -> bool {
-    let written_at = entry.last.map_or(0, |last| last.fingerprint.origin_timestamp);
-    let alive_at = entry.upstream_created_at.max(entry.downstream_created_at).max(written_at);
+/// Whether a topic that existed at `alive_at` has done so beside the [`oldest_survivor`] of its
+/// cluster. If not, the cluster may have lost all its data, and applications have only created some
+/// anew.
+pub(crate) fn was_outlived(alive_at: u64, oldest_survivor: Option<u64>) -> bool {
     oldest_survivor.is_some_and(|created_at| created_at <= alive_at)
+}
+
+/// The latest time at which the upstream topic of `entry` is known to have existed.
+pub(crate) fn alive_at(entry: &FeedState) -> u64 {
+    let written_at = entry.last.map_or(0, |last| last.fingerprint.origin_timestamp);
+    entry.upstream_created_at.max(entry.downstream_created_at).max(written_at)
+}
+
+/// The topics that this one is marked as a copy of. A refusal to list them counts as no marks.
+pub(crate) async fn marks_of(
+    cluster: &AdminClient,
+    copy: &TopicName,
+) -> Result<BTreeSet<Origin>, AdminError> {
+    let groups = or_refusal(cluster.groups(copy).await)?.unwrap_or_default();
+    Ok(mark::origins(groups.iter().map(|group| &*group.name)))
 }
 
 /// The destination offset after the last copy.
@@ -98,6 +115,42 @@ pub(crate) fn has_only_copies(entry: &FeedState) -> bool {
     let is_all_counted = map.count(0, copy_end(entry)) <= entry.counters.messages;
     let has_unshared = map.unshared().next().is_some();
     !has_unshared && (is_all_mapped || is_all_counted)
+}
+
+/// Whether the messages of `copy` from [`copy_end`] up to `end` are those that follow the position
+/// in `original`. A kill leaves such copies, and a renamed original can still prove them.
+pub(crate) async fn is_tail_copied(
+    copy: &PartitionClient<'_>,
+    original: &PartitionClient<'_>,
+    entry: &FeedState,
+    end: u64,
+) -> Result<bool, AdminError> {
+    let mut offset = copy_end(entry);
+    let mut position = entry.position;
+    while offset < end {
+        let count = u32::try_from(end - offset).unwrap_or(u32::MAX).min(MAX_COMPARED);
+        let copies = read_fingerprints(copy, offset, count).await?;
+        let originals = read_fingerprints(original, position, count).await?;
+        let common = copies.len().min(originals.len());
+        if common == 0 || copies[..common] != originals[..common] {
+            return Ok(false);
+        }
+        offset += common as u64;
+        position += common as u64;
+    }
+    Ok(true)
+}
+
+/// The fingerprints of up to `count` messages with consecutive offsets, beginning at `from`.
+async fn read_fingerprints(
+    log: &PartitionClient<'_>,
+    from: u64,
+    count: u32,
+) -> Result<Vec<Fingerprint>, AdminError> {
+    let records = log.read_from(from, count).await?;
+    let messages = records.iter().flat_map(Record::messages).zip(from..from + u64::from(count));
+    let consecutive = messages.take_while(|(message, offset)| message.offset == *offset);
+    Ok(consecutive.map(|(message, _)| fingerprint(&message)).collect())
 }
 
 /// Whether `info` is the topic of this leftover, and the reversed mirror leaves all of it out.

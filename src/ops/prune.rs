@@ -7,13 +7,15 @@
 //! itself once its copy is gone.
 
 mod examine;
+mod renames;
 mod summary;
 
-use self::examine::{Candidate, PruneVerdict};
+use self::examine::{Candidate, ExaminedCopy, PruneVerdict};
+use self::renames::LiveTopic;
 use self::summary::PruneSummary;
 use super::clusters::{MirrorClusters, MirrorConnections};
 use super::exit::{CommandError, Exit};
-use super::old_copies::{oldest_survivor, was_outlived};
+use super::old_copies::{alive_at, oldest_survivor, was_outlived};
 use super::operator::Operator;
 use super::verify::{self, SavedEntries};
 use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
@@ -45,22 +47,18 @@ pub(crate) fn prune(
 
     let peer = |error: AdminError| (Exit::Peer, format!("{error}; nothing was removed"));
     let mut connections = MirrorConnections::new(config, source).map_err(peer)?;
+    let list_upstream = async |both: &MirrorClusters| {
+        if !candidates.iter().any(Candidate::is_retired) {
+            return Ok(Vec::new());
+        }
+        LiveTopic::all(config, source, both, &saved).await
+    };
     let copies = connections.run(async |both| {
-        let examined = try_side_by_side(&candidates, async |it| it.examine(both).await).await?;
-        let mut copies: Vec<_> = examined.into_iter().flatten().collect();
+        let live = list_upstream(both).await?;
+        let examined = try_side_by_side(&candidates, async |it| it.examine(both, &live).await);
+        let mut copies: Vec<_> = examined.await?.into_iter().flatten().collect();
         if request.topics.is_empty() && !copies.is_empty() {
-            let oldest = oldest_surviving_topic(both, &saved).await?;
-            let originals = saved.keys().map(|topic| &topic.upstream);
-            let oldest = oldest_survivor(&both.up, oldest, originals).await?;
-            for copy in copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
-                let own = saved.iter().find(|(topic, _)| topic.upstream == copy.candidate.original);
-                let is_outlived = own.map_or(oldest.is_some(), |(_, entries)| {
-                    entries.values().any(|entry| was_outlived(entry, oldest))
-                });
-                if !is_outlived {
-                    copy.verdict = PruneVerdict::AllVanished;
-                }
-            }
+            keep_possibly_lost(both, &saved, &mut copies).await?;
         }
         Ok::<_, AdminError>(copies)
     });
@@ -81,8 +79,9 @@ pub(crate) fn prune(
     let removal = connections.run(async |both| {
         both.up.expire_view();
         both.down.expire_view();
+        let live = list_upstream(both).await?;
         for copy in summary.copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
-            copy.verdict = copy.candidate.remove(both).await?;
+            copy.verdict = copy.candidate.remove(both, &live).await?;
         }
         Ok::<_, AdminError>(())
     });
@@ -106,6 +105,27 @@ fn select(candidates: &mut Vec<Candidate>, request: &PruneRequest<'_>) -> Result
     }
     if !request.topics.is_empty() {
         candidates.retain(|it| request.topics.contains(&it.original.to_string()));
+    }
+    Ok(())
+}
+
+/// Keeps the copies of the topics that upstream may have lost together with all its data.
+async fn keep_possibly_lost(
+    clusters: &MirrorClusters,
+    saved: &SavedEntries,
+    copies: &mut [ExaminedCopy],
+) -> Result<(), AdminError> {
+    let oldest = oldest_surviving_topic(clusters, saved).await?;
+    let originals = saved.keys().map(|topic| &topic.upstream);
+    let oldest = oldest_survivor(&clusters.up, oldest, originals).await?;
+    for copy in copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
+        let own = saved.iter().find(|(topic, _)| topic.upstream == copy.candidate.original);
+        let is_outlived = own.map_or(oldest.is_some(), |(_, entries)| {
+            entries.values().any(|entry| was_outlived(alive_at(entry), oldest))
+        });
+        if !is_outlived {
+            copy.verdict = PruneVerdict::AllVanished;
+        }
     }
     Ok(())
 }

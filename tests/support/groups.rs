@@ -81,6 +81,12 @@ impl Groups {
         self.ask(get, 0, &named(name)).is_ok_and(|it| !it.is_empty())
     }
 
+    /// Gives the topic another name in its stream.
+    pub fn rename(&mut self, topic: &TopicName, name: &str) {
+        let body = [&ids(topic)[..], &named(name)[1..]].concat();
+        self.ask((UPDATE_TOPIC, 0), 0, &body).expect("a free name");
+    }
+
     /// Changes one numeric option of the topic.
     pub fn set_option(&mut self, topic: &TopicName, key: &str, value: u64) {
         let length = u32::try_from(key.len()).expect("a short key").to_le_bytes();

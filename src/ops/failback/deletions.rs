@@ -6,23 +6,23 @@
 //! destination again, and gets positions like any retired topic.
 //!
 //! Only what the mirror has seen deleted counts, because the old primary must get back whatever it
-//! has lost in a disaster.
+//! has lost in a disaster. If a copy has no saved position, the mark that the cutover has left on
+//! it is the only record of that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::admin_client::{AdminError, ClusterAdmin, or_refusal, try_side_by_side};
+use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::batch::{OffsetMap, TopicName, target};
 use crate::config::TopicPlan;
 use crate::config::selection::Selection;
-use crate::control::provision::mark;
 use crate::iggy_wire::TopicInfo;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
 use crate::ops::rebuild::outcome::RebuildOutcome;
 use crate::statefile::control::{ControlState, is_retirement};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
-use crate::statefile::{FeedState, LastMessage};
+use crate::statefile::{FeedState, LastMessage, StateFiles};
 use crate::time::UnixMicros;
 
 /// The creation time for the original of a leftover. Every real topic is newer.
@@ -94,10 +94,14 @@ pub(super) struct Deletions {
 }
 
 pub(super) struct DeletionSearch<'a> {
-    /// In the new direction, like `selection`, `listed` and `outcomes`.
+    /// In the new direction, like `selection`, `listed`, `topics` and `outcomes`.
     pub clusters: &'a MirrorClusters,
     pub selection: &'a Selection,
     pub listed: &'a [TopicPlan],
+    /// The listed topics and the matching ones.
+    pub topics: &'a [TopicPlan],
+    /// The state of all sources.
+    pub files: &'a StateFiles,
     pub outcomes: &'a [RebuildOutcome],
     pub control: &'a ControlState,
     /// The old direction has copied nothing after this time.
@@ -148,22 +152,13 @@ impl ReversedTopic<'_> {
     }
 
     /// The record for the partitions that get no position, if they need one.
-    fn leftover(&self, deletions: &[Deletion], is_deleted: bool) -> Option<Leftover> {
+    fn leftover(&self, deletions: &[Deletion], kind: LeftoverKind) -> Option<Leftover> {
         let count = self.original.as_ref().map_or(0, |info| info.partitions_count);
         let absent = || deletions.iter().filter(|it| it.partition >= count);
         let newest = absent().filter_map(|it| it.last).map(|(_, time)| time.0).max();
-        let has_only_known_copies = |old: &FeedState| {
-            let own = deletions.iter().find(|it| it.partition == old.partition);
-            has_only_copies(old) && own.is_none_or(|it| it.offsets.end <= copy_end(old))
-        };
-        let kind = match is_deleted {
-            false if newest.is_none() => return None,
-            false => LeftoverKind::Messages,
-            true if self.outcomes.iter().all(|(_, old)| has_only_known_copies(old)) => {
-                LeftoverKind::Topic
-            }
-            true => LeftoverKind::MixedTopic,
-        };
+        if kind == LeftoverKind::Messages && newest.is_none() {
+            return None;
+        }
         Some(Leftover {
             kind,
             created_at: self.copy.created_at,
@@ -184,11 +179,18 @@ impl DeletionSearch<'_> {
         let originals = self.outcomes.iter().map(|outcome| &outcome.downstream);
         let oldest = old_copies::oldest_survivor(&self.clusters.down, oldest, originals).await?;
         let examined = try_side_by_side(&topics, async |topic| {
-            let is_outlived =
-                topic.outcomes.iter().any(|(_, old)| old_copies::was_outlived(old, oldest));
+            let mut times = topic.outcomes.iter().map(|(_, old)| old_copies::alive_at(old));
+            let is_outlived = times.any(|time| old_copies::was_outlived(time, oldest));
             let is_deleted = is_outlived && self.was_deleted(topic).await?;
             let deletions = self.read_deletions(topic, is_deleted).await?;
-            Ok((topic.leftover(&deletions, is_deleted), deletions))
+            let kind = if !is_deleted {
+                LeftoverKind::Messages
+            } else if self.is_all_copied(topic, &deletions, &topics).await? {
+                LeftoverKind::Topic
+            } else {
+                LeftoverKind::MixedTopic
+            };
+            Ok((topic.leftover(&deletions, kind), deletions))
         });
         for (topic, (leftover, deletions)) in topics.iter().zip(examined.await?) {
             let (_, old) = topic.outcomes[0];
@@ -197,7 +199,74 @@ impl DeletionSearch<'_> {
             let matters = |it: &Deletion| it.kind != DeletionKind::History || it.last.is_some();
             all.partitions.extend(deletions.into_iter().filter(matters));
         }
+        let unpositioned = self.unpositioned_topics();
+        let examined = try_side_by_side(&unpositioned, async |topic| {
+            self.examine_unpositioned(topic, oldest).await
+        });
+        for (topic, found) in unpositioned.iter().zip(examined.await?) {
+            let Some((leftover, deletions)) = found else { continue };
+            all.control.set_leftover(&topic.upstream, (!self.restores).then_some(leftover));
+            all.partitions.extend(deletions);
+        }
         Ok(all)
+    }
+
+    /// The matching topics of the new primary that no saved position of any source is about.
+    fn unpositioned_topics(&self) -> Vec<&TopicPlan> {
+        let entries = self.files.usable().flat_map(|file| &file.feeds);
+        let copies: BTreeSet<_> = entries.map(|entry| &entry.downstream).collect();
+        let outcomes = self.outcomes.iter();
+        let compared: BTreeSet<_> = outcomes.map(|outcome| &outcome.upstream).collect();
+        let matching = self.topics.iter().filter(|topic| !self.listed.contains(topic));
+        matching
+            .filter(|it| !copies.contains(&it.upstream) && !compared.contains(&it.upstream))
+            .collect()
+    }
+
+    /// Returns what was deleted, if the topic is still marked as the copy of one that is gone. Its
+    /// original was then deleted before the first position was saved, or so long ago that the
+    /// positions were discarded. `oldest` is the [`old_copies::oldest_survivor`].
+    async fn examine_unpositioned(
+        &self,
+        topic: &TopicPlan,
+        oldest: Option<u64>,
+    ) -> Result<Option<(Leftover, Vec<Deletion>)>, AdminError> {
+        let MirrorClusters { up, down } = self.clusters;
+        let TopicPlan { upstream: name, downstream: original } = topic;
+        let Some(copy) = up.topic(name).await? else { return Ok(None) };
+        // An interrupted failback has already recorded where the old messages end.
+        let is_recorded =
+            self.control.leftover(name).is_some_and(|it| it.created_at == copy.created_at);
+        if is_recorded
+            || !old_copies::was_outlived(copy.created_at, oldest)
+            || !self.is_marked(name, original).await?
+            || down.topic(original).await?.is_some()
+        {
+            return Ok(None);
+        }
+        let deletions = try_side_by_side(0..copy.partitions_count, async |partition| {
+            let log = up.partition(name, partition, &copy).await?;
+            let start = log.log_start().await?;
+            let log_end = log.log_end().await?;
+            let end = log.first_since(self.cut_over_at).await?.unwrap_or(log_end).max(start);
+            Ok(Deletion {
+                kind: DeletionKind::Topic,
+                topic: name.clone(),
+                partition,
+                offsets: start..end,
+                last: None,
+                later: log_end.saturating_sub(end),
+            })
+        });
+        let deletions = deletions.await?;
+        let is_empty = deletions.iter().all(|it| it.offsets.end == 0);
+        let leftover = Leftover {
+            kind: if is_empty { LeftoverKind::Topic } else { LeftoverKind::MixedTopic },
+            created_at: copy.created_at,
+            ends: deletions.iter().map(|it| (it.partition, it.offsets.end)).collect(),
+            appended_before: self.cut_over_at,
+        };
+        Ok(Some((leftover, deletions)))
     }
 
     /// Drops the saved leftovers whose topics are gone, and gives positions to those that are at
@@ -271,10 +340,47 @@ impl DeletionSearch<'_> {
         if is_recorded || self.control.retired_at(&old.upstream).is_some() {
             return Ok(true);
         }
-        let groups =
-            or_refusal(self.clusters.up.groups(&old.downstream).await)?.unwrap_or_default();
-        let origins = mark::origins(groups.iter().map(|group| &*group.name));
-        Ok(origins.iter().any(|origin| origin.has_name(&old.upstream)))
+        self.is_marked(&old.downstream, &old.upstream).await
+    }
+
+    /// Whether a topic of the new primary is marked as a copy of a topic with this name.
+    async fn is_marked(&self, copy: &TopicName, original: &TopicName) -> Result<bool, AdminError> {
+        let marks = old_copies::marks_of(&self.clusters.up, copy).await?;
+        Ok(marks.iter().any(|origin| origin.has_name(original)))
+    }
+
+    /// Whether the mirror is proven to have written all the deleted messages of `topic`. If it was
+    /// renamed, it is among `all` under its new name.
+    async fn is_all_copied(
+        &self,
+        topic: &ReversedTopic<'_>,
+        deletions: &[Deletion],
+        all: &[ReversedTopic<'_>],
+    ) -> Result<bool, AdminError> {
+        let MirrorClusters { up, down } = self.clusters;
+        for &(_, old) in &topic.outcomes {
+            if !has_only_copies(old) {
+                return Ok(false);
+            }
+            let own = deletions.iter().find(|it| it.partition == old.partition);
+            let end = own.map_or(0, |it| it.offsets.end);
+            if end <= copy_end(old) {
+                continue;
+            }
+            let renamed = all.iter().find_map(|other| {
+                let (outcome, _) = other.outcomes[0];
+                let info = other.original.as_ref()?;
+                let is_same = info.created_at == old.upstream_created_at;
+                (is_same && old.partition < info.partitions_count).then_some((outcome, info))
+            });
+            let Some((outcome, info)) = renamed else { return Ok(false) };
+            let copy = up.partition(&old.downstream, old.partition, &topic.copy).await?;
+            let original = down.partition(&outcome.downstream, old.partition, info).await?;
+            if !old_copies::is_tail_copied(&copy, &original, old, end).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Reads each partition whose copy would otherwise begin before the end of deleted messages.

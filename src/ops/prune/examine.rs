@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::admin_client::{AdminClient, AdminError, ClusterAdmin, try_side_by_side};
+use super::renames::{LiveTopic, has_incomplete_successor};
+use crate::admin_client::{
+    AdminClient, AdminError, ClusterAdmin, PartitionClient, try_side_by_side,
+};
 use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::config::selection::Selection;
@@ -23,7 +26,11 @@ pub(super) enum PruneVerdict {
     Removable,
     Removed,
     OriginalExists,
+    /// A message was appended after the mirror had stopped writing to the copy.
     OtherMessages,
+    /// Nothing shows who has written some of the messages.
+    UnknownWriter,
+    RenameIncomplete,
     AllVanished,
 }
 
@@ -82,6 +89,11 @@ impl Candidate {
         topics.iter().any(|topic| topic.upstream == *upstream)
     }
 
+    /// Whether the copy is at the destination, where its topic may have another copy by now.
+    pub fn is_retired(&self) -> bool {
+        matches!(self.record, CopyRecord::Retired { .. })
+    }
+
     /// The clusters of the original and of the copy.
     fn sides<'a>(&self, clusters: &'a MirrorClusters) -> (&'a AdminClient, &'a AdminClient) {
         match self.record {
@@ -91,17 +103,21 @@ impl Candidate {
     }
 
     /// Returns `None` if the copy is gone, even if another topic has its name.
-    pub async fn examine(&self, both: &MirrorClusters) -> Result<Option<ExaminedCopy>, AdminError> {
+    pub async fn examine(
+        &self,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
+    ) -> Result<Option<ExaminedCopy>, AdminError> {
         let (origin, holder) = self.sides(both);
         let has_original = has_topic(origin, &self.original).await?;
         let info = holder.topic(&self.copy).await?;
         let Some(info) = info.filter(|info| self.is_copy(info)) else { return Ok(None) };
         let verdict = if has_original {
             PruneVerdict::OriginalExists
-        } else if self.is_untouched(holder, &info).await? {
-            PruneVerdict::Removable
+        } else if self.awaits_new_copy(both, live).await? {
+            PruneVerdict::RenameIncomplete
         } else {
-            PruneVerdict::OtherMessages
+            self.judge_messages(both, live, &info).await?
         };
         Ok(Some(ExaminedCopy {
             candidate: self.clone(),
@@ -120,40 +136,64 @@ impl Candidate {
         }
     }
 
-    /// Whether the mirror has written every message of the copy.
-    async fn is_untouched(
+    /// Whether the original was renamed, and its new copy cannot replace this one yet.
+    async fn awaits_new_copy(
         &self,
-        holder: &AdminClient,
-        info: &TopicInfo,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
     ) -> Result<bool, AdminError> {
-        if let CopyRecord::Leftover(leftover) = &self.record {
-            let is_unused = old_copies::is_unused(holder, &self.copy, info, leftover.clone());
-            if leftover.kind != LeftoverKind::Topic || !is_unused.await? {
-                return Ok(false);
-            }
+        let CopyRecord::Retired { since, entries } = &self.record else { return Ok(false) };
+        let retired = TopicPlan { upstream: self.original.clone(), downstream: self.copy.clone() };
+        has_incomplete_successor(both, live, &retired, entries, *since).await
+    }
+
+    /// The copy is removable if the mirror is proven to have written every message of it.
+    async fn judge_messages(
+        &self,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
+        info: &TopicInfo,
+    ) -> Result<PruneVerdict, AdminError> {
+        let (_, holder) = self.sides(both);
+        if let CopyRecord::Leftover(leftover) = &self.record
+            && !old_copies::is_unused(holder, &self.copy, info, leftover.clone()).await?
+        {
+            return Ok(PruneVerdict::OtherMessages);
         }
         let partitions = try_side_by_side(0..info.partitions_count, async |id| {
             // The counts of a lookup trail the appends, so the longest log is polled.
             let log = holder.partition_to_continue(&self.copy, id, info.created_at).await?;
             let end = log.log_end().await?;
-            match &self.record {
-                _ if end == 0 => Ok(info.partition(id).is_none_or(|row| row.messages_count == 0)),
-                CopyRecord::Leftover(leftover) => Ok(leftover.ends.get(&id) == Some(&end)),
-                CopyRecord::Retired { since, entries } => {
-                    let entry = entries.get(&id).filter(|it| copy_end(it) == end);
-                    let Some(entry) = entry.filter(|it| has_only_copies(it)) else {
-                        return Ok(false);
-                    };
-                    Ok(OldCopyEnd::read(&log, entry, end, *since).await? != OldCopyEnd::Replaced)
-                }
+            if end == 0 && info.partition(id).is_none_or(|row| row.messages_count == 0) {
+                return Ok(PruneVerdict::Removable);
             }
+            let (since, entries) = match &self.record {
+                CopyRecord::Leftover(leftover) => return Ok(judge_leftover(leftover, id, end)),
+                CopyRecord::Retired { since, entries } => (*since, entries),
+            };
+            if let Some(entry) = entries.get(&id)
+                && is_all_copied(&both.up, live, &log, entry, end, since).await?
+            {
+                return Ok(PruneVerdict::Removable);
+            }
+            Ok(match log.first_since(since).await? {
+                Some(_) => PruneVerdict::OtherMessages,
+                None => PruneVerdict::UnknownWriter,
+            })
         });
-        Ok(!partitions.await?.contains(&false))
+        let verdicts = partitions.await?;
+        let mut obstacles = [PruneVerdict::OtherMessages, PruneVerdict::UnknownWriter].into_iter();
+        Ok(obstacles.find(|it| verdicts.contains(it)).unwrap_or(PruneVerdict::Removable))
     }
 
     /// Deletes the copy, if it is still removable.
-    pub async fn remove(&self, both: &MirrorClusters) -> Result<PruneVerdict, AdminError> {
-        let verdict = self.examine(both).await?.map_or(PruneVerdict::Removed, |it| it.verdict);
+    pub async fn remove(
+        &self,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
+    ) -> Result<PruneVerdict, AdminError> {
+        let examined = self.examine(both, live).await?;
+        let verdict = examined.map_or(PruneVerdict::Removed, |it| it.verdict);
         if verdict != PruneVerdict::Removable {
             return Ok(verdict);
         }
@@ -173,6 +213,46 @@ impl Candidate {
         };
         Err(AdminError::unavailable(holder.key(), format!("deleting {}: {why}", self.copy)))
     }
+}
+
+/// The verdict on a partition of a leftover that is not empty, and ends at `end`.
+fn judge_leftover(leftover: &Leftover, partition: u32, end: u64) -> PruneVerdict {
+    let known_end = leftover.ends.get(&partition).copied().unwrap_or(0);
+    if end > known_end {
+        PruneVerdict::OtherMessages
+    } else if end == known_end && leftover.kind == LeftoverKind::Topic {
+        PruneVerdict::Removable
+    } else {
+        PruneVerdict::UnknownWriter
+    }
+}
+
+/// Whether all messages of `log`, which ends at `end`, are the copies that `entry` accounts for or
+/// later ones of the same topic.
+async fn is_all_copied(
+    upstream: &AdminClient,
+    live: &[LiveTopic],
+    log: &PartitionClient<'_>,
+    entry: &FeedState,
+    end: u64,
+    retired_at: UnixMicros,
+) -> Result<bool, AdminError> {
+    let saved_end = copy_end(entry);
+    if end < saved_end
+        || !has_only_copies(entry)
+        || OldCopyEnd::read(log, entry, saved_end, retired_at).await? == OldCopyEnd::Replaced
+    {
+        return Ok(false);
+    }
+    if end == saved_end {
+        return Ok(true);
+    }
+    let renamed = live.iter().find(|it| it.info.created_at == entry.upstream_created_at);
+    let Some(renamed) = renamed.filter(|it| entry.partition < it.info.partitions_count) else {
+        return Ok(false);
+    };
+    let original = upstream.partition(&renamed.name.upstream, entry.partition, &renamed.info);
+    old_copies::is_tail_copied(log, &original.await?, entry, end).await
 }
 
 /// Fails without a majority, because a node that is cut off may have lost the topic with its disk.

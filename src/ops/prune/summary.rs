@@ -15,6 +15,8 @@ impl PruneVerdict {
             PruneVerdict::Removed => "removed",
             PruneVerdict::OriginalExists => "original_exists",
             PruneVerdict::OtherMessages => "other_messages",
+            PruneVerdict::UnknownWriter => "unknown_writer",
+            PruneVerdict::RenameIncomplete => "rename_incomplete",
             PruneVerdict::AllVanished => "all_vanished",
         }
     }
@@ -24,8 +26,18 @@ impl PruneVerdict {
             PruneVerdict::Removable | PruneVerdict::Removed => None,
             PruneVerdict::OriginalExists => Some("a topic with its original's name exists again"),
             PruneVerdict::OtherMessages => {
-                Some("it has messages that this mirror is not known to have written")
+                Some("another producer has written to it since its original was deleted")
             }
+            PruneVerdict::UnknownWriter => Some(
+                "the saved positions do not show who has written some of its messages, as after a \
+                 kill of the daemon just before the deletion; read them with `tidegate tail`, and \
+                 delete the copy with an Iggy client if you do not need them",
+            ),
+            PruneVerdict::RenameIncomplete => Some(
+                "its original was renamed, and the copy under the new name lacks some of its \
+                 messages; run this command again when `tidegate status` shows that copy caught \
+                 up, or delete this one with an Iggy client if that copy has begun too late",
+            ),
             PruneVerdict::AllVanished => Some(
                 "upstream has no mirrored topic, or no stream of that time, so it may have lost \
                  its data; if the topic was deleted on purpose, name it with --topic",

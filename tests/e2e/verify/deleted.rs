@@ -5,7 +5,7 @@ use std::ops::Range;
 use tidegate::batch::TopicName;
 
 use super::rig::{LIMIT, Rig};
-use crate::support::{Cluster, Daemon, Etcd, Pair, eventually, when};
+use crate::support::{Cluster, Daemon, Etcd, Groups, Pair, eventually, when};
 
 const CUTOVER: [&str; 4] = ["cutover", "mirror", "--quiet-period", "100ms"];
 const FAILBACK: [&str; 4] = ["failback", "mirror", "--quiet-period", "0s"];
@@ -193,33 +193,196 @@ fn an_upstream_without_any_of_its_topics_counts_as_lost() {
     await_end(&*rig.pair.up, &rig.topic, 20);
 }
 
-#[test]
-fn copies_beyond_the_saved_position_of_a_deleted_topic_do_not_return() {
-    let mut rig = standby("follow");
+/// Kills the mirror when the copy of a new topic has eight messages, and its saved position fewer.
+fn kill_before_a_save(rig: &mut Rig, name: &str) -> TopicName {
     let Pair { up, down } = &rig.pair.clone();
-    let deleted = TopicName::new(&rig.topic.stream, "deleted");
-    up.create_topic(&deleted, 1);
-    write(&**up, &deleted, 0..5);
+    let topic = TopicName::new(&rig.topic.stream, name);
+    up.create_topic(&topic, 1);
+    write(&**up, &topic, 0..5);
     let daemon = rig.mirror();
-    await_end(&**down, &deleted, 5);
+    await_end(&**down, &topic, 5);
     daemon.stop();
     let usual = rig.config.clone();
     rig.config = usual.clone().source("state_interval", "10m");
     let daemon = rig.start();
-    write(&**up, &deleted, 5..6);
-    await_end(&**down, &deleted, 6);
-    write(&**up, &deleted, 6..8);
-    await_end(&**down, &deleted, 8);
+    write(&**up, &topic, 5..6);
+    await_end(&**down, &topic, 6);
+    write(&**up, &topic, 6..8);
+    await_end(&**down, &topic, 8);
     daemon.kill();
-    up.delete_topic(&deleted);
     rig.config = usual;
+    topic
+}
+
+fn rename(cluster: &dyn Cluster, topic: &TopicName, name: &str) -> TopicName {
+    Groups::at(&cluster.address()).rename(topic, name);
+    TopicName::new(&topic.stream, name)
+}
+
+#[test]
+fn copies_beyond_the_saved_position_of_a_deleted_topic_do_not_return() {
+    let mut rig = standby("follow");
+    let deleted = kill_before_a_save(&mut rig, "deleted");
+    rig.pair.up.delete_topic(&deleted);
     let _daemon = rig.start();
-    await_list(&rig, "other_messages");
+    await_list(&rig, "unknown_writer");
     rig.says(&CUTOVER, 0, &[]);
     rig.says(&FAILBACK, 0, &["8 old messages", "it is not copied back"]);
     rig.says(&CAUGHT_UP, 0, &[]);
-    assert!(up.topic(&deleted).is_none());
-    rig.says(&PRUNE, 1, &["other_messages"]);
+    assert!(rig.pair.up.topic(&deleted).is_none());
+    rig.says(&PRUNE, 1, &["unknown_writer", "delete the copy with an Iggy client"]);
+}
+
+#[test]
+fn a_renamed_topic_proves_who_has_written_beyond_the_saved_position() {
+    for (has_other_writer, code, result) in [(false, 0, "removable"), (true, 1, "unknown_writer")] {
+        let mut rig = standby("follow");
+        let old = kill_before_a_save(&mut rig, "old");
+        let Pair { up, down } = &rig.pair;
+        let new = rename(&**up, &old, "new");
+        write(&**up, &new, 8..10);
+        if has_other_writer {
+            write(&**down, &old, 100..101);
+        }
+        let _daemon = rig.start();
+        await_list(&rig, result);
+        rig.says(&CUTOVER, 0, &[]);
+        rig.says(&FAILBACK, 0, &[]);
+        rig.says(&PRUNE, code, &[result]);
+        assert_eq!(down.topic(&old).is_some(), has_other_writer);
+    }
+}
+
+#[test]
+fn the_copy_of_a_topic_that_was_purged_before_its_deletion_is_removed() {
+    for later in [0, 3] {
+        let rig = standby("follow");
+        let Pair { up, down } = &rig.pair;
+        let purged = TopicName::new(&rig.topic.stream, "purged");
+        up.create_topic(&purged, 1);
+        write(&**up, &purged, 0..5);
+        let daemon = rig.mirror();
+        await_end(&**down, &purged, 5);
+        up.purge(&purged);
+        eventually(LIMIT, "the purge", || when(daemon.feed(&purged, 0)?["position"] == 0));
+        (0..later).for_each(|number| write(&**up, &purged, 10 + number..11 + number));
+        await_end(&**down, &purged, 5 + later);
+        up.delete_topic(&purged);
+        await_list(&rig, "1 of 1 copies can be removed");
+        rig.says(&PRUNE, 0, &["removed 1 of 1"]);
+    }
+}
+
+#[test]
+fn the_old_copy_of_a_renamed_topic_stays_until_the_new_one_is_complete() {
+    for is_name_reused in [false, true] {
+        let mut rig = standby("follow");
+        let Pair { up, down } = &rig.pair.clone();
+        let old = TopicName::new(&rig.topic.stream, "old");
+        up.create_topic(&old, 1);
+        write(&**up, &old, 0..5);
+        let daemon = rig.mirror();
+        await_end(&**down, &old, 5);
+        daemon.stop();
+
+        // The new copy cannot begin until somebody creates its topic.
+        rig.config = rig.config.clone().source("auto_create", false);
+        let new = rename(&**up, &old, "new");
+        let daemon = rig.start();
+        if is_name_reused {
+            up.create_topic(&old, 1);
+            write(&**up, &old, 10..12);
+            await_end(&**down, &old, 7);
+            up.delete_topic(&old);
+        }
+        await_list(&rig, "rename_incomplete");
+        rig.says(&[&PRUNE[..], &["--topic", &old.to_string()]].concat(), 1, &["removed 0 of 1"]);
+        down.create_topic(&new, 1);
+        await_list(&rig, "1 of 1 copies can be removed");
+        assert_eq!(down.end(&new, 0), 5);
+
+        daemon.stop();
+        down.delete_topic(&new);
+        rig.says(&PRUNE, 1, &["rename_incomplete", "removed 0 of 1"]);
+    }
+}
+
+/// Leaves what remains of a topic that is deleted after its copy was created and marked, but before
+/// a position is saved.
+fn delete_before_a_position(rig: &Rig, topic: &TopicName) {
+    let Pair { up, down } = &rig.pair;
+    let created_at = up.topic(topic).expect("the original").created_at;
+    down.create_topic(topic, 2);
+    let mark = format!("tidegate.copy-of.{created_at}.{}.{topic}", topic.stream.len());
+    Groups::at(&down.address()).create(topic, &mark);
+    up.delete_topic(topic);
+}
+
+fn fail_back_copies_without_positions(mut rig: Rig, is_restored: bool) {
+    let Pair { up, down } = &rig.pair.clone();
+    let [begun, empty, discarded, used, new] = ["begun", "empty", "discarded", "used", "new"]
+        .map(|name| TopicName::new(&rig.topic.stream, name));
+    rig.mirror().stop();
+    // The state has the start of this topic, and nothing about the others.
+    let usual = rig.config.clone();
+    rig.config = usual.clone().source("auto_create", false);
+    up.create_topic(&begun, 2);
+    write(&**up, &begun, 0..1);
+    let daemon = rig.start();
+    eventually(LIMIT, "a saved start", || when(rig.run(&["state", "show"]).1.contains("/begun")));
+    daemon.stop();
+    rig.config = usual;
+    for topic in [&empty, &discarded, &used] {
+        up.create_topic(topic, 2);
+    }
+    for topic in [&begun, &empty, &discarded, &used] {
+        delete_before_a_position(&rig, topic);
+    }
+    write(&**down, &discarded, 0..5);
+    // In a group, the latest save stands in for the time of the cutover.
+    rig.write(&**up, 0, 20..21);
+    rig.config = rig.config.clone().source("reset_grace", "10m").down("request_timeout", "2s");
+    let _daemon = rig.mirror();
+    rig.says(&CUTOVER, 0, &[]);
+    write(&**down, &used, 0..2);
+    down.create_topic(&new, 1);
+
+    let names =
+        [&begun, &empty, &discarded, &used].map(|it| format!("{it} partition 0: the topic"));
+    let dry_run = [&FAILBACK[..], &["--dry-run"]].concat();
+    let text = rig.says(&dry_run, 0, &names.each_ref().map(String::as_str));
+    assert!(text.contains("5 old messages") && !text.contains(&new.to_string()), "{text}");
+    rig.says(&FAILBACK, 0, &[]);
+    await_end(&**up, &used, 2);
+    eventually(LIMIT, "the new topic", || up.topic(&new));
+    rig.says(&CAUGHT_UP, 0, &[]);
+    if is_restored {
+        await_end(&**up, &discarded, 5);
+        eventually(LIMIT, "the empty topics", || up.topic(&begun).and(up.topic(&empty)));
+        return;
+    }
+    assert!([&begun, &empty, &discarded].iter().all(|topic| up.topic(topic).is_none()));
+    rig.says(&PRUNE, 1, &["unknown_writer", "removed 2 of 3"]);
+    write(&**down, &discarded, 5..6);
+    await_end(&**up, &discarded, 1);
+}
+
+#[test]
+fn a_deleted_topic_without_a_position_does_not_return() {
+    fail_back_copies_without_positions(standby("follow"), false);
+}
+
+#[test]
+fn a_deleted_topic_without_a_position_does_not_return_in_a_group() {
+    let etcd = Etcd::start();
+    let mut rig = standby("follow");
+    rig.coordination = etcd.table("2s");
+    fail_back_copies_without_positions(rig, false);
+}
+
+#[test]
+fn a_deleted_topic_without_a_position_is_named_before_it_returns() {
+    fail_back_copies_without_positions(standby("fail"), true);
 }
 
 #[test]

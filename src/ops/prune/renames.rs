@@ -1,0 +1,108 @@
+//! Finds the renamed topics whose messages an old copy holds.
+//!
+//! A topic keeps its creation time when it is renamed, and is copied anew under its new name. Until
+//! that copy has caught up, the old one is the only copy of some messages that upstream still has.
+
+use std::collections::BTreeMap;
+
+use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
+use crate::config::{Config, MirrorPlan, TopicPlan};
+use crate::iggy_wire::TopicInfo;
+use crate::ops::clusters::MirrorClusters;
+use crate::ops::old_copies::{copy_end, marks_of};
+use crate::ops::topics;
+use crate::ops::verify::SavedEntries;
+use crate::statefile::FeedState;
+use crate::time::UnixMicros;
+
+/// A topic that upstream has, and that the source selects.
+pub(super) struct LiveTopic {
+    pub name: TopicPlan,
+    pub info: TopicInfo,
+    /// The saved positions of its copy, by partition.
+    entries: BTreeMap<u32, FeedState>,
+}
+
+impl LiveTopic {
+    /// Includes the topics that match and are refused, because they have no other copy.
+    pub async fn all(
+        config: &Config,
+        source: &MirrorPlan,
+        clusters: &MirrorClusters,
+        saved: &SavedEntries,
+    ) -> Result<Vec<LiveTopic>, AdminError> {
+        let options = config.mirror_options(&source.key);
+        let found = topics::discover(config, source, clusters).await?;
+        let refused = found.refused.iter().map(|refusal| &refusal.upstream);
+        let refused = refused.filter_map(|name| options.selection.matching(name));
+        let names = found.plan.topics.iter().cloned().chain(refused);
+        let topics = try_side_by_side(names, async |name| {
+            let Some(info) = clusters.up.topic(&name.upstream).await? else { return Ok(None) };
+            let mut entries = saved.get(&name).cloned().unwrap_or_default();
+            entries.retain(|_, entry| entry.upstream_created_at == info.created_at);
+            Ok(Some(LiveTopic { name, info, entries }))
+        });
+        Ok(topics.await?.into_iter().flatten().collect())
+    }
+
+    /// Whether this topic's own copy holds all that upstream still has of the time before
+    /// `retired_at`. The `old` positions are those of the copy that was retired then.
+    async fn is_copied(
+        &self,
+        clusters: &MirrorClusters,
+        old: &BTreeMap<u32, FeedState>,
+        retired_at: UnixMicros,
+    ) -> Result<bool, AdminError> {
+        let MirrorClusters { up, down } = clusters;
+        let copy = down.topic(&self.name.downstream).await?;
+        let partitions = try_side_by_side(0..self.info.partitions_count, async |id| {
+            let old = old.get(&id).filter(|it| it.upstream_created_at == self.info.created_at);
+            let log = up.partition(&self.name.upstream, id, &self.info).await?;
+            let start = log.log_start().await?.max(old.map_or(0, first_copied));
+            let log_end = log.log_end().await?;
+            let first_later = log.first_since(retired_at).await?.unwrap_or(log_end);
+            let end = first_later.max(old.map_or(0, |it| it.position)).min(log_end);
+            if start >= end {
+                return Ok(true);
+            }
+            let Some((entry, copy)) = self.entries.get(&id).zip(copy.as_ref()) else {
+                return Ok(false);
+            };
+            let is_covered = first_copied(entry) <= start && entry.position >= end;
+            let is_there =
+                entry.downstream_created_at == copy.created_at && id < copy.partitions_count;
+            if !is_covered || !is_there {
+                return Ok(false);
+            }
+            let copies = down.partition(&self.name.downstream, id, copy).await?;
+            Ok(copies.log_end().await? >= copy_end(entry))
+        });
+        Ok(!partitions.await?.contains(&false))
+    }
+}
+
+/// Whether one of the `live` topics was copied under the `retired` names, and its new copy cannot
+/// replace that one yet. `entries` name only the last such topic, but each has left its mark.
+pub(super) async fn has_incomplete_successor(
+    clusters: &MirrorClusters,
+    live: &[LiveTopic],
+    retired: &TopicPlan,
+    entries: &BTreeMap<u32, FeedState>,
+    retired_at: UnixMicros,
+) -> Result<bool, AdminError> {
+    let marks = marks_of(&clusters.down, &retired.downstream).await?;
+    for topic in live {
+        let created_at = topic.info.created_at;
+        let is_renamed = entries.values().any(|entry| entry.upstream_created_at == created_at)
+            || marks.iter().any(|origin| origin.is(&retired.upstream, created_at));
+        if is_renamed && !topic.is_copied(clusters, entries, retired_at).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The upstream offset at which the copy of the current history begins.
+fn first_copied(entry: &FeedState) -> u64 {
+    entry.deltas.first().map_or(entry.position, |piece| piece.from_upstream)
+}
