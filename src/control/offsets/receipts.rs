@@ -11,9 +11,6 @@
 //!
 //! The offset is empty if there is none, and an `x` precedes the entry of an external offset. This
 //! format must never change, because receipts stay on users' servers across our releases.
-//!
-//! If `-skipped` follows the hash, the receipts list the first and the last offset that the
-//! consumer has [skipped](super::skips) in each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +66,8 @@ impl Receipts {
         Receipts::with_stem(stem(consumer), groups)
     }
 
-    /// Finds the receipts of the offsets that the consumer has skipped.
+    /// Finds the receipts that list the first and the last offset that the consumer has
+    /// [skipped](super::skips) in each partition.
     pub fn of_skips(consumer: &Consumer, groups: &[GroupInfo]) -> Receipts {
         Receipts::with_stem(format!("{}-skipped", stem(consumer)), groups)
     }
