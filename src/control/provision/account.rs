@@ -225,9 +225,9 @@ impl EndedBacklog {
         XxHash3_64::oneshot(text.as_bytes())
     }
 
-    /// The loss to report, if the logs had messages. No poll has confirmed a purge, so that is only
-    /// suspected.
-    pub fn loss(&self, name: &TopicPlan, now: UnixMicros) -> Option<Loss> {
+    /// The loss of `count` messages, for the topic's `name` or for a former one as its `subject`.
+    /// No poll has confirmed a purge, so that is only suspected.
+    pub fn loss(&self, name: &TopicPlan, subject: &TopicPlan, count: u64, now: UnixMicros) -> Loss {
         let TopicPlan { upstream, downstream } = name;
         let event = match self.ending {
             Ending::Deleted => "was deleted".to_owned(),
@@ -239,10 +239,12 @@ impl EndedBacklog {
             Ending::Purged => (LossKind::Suspected, "possible_gap"),
             _ => (LossKind::Skipped, "gap"),
         };
-        let count = self.counts.values().copied().fold(0, u64::saturating_add);
+        let topic = match subject == name {
+            true => upstream.to_string(),
+            false => format!("{}, renamed to {upstream},", subject.upstream),
+        };
         let cause =
-            format!("upstream topic {upstream} {event} before its copy to {downstream} had begun");
-        (count > 0)
-            .then(|| Loss { kind, ..Loss::new(reason, &upstream.to_string(), count, &cause, now) })
+            format!("upstream topic {topic} {event} before its copy to {downstream} had begun");
+        Loss { kind, ..Loss::new(reason, &subject.upstream.to_string(), count, &cause, now) }
     }
 }

@@ -3,7 +3,7 @@
 //! Rounds supply the lookups. While a pause or the destination holds the rounds up, a *sweep*
 //! repeats the upstream lookup of each topic that has an uncopied log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::account::{Account, BacklogStart, EndedBacklog, Ending};
@@ -166,19 +166,40 @@ impl Provisioner {
                 loss.unreported.is_empty() || now.mono >= loss.found_at.mono + REPORT_DELAY;
             is_reported && !loss.awaits_listing
         };
-        let is_shared = self.rounds.sharing.is_some();
-        let loss = |PendingLoss { name, mut backlog, .. }: PendingLoss| {
-            for (partition, end) in &backlog.ends {
-                let former_names = self.topics.values().filter(|topic| topic.name != name);
-                let copied = former_names
-                    .map(|it| it.bearers.position_at_rename(backlog.topic_created_at, *partition));
-                let uncopied = copied.filter_map(|it| end.checked_sub(it)).min().unwrap_or(*end);
-                backlog.counts.entry(*partition).and_modify(|count| *count = uncopied.min(*count));
+        let due: Vec<_> = self.endings.pending.extract_if(.., is_due).collect();
+        due.into_iter().flat_map(|loss| self.divide_by_names(loss, now.wall)).collect()
+    }
+
+    /// The losses of one ending. A former name of the topic has copied a part of each log, which is
+    /// no loss, and gets the report of the backlog that was known under it.
+    fn divide_by_names(&self, pending: PendingLoss, now: UnixMicros) -> Vec<Loss> {
+        let PendingLoss { name, backlog, .. } = pending;
+        let mut counts = BTreeMap::<&TopicPlan, u64>::new();
+        for (partition, count) in &backlog.counts {
+            let mut count = *count;
+            let former = backlog.ends.get(partition).and_then(|end| {
+                let others = self.topics.values().filter(|topic| topic.name != name);
+                let backlogs = others.filter_map(|topic| {
+                    let known =
+                        topic.bearers.backlog_at_rename(backlog.topic_created_at, *partition);
+                    Some((&topic.name, known.filter(|it| it.start <= *end)?, *end))
+                });
+                backlogs.max_by_key(|(_, known, _)| known.start)
+            });
+            if let Some((former_name, known, end)) = former {
+                count = count.min(end - known.start);
+                let share = count.min(known.end - known.start);
+                *counts.entry(former_name).or_default() += share;
+                count -= share;
             }
-            let shared_id = is_shared.then(|| backlog.shared_id(&name));
-            Some(Loss { shared_id, ..backlog.loss(&name, now.wall)? })
-        };
-        self.endings.pending.extract_if(.., is_due).filter_map(loss).collect()
+            let own = counts.entry(&name).or_default();
+            *own = own.saturating_add(count);
+        }
+        let shared_id = self.rounds.sharing.as_ref().map(|_| backlog.shared_id(&name));
+        let losses = counts.into_iter().filter(|(_, count)| *count > 0);
+        losses
+            .map(|(subject, count)| Loss { shared_id, ..backlog.loss(&name, subject, count, now) })
+            .collect()
     }
 
     /// Begins the round of the sweep's next topic again, or returns when the next sweep is due.

@@ -189,6 +189,10 @@ impl Provisioner {
             let position =
                 if matches!(verdict, Some(CopyVerdict::InDoubt)) { 0 } else { feed.position };
             topic.bearers.set_position(*upstream_created_at, feed.partition, position);
+            // The members of a group must all divide a loss in the same way.
+            if feed.knows_end && !is_missing && self.rounds.sharing.is_none() {
+                topic.bearers.set_end(*upstream_created_at, feed.partition, feed.upstream_end);
+            }
         }
         if is_missing && matches!(verdict, Some(CopyVerdict::CompleteAt(_))) {
             self.deleted.handle_closed(topic, feed.partition, &mut self.rounds);

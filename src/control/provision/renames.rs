@@ -1,9 +1,11 @@
 //! Recognizes a renamed topic by its creation time, which a rename does not change.
 //!
 //! The topic is copied anew under its new name. If that copy begins at the first message, the
-//! backlog under the old name is no loss.
+//! backlog under the old name is no loss. If the log ends before that copy has begun, the backlog
+//! is reported under the old name after all, because the copy of that name has the rest of the log.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::Provisioner;
 use crate::config::TopicPlan;
@@ -13,11 +15,14 @@ use crate::shard::mirror::event::MirrorEvent;
 /// How many of the topics that have had one name are remembered.
 const MAX_BEARERS: usize = 8;
 
+#[derive(Default)]
 struct Bearer {
     created_at: u64,
     is_renamed: bool,
     /// How far each partition has been copied under this name.
     positions: BTreeMap<u32, u64>,
+    /// The end offsets that the feeds of this name have seen last.
+    ends: BTreeMap<u32, u64>,
 }
 
 /// The latest upstream topics that have had one name, the newest first.
@@ -27,7 +32,7 @@ pub(super) struct NameBearers(Vec<Bearer>);
 impl NameBearers {
     pub fn insert(&mut self, created_at: u64) {
         if created_at != 0 && self.0.iter().all(|known| known.created_at != created_at) {
-            self.0.insert(0, Bearer { created_at, is_renamed: false, positions: BTreeMap::new() });
+            self.0.insert(0, Bearer { created_at, ..Bearer::default() });
             self.0.truncate(MAX_BEARERS);
         }
     }
@@ -45,10 +50,17 @@ impl NameBearers {
         }
     }
 
-    /// The offset below which the copy under this name holds the messages of a renamed topic.
-    pub fn position_at_rename(&self, created_at: u64, partition: u32) -> u64 {
-        let bearer = self.0.iter().find(|it| it.created_at == created_at && it.is_renamed);
-        bearer.and_then(|it| it.positions.get(&partition)).copied().unwrap_or(0)
+    pub fn set_end(&mut self, created_at: u64, partition: u32, end: u64) {
+        if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
+            bearer.ends.insert(partition, end);
+        }
+    }
+
+    /// The known backlog of a renamed topic under this name. The copy holds what precedes it.
+    pub fn backlog_at_rename(&self, created_at: u64, partition: u32) -> Option<Range<u64>> {
+        let bearer = self.0.iter().find(|it| it.created_at == created_at && it.is_renamed)?;
+        let position = *bearer.positions.get(&partition)?;
+        Some(position..bearer.ends.get(&partition).map_or(position, |end| position.max(*end)))
     }
 
     pub fn is_renamed(&self, created_at: u64) -> bool {

@@ -209,6 +209,17 @@ fn messages_that_were_copied_under_a_former_name_are_no_loss() {
 }
 
 #[test]
+fn the_backlog_at_a_rename_is_reported_under_the_former_name() {
+    let saved = saved().map(|entry| FeedState { position: 10, ..entry });
+    let mut mirror = Mirror::start("", &saved, &ControlState::default());
+    let former = mirror.machine.topics.values_mut().next().unwrap();
+    former.bearers.set_end(10, 0, 16);
+    mirror.show(Some(("u", topic(10, &[20, 10]))));
+    mirror.show(Some(("u", topic(10, &[1, 0]))));
+    assert_eq!(mirror.losses, [6, 4]);
+}
+
+#[test]
 fn feeds_hear_of_a_rename_first_unless_the_new_copy_skips_their_backlog() {
     let told = [MirrorEvent::Renamed(10), MirrorEvent::UpstreamDeleted(true)];
     let both = format!("{FOLLOW}{LATEST}");
