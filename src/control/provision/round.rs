@@ -386,7 +386,7 @@ impl ProvisionRounds {
             self.found(now, topic, info.created_at, have);
             topic.condition.update(reason::WAITING_DESTINATION, detail, now);
         } else if is_old || !self.may_grow(now, &topic.name) {
-            self.retry(now, topic, reason::WAITING_DESTINATION, detail);
+            self.retry(now, topic, reason::PARTITIONS_PENDING, detail);
         } else {
             topic.go(ProvisionStep::Grow { add: wanted - have }, now.mono);
         }

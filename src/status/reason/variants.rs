@@ -30,6 +30,12 @@ variants! {
         "every node of <from> that answers lacks something that the cluster has" =>
         "no action is needed while the nodes catch up, as after a restart; the daemon retries",
         "if this persists, start the silent nodes of <from>, and check the logs of the others";
+    /// [`WAITING_DESTINATION`] while the daemon may add the partitions, and is about to.
+    PARTITIONS_PENDING = WAITING_DESTINATION,
+        "partitions are missing on <to>, and an earlier request to add them may still take \
+         effect" =>
+        "no action is needed; the daemon adds them within seconds, or in a group the member that \
+         copies partition 0";
     /// [`ROWS_MISSED`] of a table that is polled by a random UUID, which no delay puts in order.
     RANDOM_CURSOR = ROWS_MISSED,
         "the tracking column holds random UUIDs, so most new rows fall behind the cursor" =>

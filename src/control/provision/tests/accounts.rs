@@ -265,3 +265,13 @@ fn the_copy_of_a_partition_may_be_deleted_only_after_its_original() {
     assert!(mirror.machine.findings().is_empty());
     assert_eq!(mirror.copies.unwrap()["t"].partitions_count, 2);
 }
+
+#[test]
+fn a_member_that_may_not_add_partitions_yet_asks_nothing_of_the_operator() {
+    let mut mirror = Mirror::start(FOLLOW, &saved(), &ControlState::default());
+    *mirror.machine.sharing() = Some(Sharing::default());
+    mirror.copies = Some([("t".into(), topic(90, &[20, 10]))].into());
+    mirror.show(Some(("t", topic(10, &[20, 10, 0]))));
+    let waiting = &mirror.machine.findings()[0].condition;
+    assert_eq!(waiting.advice, reason::PARTITIONS_PENDING.advice, "{waiting:?}");
+}
