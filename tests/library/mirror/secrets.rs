@@ -11,9 +11,10 @@ use tidegate::iggy_wire::session::{Credentials, Session};
 use crate::heap::freed_with;
 
 /// Long enough to outgrow a buffer several times.
-const PASSWORD: &str = "hunter2-of-a-length-that-no-small-first-buffer-would-ever-hold-as-a-whole";
-/// Its beginning, which is what a growing buffer leaves behind.
-const SOUGHT: &str = "hunter2-";
+const PASSWORD: &str = "Xk4vQ9w-of-a-length-that-no-small-first-buffer-would-ever-hold-as-a-whole";
+/// Its beginning, which is what a growing buffer leaves behind. No other test may use this text,
+/// because the tests share a heap, and a new block still contains what its last owner wrote.
+const SOUGHT: &str = "Xk4vQ9w-";
 
 /// Writes `text` with the password for `{password}` and the directory for `{dir}`, and makes no
 /// copy of the password itself.
@@ -29,7 +30,8 @@ fn write(dir: &Path, name: &str, text: &str) {
 
 #[test]
 fn the_allocator_sees_what_is_not_wiped() {
-    assert_eq!(freed_with(SOUGHT, || drop(std::hint::black_box(PASSWORD.to_owned()))), 1);
+    let text = "this text is not wiped";
+    assert_eq!(freed_with(text, || drop(std::hint::black_box(text.to_owned()))), 1);
 }
 
 #[test]

@@ -228,11 +228,16 @@ fn a_partition_that_comes_and_goes_during_a_repair_is_repaired() {
     control.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
     let mut daemon = stage.streaming();
     eventually(limit(), "the first TRUNCATE", || when(control.held() > 0));
-    stage.pg.sql(BRIEF_PARTITION);
-    let end = stage.wal_end();
+    // While a send is held, only a commit moves `received`. The server may write more WAL after the
+    // commit, so the test waits for a position inside the transaction.
+    let mut session = stage.pg.session("postgres");
+    session.sql(&BRIEF_PARTITION.replace("; commit", ""));
+    let before_commit = stage.pg.value("select pg_current_wal_insert_lsn()");
+    let before_commit = before_commit.parse::<Lsn>().expect("an LSN");
+    session.sql("commit");
     eventually(limit(), "the capture to read the rows", || {
         let received = stage.source(&daemon)?["capture"]["received"].as_str()?.parse::<Lsn>();
-        when(received.expect("an LSN").0 >= end)
+        when(received.expect("an LSN") > before_commit)
     });
     control.clear_all();
     control.release_held();
