@@ -35,7 +35,8 @@ impl Uuid {
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [b, c, d] = [80, 64, 48].map(|shift| (self.0 >> shift) as u16);
-        let (a, e) = (self.0 >> 96, self.0 & 0xffff_ffff_ffff);
+        let a = self.0 >> 96;
+        let e = self.0 & 0xffff_ffff_ffff;
         write!(f, "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}")
     }
 }
@@ -318,7 +319,8 @@ impl OffsetMap {
 
     /// The destination was cut back to `end`, so its holes above that are gone too.
     pub(crate) fn forget_holes(&mut self, end: u64) {
-        let (mut before, mut skipped) = (i64::MAX, 0i64);
+        let mut before = i64::MAX;
+        let mut skipped = 0i64;
         self.0.retain_mut(|piece| {
             let step = piece.delta.saturating_sub(std::mem::replace(&mut before, piece.delta));
             let is_gone = step > 0 && target(piece) > end;
@@ -458,7 +460,9 @@ mod tests {
             |map: &OffsetMap| map.unshared().map(|it| (it.start, it.end)).collect::<Vec<_>>();
         assert_eq!([19, 20].map(|offset| map.downstream(offset)), [Some(29), Some(35)]);
         assert_eq!((map.shared_end(35), map.shared_end(36), map.count(10, 36)), (30, 36, 21));
-        let (mut gap, mut hole, mut lost) = (map.clone(), map.clone(), map.clone());
+        let mut gap = map.clone();
+        let mut hole = map.clone();
+        let mut lost = map.clone();
         gap.push(50, 35);
         assert_eq!((only(&gap), gap.downstream(50)), (vec![(30, 35)], Some(35)));
         gap.push(20, 35);

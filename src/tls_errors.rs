@@ -130,11 +130,13 @@ fn defect(error: &CertificateError) -> String {
             return wrong_name(&expected.to_str(), presented);
         }
         Defect::ExpiredContext { time, not_after } => {
-            let (end, now) = (date(*not_after), date(*time));
+            let end = date(*not_after);
+            let now = date(*time);
             return format!("expired at {end}, and the clock of this host says {now}");
         }
         Defect::NotValidYetContext { time, not_before } => {
-            let (start, now) = (date(*not_before), date(*time));
+            let start = date(*not_before);
+            let now = date(*time);
             return format!("is not valid before {start}, and the clock of this host says {now}");
         }
         Defect::UnknownIssuer => {

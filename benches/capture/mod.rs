@@ -175,7 +175,8 @@ impl Postgres {
         let mut backlog = VecDeque::from([frame(0, &relation())]);
         let mut lsn = FIRST_LSN;
         for nth in 0..transactions {
-            let (xid, time) = ((1_000 + nth).to_be_bytes(), [0; 8]);
+            let xid = (1_000 + nth).to_be_bytes();
+            let time = [0; 8];
             let commit = (lsn + u64::from(rows_each) * 0x100).to_be_bytes();
             backlog.push_back(frame(lsn, &[b"B", &commit[..], &time, &xid].concat()));
             for row in 0..rows_each {
@@ -245,7 +246,9 @@ fn relation() -> Vec<u8> {
 
 fn insert(id: u32) -> Vec<u8> {
     let (stream, topic) = DESTINATIONS[id as usize % DESTINATIONS.len()];
-    let (user, trace, amount) = (id % 100_003, u128::from(id) * 0x9e37_79b9_7f4a_7c15, id % 1_009);
+    let user = id % 100_003;
+    let trace = u128::from(id) * 0x9e37_79b9_7f4a_7c15;
+    let amount = id % 1_009;
     let payload = format!(
         "{{\"user\": {user}, \"trace\": \"{trace:032x}\", \"amount\": {amount}.5, \
          \"source\": \"web\", \"campaign\": \"early autumn sale\", \"currency\": \"EUR\"}}"

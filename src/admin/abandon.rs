@@ -40,7 +40,8 @@ pub(super) fn read(key: &str, body: &[u8]) -> Result<Abandon, String> {
         text => Some(position("through", text)?),
     };
     if let Some(through) = through.filter(|through| *through < oldest) {
-        let (oldest, through) = (Lsn(oldest), Lsn(through));
+        let oldest = Lsn(oldest);
+        let through = Lsn(through);
         let text = format!("`through` is {through}, before `oldest`, {oldest}");
         return Err(unchanged(text));
     }

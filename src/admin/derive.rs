@@ -104,10 +104,12 @@ impl Aggregator {
         sources.take_ledgers(&mut statuses);
         let mut shards: BTreeMap<u16, ShardView> =
             (0..self.info.shards).map(|number| (number, self.silent_shard(number))).collect();
-        let (mut all_offsets, mut all_readiness) = (Vec::new(), Vec::new());
+        let mut all_offsets = Vec::new();
+        let mut all_readiness = Vec::new();
         let mut all_lag_times = LagTimes::default();
         let mut all_lags = HashMap::new();
-        let (mut all_unstarted, mut all_losses) = (Vec::new(), Vec::new());
+        let mut all_unstarted = Vec::new();
+        let mut all_losses = Vec::new();
         for status in statuses {
             let ShardStatus { shard: mut snapshot, offsets, routed, lag_times, lags, .. } = status;
             for (key, bottleneck) in status.bottlenecks {
@@ -153,7 +155,8 @@ impl Aggregator {
             derive_lags(source, &all_lag_times, &all_lags);
             source.failover_loss = failover_loss(source, &all_losses);
         }
-        let (info, group) = (self.info.clone(), self.group.clone());
+        let info = self.info.clone();
+        let group = self.group.clone();
         Overview { info, shards: shards.into_values().collect(), sources, clusters, group }
     }
 
@@ -183,7 +186,8 @@ impl Aggregator {
     }
 
     pub(super) fn set_group(&mut self, group: Arc<GroupStatus>) {
-        (self.shares, self.group) = (Share::all(&group), Some(group));
+        self.shares = Share::all(&group);
+        self.group = Some(group);
     }
 
     /// Forgets the sources that `info` lacks.
@@ -509,7 +513,9 @@ mod tests {
     fn a_lag_is_known_once_upstream_was_reached() {
         let unheard = |partition| {
             let mut feed = running("orders", partition, 0);
-            (feed.knows_end, feed.upstream_end, feed.lag_messages) = (false, 0, 0);
+            feed.knows_end = false;
+            feed.upstream_end = 0;
+            feed.lag_messages = 0;
             feed
         };
         let mut aggregator = TestAggregator::new(info(1, &["orders"]));

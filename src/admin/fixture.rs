@@ -151,8 +151,12 @@ pub(crate) fn capture(source: &str, condition: Condition) -> CaptureSnapshot {
         epoch: 2,
     };
     let counters = &mut snapshot.counters;
-    (counters.messages, counters.bytes, counters.errors) = (500, 50_000, 3);
-    (counters.transactions, counters.gaps, counters.resets) = (40, 1, 2);
+    counters.messages = 500;
+    counters.bytes = 50_000;
+    counters.errors = 3;
+    counters.transactions = 40;
+    counters.gaps = 1;
+    counters.resets = 2;
     let outlet = &mut snapshot.outlet;
     outlet.rejected.rejected[Rejection::Denylist.index()] = 2;
     outlet.rejected.unmatched_drop = 6;
@@ -176,7 +180,10 @@ fn failing_destination() -> DestinationSnapshot {
         not_durable: None,
     };
     let counters = &mut shown.counters;
-    (counters.messages, counters.bytes, counters.sends, counters.errors) = (300, 3_000, 30, 5);
+    counters.messages = 300;
+    counters.bytes = 3_000;
+    counters.sends = 30;
+    counters.errors = 5;
     shown
 }
 
@@ -195,7 +202,10 @@ fn destination() -> DestinationSnapshot {
         not_durable: Some("messages stay in memory".to_owned()),
     };
     let counters = &mut shown.counters;
-    (counters.messages, counters.bytes, counters.sends, counters.lost_tails) = (200, 2_000, 20, 1);
+    counters.messages = 200;
+    counters.bytes = 2_000;
+    counters.sends = 20;
+    counters.lost_tails = 1;
     shown
 }
 

@@ -66,8 +66,10 @@ impl Collector for GatewayView {
         type Direction = fn(&ShardCounters) -> &ByteCounters;
         const DIRECTIONS: [(&str, Direction); 2] =
             [("requests", |shard| &shard.requests), ("replies", |shard| &shard.replies)];
-        let (mut out, counters) = (MetricWriter { encoder }, &*self.counters);
-        let (open, logged_in) = (counters.sum(|of| &of.connections), counters.logged_in.value());
+        let mut out = MetricWriter { encoder };
+        let counters = &*self.counters;
+        let open = counters.sum(|of| &of.connections);
+        let logged_in = counters.logged_in.value();
         let states = [("logged_in", logged_in), ("opening", open.saturating_sub(logged_in))];
         let rows = states.into_iter().map(|(state, count)| ([("state", state)], count));
         out.gauge("tidegate_gateway_connections", "Open connections from daemons", rows)?;

@@ -130,7 +130,8 @@ mod tests {
     impl Rig {
         fn new() -> Rig {
             let mut daemon = DaemonFacts::from(&info(1, &["orders"]));
-            (daemon.sources[0].is_shared, daemon.sources[0].topics) = (true, 2);
+            daemon.sources[0].is_shared = true;
+            daemon.sources[0].topics = 2;
             Rig(Aggregator::new(daemon), 0)
         }
 
@@ -138,7 +139,8 @@ mod tests {
         /// member also owns `audit`.
         fn own(&mut self, [own, other, nobody]: [&[u32]; 3]) {
             let units = |topic: &str, partitions: &[u32]| {
-                let (source, topic) = ("orders".to_owned(), Some(format!("orders/{topic}")));
+                let source = "orders".to_owned();
+                let topic = Some(format!("orders/{topic}"));
                 let units = Owned { source, topic, partitions: partitions.to_vec() };
                 Vec::from_iter((!partitions.is_empty()).then_some(units))
             };

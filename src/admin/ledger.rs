@@ -79,8 +79,12 @@ impl Totals {
 
     /// `gap_messages` stays 0: the number of changes in a gap of a slot is unknown.
     pub(super) fn of_routed(feed: &RoutedSnapshot) -> Totals {
-        let (c, gaps) = (feed.counters, feed.status.gap_count().unwrap_or(0));
-        let (messages, bytes, errors, resets) = (c.messages, c.bytes, c.errors, c.resets);
+        let c = feed.counters;
+        let gaps = feed.status.gap_count().unwrap_or(0);
+        let messages = c.messages;
+        let bytes = c.bytes;
+        let errors = c.errors;
+        let resets = c.resets;
         Totals { messages, bytes, errors, resets, gaps, ..Totals::default() }
     }
 
@@ -152,7 +156,8 @@ impl Waiting {
         let rows = slot.map_or(0, |slot| slot.position_rows);
         let seen = waits.then(|| (feed.status.position.clone(), rows));
         if seen != self.seen {
-            (self.seen, self.since) = (seen, now);
+            self.seen = seen;
+            self.since = now;
         }
         waits.then_some(self.since)
     }
@@ -309,7 +314,8 @@ mod tests {
 
     #[test]
     fn totals_never_fall_and_count_nothing_twice() {
-        let (mut total, mut high) = (Totals::default(), Totals::default());
+        let mut total = Totals::default();
+        let mut high = Totals::default();
         let seen = |messages| Totals { messages, ..Totals::default() };
         for (value, expected) in [(10, 10), (4, 10), (10, 10), (12, 12)] {
             total.grow(&mut high, seen(value));
@@ -342,7 +348,8 @@ mod tests {
         ] {
             let mut capture = capture("shop", condition(Status::Running, "", second));
             capture.oldest_pending = oldest;
-            (capture.position, capture.position_rows) = (position, rows);
+            capture.position = position;
+            capture.position_rows = rows;
             // Progress of other destinations does not reset the age.
             capture.counters.messages = second;
             let noted = waiting.note(at(second), &capture.into());

@@ -32,14 +32,16 @@ fn full_scrape() -> String {
     let mut view = Aggregator::new(daemon).derive(at(6), vec![status], Vec::new());
     view.group = Some(Arc::default());
 
-    let (mirror, time) = (&mut view.sources[0], Some(Duration::ZERO));
+    let mirror = &mut view.sources[0];
+    let time = Some(Duration::ZERO);
     mirror.lag = LagFigures { age: time, bytes: Some(0), catch_up: time, headroom: time };
     mirror.feed_lags = vec![mirror.lag];
     mirror.failover_loss = Some(Default::default());
     mirror.ledger = Some(Default::default());
     mirror.info.topic_lag_metrics = Some(1);
     mirror.offsets = Some(OffsetFigures { completed_at: Some(0), ..Default::default() });
-    (mirror.readiness, mirror.share) = (Some(Default::default()), Some(Default::default()));
+    mirror.readiness = Some(Default::default());
+    mirror.share = Some(Default::default());
 
     let status = &mut view.sources[1].routed.as_mut().unwrap().snapshot.status;
     status.files =
@@ -61,7 +63,8 @@ fn full_scrape() -> String {
 
 #[test]
 fn the_manual_has_every_metric() {
-    let (scrape, page) = (full_scrape(), manual::read("metrics.md"));
+    let scrape = full_scrape();
+    let page = manual::read("metrics.md");
     let prefixes = Vec::from_iter(page.lines().flat_map(|line| manual::marker(line, "metrics")));
     let family = Regex::new(r"^(\w+) (.+)\n# TYPE \w+ (\w+)\n(.+)").unwrap();
     let label = Regex::new(r#"(\w+)=""#).unwrap();

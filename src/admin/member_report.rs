@@ -44,14 +44,15 @@ const FEED_FIELDS: [&str; 11] = [
 
 /// The report, and whether every shard turns. `None` until the view shows the group.
 pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, bool)> {
-    let (group, is_live) =
-        (view.group.as_ref()?, view.shards.iter().all(|it| it.is_live(now.mono)));
+    let group = view.group.as_ref()?;
+    let is_live = view.shards.iter().all(|it| it.is_live(now.mono));
     let mirrors = view.sources.iter().filter(|source| !source.feeds.is_empty()).count();
     let most_feeds = MIN_FEEDS.max(GROUP_FEEDS / (group.members.len() * mirrors).max(1));
     let parts = view.sources.iter().map(|source| {
         let mut part = part(group, source, now, most_feeds);
         if part.units_digest.is_none() {
-            (part.status, part.lag_as_of) = (condition_with(&part.status, &[]), None);
+            part.status = condition_with(&part.status, &[]);
+            part.lag_as_of = None;
             part.failover_loss = None;
         }
         if !is_live {
@@ -90,7 +91,8 @@ fn feed_excerpt(feed: &Value) -> Value {
 
 fn part(group: &GroupStatus, source: &SourceOverview, now: Now, most_feeds: usize) -> MemberPart {
     let urgency = |at: &usize| {
-        let (feed, status) = (&source.feeds[*at], source.feeds[*at].snapshot.condition.status);
+        let feed = &source.feeds[*at];
+        let status = source.feeds[*at].snapshot.condition.status;
         (
             status == Status::Error,
             status != Status::Running,

@@ -73,10 +73,12 @@ impl DaemonFacts {
         let sources = sources.collect();
         let plans = config.routed.iter().map(|source| &source.delivery);
         let routes = plans.filter_map(|it| Some((it.key.clone(), it.route()?.clone()))).collect();
-        let (version, pid) = (env!("CARGO_PKG_VERSION"), std::process::id());
+        let version = env!("CARGO_PKG_VERSION");
+        let pid = std::process::id();
         let webhooks = config.routed.iter().filter_map(RoutedPlan::http);
         let requests = webhooks.map(|plan| (plan.key.clone(), Arc::default())).collect();
-        let (started_at, runtime) = (wall_clock().0, RuntimeApi::new(config).map(Arc::new));
+        let started_at = wall_clock().0;
+        let runtime = RuntimeApi::new(config).map(Arc::new);
         let reloads = Arc::default();
         let packed = config.access.iter().filter(|(_, access)| !access.gateways.is_empty());
         let gateway_clusters = packed.map(|(key, _)| key.to_string()).collect();
@@ -96,7 +98,8 @@ impl DaemonFacts {
 
     /// The same process with another configuration. Webhook sources keep their counters.
     pub fn reloaded(&self, config: &Config) -> DaemonFacts {
-        let (started_at, reloads) = (self.started_at, self.reloads.clone());
+        let started_at = self.started_at;
+        let reloads = self.reloads.clone();
         let mut next = DaemonFacts { started_at, reloads, ..DaemonFacts::new(config, self.shards) };
         for (source, counts) in &mut next.requests {
             *counts = self.requests.get(source).unwrap_or(counts).clone();
@@ -131,7 +134,9 @@ pub(crate) struct ConfiguredSource {
 impl ConfiguredSource {
     /// A mirror of which only the key is known.
     pub fn new(key: SourceKey) -> ConfiguredSource {
-        let (kind, capabilities, guarantee) = ("iggy", Capabilities::MIRROR, "at_least_once");
+        let kind = "iggy";
+        let capabilities = Capabilities::MIRROR;
+        let guarantee = "at_least_once";
         let (from, to, topics, is_shared, advisor, lag_interval) = Default::default();
         Self {
             key,
@@ -159,7 +164,9 @@ impl From<&MirrorPlan> for ConfiguredSource {
             Partitions::Preserve => "exactly_once",
             Partitions::Balanced => "at_least_once",
         };
-        let (from, to, topics) = (plan.from.key.clone(), plan.to.key.clone(), plan.topics.len());
+        let from = plan.from.key.clone();
+        let to = plan.to.key.clone();
+        let topics = plan.topics.len();
         Self { from, to, guarantee, topics, ..Self::new(plan.key.clone()) }
     }
 }
@@ -168,7 +175,8 @@ impl From<&RoutedPlan> for ConfiguredSource {
     fn from(plan: &RoutedPlan) -> ConfiguredSource {
         let from = plan.postgres().map(|it| it.redacted()).unwrap_or_default().into();
         let from = plan.mirror().map_or(from, |it| it.from.key.clone());
-        let (key, to) = (plan.delivery.key.clone(), plan.delivery.to.key.clone());
+        let key = plan.delivery.key.clone();
+        let to = plan.delivery.to.key.clone();
         let guarantee = plan.delivery.exactly_once.map_or("at_least_once", |_| "exactly_once");
         let capabilities = plan.source.capabilities();
         Self { kind: plan.kind, capabilities, from, to, guarantee, ..Self::new(key) }

@@ -331,7 +331,8 @@ pub(super) fn source_report_with(
     for feed in &source.feeds {
         *feeds_by_status.entry(feed.snapshot.condition.status.as_str()).or_default() += 1;
     }
-    let (advisor, feeds) = (&source.info.advisor, feeds.map(|at| (at, &source.feeds[at])));
+    let advisor = &source.info.advisor;
+    let feeds = feeds.map(|at| (at, &source.feeds[at]));
     let lag_at = |at: usize| source.feed_lags.get(at).copied().unwrap_or_default().into();
     let losses = UnacknowledgedLossReport::all(source);
     let mut capabilities = source.info.capabilities;

@@ -320,7 +320,8 @@ async fn serve_tls(
     service: RouterService,
     asked: Arc<AtomicBool>,
 ) {
-    let (deadline, mut first) = (tokio::time::Instant::now() + HEADER_TIMEOUT, [0]);
+    let deadline = tokio::time::Instant::now() + HEADER_TIMEOUT;
+    let mut first = [0];
     let Ok(Ok(1)) = tokio::time::timeout_at(deadline, socket.peek(&mut first)).await else {
         return;
     };

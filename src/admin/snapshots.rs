@@ -80,7 +80,8 @@ impl SnapshotTotals {
         // Nothing tells when a blocked table will be read.
         let left = rows_estimate.filter(|_| blocked == 0).map(|all| all - rows_done);
         let eta = left.zip(rate.filter(|it| *it > 0.0)).map(|(left, rate)| left as f64 / rate);
-        let (rows_per_second, eta_seconds) = (rate.map(tenths), eta.map(tenths));
+        let rows_per_second = rate.map(tenths);
+        let eta_seconds = eta.map(tenths);
         let progress = RowProgressReport { rows_done, rows_estimate, rows_per_second, eta_seconds };
         SnapshotTotals { reading, blocked, queued, done, progress }
     }
@@ -223,7 +224,8 @@ mod tests {
     }
 
     fn blocked() -> SnapshotStage {
-        let (reason, advice) = (crate::status::reason::SNAPSHOT_BLOCKED, Some("add one".into()));
+        let reason = crate::status::reason::SNAPSHOT_BLOCKED;
+        let advice = Some("add one".into());
         SnapshotStage::Blocked(Problem { reason, detail: "no key".to_owned(), advice })
     }
 

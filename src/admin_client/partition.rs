@@ -238,7 +238,8 @@ impl<'a> PartitionClient<'a> {
         let link = self.client.link_by_id(&LinkId { lane: admitted.lane(), ..self.first_lane() });
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let reply = link.call_within(&Call::Plain(poll), limit).await?.into_reply();
-        let (reply_bytes, tcp_round_trip) = (reply.polled_bytes(), link.latest_round_trip());
+        let reply_bytes = reply.polled_bytes();
+        let tcp_round_trip = link.latest_round_trip();
         admitted.handle_reply(Delivery { reply_bytes, tcp_round_trip });
         Ok(reply)
     }

@@ -101,9 +101,11 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b", "r"].map(|side| slot(side, run))).collect();
     show(args.workload.describe(rows));
-    let (load, spare_slots) = ((args.workload, args.sink), 2 * ROUNDS as usize);
+    let load = (args.workload, args.sink);
+    let spare_slots = 2 * ROUNDS as usize;
     let mut testbed = CaptureTestbed::start(bin, load, rows, &slots, spare_slots, waiter)?;
-    let (mut machine, options) = (procfs::machine(), options(args, rows));
+    let mut machine = procfs::machine();
+    let options = options(args, rows);
     machine["postgres"] = testbed.session.value("SHOW server_version")?.into();
     show(format!("options: {}", listed(&options)));
     show(format!("machine: {}", listed(&machine)));
@@ -130,12 +132,14 @@ fn perform(args: &CaptureArgs) -> Result<String, BenchError> {
 /// `--exactly-once`: daemons with and without the key drain identical slots, in alternating order.
 pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchError> {
     let rows = args.rows.unwrap_or_else(|| args.workload.usual_rows());
-    let (bin, waiter) = (postgres::find(args.pg_bin.as_deref())?, waiter_for(rows)?);
+    let bin = postgres::find(args.pg_bin.as_deref())?;
+    let waiter = waiter_for(rows)?;
     let slots: Vec<String> =
         (0..args.runs).flat_map(|run| ["a", "b"].map(|side| slot(side, run))).collect();
     progress(args.json, args.workload.describe(rows));
     let testbed = CaptureTestbed::start(bin, (args.workload, args.sink), rows, &slots, 0, waiter)?;
-    let (mut with, mut without) = (SideMeasurements::default(), SideMeasurements::default());
+    let mut with = SideMeasurements::default();
+    let mut without = SideMeasurements::default();
     for run in 0..args.runs {
         for has_key in [run.is_multiple_of(2), !run.is_multiple_of(2)] {
             let slot = slot(if has_key { "a" } else { "b" }, run);
@@ -146,9 +150,12 @@ pub(super) fn compare_exactly_once(args: &CaptureArgs) -> Result<String, BenchEr
         }
     }
     let ratio = with.rows_per_second(rows).ratio(without.rows_per_second(rows));
-    let (mut json, mut lines) = (json!({ "ratio": ratio, "options": options(args, rows) }), vec![]);
+    let mut json = json!({ "ratio": ratio, "options": options(args, rows) });
+    let mut lines = vec![];
     for (name, side) in [("exactly_once", with), ("at_least_once", without)] {
-        let (rate, cpu, peak) = (side.rows_per_second(rows), side.cpu(rows), side.memory());
+        let rate = side.rows_per_second(rows);
+        let cpu = side.cpu(rows);
+        let peak = side.memory();
         lines.push(vec![name.to_owned(), rate.shown(0), cpu.shown(2), peak.shown(1)]);
         rate.add_to(&mut json[name], "rows_per_second");
         cpu.add_to(&mut json[name], "cpu_seconds_per_million");

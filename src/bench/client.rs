@@ -77,7 +77,8 @@ impl ServerLogin {
     }
 
     pub(super) fn credentials(&self) -> Credentials {
-        let (username, password) = (self.username.clone(), self.password.clone().into());
+        let username = self.username.clone();
+        let password = self.password.clone().into();
         Credentials::Password { username, password }
     }
 
@@ -121,7 +122,9 @@ pub fn send_request(
         user_headers: &[],
     };
     let record = build_record(&numbers.map(message).collect::<Vec<_>>());
-    let (stream, topic, to) = (stream.into(), topic.into(), SendTo::Partition(partition));
+    let stream = stream.into();
+    let topic = topic.into();
+    let to = SendTo::Partition(partition);
     Ok(Request::Send { stream, topic, to, record: record.map_err(io::Error::other)? })
 }
 
@@ -137,7 +140,8 @@ impl FromStr for ServerLogin {
         let address = crate::config::with_default_port(address);
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         port.ok_or("expected host:port, or user:password@host:port")?;
-        let (username, password) = (username.to_owned(), password.to_owned());
+        let username = username.to_owned();
+        let password = password.to_owned();
         Ok(ServerLogin { address, username, password, tls })
     }
 }

@@ -85,7 +85,8 @@ pub fn psql(testbed: &CaptureTestbed) -> Result<Drained, BenchError> {
 
 /// A client program of Postgres, with the address of the server.
 fn client(testbed: &CaptureTestbed, program: &str) -> Command {
-    let (address, mut command) = (testbed.cluster.address(), testbed.cluster.program(program));
+    let address = testbed.cluster.address();
+    let mut command = testbed.cluster.program(program);
     command.args(["-h", &address.ip().to_string(), "-p", &address.port().to_string()]);
     command.args(["-U", USER, "-d", DATABASE]);
     command
@@ -100,7 +101,9 @@ fn peer(
     let started = now();
     let run = || {
         let mut process = Process::spawn(command).map_err(BenchError::machine(name))?;
-        let (mut ended, mut peak_memory, mut polls) = (None, 0, 0_u64);
+        let mut ended = None;
+        let mut peak_memory = 0;
+        let mut polls = 0_u64;
         testbed.waiter.until(&format!("{name} to reach the end"), || {
             if polls.is_multiple_of(32) {
                 peak_memory = procfs::peak_memory(process.id()).max(peak_memory);

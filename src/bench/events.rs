@@ -57,7 +57,8 @@ impl EventGenerator {
             *session = ShopSession::begin(&mut self.rng);
         }
         let ShopSession { id, user, country, device } = *session;
-        let (time, action) = (self.now, self.next_action());
+        let time = self.now;
+        let action = self.next_action();
         format!(
             "{{\"time\":\"{time}\",\"session\":\"{id:08x}\",\"user\":{user},\
              \"country\":\"{country}\",\"device\":\"{device}\",{action}}}"

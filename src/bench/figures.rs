@@ -189,7 +189,8 @@ impl From<usize> for RunCount {
 impl RunCount {
     /// A warning if there are too few runs to quote a figure.
     pub fn warning(self) -> Option<String> {
-        let (count, enough) = (self.count, if self.has_link { LINK_RUNS } else { RUNS_WORTH });
+        let count = self.count;
+        let enough = if self.has_link { LINK_RUNS } else { RUNS_WORTH };
         (count < enough as usize)
             .then(|| format!("{count} runs: a figure to quote needs {enough} or more"))
     }
@@ -247,7 +248,8 @@ mod tests {
     use super::*;
 
     fn run(millis: u64, cpu: u64) -> Drained {
-        let (elapsed, cpu) = (Duration::from_millis(millis), Duration::from_millis(cpu));
+        let elapsed = Duration::from_millis(millis);
+        let cpu = Duration::from_millis(cpu);
         Drained { elapsed, cpu, server_cpu: cpu * 4, peak_memory: 8 << 20, sends: 100 }
     }
 

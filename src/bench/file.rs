@@ -127,7 +127,8 @@ fn measure(path: &Path, lines: u64, waiter: &ConditionWaiter) -> Result<FileRoun
     let mut daemon = daemon.map_err(BenchError::machine(WHO))?;
     let is_done = || Ok(broker.control().acked().messages >= lines);
     waiter.while_running(&format!("{lines} acked lines"), WHO, &mut daemon, is_done)?;
-    let (elapsed, peak) = (started.elapsed(), procfs::peak_memory(daemon.id()));
+    let elapsed = started.elapsed();
+    let peak = procfs::peak_memory(daemon.id());
     let daemon_cpu = daemon.stop(WHO, "an orderly stop")?.cpu;
     BenchError::check_count(ACKED, broker.control().acked().messages, lines)?;
     let per_million = |cpu: Duration| cpu.as_secs_f64() * 1e6 / lines as f64;
@@ -145,14 +146,18 @@ fn in_one_thread(plan: &RoutedPlan, lines: u64) -> Result<Duration, BenchError> 
     let refused = BenchError::Refused;
     let SourcePlan::File(files) = &plan.source else { return Err(refused("no file".into())) };
     let mut source = Files::new(files.clone(), None).map_err(|error| refused(error.to_string()))?;
-    let (mut reader, mut broker) = (FileReader::new(files.clone()), AckingDestination::default());
+    let mut reader = FileReader::new(files.clone());
+    let mut broker = AckingDestination::default();
     let mut producer = Producer::with_plan(plan.delivery.clone());
     producer.start(Millis(0));
-    let (mut rng, mut actions) = (fastrand::Rng::with_seed(1), Vec::new());
-    let (before, mut is_first) = (procfs::thread_cpu(), true);
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut actions = Vec::new();
+    let before = procfs::thread_cpu();
+    let mut is_first = true;
     loop {
         let batch = BatchWriter::new(&mut producer, usize::MAX, false);
-        let (now, actions) = (Now::default(), &mut actions);
+        let now = Now::default();
+        let actions = &mut actions;
         let mut cx = SourceCtx { now, rng: &mut rng, batch, is_idle: false, actions };
         let step = match std::mem::take(&mut is_first) {
             true => source.start(&mut cx).map(|()| true),

@@ -41,7 +41,8 @@ pub(super) fn advised_millis(
 }
 
 fn count(text: &str, unit: Duration) -> Result<u64, &'static str> {
-    let (nanos, unit) = (value::duration(text)?.as_nanos(), unit.as_nanos());
+    let nanos = value::duration(text)?.as_nanos();
+    let unit = unit.as_nanos();
     let count = u64::try_from(nanos / unit).ok().filter(|_| nanos.is_multiple_of(unit));
     count.ok_or("a duration that is a whole number of them")
 }

@@ -68,7 +68,9 @@ pub fn run(args: &LatencyArgs) -> Exit {
 /// Runs the benchmark on these brokers and returns its report.
 pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, BenchError> {
     let shape = Shape { size: args.size, record: 1, partitions: args.partitions };
-    let (rate, seconds, partitions) = (args.rate, args.seconds, args.partitions);
+    let rate = args.rate;
+    let seconds = args.seconds;
+    let partitions = args.partitions;
     let pace = Pace { rate, seconds, size: args.size, partitions };
     if pace.messages() > 1 << 20 {
         let why = format!("{} messages; at most 1048576 of a run are kept", pace.messages());
@@ -77,7 +79,8 @@ pub(crate) fn perform(args: &LatencyArgs, brokers: Brokers) -> Result<String, Be
     let setting = Setting { shape, shards: args.shards, ..Setting::usual() };
     let overrides = Overrides::shards(&setting);
     let waiter = ConditionWaiter::for_bench(Duration::from_secs(WAIT + args.seconds))?;
-    let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
+    let mut direct = Vec::new();
+    let mut mirrored = Vec::new();
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
         let upstream = Upstream::open_on(brokers, setting.shape.clone())?;
@@ -108,7 +111,8 @@ fn json(
         side["max_us"] = latencies.iter().map(Latencies::max).max().into();
         side
     };
-    let (direct, mirrored) = (side(direct), side(mirrored));
+    let direct = side(direct);
+    let mirrored = side(mirrored);
     let added = PERCENTILES.map(|(name, _)| {
         let of = |side: &Value| side[name].as_f64().unwrap_or(0.0);
         (name.to_owned(), Value::from(rounded(of(&mirrored) - of(&direct))))
@@ -125,7 +129,8 @@ fn json(
 
 fn text(direct: &[Latencies], mirrored: &[Latencies]) -> String {
     let lines = PERCENTILES.map(|(name, percent)| {
-        let (direct, mirrored) = (spread(direct, percent), spread(mirrored, percent));
+        let direct = spread(direct, percent);
+        let mirrored = spread(mirrored, percent);
         let added = mirrored.median - direct.median;
         vec![name.to_owned(), direct.shown(0), mirrored.shown(0), format!("{added:.0}")]
     });

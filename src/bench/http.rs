@@ -143,7 +143,8 @@ impl WebhookCase {
         let rate = post(testbed.listen, &requests, self.connections, self.requests, waiter)?;
         let peak_mib = procfs::peak_memory(daemon.id()) as f64 / MIB;
         let cpu = daemon.stop(WHO, "an orderly stop")?.cpu.saturating_sub(cpu_before);
-        let (acked, sent) = (testbed.broker().acked().messages, self.requests + requests.len());
+        let acked = testbed.broker().acked().messages;
+        let sent = self.requests + requests.len();
         BenchError::check_count("messages that the broker acked", acked, sent as u64)?;
         let cpu_seconds_per_million = cpu.as_secs_f64() * 1e6 / self.requests as f64;
         Ok(WebhookRun { rate, baseline_rate, cpu_seconds_per_million, peak_mib })

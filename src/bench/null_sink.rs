@@ -176,7 +176,8 @@ fn may_lose(plan: &Config) -> Result<(), String> {
         return Err("there is no capture to measure".to_owned());
     }
     if let Some(capture) = plan.captures().find(|capture| !capture.slot.starts_with(SLOTS)) {
-        let (key, slot) = (&capture.key, &capture.slot);
+        let key = &capture.key;
+        let slot = &capture.slot;
         return Err(format!(
             "slot {slot:?} of source {key:?} is not named {SLOTS}…, its changes may be wanted"
         ));

@@ -129,7 +129,8 @@ impl Pace {
         let every = 1_000_000 / u64::from((self.rate / self.partitions).max(1));
         let shift = every * u64::from(partition) / u64::from(self.partitions);
         let due = |number: u64| shift + number * every;
-        let (count, mut sent) = (u64::from(self.share()), 0);
+        let count = u64::from(self.share());
+        let mut sent = 0;
         while sent < count {
             let elapsed = Instant::now().saturating_duration_since(begin).as_micros();
             let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);

@@ -145,7 +145,8 @@ impl PackSeries {
         let mut decompressor = zstd::bulk::Decompressor::new()?;
         let mut frame = Vec::with_capacity(zstd::zstd_safe::compress_bound(chunk_len));
         let mut original = Vec::with_capacity(chunk_len);
-        let (mut packing, mut unpacking) = (Duration::ZERO, Duration::ZERO);
+        let mut packing = Duration::ZERO;
+        let mut unpacking = Duration::ZERO;
         self.packed_bytes = 0;
         for chunk in text.chunks(chunk_len) {
             let compress = || compressor.compress_to_buffer(chunk, &mut frame);
@@ -161,8 +162,10 @@ impl PackSeries {
     fn run_codec(&mut self, stream: &[u8], effort: Effort) -> Result<(), BenchError> {
         let mut packer = Packer::new(Direction::Replies, Format::V2);
         let mut unpacker = Unpacker::new();
-        let (mut blocks, mut original) = (Vec::new(), Vec::new());
-        let (mut packing, mut unpacking) = (Duration::ZERO, Duration::ZERO);
+        let mut blocks = Vec::new();
+        let mut original = Vec::new();
+        let mut packing = Duration::ZERO;
+        let mut unpacking = Duration::ZERO;
         let mut equal_len = 0;
         self.packed_bytes = 0;
         for piece in stream.chunks(MAX_BLOCK_LEN) {

@@ -95,7 +95,8 @@ pub(super) fn perform(args: &PlacementArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
     let delays =
         |rate| [0, args.round_trip].map(|round_trip_ms| PlacementCase { rate, round_trip_ms });
-    let (mut cases, mut lines) = (Vec::new(), Vec::new());
+    let mut cases = Vec::new();
+    let mut lines = Vec::new();
     for case in [Some(args.rate), None].into_iter().flat_map(delays) {
         let mut runs = [Vec::new(), Vec::new()];
         for turn in 0..args.runs as usize {
@@ -175,21 +176,26 @@ impl MirrorTestbed {
         waiter: &ConditionWaiter,
     ) -> Result<PlacementRun, BenchError> {
         self.produce(window / 4, waiter)?;
-        let (begun, acked, before) = (Instant::now(), self.acked(), self.shard_times());
+        let begun = Instant::now();
+        let acked = self.acked();
+        let before = self.shard_times();
         self.produce(window, waiter)?;
-        let (seconds, after) = (begun.elapsed().as_secs_f64(), self.shard_times());
+        let seconds = begun.elapsed().as_secs_f64();
+        let after = self.shard_times();
         let megabytes_per_second = (self.acked() - acked) as f64 * SIZE as f64 / 1e6 / seconds;
         self.daemon.stop(WHO, "an orderly stop")?;
         let times = after.into_iter().zip(before).map(|(after, before)| after.since(before));
         let busier = times.max_by_key(|time| time.running).unwrap_or_default();
         let percent = |time: Duration| 100.0 * time.as_secs_f64() / seconds;
-        let (running, waiting) = (percent(busier.running), percent(busier.waiting));
+        let running = percent(busier.running);
+        let waiting = percent(busier.waiting);
         Ok(PlacementRun { megabytes_per_second, running, waiting })
     }
 
     /// Writes for `time`, and then until a hot record's worth of messages has been acked.
     fn produce(&mut self, time: Duration, waiter: &ConditionWaiter) -> Result<(), BenchError> {
-        let (begun, before) = (Instant::now(), self.acked());
+        let begun = Instant::now();
+        let before = self.acked();
         let MirrorTestbed { daemon, producer, down, .. } = self;
         waiter.while_running("the hot partitions", WHO, daemon, || {
             let acked = down.control().acked().messages;

@@ -46,7 +46,8 @@ pub(crate) struct PollArgs {
 
 /// Runs the benchmark and returns its report.
 pub(super) fn perform(args: &PollArgs) -> Result<String, BenchError> {
-    let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
+    let rows = args.rows;
+    let bin = postgres::find(args.pg_bin.as_deref())?;
     let slots: Vec<String> = (0..args.runs).map(|run| format!("{SLOTS}a{run}")).collect();
     let load = (Workload::Bulk, args.sink);
     let mut testbed = CaptureTestbed::start(bin, load, rows, &slots, 0, waiter_for(rows)?)?;
@@ -81,7 +82,8 @@ pub(super) fn perform(args: &PollArgs) -> Result<String, BenchError> {
 /// Adds the figures to the JSON `result`, and returns them as text.
 fn add_figures(sides: &[SideMeasurements; 3], rows: u64, result: &mut Value) -> String {
     let of = |figure: &dyn Fn(&SideMeasurements) -> Spread| sides.each_ref().map(figure);
-    let (rate, cpu) = (of(&|side| side.rows_per_second(rows)), of(&|side| side.cpu(rows)));
+    let rate = of(&|side| side.rows_per_second(rows));
+    let cpu = of(&|side| side.cpu(rows));
 
     let mut lines = Vec::new();
     for (name, label, digits, spreads) in [
@@ -95,7 +97,8 @@ fn add_figures(sides: &[SideMeasurements; 3], rows: u64, result: &mut Value) -> 
             [label.to_owned()].into_iter().chain(spreads.map(|it| it.shown(digits))).collect(),
         );
     }
-    let (rate, cpu) = (rounded(rate[0].ratio(rate[1])), rounded(cpu[0].ratio(cpu[2])));
+    let rate = rounded(rate[0].ratio(rate[1]));
+    let cpu = rounded(cpu[0].ratio(cpu[2]));
     result["ratio"] = json!({ "rows_per_second_to_psql": rate, "cpu_to_capture": cpu });
     let table = report::table(&[HEADING, "polling", "psql", "capture"], &lines);
     format!("{table}ratio: rows a second {rate} of psql, CPU {cpu} of the capture")

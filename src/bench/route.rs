@@ -136,7 +136,8 @@ pub(super) fn measure(destinations: u32, rows: u64) -> Result<RoutingRun, BenchE
     let mut source = RowWorkload::new(destinations);
     let mut broker = AckingDestination::default();
     broker.serve(&mut press);
-    let (started, cpu) = (Instant::now(), procfs::thread_cpu());
+    let started = Instant::now();
+    let cpu = procfs::thread_cpu();
     let mut left = rows;
     while left > 0 {
         let (chunk, taken) = source.transaction(left);
@@ -146,7 +147,8 @@ pub(super) fn measure(destinations: u32, rows: u64) -> Result<RoutingRun, BenchE
     }
     press.close(Millis(0));
     broker.serve(&mut press);
-    let (elapsed, cpu) = (started.elapsed(), procfs::thread_cpu().saturating_sub(cpu));
+    let elapsed = started.elapsed();
+    let cpu = procfs::thread_cpu().saturating_sub(cpu);
     let acked = press.acked();
     if acked != rows || !press.is_empty() {
         let what = "messages that were acked".to_owned();

@@ -97,7 +97,8 @@ impl RowWorkload {
             body.put_u64(800_000_000_000_000);
         });
         self.places = [begin + 1, commit + 2, commit + 10];
-        (self.bytes, self.rows) = (out, rows);
+        self.bytes = out;
+        self.rows = rows;
     }
 }
 

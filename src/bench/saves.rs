@@ -73,7 +73,8 @@ pub fn run(args: &CommitArgs) -> Exit {
 
 fn perform(args: &CommitArgs) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
-    let (mut alone, mut loaded) = (Vec::new(), Vec::new());
+    let mut alone = Vec::new();
+    let mut loaded = Vec::new();
     for _ in 0..args.runs {
         waiter.check_interrupt("the next run")?;
         alone.push(saves(args)?);
@@ -92,7 +93,9 @@ fn saves(args: &CommitArgs) -> Result<SaveRun, BenchError> {
         None => Scratch::create("bench-commit"),
     };
     let dir = dir.map_err(BenchError::machine("a directory in --dir, or else in TMPDIR"))?;
-    let (path, feeds, time) = (dir.state_dir(), args.feeds, Duration::from_secs(args.seconds));
+    let path = dir.state_dir();
+    let feeds = args.feeds;
+    let time = Duration::from_secs(args.seconds);
     let work = std::thread::spawn(move || save_for(&path, feeds, time));
     joined(work.join()).map_err(BenchError::machine("a save"))
 }
@@ -103,7 +106,9 @@ fn save_for(path: &Path, feeds: u32, time: Duration) -> io::Result<SaveRun> {
     let faults = FileFaults::from_env().map_err(io::Error::other)?;
     let dir = StateDir::new(path);
     let mut state = state(feeds);
-    let (mut latencies, begun, mut bytes) = (histogram(), Instant::now(), 0);
+    let mut latencies = histogram();
+    let begun = Instant::now();
+    let mut bytes = 0;
     runtime.block_on(async {
         while begun.elapsed() < time {
             let started = Instant::now();

@@ -41,7 +41,8 @@ pub(crate) struct SnapshotArgs {
 
 /// Runs the benchmark and returns its report.
 pub(super) fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
-    let (rows, bin) = (args.rows, postgres::find(args.pg_bin.as_deref())?);
+    let rows = args.rows;
+    let bin = postgres::find(args.pg_bin.as_deref())?;
     progress(args.json, format!("writing {rows} rows"));
     let load = (Workload::Bulk, Sink::Loopback);
     let mut testbed = CaptureTestbed::start(bin, load, rows, &[], 1, waiter_for(rows)?)?;
@@ -61,7 +62,8 @@ pub(super) fn perform(args: &SnapshotArgs) -> Result<String, BenchError> {
         }
         let elapsed =
             |side: &SideMeasurements| side.runs.last().map_or(Duration::ZERO, |run| run.elapsed);
-        let (ours, psql) = (elapsed(&figures.ours), elapsed(&figures.psql));
+        let ours = elapsed(&figures.ours);
+        let psql = elapsed(&figures.psql);
         progress(args.json, format!("run {}: {ours:.2?}, psql {psql:.2?}", run + 1));
     }
     let (result, text) = figures.report();

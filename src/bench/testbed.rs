@@ -97,7 +97,8 @@ impl CaptureTestbed {
         work: impl FnOnce() -> Result<T, BenchError>,
     ) -> Result<(T, Duration), BenchError> {
         let server = self.cluster.id();
-        let (others, before) = (procfs::children(server), procfs::reaped_cpu(server));
+        let others = procfs::children(server);
+        let before = procfs::reaped_cpu(server);
         let result = work()?;
         let what = "the server's sessions to end";
         self.waiter.until(what, || Ok(procfs::children(server) <= others))?;

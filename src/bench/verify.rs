@@ -98,7 +98,8 @@ pub(super) fn perform(args: &VerifyBenchArgs) -> Result<String, BenchError> {
 
 /// Writes the backlog, and returns the number of its messages.
 fn fill(up: &Control, args: &VerifyBenchArgs) -> Result<u64, BenchError> {
-    let (feeds, size) = (u64::from(args.topics * args.partitions), u64::from(args.size));
+    let feeds = u64::from(args.topics * args.partitions);
+    let size = u64::from(args.size);
     let each = args.messages.div_ceil(feeds);
     let record = each.min(RECORD_MESSAGES).min(RECORD_BYTES / size);
     let records = each.div_ceil(record);
@@ -153,18 +154,21 @@ fn measure(
     let mut daemon = daemon.map_err(BenchError::machine(MIRROR))?;
     let is_done = || Ok(down.control().acked().messages >= messages);
     waiter.while_running(&format!("{messages} acked messages"), MIRROR, &mut daemon, is_done)?;
-    let (elapsed, peak) = (started.elapsed(), procfs::peak_memory(daemon.id()));
+    let elapsed = started.elapsed();
+    let peak = procfs::peak_memory(daemon.id());
     let mirror = pass(elapsed, daemon.stop(MIRROR, "an orderly stop")?.cpu, peak);
 
     let mut command = Command::new(std::env::current_exe().map_err(BenchError::machine(VERIFY))?);
     command.args(["verify", "--json", "--config"]).arg(&file);
-    let (started, mut peak) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut peak = 0;
     let mut process = Process::spawn(command).map_err(BenchError::machine(VERIFY))?;
     waiter.until("the comparison", || {
         peak = procfs::peak_memory(process.id()).max(peak);
         Ok(process.try_wait().is_some())
     })?;
-    let (elapsed, ended) = (started.elapsed(), process.kill());
+    let elapsed = started.elapsed();
+    let ended = process.kill();
     if !ended.status.success() {
         return Err(process.failure(VERIFY, "the comparison"));
     }

@@ -77,7 +77,9 @@ impl WebhookTestbed {
 
     /// The bytes of a request with the token. Each line of `headers` ends with CRLF.
     pub fn request(&self, headers: &str, body: &str) -> Vec<u8> {
-        let (host, token, length) = (self.listen, &self.token, body.len());
+        let host = self.listen;
+        let token = &self.token;
+        let length = body.len();
         let text = format!(
             "POST /events HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n{headers}\
              Content-Length: {length}\r\n\r\n{body}"

@@ -131,7 +131,8 @@ fn follow(mut file: toml::Table, kind: &str, is_running: bool, advice: &str) -> 
     let pieces: Vec<&str> = advice.split('`').skip(1).collect();
     let mut is_changed = false;
     for pair in pieces.chunks(2).filter(|pair| pair[0].contains(' ')) {
-        let (step, after) = (pair[0], pair[1]);
+        let step = pair[0];
+        let after = pair[1];
         if step.starts_with("tidegate ") {
             check_command(kind, is_running, step)?;
             continue;
@@ -165,12 +166,15 @@ fn is_foreign(kinds: &[&str], kind: &str, word: &str) -> bool {
 fn every_advised_setting_and_command_suits_each_kind_that_gets_the_advice() {
     let kinds: Vec<&str> = describe::kinds().chain(["iggy_routed"]).collect();
     let specific: BTreeSet<String> = kinds.iter().flat_map(|kind| own_reasons(kind)).collect();
-    let (of_routed, words) = (named_in("shard/routed"), Regex::new(r"\w+_\w+|<[a-z]").unwrap());
+    let of_routed = named_in("shard/routed");
+    let words = Regex::new(r"\w+_\w+|<[a-z]").unwrap();
     let listed = |list: &str, name: &str| list.split_whitespace().any(|it| it == name);
-    let (mut seen, mut wrong) = (BTreeSet::new(), BTreeSet::<String>::new());
+    let mut seen = BTreeSet::new();
+    let mut wrong = BTreeSet::<String>::new();
     for file in configurations() {
         let Ok(config) = read(&file).map_err(|why| wrong.insert(why)) else { continue };
-        let (routed, key) = (config.routed.first(), config.sources().next().unwrap().0);
+        let routed = config.routed.first();
+        let key = config.sources().next().unwrap().0;
         let kind = routed.map_or("iggy", |it| it.kind);
         let own = own_reasons(kind);
         let names = AdviceNames::of(key).with("topic", "s/t").with("partition", 0);
@@ -215,7 +219,8 @@ fn no_advice_names_a_policy_that_could_later_repeat_or_skip_messages_of_another_
 fn a_test_carries_out_the_first_remedy_of_every_reason_of_a_mirror() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let tests = ["tests/e2e", "src/control/provision/tests.rs"].map(|it| text(&root.join(it)));
-    let (tests, claim) = (tests.concat(), Regex::new(r"first remedy of ([^.]+)\.").unwrap());
+    let tests = tests.concat();
+    let claim = Regex::new(r"first remedy of ([^.]+)\.").unwrap();
     let claims = claim.find_iter(&tests).flat_map(|it| it.as_str().split([' ', ',', '.', '\n']));
     let tested: BTreeSet<&str> = claims.collect();
     let (_, section) = SECTIONS.iter().find(|it| it.0 == "mirrors").unwrap();

@@ -107,7 +107,8 @@ pub(super) fn reports_errors_as_json(arguments: &[OsString]) -> bool {
 /// Runs the parsed command line.
 pub(super) fn run(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     let Program { log_level, command } = Program::from_arg_matches(matches)?;
-    let (level, matches) = (log_level.as_deref(), innermost(matches));
+    let level = log_level.as_deref();
+    let matches = innermost(matches);
     let json = matches!(matches.try_get_one("json"), Ok(Some(true)));
     let logging = match command {
         // The daemon logs as its configuration says, and a plug-in's host first detaches.

@@ -98,7 +98,8 @@ impl GatewayArgs {
         limits::refuse_core_dumps().map_err(text)?;
         limits::keep_free_memory();
         self.raise_open_files()?;
-        let (options, certificate) = (self.options()?, self.certificate()?);
+        let options = self.options()?;
+        let certificate = self.certificate()?;
         let runtimes = Runtimes::from_environment().map_err(text)?;
         let stop = stop_requests().map_err(|error| format!("signals: {error}"))?;
         let listener = match bind(self.listen) {
@@ -106,7 +107,8 @@ impl GatewayArgs {
             Err(error) => return Ok(cannot_listen("--listen", &error)),
         };
         let address = listener.local_addr().map_err(text)?;
-        let (count, pinned) = (options.cpus.len(), options.is_pinned);
+        let count = options.cpus.len();
+        let pinned = options.is_pinned;
         let shards = GatewayShards::start(options, &runtimes).map_err(text)?;
         let view = GatewayView { counters: shards.counters(), started: shards.started() };
         let admin = match self.admin.map(|address| view.clone().serve(address)).transpose() {
@@ -160,7 +162,8 @@ impl GatewayArgs {
             ));
         }
         cpus.truncate(usize::from(self.shards.unwrap_or(machine.cpus)));
-        let (ca_file, domain) = (self.node_ca_file.clone(), self.node_domain.clone());
+        let ca_file = self.node_ca_file.clone();
+        let domain = self.node_domain.clone();
         let plan = TlsPlan { ca_file, domain, insecure_skip_verify: false };
         let node_tls = self.node_tls.then(|| Tls::read(&plan));
         if let Some(error) = node_tls.as_ref().and_then(Tls::error) {

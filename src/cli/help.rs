@@ -124,7 +124,8 @@ pub(super) fn arrange(program: Command) -> Command {
 }
 
 fn grouped_commands(program: &Command) -> String {
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let mut text = String::new();
     for (title, names) in GROUPS {
         text += &format!("{header}{title}:{header:#}\n");

@@ -153,7 +153,9 @@ where
 impl<F> Limited<F> {
     fn write_held(&self, writer: &mut Writer<'_>, wall: UnixMicros, held: &Held) -> fmt::Result {
         let Label { level, target, message } = &held.label;
-        let (time, count, seconds) = (utc(wall.0), held.count, INTERVAL.as_secs());
+        let time = utc(wall.0);
+        let count = held.count;
+        let seconds = INTERVAL.as_secs();
         match self.format {
             LogFormat::Text => writeln!(
                 writer,
@@ -301,7 +303,8 @@ mod tests {
     fn logged(format: LogFormat, work: impl FnOnce(&AtomicU64)) -> Vec<String> {
         let captured = Captured::default();
         let clock = Arc::new(AtomicU64::new(0));
-        let (writer, time) = (captured.clone(), clock.clone());
+        let writer = captured.clone();
+        let time = clock.clone();
         let now = move || Now {
             mono: Millis(time.load(Ordering::Relaxed)),
             wall: UnixMicros(1_700_000_000_000_000),

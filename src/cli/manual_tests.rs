@@ -64,9 +64,11 @@ fn meaning(arg: &Arg) -> String {
 fn the_manual_has_every_command_and_option() {
     let mut program = command_line();
     program.build();
-    let (mut rows, mut options) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut rows = Vec::new();
+    let mut options = BTreeMap::<_, Vec<_>>::new();
     for (name, command) in commands(&program, "") {
-        let (cell, mut needed) = (format!("`{name}`"), Vec::new());
+        let cell = format!("`{name}`");
+        let mut needed = Vec::new();
         for arg in arguments(command) {
             let option = (format!("`{}`", synopsis(command, arg)), meaning(arg));
             needed.extend((arg.is_required_set() || arg.is_positional()).then(|| option.0.clone()));

@@ -73,7 +73,8 @@ fn describe(info: &panic::PanicHookInfo<'_>) -> String {
 }
 
 fn handle_panic(place: Option<&panic::Location<'_>>) {
-    let (thread, daemon) = (thread::current(), DAEMON.get());
+    let thread = thread::current();
+    let daemon = DAEMON.get();
     // Nothing could drain the shards, and unwinding would unlock `state_dir` while they write.
     if daemon.is_some_and(|it| it.control_thread == thread.id()) {
         exit();

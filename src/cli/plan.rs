@@ -107,7 +107,8 @@ impl PlanTotals {
         ];
         let mut parts = vec![format!("{} selected", self.topics)];
         parts.extend(counts.iter().filter(|it| it.0 > 0).map(|(n, what)| format!("{n} {what}")));
-        let (messages, bytes) = (HumanCount(self.messages), HumanBytes(self.bytes));
+        let messages = HumanCount(self.messages);
+        let bytes = HumanBytes(self.bytes);
         format!("{}; {messages} messages to copy, about {bytes}", parts.join(", "))
     }
 }
@@ -146,7 +147,8 @@ fn source_json(mirror: &MirrorDryRun, readiness: Option<&CutoverReadiness>) -> V
             "bytes": it.bytes,
         })
     };
-    let (plan, totals) = (&mirror.selected.plan, PlanTotals::of(std::slice::from_ref(mirror)));
+    let plan = &mirror.selected.plan;
+    let totals = PlanTotals::of(std::slice::from_ref(mirror));
     let mut object = json!({"key": &*plan.key, "from": &*plan.from.key, "to": &*plan.to.key});
     object["topics"] = mirror.topics.iter().map(topic).collect();
     for (kind, list) in left_out(mirror) {

@@ -107,7 +107,8 @@ fn perform(
     let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
     let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
     let cache = StatusCache::of(info);
-    let ((orders, commands), (requester, requested)) = (command_channel()?, command_channel()?);
+    let (orders, commands) = command_channel()?;
+    let (requester, requested) = command_channel()?;
     let admin = admin_of(plan, &cache, orders, requester).map_err(usage)?;
     log_start(plan, &sizing, open_files);
     let progress = null_sink.clone();
@@ -210,8 +211,8 @@ fn open_state(plan: &mut Config) -> Result<(StateFiles, StateDir, BTreeSet<Sourc
         statedir::create(&plan.daemon.state_dir).map_err(text)?;
     }
     let state_dir = StateDir::open(&plan.daemon.state_dir).map_err(text)?;
-    let (sources, mut failed) =
-        (plan.sources().map(|it| it.0.clone()).collect(), StartFailures::new());
+    let sources = plan.sources().map(|it| it.0.clone()).collect();
+    let mut failed = StartFailures::new();
     let locked = follow_commands(plan, &sources, &mut failed);
     failed.into_values().next().map_or(Ok(()), Err)?;
     Ok((state_dir.read().map_err(text)?, state_dir, locked))

@@ -299,18 +299,23 @@ fn feed_details(feed: &FeedReport) -> String {
     let name = format!("{} partition {}", topic_text(feed), feed.partition);
     let mut text = String::new();
     for piece in feed.deltas.iter().filter(|_| feed.deltas.len() > 1) {
-        let (from, delta) = (piece.from_upstream, piece.delta);
+        let from = piece.from_upstream;
+        let delta = piece.delta;
         text.push_str(&format!("  {name}: delta {delta} from offset {from} on\n"));
     }
     for gap in &feed.gaps {
-        let (first, last, found) = (gap.first, gap.last, utc(gap.found_at_us));
+        let first = gap.first;
+        let last = gap.last;
+        let found = utc(gap.found_at_us);
         text.push_str(&format!(
             "  {name}: gap of {} messages, offsets {first} to {last}, found {found}\n",
             gap.messages
         ));
     }
     for it in &feed.repeats {
-        let (first, last, found) = (it.first, it.last, utc(it.found_at_us));
+        let first = it.first;
+        let last = it.last;
+        let found = utc(it.found_at_us);
         text.push_str(&format!(
             "  {name}: copied again: {} messages, offsets {first} to {last}, accepted {found}\n",
             it.messages
@@ -601,7 +606,9 @@ fn details(capture: &CaptureReport) -> String {
     let name = &capture.slot;
     let mut text = String::new();
     if let Some(next) = &capture.unfinished {
-        let (rows, xid, lsn) = (next.rows, next.xid, &next.final_lsn);
+        let rows = next.rows;
+        let xid = next.xid;
+        let lsn = &next.final_lsn;
         text.push_str(&format!(
             "  {name}: {rows} rows of transaction {xid}, committed at {lsn}, are done\n"
         ));
@@ -610,11 +617,14 @@ fn details(capture: &CaptureReport) -> String {
         text.push_str(&format!("  {name}: a batch was last abandoned {}\n", utc(at)));
     }
     for table in &capture.routed {
-        let (schema, columns) = (&table.schema, table.columns.join(", "));
+        let schema = &table.schema;
+        let columns = table.columns.join(", ");
         text.push_str(&format!("  {name}: {schema}.{} is routed by {columns}\n", table.table));
     }
     for gap in &capture.gaps {
-        let (first, last, found) = (&gap.first, &gap.last, utc(gap.found_at_us));
+        let first = &gap.first;
+        let last = &gap.last;
+        let found = utc(gap.found_at_us);
         text.push_str(&format!(
             "  {name}: gap of {} bytes of WAL, {first} to {last}, found {found}: {}\n",
             gap.bytes, gap.why

@@ -208,8 +208,10 @@ impl MessagePrinter<'_> {
 
     fn write_readable(&mut self, tailed: &TailedMessage<'_>) -> io::Result<()> {
         let TailedMessage { topic, partition, appended_at, message } = tailed;
-        let (cluster, topic) = (self.cluster, escape_unprintable(&topic.to_string()));
-        let (offset, time) = (message.offset, report::utc(appended_at.0));
+        let cluster = self.cluster;
+        let topic = escape_unprintable(&topic.to_string());
+        let offset = message.offset;
+        let time = report::utc(appended_at.0);
         writeln!(self.out, "{cluster} {topic} partition {partition} offset {offset} at {time}")?;
         let lines = message_output::readable_lines(message);
         lines.iter().try_for_each(|line| writeln!(self.out, "{line}"))

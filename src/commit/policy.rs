@@ -32,7 +32,8 @@ struct FailingCommits {
 
 impl CommitPolicy {
     pub fn new(mode: SourceMode, plan: &DeliveryPlan) -> CommitPolicy {
-        let (threshold, degraded_after) = (plan.commit_failure_threshold, plan.degraded_after);
+        let threshold = plan.commit_failure_threshold;
+        let degraded_after = plan.degraded_after;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
         CommitPolicy {
             mode,

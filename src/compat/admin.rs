@@ -277,7 +277,8 @@ impl From<&View> for Overview {
             }
         });
         let info = Arc::new((&*view.info).into());
-        let (shards, sources) = (view.shards.clone(), sources.collect());
+        let shards = view.shards.clone();
+        let sources = sources.collect();
         Overview { info, shards, sources, clusters: Vec::new(), group: None }
     }
 }

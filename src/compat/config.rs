@@ -58,7 +58,8 @@ pub fn load_without_credentials(path: &Path) -> Result<Plan, ConfigErrors> {
 }
 
 fn read_file(path: &Path, credentials: bool) -> Result<Plan, ConfigErrors> {
-    let (text, name) = (config::read_config(path)?, path.display().to_string());
+    let text = config::read_config(path)?;
+    let name = path.display().to_string();
     read(&Document::new(text.expose(), &name, &SystemSecrets, credentials))
 }
 
@@ -82,7 +83,8 @@ impl From<&Plan> for Config {
         let Plan { daemon, admin, clusters, sources, captures, warnings } = plan.clone();
         let routed = captures.into_iter().map(routed).collect();
         let access = BTreeMap::new();
-        let (mirrors, refused) = (sources, Vec::new());
+        let mirrors = sources;
+        let refused = Vec::new();
         Config {
             file: None,
             service: None,

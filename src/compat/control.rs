@@ -102,7 +102,8 @@ pub fn run(
         publish(shards.into_iter().map(snapshot).collect(), findings);
     });
     let accept_gap = plan.captures.iter().filter(|_| accept_gap).map(|it| it.key.clone()).collect();
-    let (commands, in_process) = (orders, inside);
+    let commands = orders;
+    let in_process = inside;
     let options = ControlOptions {
         sizing: Sizing { cpus, is_pinned: true, buffers: plan.daemon.max_buffered_bytes },
         runtimes,
@@ -160,7 +161,8 @@ pub fn source_start(
 ) -> SourceStart {
     // With this many topics, each begins on the shard of its number, as `place` has it.
     let placement = Placement { topics: usize::MAX, shards };
-    let (selection, files) = (Selection::default(), found.to_vec().into());
+    let selection = Selection::default();
+    let files = found.to_vec().into();
     saved::mirror_start(plan, &selection, first_topic, &files, placement, now)
         .map_or_else(SourceStart::Broken, SourceStart::Ready)
 }
@@ -173,8 +175,8 @@ pub fn capture_start(plan: &CapturePlan, found: &[FoundFile]) -> CaptureStart {
     };
     match saved::routed_start(&routed(plan.clone().into()), &found.to_vec().into()) {
         Ok(SavedRouted { entry, carried, generation, set_aside }) => {
-            let (entry, carried) =
-                (entry.and_then(slot), carried.into_iter().filter_map(slot).collect());
+            let entry = entry.and_then(slot);
+            let carried = carried.into_iter().filter_map(slot).collect();
             CaptureStart::Ready(Box::new(SavedCapture { entry, carried, generation, set_aside }))
         }
         Err(why) => CaptureStart::Broken(why),

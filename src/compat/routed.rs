@@ -31,7 +31,8 @@ pub fn explain(
     row: &str,
     key: &[String],
 ) -> Result<Explanation, String> {
-    let (table, row) = (Some(table.clone()), Some(row.to_owned()));
+    let table = Some(table.clone());
+    let row = Some(row.to_owned());
     let sample = Sample { table, row, key: key.to_vec(), ..Sample::default() };
     explain_sample(&DeliveryPlan::of(plan), Some(&RowFormat::of(&plan.to_settings())), &sample)
         .map(|mut messages| messages.swap_remove(0).0)
@@ -51,7 +52,8 @@ impl Producer {
         now: Millis,
         mut saved: impl FnMut(&TopicName, u64) -> Option<u64>,
     ) -> bool {
-        let (mut known, mut has_differed) = (BTreeMap::new(), false);
+        let mut known = BTreeMap::new();
+        let mut has_differed = false;
         for (topic, created_at) in self.unchecked_topics() {
             let before = saved(&topic, created_at);
             has_differed |= before != Some(created_at);
@@ -121,7 +123,8 @@ macro_rules! convert_snapshots {
                 }
                 let slot = self.status.slot?;
                 let DeliveryCounters { messages, bytes, errors, resets } = self.counters;
-                let (transactions, gaps) = (slot.transactions, slot.gap_count);
+                let transactions = slot.transactions;
+                let gaps = slot.gap_count;
                 let counters =
                     CaptureCounters { messages, bytes, errors, resets, transactions, gaps };
                 Some(CaptureSnapshot { counters, $($feed: self.$feed,)* $($slot: slot.$slot,)* })

@@ -61,7 +61,8 @@ struct Adapter<D>(D, Vec<Event>);
 
 impl<D: Decide> Decider for Adapter<D> {
     fn advance(&mut self, now: Now, inputs: Drain<'_, Input>, out: &mut Vec<Output>) -> Wake {
-        let (Adapter(decide, events), mut commands) = (self, Vec::new());
+        let Adapter(decide, events) = self;
+        let mut commands = Vec::new();
         if let Some(pipeline) = decide.as_pipeline() {
             let wake = pipeline.advance(now, inputs, out);
             // This interface has no ledger of losses. Its snapshots show them as gaps.

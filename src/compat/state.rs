@@ -51,7 +51,8 @@ impl StateDir {
 fn released(files: StateFiles) -> Vec<FoundFile> {
     let mut found = files.to_vec();
     for file in &mut found {
-        let (source, shard) = (&file.source, file.shard);
+        let source = &file.source;
+        let shard = file.shard;
         let seen = match (files.opaque(source, shard), files.snapshots(source, shard)) {
             ([], []) => continue,
             (entries, []) if has_only_last_acks(entries) => continue,

@@ -210,7 +210,8 @@ pub(super) fn read_tls(cluster: &Section<'_>, string: TlsWishes) -> Option<TlsPl
         }
     }
     let plan = read_tls_table(&table);
-    let (ca_file, domain) = (plan.ca_file.or(string.ca_file), plan.domain.or(string.domain));
+    let ca_file = plan.ca_file.or(string.ca_file);
+    let domain = plan.domain.or(string.domain);
     Some(TlsPlan { ca_file, domain, insecure_skip_verify: plan.insecure_skip_verify })
 }
 
@@ -245,7 +246,8 @@ fn read_ca_file(table: &Section<'_>) -> Option<String> {
 fn read_domain(table: &Section<'_>) -> Option<String> {
     let text = table.text("domain")?;
     if !is_domain(&text.value) {
-        let (seen, advice) = (format!("{:?}", short(&text.shown)), "write it without a port");
+        let seen = format!("{:?}", short(&text.shown));
+        let advice = "write it without a port";
         table.fail("domain", words(seen, "a host name or IP address of the certificate", advice));
     }
     Some(text.value)

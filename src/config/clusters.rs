@@ -42,7 +42,8 @@ impl DeclaredClusters {
 }
 
 pub(super) fn read(root: &Section<'_>) -> DeclaredClusters {
-    let (mut by_key, mut access) = (BTreeMap::new(), BTreeMap::new());
+    let mut by_key = BTreeMap::new();
+    let mut access = BTreeMap::new();
     if let Some(section) = root.table("clusters") {
         for (key, cluster) in section.tables() {
             cluster.refuse_unknown("cluster");
@@ -199,13 +200,15 @@ fn read_connection_string(cluster: &str, section: &Section<'_>) -> Option<Connec
     let written = section.value(KEY)?.get_ref().as_str();
     if section.credentials().is_none() && written.is_some_and(has_references) {
         // Whoever reads without credentials connects to nothing.
-        let (address, tls) = (format!("{cluster}.invalid:{DEFAULT_PORT}"), TlsWishes::default());
+        let address = format!("{cluster}.invalid:{DEFAULT_PORT}");
+        let tls = TlsWishes::default();
         let credentials = Credentials::Token("not read".into());
         return Some(ConnectionString { address, credentials, tls });
     }
     // Both forms are wiped on every way out.
     let text = section.text(KEY)?;
-    let (value, _shown) = (Secret::from(text.value), Secret::from(text.shown));
+    let value = Secret::from(text.value);
+    let _shown = Secret::from(text.shown);
     connection_string::parse(value.expose()).map_err(|said| section.fail(KEY, said)).ok()
 }
 

@@ -158,7 +158,8 @@ fn read_lists(section: &Section<'_>, key: &str, rules: &mut ColumnRules) {
     }
     let Some(entries) = section.table(key) else { return };
     if entries.keys() > MAX_LISTS {
-        let (seen, expected) = (entries.keys(), format!("at most {MAX_LISTS}"));
+        let seen = entries.keys();
+        let expected = format!("at most {MAX_LISTS}");
         let advice = "write one entry for a whole schema, as \"schema.*\"";
         return section.fail(key, words(format!("{seen} entries"), expected, advice));
     }

@@ -110,8 +110,8 @@ pub(super) fn read(root: &Section<'_>) -> Option<CoordinationPlan> {
 }
 
 fn read_endpoints(section: &Section<'_>) -> Option<Vec<String>> {
-    let (expected, example) =
-        (format!("1 to {MAX_ENDPOINTS} URLs"), "write etcd = [\"http://10.0.0.1:2379\"]");
+    let expected = format!("1 to {MAX_ENDPOINTS} URLs");
+    let example = "write etcd = [\"http://10.0.0.1:2379\"]";
     section.require("etcd", &expected, example)?;
     let texts = section.texts("etcd", example)?;
     if texts.is_empty() || texts.len() > MAX_ENDPOINTS {
@@ -186,7 +186,8 @@ fn read_lease(section: &Section<'_>) -> Duration {
 }
 
 fn read_login(section: &Section<'_>) -> Option<EtcdLogin> {
-    let (username, password) = (section.text("username"), section.credential("password"));
+    let username = section.text("username");
+    let password = section.credential("password");
     if section.has("username") {
         let advice = "add password = \"${env:NAME}\" or \"${file:/path}\"";
         section.require("password", "the password of username", advice);

@@ -78,7 +78,8 @@ fn indirect(old: &Config, new: &Config, source: &SourceKey) -> Option<String> {
     if before != after {
         return Some(format!("sources.{source}.transforms.route.mapping_url"));
     }
-    let (was, now) = (&old.delivery.routing, &new.delivery.routing);
+    let was = &old.delivery.routing;
+    let now = &new.delivery.routing;
     // A template can name any topic.
     let is_new = |topic: &&TopicName| !was.admission.mirrored.contains(topic);
     let by_template = now.admission.mirrored.iter().find(is_new);

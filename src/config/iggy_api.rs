@@ -36,7 +36,8 @@ pub(crate) struct IggyConnector {
 pub(super) fn read(root: &Section<'_>) -> Option<IggyApi> {
     let connectors = read_connectors(&root.table_or_empty("sources"));
     let admin = root.peek_table("admin")?;
-    let (is_on, api_key) = (admin.boolean_or("iggy_api", false), admin.credential("api_key"));
+    let is_on = admin.boolean_or("iggy_api", false);
+    let api_key = admin.credential("api_key");
     if !is_on && admin.has("api_key") {
         let advice = "add iggy_api = true, or remove api_key";
         admin.fail("api_key", words("iggy_api is not set", "iggy_api = true", advice));

@@ -56,7 +56,8 @@ impl Config {
             *self = Config::load(path)?;
             return Ok(());
         }
-        let (text, name) = (read_config(path)?, path.display().to_string());
+        let text = read_config(path)?;
+        let name = path.display().to_string();
         let document = Document::new(text.expose(), &name, &SystemSecrets, true);
         if let Some((plan, access)) = super::clusters::read_one(&document, cluster)? {
             self.clusters.insert(cluster.into(), plan.into());
@@ -75,7 +76,8 @@ impl Config {
         if let Some(file) = unmarked(path) {
             return Ok(Config { service, ..iggy_connectors::load(file, credentials)?.config });
         }
-        let (text, name) = (read_config(path)?, path.display().to_string());
+        let text = read_config(path)?;
+        let name = path.display().to_string();
         let document = Document::new(text.expose(), &name, &SystemSecrets, credentials);
         let document = document.with_directions(directions);
         Ok(Config { file: std::path::absolute(path).ok(), service, ..super::read(&document)? })
@@ -87,7 +89,8 @@ pub(crate) fn read_effective(path: &Path) -> Result<(Config, ConfigNode), Config
     if let Some(file) = unmarked(path) {
         return iggy_connectors::read_effective(file);
     }
-    let (text, name) = (read_config(path)?, path.display().to_string());
+    let text = read_config(path)?;
+    let name = path.display().to_string();
     describe::effective(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
 
@@ -96,7 +99,8 @@ pub(crate) fn read_admin_access(path: &Path) -> Result<Option<AdminAccess>, Conf
     if let Some(file) = unmarked(path) {
         return iggy_connectors::read_admin_access(file);
     }
-    let (text, name) = (read_config(path)?, path.display().to_string());
+    let text = read_config(path)?;
+    let name = path.display().to_string();
     read_access(&Document::new(text.expose(), &name, &SystemSecrets, true))
 }
 

@@ -154,7 +154,8 @@ pub(crate) fn read(doc: &Document<'_>) -> Result<Config, ConfigErrors> {
     let Some(daemon) = daemon.filter(|_| !doc.has_findings()) else {
         return Err(doc.take_errors());
     };
-    let (access, clusters) = (clusters.access.clone(), clusters.plans());
+    let access = clusters.access.clone();
+    let clusters = clusters.plans();
     let mut settings = describe::SettingDigests::of(&table, &doc.record);
     // The digests follow the references in connection strings.
     if coordination.is_some() && root.credentials().is_some() {

@@ -80,8 +80,10 @@ impl<'d> Document<'d> {
         secrets: &'d dyn Secrets,
         credentials: bool,
     ) -> Document<'d> {
-        let (findings, warnings) = (RefCell::default(), RefCell::default());
-        let (record, directions) = (RecordedKeys::default(), None);
+        let findings = RefCell::default();
+        let warnings = RefCell::default();
+        let record = RecordedKeys::default();
+        let directions = None;
         Document {
             text,
             file,
@@ -410,7 +412,8 @@ impl<'t> Section<'t> {
         }
         // The text as written may be the secret itself, so both strings are wiped on every path.
         let ExpandedText { value: text, shown } = self.text_of(key, value)?;
-        let (text, _shown) = (Secret::from(text), Secret::from(shown));
+        let text = Secret::from(text);
+        let _shown = Secret::from(shown);
         let Some(problem) = secret::credential_problem(text.expose()) else { return Some(text) };
         self.fail(
             key,

@@ -84,12 +84,14 @@ fn read_test(section: &Section<'_>, plan: Option<&DeliveryPlan>) -> Option<Asser
     let expected = section.table("expect");
     let expect = expected.as_ref().and_then(read_expectation);
     let expect_payload = expected.and_then(|table| table.text("payload")).map(|text| text.value);
-    let (sample, plan) = (read_sample(section)?, plan?);
+    let sample = read_sample(section)?;
+    let plan = plan?;
     let sample = sample.fit(plan).map_err(|error| refuse(section, error)).ok()?;
     if let Some(said) = sample.row.as_deref().and_then(row_problem) {
         section.fail("row", said);
     }
-    let (path, line) = (section.path().to_owned(), section.line());
+    let path = section.path().to_owned();
+    let line = section.line();
     Some(Assertion { path, line, sample, expect: expect?, expect_payload })
 }
 

@@ -110,7 +110,8 @@ pub(crate) struct RowFormat<'p> {
 impl RowFormat<'_> {
     pub fn of(capture: &CaptureSettings) -> RowFormat<'_> {
         let CaptureSettings { tables, envelope, include_metadata, .. } = capture;
-        let (tables, include_metadata) = (tables.clone(), *include_metadata);
+        let tables = tables.clone();
+        let include_metadata = *include_metadata;
         RowFormat {
             tables,
             envelope,

@@ -87,11 +87,13 @@ impl Bandwidth {
         };
         let mut parts: Vec<_> = self.0.iter().collect();
         parts.sort_by_key(|(_, part)| wanted(part) / part.weight());
-        let (mut left, mut weights) = (limit, self.0.values().map(ShardShare::weight).sum::<u64>());
+        let mut left = limit;
+        let mut weights = self.0.values().map(ShardShare::weight).sum::<u64>();
         let mut own = 0;
         for (number, part) in parts {
             let given = wanted(part).min(left.saturating_mul(part.weight()) / weights);
-            (left, weights) = (left - given, weights - part.weight());
+            left -= given;
+            weights -= part.weight();
             own = if *number == shard { given } else { own };
         }
         own + left / count

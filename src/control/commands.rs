@@ -108,7 +108,8 @@ impl AdminCommands {
                 format!("source {key:?} is paused; run `tidegate resume` first"),
             ))),
             Ok((feed, FeedHome { shard })) => {
-                let (table, is_partial) = (request.table.to_string(), request.condition.is_some());
+                let table = request.table.to_string();
+                let is_partial = request.condition.is_some();
                 tracing::info!(source = %key, action = "snapshot", table, is_partial, "ordered");
                 let order = SnapshotOrder { feed, number: self.await_answer(reply), request };
                 control.shards.send(shard, Input::Snapshot(order));

@@ -25,7 +25,8 @@ pub(super) fn write_or_remove(file: &Path, image: Option<&[u8]>) -> Result<(), S
 }
 
 pub(super) fn write_error(file: &Path, error: &io::Error) -> SaveError {
-    let (step, path) = ("write", file.display().to_string());
+    let step = "write";
+    let path = file.display().to_string();
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT) => SaveError::DiskFull { step, path },
         _ => SaveError::Io { step, path, why: error.to_string() },

@@ -14,7 +14,8 @@ pub(super) fn show_alone(shards: &mut [ShardStatus], findings: &mut Vec<SourceFi
         let feeds = shards.iter_mut().flat_map(|status| &mut status.shard.feeds);
         let mut has_feeds = false;
         for feed in feeds.filter(|feed| feed.source == finding.source) {
-            (feed.condition, has_feeds) = (finding.condition.clone(), true);
+            feed.condition = finding.condition.clone();
+            has_feeds = true;
         }
         findings.extend((!has_feeds).then_some(finding));
     }

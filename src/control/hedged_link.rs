@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn a_request_whose_reply_is_held_up_is_answered_over_the_other_connection() {
         let server = Server::start(ServerOptions::default()).unwrap();
-        let (control, timeout) = (server.control(), Duration::from_secs(20));
+        let control = server.control();
+        let timeout = Duration::from_secs(20);
         let plan = Arc::new(ClusterPlan {
             key: "up".into(),
             addresses: vec![server.address().to_string()],
@@ -143,8 +144,8 @@ mod tests {
         });
         Runtimes::new(IoDriver::Epoll).build().unwrap().0.block_on(async {
             let resolver = Resolver::new(ResolverThread::start().unwrap()).unwrap();
-            let (first, call) =
-                (SharedLink::new(plan, resolver, None), Call::Plain(Request::Streams));
+            let first = SharedLink::new(plan, resolver, None);
+            let call = Call::Plain(Request::Streams);
             let link = HedgedLink::new(&first);
             link.call(&call).await.unwrap();
             link.handle_listing(100, Duration::from_millis(500));

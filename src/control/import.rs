@@ -183,7 +183,8 @@ fn save(
     match content {
         ImportedState::Slot | ImportedState::Nothing => return Ok(()),
         ImportedState::Starts(starts) => {
-            let (path, image) = (dir.join(control::file_name(source)), starts.encode());
+            let path = dir.join(control::file_name(source));
+            let image = starts.encode();
             control_file::replace(&path, &image)?;
             files.add_control(source, path.display().to_string(), Ok(&image));
         }
@@ -191,8 +192,8 @@ fn save(
             let state = SourceState::empty(source.clone(), 0, 1, wall().0);
             let entry = RoutedState { delivery: DeliveryState::default(), checkpoint };
             let path = dir.join(file_name(source, 0));
-            let (name, image) =
-                (path.display().to_string(), StateFile::new(state, [entry]).encode());
+            let name = path.display().to_string();
+            let image = StateFile::new(state, [entry]).encode();
             // A checkpoint beyond the limits of the format must not reach the disk.
             files.add(source, 0, name, Ok(&image));
             if let Some(error) = files.last().and_then(|file| file.state.as_ref().err()) {

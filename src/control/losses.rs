@@ -38,7 +38,8 @@ fn path(dir: &Path, source: &str) -> PathBuf {
 /// Reads the ledger of `source`. A file that cannot be read may have held losses, so it counts as a
 /// suspected one. It does not stop the source, which would only add to the damage.
 pub(crate) fn read(dir: &Path, source: &str) -> LossLedger {
-    let (path, mut ledger) = (path(dir, source), LossLedger::default());
+    let path = path(dir, source);
+    let mut ledger = LossLedger::default();
     let parse = |file: File| -> io::Result<LossLedger> {
         Ok(serde_json::from_reader(BufReader::new(file.take(MAX_FILE_BYTES)))?)
     };
@@ -159,7 +160,8 @@ impl Control {
         for (source, ledger) in shared.filter(|(_, ledger)| !ledger.is_unused()) {
             self.local_ledgers.with(dir, &source, |local| {
                 if local.ledger != ledger {
-                    (local.ledger, local.is_unsaved) = (ledger, true);
+                    local.ledger = ledger;
+                    local.is_unsaved = true;
                 }
             });
         }
@@ -205,7 +207,8 @@ impl Control {
         if let Some(group) = self.group_of(&save.source) {
             return group.handle_save(shard, save);
         }
-        let (dir, source) = (self.state_dir.path(), &save.source);
+        let dir = self.state_dir.path();
+        let source = &save.source;
         let result = self.local_ledgers.with(dir, source, |local| local.save(dir, source));
         self.shards.send(shard, ShardCommand::Shared(save, result));
     }
@@ -285,7 +288,8 @@ mod tests {
     #[test]
     fn the_daemon_and_a_command_keep_each_others_losses() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, loss) = (dir.path(), |reason, count| Loss::new(reason, "", count, "", wall()));
+        let dir = dir.path();
+        let loss = |reason, count| Loss::new(reason, "", count, "", wall());
         record(dir, "dr", &[loss("stranded", 1)]).unwrap();
         let mut daemon = LocalLedger::read(dir, "dr");
         let mut save = |change| {

@@ -231,7 +231,9 @@ pub(crate) fn run(
         let mut files = files.clone();
         let imports = import::apply(config, &mut files);
         remove_spills(&control.state_dir);
-        let (accept_gap, failed, locked) = (options.accept_gap, options.failed, options.locked);
+        let accept_gap = options.accept_gap;
+        let failed = options.failed;
+        let locked = options.locked;
         let start = SourceStartInputs { files, imports, accept_gap, failed, locked };
         start.apply(&control, config, &mut workers.lock());
         replies.into_iter().for_each(|it| group::spawn(control.clone(), workers.clone(), it));
@@ -379,13 +381,15 @@ impl Control {
 
     /// The same without those of the group.
     fn own_findings(&self) -> Vec<SourceFinding> {
-        let (mirrors, routed) = (self.mirrors.borrow(), self.routed.borrow());
+        let mirrors = self.mirrors.borrow();
+        let routed = self.routed.borrow();
         let routed = routed.values().filter_map(|source| source.feed.clone().err());
         mirrors.iter().flat_map(|source| source.findings()).chain(routed).collect()
     }
 
     fn publish(&self) {
-        let (mut statuses, now) = (self.shards.statuses(), self.clock.now());
+        let mut statuses = self.shards.statuses();
+        let now = self.clock.now();
         self.commands.hide_ended_pauses(&mut statuses, now);
         self.save_ledgers();
         if let Some(first) = statuses.first_mut() {

@@ -45,7 +45,9 @@ mod tests {
     #[test]
     fn the_slot_goes_round_in_the_order_of_asking() {
         let mut slot = OversizePermit::default();
-        let (a, b, c) = (FeedId(1), FeedId(2), FeedId(3));
+        let a = FeedId(1);
+        let b = FeedId(2);
+        let c = FeedId(3);
         assert_eq!(slot.wanted(0, a), Some((0, a)));
         assert_eq!(slot.wanted(1, b), None);
         assert_eq!(slot.wanted(1, b), None, "asking twice gains nothing");

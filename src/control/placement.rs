@@ -187,7 +187,8 @@ mod tests {
     #[test]
     fn discovered_topics_spread_whatever_the_plan_lists() {
         for topics in [0, 1, 50] {
-            let (placement, mut counts) = (Placement { topics, shards: 8 }, [0; 8]);
+            let placement = Placement { topics, shards: 8 };
+            let mut counts = [0; 8];
             for n in 0..1000 {
                 let number = discovered_number(&TopicName::new("s", &format!("t{n}")));
                 counts[usize::from(placement.shard(number, 0))] += 1;

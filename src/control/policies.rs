@@ -21,7 +21,8 @@ pub(super) struct Policies {
 
 impl Policies {
     pub fn new(options: &MirrorOptions) -> Policies {
-        let (on_bad_record, limit) = (options.on_bad_record.clone(), options.max_bytes_per_second);
+        let on_bad_record = options.on_bad_record.clone();
+        let limit = options.max_bytes_per_second;
         let max_connections = options.max_upstream_connections;
         Policies {
             on_bad_record,
@@ -37,7 +38,8 @@ impl Policies {
         if self.follows_history {
             control.shards.send(shard, Input::Mirror(feed, MirrorEvent::FollowsHistory));
         }
-        let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.limit.is_some());
+        let on_bad_record = self.on_bad_record.clone();
+        let is_throttled = self.limit.is_some();
         let connections = self.max_connections;
         if (is_throttled, &on_bad_record, connections)
             != (false, &BadRecordPolicy::Fail, MaxConnections::default())

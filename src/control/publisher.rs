@@ -44,7 +44,8 @@ impl Publisher {
         let is_due = self.published_at.is_none_or(|at| now >= at + interval)
             && self.paused_until.is_none_or(|until| now >= until);
         if is_due {
-            (self.published_at, self.has_changes) = (Some(now), false);
+            self.published_at = Some(now);
+            self.has_changes = false;
         }
         is_due
     }

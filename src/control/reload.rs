@@ -103,8 +103,10 @@ pub(super) fn spawn(
     accept_gap: Vec<SourceKey>,
     ReloadOptions { signal, observer }: ReloadOptions,
 ) {
-    let (control, workers) = (control.clone(), workers.clone());
-    let (config, waiting) = (Arc::new(config.clone()), sources::not_started(&control));
+    let control = control.clone();
+    let workers = workers.clone();
+    let config = Arc::new(config.clone());
+    let waiting = sources::not_started(&control);
     let listener = control.clone();
     monoio::spawn(async move { listener.requests.listen(signal).await });
     let reloader = Reloader { control, config, workers, resolver, observer, waiting, accept_gap };
@@ -136,8 +138,8 @@ impl Reloader {
     async fn run(mut self) {
         let control = self.control.clone();
         let requests = &control.requests;
-        let (mut backoff, mut rng) =
-            (Backoff::new(FIRST_RETRY, LONGEST_RETRY), fastrand::Rng::new());
+        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut rng = fastrand::Rng::new();
         loop {
             if self.waiting.is_empty() {
                 backoff.reset();
@@ -216,7 +218,8 @@ impl Reloader {
         if due.is_empty() {
             return Some(());
         }
-        let (running, workers) = (self.config.clone(), self.workers.clone());
+        let running = self.config.clone();
+        let workers = self.workers.clone();
         let acquired = on_thread(move || {
             let mut config = Config::clone(&running);
             let unmapped = mapping::fetch_all(&mut config).into_iter().map(mapping::explain);
@@ -238,7 +241,8 @@ impl Reloader {
 
     /// The new configuration and what it changes, unless it cannot be applied as a whole.
     async fn check(&self, load: Load) -> Result<LoadedConfig, Box<ReloadReport>> {
-        let (old, failed) = (self.config.clone(), sources::failures(&self.control));
+        let old = self.config.clone();
+        let failed = sources::failures(&self.control);
         let compared = on_thread(move || compare(&old, load()?, &failed));
         let change = compared.await.map_err(ReloadReport::refused)?;
         if change.difference.fixed.is_empty() {
@@ -322,7 +326,8 @@ impl Reloader {
     /// Waits until the shards have removed these sources and their tasks have returned, and then
     /// forgets them. `None` if the daemon stops first.
     async fn stop(&self, sources: &[SourceKey]) -> Option<()> {
-        let (control, timeout) = (&self.control, self.config.daemon.drain_timeout);
+        let control = &self.control;
+        let timeout = self.config.daemon.drain_timeout;
         let stopping = &control.stopping_sources;
         let group = |source: &str| control.group.as_ref().filter(|group| group.has(source));
         for source in sources.iter().filter(|_| !control.is_draining()) {
@@ -358,8 +363,10 @@ impl Reloader {
         started: BTreeSet<SourceKey>,
     ) -> SourceStartInputs {
         clusters.iter().for_each(|cluster| super::clusters::forget(&self.control, cluster));
-        let (workers, resolver) = (self.workers.clone(), self.resolver.clone());
-        let (config, accept_gap) = (config.clone(), self.accept_gap.clone());
+        let workers = self.workers.clone();
+        let resolver = self.resolver.clone();
+        let config = config.clone();
+        let accept_gap = self.accept_gap.clone();
         let work = Arc::new(move || {
             resolver.reload(&config.access, &clusters);
             let mut failed = workers.lock().reload(&config, requests.clone(), &stopped);

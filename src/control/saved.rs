@@ -522,7 +522,9 @@ mod tests {
 
     fn checkpoint(kind: &str, sequence: u64) -> RoutedState {
         use crate::statefile::routed::{DeliveryState, OpaqueCheckpoint};
-        let (kind, bytes, display) = (kind.to_owned(), vec![0xff; 3], String::new());
+        let kind = kind.to_owned();
+        let bytes = vec![0xff; 3];
+        let display = String::new();
         RoutedState {
             delivery: DeliveryState { epoch: 4, sequence, ..DeliveryState::default() },
             checkpoint: Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display }),
@@ -542,7 +544,8 @@ mod tests {
 
     #[test]
     fn a_routed_source_takes_the_newest_entry_of_its_kind_and_carries_the_others() {
-        let (random, other) = (checkpoint("random", 9), checkpoint("file", 2));
+        let random = checkpoint("random", 9);
+        let other = checkpoint("file", 2);
         let found = routed_files(&[
             &[random.clone(), checkpoint("file", 1)],
             &[checkpoint("random", 8), other.clone()],

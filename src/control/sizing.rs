@@ -50,7 +50,8 @@ struct ResourceDemand {
 impl Sizing {
     /// The sizing on this machine, given the partitions in the state files `found`.
     pub fn plan(config: &Config, found: &[FoundFile]) -> Result<Sizing, StartError> {
-        let (machine, allowed) = (Machine::read(), allowed_cpus()?);
+        let machine = Machine::read();
+        let allowed = allowed_cpus()?;
         let mut cpus = choose_cpus(config.daemon.shards, &allowed)?;
         let batches = config.mirrors.iter().map(|it| budget::planned_batch(it.max_batch_bytes));
         let batches = batches.chain(config.routed.iter().map(|it| it.delivery.max_batch_bytes));
@@ -76,7 +77,8 @@ impl Sizing {
 
 impl fmt::Display for Sizing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (shards, buffers) = (self.shards(), show_size(self.buffers));
+        let shards = self.shards();
+        let buffers = show_size(self.buffers);
         write!(f, "on this machine: shards = {shards}, max_buffered_bytes = \"{buffers}\"")
     }
 }

@@ -48,7 +48,8 @@ impl SourceStartInputs {
             if control.mirror(&plan.key).is_some() {
                 continue;
             }
-            let (options, place) = (config.mirror_options(&plan.key), (placement, first_topic));
+            let options = config.mirror_options(&plan.key);
+            let place = (placement, first_topic);
             if config.is_shared(&plan.key) {
                 let shared = SharedPlan::Mirror(plan.clone(), options, place);
                 self.share(control, config, &plan.key, shared);
@@ -69,7 +70,8 @@ impl SourceStartInputs {
             }
             let shard = placement.shard(number, 0);
             if config.is_shared(key) {
-                let (plan, accept_gap) = (self.imports.plan(plan), self.accept_gap.contains(key));
+                let plan = self.imports.plan(plan);
+                let accept_gap = self.accept_gap.contains(key);
                 self.share(control, config, key, SharedPlan::Routed { plan, shard, accept_gap });
                 continue;
             }
@@ -89,9 +91,11 @@ impl SourceStartInputs {
         control: &Rc<Control>,
         source: &Rc<provision::task::MirrorTask>,
     ) -> Result<(), StartFailure> {
-        let (plan, unreadable) = (&source.plan, |why| (reason::STATE_UNREADABLE, why));
+        let plan = &source.plan;
+        let unreadable = |why| (reason::STATE_UNREADABLE, why);
         self.check_local(control, &plan.key, reason::STATE_UNREADABLE)?;
-        let (selection, first) = (&source.options.selection, source.first_topic);
+        let selection = &source.options.selection;
+        let first = source.first_topic;
         let saved = mirror_start(plan, selection, first, &self.files, source.placement, wall());
         let saved = saved.map_err(unreadable)?;
         set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
@@ -111,7 +115,8 @@ impl SourceStartInputs {
     ) -> Result<FeedId, StartFailure> {
         let key = &plan.delivery.key;
         self.check_local(control, key, reason::CHECKPOINT_UNREADABLE)?;
-        let (files, accept_gap) = (&self.files, self.accept_gap.contains(key));
+        let files = &self.files;
+        let accept_gap = self.accept_gap.contains(key);
         let start = RoutedStart { files, generation: 0, shard, accept_gap };
         start_routed(control, &self.imports.plan(plan), start, workers)
     }
@@ -160,7 +165,8 @@ pub(super) fn start_routed(
     RoutedStart { files, generation, shard, accept_gap }: RoutedStart<'_>,
     workers: &mut Workers,
 ) -> Result<FeedId, StartFailure> {
-    let (key, unreadable) = (&plan.delivery.key, |why| (reason::CHECKPOINT_UNREADABLE, why));
+    let key = &plan.delivery.key;
+    let unreadable = |why| (reason::CHECKPOINT_UNREADABLE, why);
     assert!(mapping::url_of(plan).is_none(), "source {key} would run without its mapping");
     let mut saved = routed_start(plan, files).map_err(unreadable)?;
     saved.generation = saved.generation.max(generation);

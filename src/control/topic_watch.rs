@@ -134,7 +134,8 @@ impl<'a> WatchSession<'a> {
     }
 
     async fn run(&self) {
-        let (summarize, connect) = (pin!(self.summarize()), pin!(self.keep_second_connection()));
+        let summarize = pin!(self.summarize());
+        let connect = pin!(self.keep_second_connection());
         future::select(pin!(self.send_requests()), future::select(summarize, connect)).await;
     }
 
@@ -144,7 +145,8 @@ impl<'a> WatchSession<'a> {
 
     /// Sends the watcher's listings and lookups side by side, and reports the results.
     async fn send_requests(&self) {
-        let (mut topics, mut feeds_version) = (BTreeSet::new(), None);
+        let mut topics = BTreeSet::new();
+        let mut feeds_version = None;
         let mut in_flight = FuturesUnordered::new();
         while !(self.source.ending.is_set() || self.source.is_paused() || self.link.needs_logout())
         {
@@ -157,7 +159,8 @@ impl<'a> WatchSession<'a> {
                 }
                 watcher.handle_timeout(self.now(), |topic| topics.contains(topic));
                 while let Some(request) = watcher.pop_request() {
-                    let (call, at) = (Call::Plain(request.to_request()), self.control.clock.now());
+                    let call = Call::Plain(request.to_request());
+                    let at = self.control.clock.now();
                     in_flight
                         .push(async move { (request, at, self.hedged_link.call(&call).await) });
                 }
@@ -204,7 +207,8 @@ impl<'a> WatchSession<'a> {
 
     /// Sends the changes to the shards, and now and then the time up to which they are complete.
     fn report(&self, watcher: &mut TopicWatcher) {
-        let (now, changes) = (self.now(), watcher.take_changes());
+        let now = self.now();
+        let changes = watcher.take_changes();
         if changes.iter().any(|change| self.source.shows_unfound_partition(change)) {
             self.source.partition_search.borrow_mut().handle_unfound(self.control.clock.now());
         }

@@ -127,7 +127,8 @@ impl Assignments {
         mut file: StateFile,
         is_exact: bool,
     ) -> Result<(), String> {
-        let (source, saved_at) = (file.state.source.clone(), file.state.saved_at);
+        let source = file.state.source.clone();
+        let saved_at = file.state.saved_at;
         let mut awaited = BTreeSet::new();
         let acks = SavedAcks::of_entries(&file.opaque_entries);
         for entry in std::mem::take(&mut file.state.feeds) {
@@ -149,8 +150,8 @@ impl Assignments {
         // The acks are in the records of their partitions now.
         file.opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
         if !file.state.captures.is_empty() || !file.opaque_entries.is_empty() {
-            let (unit, new) =
-                (Unit::of_source(&source), Record { file: Some(file), ..Record::default() });
+            let unit = Unit::of_source(&source);
+            let new = Record { file: Some(file), ..Record::default() };
             let size = new.encode().len();
             if size > MAX_BYTES {
                 return Err(format!(
@@ -193,7 +194,8 @@ impl Assignments {
 
     /// The next transaction with urgent writes, or `with_progress` alone.
     pub fn poll_txn(&mut self, view: &View, with_progress: bool) -> Option<Txn> {
-        let (mut txn, mut size) = (Txn::default(), 0);
+        let mut txn = Txn::default();
+        let mut size = 0;
         while self.in_flight.len() < MAX_OPERATIONS / 2 {
             let next =
                 if with_progress { self.progressed.pop_front() } else { self.urgent.pop_first() };

@@ -105,7 +105,8 @@ pub(super) fn moves<'a>(
 /// The members that have more than the even share come first for the remainder, which saves moves.
 fn quotas(loads: &[usize], free: usize) -> Vec<usize> {
     let total = loads.iter().sum::<usize>() + free;
-    let (share, remainder) = (total / loads.len(), total % loads.len());
+    let share = total / loads.len();
+    let remainder = total % loads.len();
     let mut places: Vec<usize> = (0..loads.len()).collect();
     places.sort_by_key(|place| loads[*place] <= share);
     let mut quotas = vec![share; loads.len()];
@@ -129,9 +130,11 @@ mod tests {
             while loads != first {
                 let place = rng.usize(..loads.len());
                 if loads[place] > first[place] {
-                    (loads[place], free) = (loads[place] - 1, free + 1);
+                    loads[place] -= 1;
+                    free += 1;
                 } else if loads[place] < first[place] && free > 0 {
-                    (loads[place], free) = (loads[place] + 1, free - 1);
+                    loads[place] += 1;
+                    free -= 1;
                 }
                 assert_eq!(quotas(&loads, free), first, "{loads:?} and {free} free");
             }

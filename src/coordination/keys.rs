@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn the_text_of_keys_is_frozen() {
-        let (source, name) = (SourceKey::from("orders"), TopicName::new);
+        let source = SourceKey::from("orders");
+        let name = TopicName::new;
         let topic = (name("a/b", "100%"), name("copy", "t"));
         for (key, text) in [
             (Key::Member(LeaseId(0x1f)), "members/000000000000001f"),

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_loss_is_counted_once_after_a_conflict_and_after_a_lost_reply() {
-        let (mut queue, mut stored) = (LedgerQueue::default(), LossLedger::default());
+        let mut queue = LedgerQueue::default();
+        let mut stored = LossLedger::default();
         queue.push(lose(1));
         queue.poll_write(&stored).unwrap();
         // Another member is faster, and then a transaction of another kind succeeds.

@@ -120,7 +120,8 @@ impl Member {
 
     /// Releases every unit as soon as it has stopped, and then revokes the lease.
     pub fn leave(&mut self) {
-        (self.is_leaving, self.balanced.0) = (true, None);
+        self.is_leaving = true;
+        self.balanced.0 = None;
     }
 
     pub fn runs_units(&self) -> bool {
@@ -185,7 +186,8 @@ impl Member {
         source: &str,
         mut seen: EligibilityEvidence,
     ) {
-        let (grace, best_other) = (self.grace(), self.others(view, source).map(|it| it.1).min());
+        let grace = self.grace();
+        let best_other = self.others(view, source).map(|it| it.1).min();
         let Some(offer) = self.offers.get_mut(source) else { return };
         seen.failing.retain(|unit| self.assignments.stage(unit) == Some(AssignmentStage::Running));
         for unit in offer.health.update((now, grace), seen, best_other) {
@@ -427,7 +429,8 @@ impl Member {
             (OfferStage::Idle, None) if offer.is_withdrawn => _ = self.offers.remove(&source),
             (OfferStage::Idle, Some(header)) if !self.is_leaving => {
                 let is_superseded = offer.start(view, header.edits);
-                (offer.hold, self.balanced.0) = (header.hold.clone(), None);
+                offer.hold = header.hold.clone();
+                self.balanced.0 = None;
                 let hold = header.hold.clone();
                 self.outputs.push(Output::StartSource { source, hold, is_superseded });
             }
@@ -469,7 +472,8 @@ impl Member {
                 |unit: &Unit| self.assignments.stage(unit) != Some(AssignmentStage::Running);
             let moves = balance::moves(view, me, sources, is_released);
             let pause = Duration::from_millis((view.units().size_hint().0 / UNITS_PER_MS) as u64);
-            (self.balanced, self.claims) = ((Some(view.version), now + pause), moves.claims);
+            self.balanced = (Some(view.version), now + pause);
+            self.claims = moves.claims;
             moves.releases
         };
         let stopped = releases.into_iter().filter(|unit| self.assignments.stop(unit));
@@ -518,7 +522,8 @@ impl Member {
         if let Some(txn) = self.offers.values_mut().find_map(|offer| offer.poll_ledger_txn(view)) {
             return Some(txn);
         }
-        let (home, may_begin) = (&self.profile.home, now >= self.session.settled_at());
+        let home = &self.profile.home;
+        let may_begin = now >= self.session.settled_at();
         let mut offers = self.offers.values_mut().filter(|offer| !offer.is_withdrawn);
         offers.find_map(|offer| offer.poll_txn(view, home, may_begin))
     }

@@ -123,8 +123,10 @@ impl Offer {
         if self.since == 0 {
             self.since = view.revision;
         }
-        let (has_state, is_running) = (self.has_state(), self.stage != OfferStage::Idle);
-        let (digest, eligibility) = (self.digest.clone(), self.health.eligibility);
+        let has_state = self.has_state();
+        let is_running = self.stage != OfferStage::Idle;
+        let digest = self.digest.clone();
+        let eligibility = self.health.eligibility;
         OfferInfo { digest, since: self.since, has_state, is_running, eligibility }
     }
 
@@ -161,7 +163,8 @@ impl Offer {
     /// Returns whether the source had state of its own, which the group has not adopted.
     pub(super) fn start(&mut self, view: &View, edits: u64) -> bool {
         let is_own = matches!(&self.local, LocalState::Own(records, _) if !records.is_empty());
-        (self.stage, self.local) = (OfferStage::Running(edits), LocalState::Cache);
+        self.stage = OfferStage::Running(edits);
+        self.local = LocalState::Cache;
         self.new_records.clear();
         self.edits.clear();
         if self.topics.is_none() {
@@ -225,8 +228,10 @@ impl Offer {
         let LocalState::Own(_, hold) = &self.local else { return None };
         let new = Header { losses: self.local_ledger.clone(), ..Header::default() };
         if self.has_state() {
-            let (moving, direction) = (Some(home.to_owned()), self.direction.clone());
-            let (hold, topics) = (hold.clone(), self.held_topics.clone());
+            let moving = Some(home.to_owned());
+            let direction = self.direction.clone();
+            let hold = hold.clone();
+            let topics = self.held_topics.clone();
             return Some(Header { moving, direction, hold, topics, ..new });
         }
         let mut offers = view.members.values().filter_map(|it| it.sources.get(&self.source));
@@ -235,7 +240,8 @@ impl Offer {
 
     fn create_records(&mut self, view: &View) -> Option<Txn> {
         let mut txn = Txn { conditions: vec![view.header_condition(&self.source)], writes: vec![] };
-        let (mut size, mut created) = (0, Vec::new());
+        let mut size = 0;
+        let mut created = Vec::new();
         for (unit, value) in &self.new_records {
             if view.record_revision(unit) != 0 {
                 created.push(unit.clone());

@@ -76,7 +76,8 @@ impl Record {
 
     /// Like [`Record::decode`], with the faults of a state file.
     pub fn read(unit: &Unit, bytes: &[u8]) -> Result<Record, Fault> {
-        let (seen, known) = (u32::from(*bytes.first().ok_or(Fault::Empty)?), u32::from(VERSION));
+        let seen = u32::from(*bytes.first().ok_or(Fault::Empty)?);
+        let known = u32::from(VERSION);
         if seen > known {
             return Err(Fault::NewerVersion { seen, known });
         } else if seen < known {
@@ -144,8 +145,8 @@ pub(crate) fn of_start(
     }
     let record = |offset: Option<(u32, u64)>| {
         let TopicStart { seen_at, found, .. } = *start;
-        let (initial_offset, offsets) =
-            (start.initial_offset.clone(), offset.into_iter().collect());
+        let initial_offset = start.initial_offset.clone();
+        let offsets = offset.into_iter().collect();
         let starts = [(topic.clone(), TopicStart { seen_at, found, initial_offset, offsets })];
         let control = ControlState { starts: starts.into(), ..ControlState::default() };
         let unit = Unit::of_topic(source, topic.clone(), offset.map(|(partition, _)| partition));
@@ -219,7 +220,9 @@ pub(crate) fn join<'a>(
         }
     }
     if let Some(StateFile { state, opaque_entries, .. }) = &mut all.file {
-        (state.source, state.shard, state.generation) = (source.clone(), 0, 0);
+        state.source = source.clone();
+        state.shard = 0;
+        state.generation = 0;
         // A file has a single entry for the acks of all its partitions.
         if let Some(acks) = SavedAcks::of_entries(opaque_entries.iter()) {
             opaque_entries.retain(|entry| !entry.checkpoint.is_mirror_acks());
@@ -245,7 +248,9 @@ impl Record {
 }
 
 pub(crate) fn no_entries(source: &SourceKey, saved_at: u64) -> SourceState {
-    let (source, feeds, captures) = (source.clone(), Vec::new(), Vec::new());
+    let source = source.clone();
+    let feeds = Vec::new();
+    let captures = Vec::new();
     SourceState { source, shard: 0, generation: 0, saved_at, feeds, captures }
 }
 

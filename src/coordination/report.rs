@@ -66,8 +66,8 @@ fn add(list: &mut Vec<Owned>, unit: &Unit) {
     match list.last_mut().filter(|it| *it.source == *unit.source && it.topic == topic) {
         Some(last) => last.partitions.extend(unit.partition),
         None => {
-            let (source, partitions) =
-                (unit.source.to_string(), unit.partition.into_iter().collect());
+            let source = unit.source.to_string();
+            let partitions = unit.partition.into_iter().collect();
             list.push(Owned { source, topic, partitions });
         }
     }

@@ -67,7 +67,9 @@ impl LeaseSession {
 
     pub fn end(&mut self, now: Millis, why: Option<String>) {
         if let LeaseStage::Joined { id, .. } = self.stage {
-            (self.stage, self.next_request, self.problem) = (LeaseStage::Ended(id), now, why);
+            self.stage = LeaseStage::Ended(id);
+            self.next_request = now;
+            self.problem = why;
         }
     }
 
@@ -90,11 +92,13 @@ impl LeaseSession {
         match (reply, self.stage) {
             (Reply::Granted(Ok(id)), LeaseStage::Out) => {
                 self.stage = LeaseStage::Joined { id, since: now, until };
-                (self.next_request, self.problem) = (renew_at, None);
+                self.next_request = renew_at;
+                self.problem = None;
             }
             (Reply::Renewed(_, Ok(true)), LeaseStage::Joined { id, since, .. }) => {
                 self.stage = LeaseStage::Joined { id, since, until };
-                (self.next_request, self.problem) = (renew_at, None);
+                self.next_request = renew_at;
+                self.problem = None;
             }
             (Reply::Renewed(_, Ok(false)), _) => {
                 self.end(now, Some("etcd no longer has the lease".into()));
@@ -104,7 +108,8 @@ impl LeaseSession {
                 Reply::Granted(Err(why)) | Reply::Renewed(_, Err(why)) | Reply::Revoked(Err(why)),
                 _,
             ) => {
-                (self.next_request, self.problem) = (now + RETRY, Some(why));
+                self.next_request = now + RETRY;
+                self.problem = Some(why);
             }
             _ => {}
         }

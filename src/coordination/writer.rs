@@ -64,7 +64,8 @@ impl TxnScheduler {
             false => [Progress, Report, Member, Source, Claims, Urgent],
         };
         let is_ready = self.in_flight.is_none() && now >= self.paused_until && view.revision != 0;
-        let (is_due, is_shown) = (now >= self.progress_at, self.is_shown_by(view));
+        let is_due = now >= self.progress_at;
+        let is_shown = self.is_shown_by(view);
         order.into_iter().filter(move |kind| match kind {
             Progress => is_ready && is_due,
             Urgent | Report => is_ready,
@@ -101,7 +102,8 @@ impl TxnScheduler {
         now: Millis,
         result: Result<Option<Revision>, String>,
     ) -> Option<Revision> {
-        let (kind, revision) = (self.in_flight.take()?, result.clone().ok().flatten());
+        let kind = self.in_flight.take()?;
+        let revision = result.clone().ok().flatten();
         match revision {
             Some(revision) if kind.is_from_view() => self.awaited = revision,
             Some(_) => {}
@@ -117,7 +119,9 @@ impl TxnScheduler {
 
     /// The member has lost its lease, or has a new one.
     pub fn reset(&mut self) {
-        (self.awaited, self.problem, self.failing_since) = (0, None, None);
+        self.awaited = 0;
+        self.problem = None;
+        self.failing_since = None;
     }
 
     pub fn deadlines(&self) -> [Millis; 2] {

@@ -48,7 +48,8 @@ impl Announcer {
 
     /// A reload starts new feeds `now`. Forgets the feeds that `shards` no longer show.
     pub(super) fn reconfigure(&mut self, now: u64, advisor: Advisor, shards: &[ShardStatus]) {
-        (self.started_at, self.advisor) = (now, advisor);
+        self.started_at = now;
+        self.advisor = advisor;
         self.forget_absent(shards);
         // A finding that leaves with its source has not recovered.
         let is_removed = |key: &(SourceKey, String)| !self.advisor.has_source(&key.0);
@@ -106,8 +107,8 @@ impl Announcer {
         for finding in findings.iter().filter(|it| it.condition.status != Status::Running) {
             let SourceFinding { source, topic, condition } = finding;
             let topic = topic.as_ref().map_or_else(String::new, ToString::to_string);
-            let (key, now) =
-                ((source.clone(), topic.clone()), (condition.status, condition.reason));
+            let key = (source.clone(), topic.clone());
+            let now = (condition.status, condition.reason);
             if !before.get(&key).is_some_and(|known| known.contains(&now)) {
                 let advice = self.advisor.fill(condition.advice, &finding.names());
                 let at = OutagePlace { source, topic: &topic, partition: None, advice: &advice };
@@ -128,8 +129,9 @@ impl Announcer {
         }
         // A new attempt does not end an outage.
         let was_out = *status != Status::Starting && self.outages.handle_end(&part, *status);
-        let (source, OutagePlace { topic, partition, advice, .. }, status) =
-            (&**at.source, at, status.as_str());
+        let source = &**at.source;
+        let OutagePlace { topic, partition, advice, .. } = at;
+        let status = status.as_str();
         match (condition.status, part) {
             (Status::Error, _) => {
                 tracing::error!(

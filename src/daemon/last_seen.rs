@@ -93,8 +93,8 @@ impl LastSeen {
         self.offsets_synced_at_us = synced_at.or(self.offsets_synced_at_us);
         let others = group.and_then(|it| it["feeds"].as_array()).into_iter().flatten();
         let others = others.filter_map(|feed| {
-            let (name, partition) =
-                (&feed["upstream"], feed["partition"].as_u64()?.try_into().ok()?);
+            let name = &feed["upstream"];
+            let partition = feed["partition"].as_u64()?.try_into().ok()?;
             Some((
                 name["stream"].as_str()?,
                 name["topic"].as_str()?,
@@ -215,7 +215,8 @@ impl Recorder {
         self.due = Instant::now() + INTERVAL;
         let mut files = Vec::new();
         for source in view.sources.iter().filter(|it| it.info.is_mirror()) {
-            let (key, from) = (&source.info.key, &*source.info.from);
+            let key = &source.info.key;
+            let from = &*source.info.from;
             if self.mirrors.get(key).is_none_or(|(seen, _)| seen.from != from) {
                 let saved = LastSeen::read(&self.dir, key, from);
                 self.mirrors.insert(key.clone(), (saved.clone(), saved));

@@ -138,7 +138,9 @@ fn status_line(view: &Overview, stuck_shard: Option<u16>) -> String {
         by_status.entry(source.condition.status).or_insert((0, source)).0 += 1;
     }
     let counts = by_status.into_iter().map(|(status, (count, first))| {
-        let (name, key, reason) = (status.as_str(), &first.info.key, first.condition.reason);
+        let name = status.as_str();
+        let key = &first.info.key;
+        let reason = first.condition.reason;
         match status {
             Status::Degraded | Status::Error => format!("{count} {name} ({key}: {reason})"),
             _ => format!("{count} {name}"),

@@ -109,7 +109,8 @@ impl ReloadObserver for Observer {
     }
 
     fn handle_config(&mut self, config: &Config, shards: &[ShardStatus]) -> RequestCounts {
-        let (info, now) = (self.cache.overview().info.reloaded(config), wall().0);
+        let info = self.cache.overview().info.reloaded(config);
+        let now = wall().0;
         let requests = info.requests.clone();
         self.cache.reconfigure(info);
         self.announcer.reconfigure(now, Advisor::new(config), shards);
@@ -126,7 +127,8 @@ impl ReloadObserver for Observer {
                 error, "reload refused; nothing was changed"
             ),
             None => {
-                let (unchanged, failed) = (report.unchanged.len(), failed.keys());
+                let unchanged = report.unchanged.len();
+                let failed = failed.keys();
                 tracing::info!(
                     target: LOG_TARGET,
                     ?added,

@@ -73,9 +73,10 @@ impl Outages {
         at: OutagePlace<'_>,
         seen: &Condition,
     ) {
-        let (OutagePlace { source, topic, partition, advice }, source_key) =
-            (at, at.source.clone());
-        let (source, status) = (&**source, seen.status.as_str());
+        let OutagePlace { source, topic, partition, advice } = at;
+        let source_key = at.source.clone();
+        let source = &**source;
+        let status = seen.status.as_str();
         let Condition { reason, detail, .. } = seen;
         let is_same = |outage: &Outage| {
             let is_near = outage.topic == topic || SHARED.contains(reason);
@@ -137,7 +138,8 @@ impl Outages {
 
 impl Outage {
     fn log_recovery(&self, took: Duration, advisor: &Advisor) {
-        let (source, reason) = (&*self.source, self.reasons[0]);
+        let source = &*self.source;
+        let reason = self.reasons[0];
         let topic = (!SHARED.contains(&reason)).then_some(&*self.topic).filter(|it| !it.is_empty());
         let feeds =
             self.affected.iter().filter(|part| matches!(part, AffectedPart::Feed(_))).count();

@@ -41,7 +41,9 @@ impl OutcomeLog {
 }
 
 fn write(source: &str, entry: &OutcomeCount, new: u64) {
-    let (outcome, reason, total) = (entry.outcome.as_str(), entry.reason, entry.count);
+    let outcome = entry.outcome.as_str();
+    let reason = entry.reason;
+    let total = entry.count;
     let last_cause = entry.last_cause.as_str();
     if entry.outcome == MessageOutcome::Unmatched {
         tracing::info!(

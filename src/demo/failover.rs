@@ -81,11 +81,13 @@ impl FailoverScenario {
         let waiter = ConditionWaiter::for_demo(TIME_LIMIT)?;
         let failed = BenchError::machine("cannot set up the demonstration");
         let broker = || Server::start(ServerOptions::default()).map_err(&failed);
-        let (servers, dir) = ([broker()?, broker()?], Scratch::create("demo").map_err(&failed)?);
+        let servers = [broker()?, broker()?];
+        let dir = Scratch::create("demo").map_err(&failed)?;
         let [east, west] = servers.each_ref().map(Server::control);
         east.create_topic(STREAM, TOPIC, PARTITIONS);
         let state_dir = toml::Value::from(dir.state_dir().display().to_string());
-        let (admin, token) = (free_port().map_err(&failed)?, fastrand::u128(..));
+        let admin = free_port().map_err(&failed)?;
+        let token = fastrand::u128(..);
         let [from, to] = [("east", &east), ("west", &west)]
             .map(|(name, broker)| ServerLogin::local(broker.address()).config_table(name));
         let text = format!(
@@ -98,8 +100,9 @@ impl FailoverScenario {
         );
         let config = dir.write_private("tidegate.toml", &text).map_err(&failed)?;
         let daemon = daemon_command(&config).and_then(Process::spawn).map_err(&failed)?;
-        let (clients, outcome, _kept) =
-            (Clients::default(), FailoverOutcome::default(), (dir, servers));
+        let clients = Clients::default();
+        let outcome = FailoverOutcome::default();
+        let _kept = (dir, servers);
         Ok(FailoverScenario {
             is_json,
             waiter,
@@ -207,7 +210,8 @@ impl FailoverScenario {
         let failed = BenchError::machine("cannot run a command");
         let mut command = Command::new(std::env::current_exe().map_err(&failed)?);
         command.args(arguments.split(' ')).arg("--json").arg("--config").arg(&self.config);
-        let (mut process, what) = (Process::spawn(command).map_err(&failed)?, "a command");
+        let mut process = Process::spawn(command).map_err(&failed)?;
+        let what = "a command";
         let has_ended = || Ok(process.try_wait().is_some());
         self.waiter.while_running(what, WHO, &mut self.daemon, has_ended)?;
         if !process.kill().status.success() {

@@ -79,7 +79,8 @@ fn perform(args: &LinkArgs) -> Result<LinkOutcome, BenchError> {
     let waiter = ConditionWaiter::for_demo(TIME_LIMIT + Duration::from_micros(link_time))?;
     let upstream = start_broker()?;
     let payload_bytes = write_events(&upstream.control(), args.events, &waiter)?;
-    let (events, mbit) = (grouped(args.events.into()), args.mbit);
+    let events = grouped(args.events.into());
+    let mbit = args.mbit;
     let average = payload_bytes / u64::from(args.events);
     progress(
         args.json,
@@ -112,7 +113,8 @@ fn write_events(broker: &Control, count: u32, waiter: &ConditionWaiter) -> Resul
         // Iggy's clients give each message a random id, which no compression can shrink.
         let message = |event: String| {
             payload_bytes += event.len() as u64;
-            let (id, payload) = (fastrand::u128(..), event.into());
+            let id = fastrand::u128(..);
+            let payload = event.into();
             Message { id, origin_timestamp, payload, user_headers: Default::default() }
         };
         let size = BATCH.min(count - batch * BATCH) as usize;
@@ -169,12 +171,14 @@ impl LinkScenario<'_> {
         let begun = Instant::now();
         let mirror = daemon_command(&config).and_then(Process::spawn);
         let mut mirror = mirror.map_err(BenchError::machine("cannot start the mirror"))?;
-        let (copy, all) = (destination.control(), u64::from(self.args.events));
+        let copy = destination.control();
+        let all = u64::from(self.args.events);
         let end = |partition| copy.end(STREAM, TOPIC, partition).unwrap_or(0);
         let is_complete = || Ok((0..PARTITIONS).map(end).sum::<u64>() >= all);
         let what = format!("all {} events at the destination", grouped(all));
         self.waiter.while_running(&what, MIRROR, &mut mirror, is_complete)?;
-        let (elapsed, link_bytes) = (begun.elapsed(), link.carried_bytes());
+        let elapsed = begun.elapsed();
+        let link_bytes = link.carried_bytes();
         mirror.stop(MIRROR, ORDERLY_STOP)?;
         let (report, _) = compare_copy(&self.upstream.control(), &copy, PARTITIONS)?;
         Ok(LinkRun { elapsed, link_bytes, report })

@@ -137,7 +137,8 @@ fn perform(args: &DemoArgs, versions: ServerVersions) -> Result<bool, BenchError
     let limit = TIME_LIMIT.max(Duration::from_millis(args.messages / 10));
     let waiter = ConditionWaiter::for_demo(limit)?;
     let testbed = DemoTestbed::build(args.messages, args.partitions, versions)?;
-    let (messages, partitions) = (args.messages, args.partitions);
+    let messages = args.messages;
+    let partitions = args.partitions;
     let ServerVersions { from, to } = versions;
     let line = format!(
         "two brokers in this process, Iggy {from} to {to}, topic {STREAM}/{TOPIC} with \
@@ -200,7 +201,8 @@ impl<'a> MirrorScenario<'a> {
     where
         'a: 's,
     {
-        let (testbed, all) = (self.testbed, self.args.messages);
+        let testbed = self.testbed;
+        let all = self.args.messages;
         let (kills, killed) = mpsc::channel();
         let writer = scope.spawn(|| testbed.write_live(killed));
         for (nth, percent) in (1..).zip(KILL_AT) {
@@ -231,7 +233,8 @@ impl<'a> MirrorScenario<'a> {
             was_unacked && broker.unacked_sends() > 0
         };
         self.until(&what, || Ok(stays_unacked() || begun.elapsed() > UNACKED_LIMIT))?;
-        let (unacked, copied) = (broker.unacked_sends(), testbed.copied());
+        let unacked = broker.unacked_sends();
+        let copied = testbed.copied();
         let ended = self.mirror.kill();
         broker.clear_all();
         broker.release_held();

@@ -64,9 +64,11 @@ pub(crate) fn run(args: &RoutingArgs) -> Exit {
 fn perform(args: &RoutingArgs) -> Result<RoutingOutcome, BenchError> {
     let waiter = ConditionWaiter::for_demo(TIME_LIMIT)?;
     let testbed = WebhookTestbed::build(ServerOptions::default(), "id_header = \"X-Delivery\"")?;
-    let (broker, total) = (testbed.broker(), args.webhooks as usize);
+    let broker = testbed.broker();
+    let total = args.webhooks as usize;
     let mut daemon = testbed.start_daemon(&waiter)?;
-    let (count, listen) = (grouped(total as u64), testbed.listen);
+    let count = grouped(total as u64);
+    let listen = testbed.listen;
     let line = format!("posting {count} webhooks to http://{listen}/events, routed by event.type");
     progress(args.json, line);
     let mut senders = Senders::new(&testbed, total);
@@ -117,7 +119,9 @@ struct Senders<'t> {
 
 impl<'t> Senders<'t> {
     fn new(testbed: &'t WebhookTestbed, total: usize) -> Senders<'t> {
-        let (unsent, idle, in_flight) = ((0..total).rev().collect(), Vec::new(), Vec::new());
+        let unsent = (0..total).rev().collect();
+        let idle = Vec::new();
+        let in_flight = Vec::new();
         Senders { testbed, unsent, idle, in_flight, answered: Vec::new(), retries: 0 }
     }
 
@@ -246,7 +250,9 @@ impl RoutingOutcome {
         let heads = ["event.type", "stream", "topic", "answered 200", "arrived", "repeated"];
         let table = report::table(&heads, &rows.collect::<Vec<_>>());
         let verdict = if self.is_good() { "ok" } else { "FAILED" };
-        let (lost, misrouted, retries) = (self.lost(), self.misrouted, self.retries);
+        let lost = self.lost();
+        let misrouted = self.misrouted;
+        let retries = self.retries;
         format!(
             "\n{table}\n{verdict}: {lost} lost, {misrouted} misrouted, {retries} requests retried"
         )
@@ -260,7 +266,8 @@ mod tests {
     #[test]
     fn a_lost_or_misrouted_webhook_fails_the_demo_and_a_repeat_does_not() {
         let at = |topic: &str, number| (topic.to_owned(), event(number).1.into());
-        let (order, user) = (at("commerce/orders", 0), at("webhooks/users", 1));
+        let order = at("commerce/orders", 0);
+        let user = at("webhooks/users", 1);
         let repeated =
             RoutingOutcome::compare(&[0, 1], &[order.clone(), order.clone(), user.clone()], 1);
         assert!(repeated.is_good());

@@ -66,7 +66,8 @@ impl DemoTestbed {
         let dir = Scratch::create("demo")
             .map_err(BenchError::machine("cannot make a temporary directory"))?;
         let admin = free_port().map_err(BenchError::machine("no free port"))?;
-        let (width, count) = (u64::from(partitions), messages);
+        let width = u64::from(partitions);
+        let count = messages;
         let totals = (0..width).map(|p| count / width + u64::from(p < count % width)).collect();
         let workload = Workload::new(fastrand::u64(..));
         let testbed = DemoTestbed { upstream, downstream, dir, admin, workload, totals };
@@ -108,7 +109,9 @@ impl DemoTestbed {
         let all: u64 = self.totals.iter().sum();
         let mut next: Vec<u64> = self.totals.iter().map(|total| backlog_of(*total)).collect();
         let live = all - next.iter().sum::<u64>();
-        let (mut written, mut partition, mut kills) = (0, 0, 0);
+        let mut written = 0;
+        let mut partition = 0;
+        let mut kills = 0;
         while written < live {
             match killed.try_recv() {
                 Ok(()) => kills += 1,
@@ -203,7 +206,8 @@ pub(super) fn compare_copy(
     downstream: &Control,
     partitions: u32,
 ) -> Result<(Report, u64), BenchError> {
-    let (mut sum, mut bytes) = (Report::default(), 0);
+    let mut sum = Report::default();
+    let mut bytes = 0;
     for partition in 0..partitions {
         let (originals, size) = read(upstream, partition)?;
         let (copies, _) = read(downstream, partition)?;

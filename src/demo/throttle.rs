@@ -42,7 +42,8 @@ impl ThrottledLink {
         let address = listener.local_addr()?;
         let lanes = [(); 2].map(|()| Arc::new(ThrottledLane::new(megabits_per_second)));
         let accept = {
-            let (listener, lanes) = (listener.clone(), lanes.clone());
+            let listener = listener.clone();
+            let lanes = lanes.clone();
             move || {
                 for near in listener.incoming().map_while(Result::ok) {
                     // The near end sees its connection close, and reports that.

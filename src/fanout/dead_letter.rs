@@ -193,7 +193,8 @@ fn routed_by(plan: &DeliveryPlan) -> String {
 
 /// The settings that read a message's partition key.
 fn keyed_by(plan: &DeliveryPlan) -> String {
-    let (routing, chosen) = (&plan.routing, plan.partition_key().map(ToString::to_string));
+    let routing = &plan.routing;
+    let chosen = plan.partition_key().map(ToString::to_string);
     let column = &routing.partition_key_column;
     let encoding = column.as_ref().map(|_| format!("{:?}", routing.partition_key_encoding));
     let by = (routing.partition_by == PartitionBy::Identity).then(|| "identity".to_owned());
@@ -383,7 +384,8 @@ impl<'a> DeadLetterMessage<'a> {
     }
 
     fn by_table(&self, plan: &DeliveryPlan) -> Option<TopicName> {
-        let (routing, table) = (&plan.routing, self.table());
+        let routing = &plan.routing;
+        let table = self.table();
         let own = table.as_ref().and_then(|it| plan.destination_of_table(&it.schema, &it.name));
         if let Some(to) = own.or_else(|| routing.bound.clone()) {
             return Some(to);
@@ -394,8 +396,8 @@ impl<'a> DeadLetterMessage<'a> {
         if routing.topic_column.is_none() && routing.stream_column.is_none() {
             return default(routing);
         }
-        let (default, is_same) =
-            (routing.default.as_ref()?, self.header(ROUTED_BY) == Some(&*routed_by(plan)));
+        let default = routing.default.as_ref()?;
+        let is_same = self.header(ROUTED_BY) == Some(&*routed_by(plan));
         let takes_blank_as_null = routing.admission.takes_blank_as_null();
         let part = |column: &Option<String>, header, default: &str| {
             let own = match column {

@@ -304,7 +304,8 @@ impl Destinations {
         entry.stream_name_bytes = stream.into();
         entry.topic_name_bytes = topic.into();
         let hash = hash_stream_and_topic(&self.hasher, stream, topic);
-        let (entries, hasher) = (&self.entries, &self.hasher);
+        let entries = &self.entries;
+        let hasher = &self.hasher;
         self.entry_index_by_name.insert_unique(hash, id.0, |index| {
             let entry = &entries[*index as usize];
             hash_stream_and_topic(hasher, &entry.stream_name_bytes, &entry.topic_name_bytes)

@@ -460,7 +460,8 @@ mod tests {
     #[test]
     fn a_merged_batch_that_vanishes_is_sent_no_larger_and_halved_into_its_records() {
         let mut writer = Writer::default();
-        let (lost, at) = ((0, 24, 24), Lookup { now: NOW, behind: None });
+        let lost = (0, 24, 24);
+        let at = Lookup { now: NOW, behind: None };
         assert_eq!(writer.looked(0, lost, at), Suspicion::None);
         // More records were queued meanwhile.
         writer.push(run(0, 10, 8, 100));

@@ -191,7 +191,8 @@ impl Ensure {
         let took = self.making_since.take().map(|since| now.since(since));
         *self = Ensure::default();
         let not_durable = durability_problem(&info);
-        let (partitions, created_at) = (info.partitions_count, info.created_at);
+        let partitions = info.partitions_count;
+        let created_at = info.created_at;
         Outcome::Ready(TopicFacts { partitions, created_at, not_durable }, took)
     }
 
@@ -229,7 +230,8 @@ impl Ensure {
 
     fn fail(&mut self, why: String, counts: bool) -> Outcome {
         self.step = EnsureStep::Look;
-        (self.is_stream_denied, self.was_denied) = (false, false);
+        self.is_stream_denied = false;
+        self.was_denied = false;
         Outcome::Failed { why, counts }
     }
 
@@ -254,7 +256,8 @@ pub(crate) fn topic_options_with(
     catalogue: &BTreeSet<String>,
 ) -> (Vec<TopicOption>, Vec<String>) {
     const UNKNOWN: &str = "the server does not know the option";
-    let (mut kept, mut left_out) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut left_out = Vec::new();
     let mut set = |key: &str, value: String| {
         let known = catalogue.contains(key);
         if known {
@@ -367,7 +370,8 @@ mod tests {
         }
 
         fn step(&mut self, answer: Result<Reply, Failure>) -> Outcome {
-            let (topic, defaults) = (TopicName::new("commerce", "orders"), defaults());
+            let topic = TopicName::new("commerce", "orders");
+            let defaults = defaults();
             let catalogue = self.catalogue.clone();
             let spec = TopicSpec {
                 topic: &topic,

@@ -60,7 +60,8 @@ pub(crate) fn explain_sample(
 ) -> Result<Vec<Explained>, String> {
     let (sample, mut why) = payload::without_excluded(plan, sample)?;
     let sample = &sample;
-    let (routing, key) = (&plan.routing, &sample.key);
+    let routing = &plan.routing;
+    let key = &sample.key;
     let row = sample.row.as_deref().unwrap_or("{}");
     let members = parse_row(row, key)?;
     // The order of key columns matters, and a JSON object has no order.
@@ -95,7 +96,8 @@ pub(crate) fn explain_sample(
     let message = ExplainedMessage { payload: payload.as_deref().unwrap_or_default(), ..message };
     let is_captured = ignored.is_none();
     let mut trial = Trial { plan, sample, router, known, bound: &bound, stripped, is_captured };
-    let (mut scratch, mut explained) = (TransformBuffers::default(), Vec::new());
+    let mut scratch = TransformBuffers::default();
+    let mut explained = Vec::new();
     let step = |it: &Transform, outcome: TransformOutcome<'_>| payload::describe(plan, it, outcome);
     let Ok(mut prepared) = TransformedMessage::new(&bound, message, &mut scratch, |it, outcome| {
         why.push(step(it, outcome))
@@ -130,10 +132,13 @@ impl Trial<'_> {
         row: &impl Columns,
         mut why: Vec<String>,
     ) -> Explained {
-        let (plan, routing, route) =
-            (self.plan, &self.plan.routing, message.route_after_transforms);
+        let plan = self.plan;
+        let routing = &self.plan.routing;
+        let route = message.route_after_transforms;
         let partitions = routing.topic_defaults.partitions_count;
-        let (mut to, mut id, mut payload) = (None, None, None);
+        let mut to = None;
+        let mut id = None;
+        let mut payload = None;
         let (verdict, reason) = if message.is_empty_split() {
             ("drop", Some("empty_array"))
         } else if message.decisions.unreadable_and_refused.is_some() {

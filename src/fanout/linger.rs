@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn late_rows_wait_for_the_next_read_until_a_fresh_one_joins_them() {
-        let (mut linger, patience) = (Linger::default(), Duration::from_millis(32));
+        let mut linger = Linger::default();
+        let patience = Duration::from_millis(32);
         assert_eq!(linger.until(Millis(100), Open { patience, ..IDLE }), Some(Millis(142)));
         assert_eq!(linger.until(Millis(101), IDLE), None);
     }

@@ -126,8 +126,8 @@ impl BoundRoute {
         verdict: AdmissionVerdict,
         fixed_destination: Option<&TopicName>,
     ) -> BoundRoute {
-        let (rule, fixed_destination) =
-            (DestinationRule::Fixed(verdict), fixed_destination.cloned());
+        let rule = DestinationRule::Fixed(verdict);
+        let fixed_destination = fixed_destination.cloned();
         let (stripped, columns) = Default::default();
         BoundRoute {
             destination_rule: rule,
@@ -284,7 +284,8 @@ impl Router {
         let dead_letter = target.and_then(|to| destinations.admit(&to.stream, &to.topic));
         let refusal =
             target.and_then(|to| judge(admission, to.stream.as_bytes(), to.topic.as_bytes()).err());
-        let (reserved_dead_letter, counters) = (dead_letter.zip(refusal), RouteCounters::default());
+        let reserved_dead_letter = dead_letter.zip(refusal);
+        let counters = RouteCounters::default();
         let mut bind = |to: Option<&TopicName>| match to {
             Some(name) => {
                 let (stream, topic) = (name.stream.as_bytes(), name.topic.as_bytes());
@@ -373,7 +374,8 @@ impl Router {
             if index.is_some() {
                 seen.entry(table).or_default().insert(column.clone());
             } else if seen.get(&table).is_some_and(|names| names.contains(column)) {
-                let (table, column) = (format!("{schema}.{name}"), column.clone());
+                let table = format!("{schema}.{name}");
+                let column = column.clone();
                 return Err(RouteError { table, column, key });
             }
             Ok(index)

@@ -47,14 +47,16 @@ impl Resets {
         if frame > SMALL_SEND {
             self.count = self.count.saturating_add(1);
             self.alone = if messages == 1 { self.alone.saturating_add(1) } else { 0 };
-            (self.lost, self.undelivered) = (frame, frame.saturating_mul(PROGRESS));
+            self.lost = frame;
+            self.undelivered = frame.saturating_mul(PROGRESS);
         }
     }
 
     #[inline]
     pub fn handle_ack(&mut self, frame: usize) {
         if self.count > 0 {
-            (self.alone, self.undelivered) = (0, self.undelivered.saturating_sub(frame));
+            self.alone = 0;
+            self.undelivered = self.undelivered.saturating_sub(frame);
             self.count = if frame >= self.lost || self.undelivered == 0 { 0 } else { self.count };
         }
     }
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_limit_is_found_by_halving_and_tested_ever_more_rarely() {
-        let (limit, resets) = (&mut SendLimit::default(), &mut Resets::default());
+        let limit = &mut SendLimit::default();
+        let resets = &mut Resets::default();
         let sizes = [0; 6].map(|at| send(limit, resets, at, 3 * MIB) / MIB);
         assert_eq!(sizes, [8, 8, 8, 4, 2, 2]);
         assert!(limit.detail(Millis(0)).unwrap().contains("limited to 2097152 bytes"));
@@ -211,7 +214,8 @@ mod tests {
 
     #[test]
     fn a_limit_that_an_unstable_network_caused_is_lifted() {
-        let (limit, resets) = (&mut SendLimit::default(), &mut Resets::default());
+        let limit = &mut SendLimit::default();
+        let resets = &mut Resets::default();
         assert_eq!([0; 20].map(|at| send(limit, resets, at, 0))[19], SMALL_SEND);
         assert_eq!(limit.detail(Millis(0)), None, "no smaller send has passed");
         assert_eq!(send(limit, resets, 1, 8 * MIB), SMALL_SEND);
@@ -236,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_small_send_that_is_lost_beside_a_large_one_does_not_set_the_limit() {
-        let (mut limit, mut resets) = (SendLimit::default(), Resets::default());
+        let mut limit = SendLimit::default();
+        let mut resets = Resets::default();
         (0..3).for_each(|_| resets.handle_reset(MIB, 10));
         for _ in 0..2 {
             limit.handle_reset(Millis(0), 8 * MIB, &Resets::default());

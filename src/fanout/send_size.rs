@@ -84,7 +84,8 @@ impl SendSize {
     pub fn handle_reply(&mut self, bytes: u64, took: Duration, is_probe: bool) {
         if bytes <= SMALL || is_probe {
             self.samples.rotate_right(1);
-            (self.samples[0], self.unsampled) = (Some(took), Duration::ZERO);
+            self.samples[0] = Some(took);
+            self.unsampled = Duration::ZERO;
         } else {
             self.unsampled += took.max(Duration::from_micros(1));
         }
@@ -111,12 +112,14 @@ mod tests {
 
     /// Sends a backlog for `seconds`. Returns the bytes per microsecond.
     fn drain(size: &mut SendSize, Path(delay, bandwidth): Path, seconds: u64) -> f64 {
-        let (mut sent, mut spent) = (0, 0);
+        let mut sent = 0;
+        let mut spent = 0;
         while spent < seconds * 1_000_000 {
             let bytes = if size.wants_probe() { 100 } else { size.bytes().min(MOST) };
             let took = delay + bytes / bandwidth;
             size.handle_reply(bytes, Duration::from_micros(took), false);
-            (sent, spent) = (sent + bytes, spent + took);
+            sent += bytes;
+            spent += took;
         }
         sent as f64 / spent as f64
     }
@@ -157,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_slows_during_a_backlog_counts_like_distance_until_it_recovers() {
-        let (fast, slow) = (Path(30, 1_000), Path(2_000, 1_000));
+        let fast = Path(30, 1_000);
+        let slow = Path(2_000, 1_000);
         let (mut size, _) = settled(fast);
         drain(&mut size, slow, 2);
         assert!(size.bytes().abs_diff(settled(slow).0.bytes()) < LEAST, "{size:?}");

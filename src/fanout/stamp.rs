@@ -81,7 +81,8 @@ pub(crate) fn can_follow(mut headers: &[u8]) -> bool {
 
 /// Where the last stamp begins.
 fn find(headers: &[u8]) -> Option<usize> {
-    let (mut rest, mut found) = (headers, None);
+    let mut rest = headers;
+    let mut found = None;
     while let Some(next) = after_field(rest).and_then(after_field) {
         if rest.starts_with(PREFIX) {
             found = Some(headers.len() - rest.len());
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn a_value_that_looks_like_a_stamp_is_none() {
-        let (mut inner, mut headers) = (Vec::new(), Vec::new());
+        let mut inner = Vec::new();
+        let mut headers = Vec::new();
         STAMP.write(&mut inner, 0);
         encode_typed(&mut headers, "other", 1, &inner);
         assert_eq!(MessageStamp::read(&headers), None);
@@ -137,7 +139,8 @@ mod tests {
             let mut headers = Vec::new();
             encode_header(&mut headers, "op", "I");
             STAMP.write(&mut headers, 0);
-            let (whole, at) = (headers.len(), rng.usize(..headers.len()));
+            let whole = headers.len();
+            let at = rng.usize(..headers.len());
             headers[at] = rng.u8(..);
             headers.truncate(rng.usize(..=whole));
             assert!(MessageStamp::read(&headers).is_none() || headers.len() >= LEN);

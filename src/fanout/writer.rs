@@ -565,7 +565,8 @@ impl<'a> BatchWriter<'a> {
     ) -> Result<(), E> {
         let mut prepared = TransformedMessage::untransformed(route, message);
         prepared.strip_and_transform(&mut self.producer.transform_buffers, |_, _| {})?;
-        let (mut result, mut has_message) = (Ok(()), !prepared.is_empty_split());
+        let mut result = Ok(());
+        let mut has_message = !prepared.is_empty_split();
         while has_message {
             result = f(self, prepared.route_after_transforms, &mut prepared);
             if let (Some(why), None) = (
@@ -687,8 +688,10 @@ impl<'a> BatchWriter<'a> {
         let is_likely = partition >= routing.topic_defaults.partitions_count;
         let policy = disposition(&routing.admission, Reason::PartitionIdOutOfRange);
         if self.producer.refused_rows.should_keep_description(dest, partition, is_likely) {
-            let (batch, (id, _)) = (self.producer.batches(), message.identity());
-            let (description, mut origin) = (describe_row(route, message), Vec::new());
+            let batch = self.producer.batches();
+            let (id, _) = message.identity();
+            let description = describe_row(route, message);
+            let mut origin = Vec::new();
             write_origin(&mut origin, route, message);
             let row = UnverifiedPartitionRow {
                 dest,
@@ -864,8 +867,8 @@ fn describe_with_destination(
     route: &BoundRoute,
     message: &impl SourceMessage,
 ) -> String {
-    let (description, (stream, topic)) =
-        (describe_row(route, message), router.meant(route, message));
+    let description = describe_row(route, message);
+    let (stream, topic) = router.meant(route, message);
     match stream.is_empty() && topic.is_empty() {
         true => description.to_string(),
         false => format!("{description}, for {}/{}", shortened(stream), shortened(topic)),

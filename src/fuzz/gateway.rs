@@ -19,7 +19,8 @@ pub(super) fn blocks(data: &[u8]) -> bool {
     let twice = data.repeat(2);
     assert!(unpack_all(&pack_live(direction, effort, &twice)).is_ok_and(|bytes| bytes == twice));
 
-    let (mut unpacker, mut rest) = (Unpacker::new(), data);
+    let mut unpacker = Unpacker::new();
+    let mut rest = data;
     loop {
         let mut out = Vec::new();
         let Ok(Some(len)) = unpacker.unpack_next(rest, &mut out) else {
@@ -56,7 +57,8 @@ pub(super) fn handshake(data: &[u8]) -> bool {
     let read_hello = |bytes: &[u8]| split(bytes).and_then(|(of, body)| Hello::parse(of, body).ok());
     let read_answer =
         |bytes: &[u8]| split(bytes).and_then(|(of, body)| Answer::parse(of, body).ok());
-    let (hello, answer) = (read_hello(data), read_answer(data));
+    let hello = read_hello(data);
+    let answer = read_answer(data);
     if let Some(hello) = &hello {
         assert!(!hello.node.contains(char::is_control));
         assert_eq!(read_hello(&hello.encode()).as_ref(), Some(hello));

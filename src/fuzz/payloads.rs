@@ -109,7 +109,8 @@ pub(crate) fn delete(value: &mut Value, path: &[&str]) {
 fn messages(route: &BoundRoute, data: &[u8]) -> Vec<Vec<u8>> {
     let mut scratch = TransformBuffers::default();
     let Ok(mut it) = TransformedMessage::new(route, Post(data), &mut scratch, |_, _| {});
-    let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
+    let mut all = Vec::new();
+    let mut has_message = !it.is_empty_split();
     while has_message {
         let payload = SourceMessage::payload(&&mut it).unwrap_or_default().to_vec();
         if it.decisions.unreadable_and_refused.is_some() {

@@ -173,7 +173,8 @@ pub(super) fn mqtt(data: &[u8]) -> bool {
 
 /// The packets in reads of this size, and whether the connection is still usable.
 fn packets(plan: &MqttPlan, data: &[u8], size: usize) -> (Vec<Incoming>, bool) {
-    let (mut decoder, mut all) = (Decoder::new(plan), Vec::new());
+    let mut decoder = Decoder::new(plan);
+    let mut all = Vec::new();
     for read in data.chunks(size) {
         decoder.buffer().extend_from_slice(read);
         loop {

@@ -131,7 +131,8 @@ fn table_source() -> RoutedPlan {
 /// `data` as a replay's progress, and as a letter: a line of payload, then the headers.
 pub(super) fn letters(data: &[u8]) -> bool {
     let mut parts = data.splitn(2, |byte| *byte == b'\n');
-    let (payload, headers) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let payload = parts.next().unwrap_or_default();
+    let headers = parts.next().unwrap_or_default();
     let letter = DeadLetterMessage::parse(payload, headers);
     assert!(headers.starts_with(letter.own_headers));
     if letter.reason().is_some() {

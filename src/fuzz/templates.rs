@@ -54,7 +54,8 @@ fn configured_destination(templates: [&str; 2], schema: &str, table: &str) -> Op
 
 /// Replaces the placeholders in one pass, and panics at any other brace.
 fn fill_from_the_left(template: &str, schema: &str, table: &str) -> String {
-    let (mut name, mut rest) = (String::new(), template);
+    let mut name = String::new();
+    let mut rest = template;
     while let Some(start) = rest.find(['{', '}']) {
         let (placeholder, value) = [("{schema}", schema), ("{table}", table)]
             .into_iter()
@@ -92,7 +93,8 @@ mod tests {
             schema in "\\PC{1,15}|\\{table\\}",
             table in "\\PC{1,15}|\\{schema\\}",
         ) {
-            let (template, longest) = (pieces.concat(), "x".repeat(MAX_IDENTIFIER_BYTES));
+            let template = pieces.concat();
+            let longest = "x".repeat(MAX_IDENTIFIER_BYTES);
             let fits = fill_from_the_left(&template, &longest, &longest).len() <= 255;
             let name = fill_from_the_left(&template, &schema, &table);
             let to = configured_destination(["s", template.as_str()], &schema, &table);

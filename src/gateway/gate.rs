@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_stop_completes_the_current_request_and_begins_no_other() {
-        let (mut gate, two) = (logged_in(), [send(1000), send(1000)].concat());
+        let mut gate = logged_in();
+        let two = [send(1000), send(1000)].concat();
         assert_eq!(gate.admit(&two[..400], false), Ok(400));
         assert_eq!(gate.admit(&two[400..1500], true), Ok(600));
         assert_eq!(gate.admit(&two[1500..], true), Ok(0));

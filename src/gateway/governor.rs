@@ -115,7 +115,8 @@ impl EffortGovernor {
     }
 
     fn choose(&mut self, load: &Load) -> Effort {
-        let (effort, usual) = (self.effort, Effort::default());
+        let effort = self.effort;
+        let usual = Effort::default();
         if let Some(rate) = self.rate_to_beat.take() {
             self.settled_for = RETRY_PERIODS;
             let is_faster = load.bytes_per_second >= rate * WORTHWHILE_GAIN;
@@ -177,7 +178,8 @@ mod tests {
                 let step = self.governor.effort() as usize;
                 counts[step] += 1;
                 let time = |rate: f64| Duration::from_secs_f64(BLOCK as f64 / 1e6 / rate);
-                let (packing, sending) = (time(SPEEDS[step]), time(link / ratios[step]));
+                let packing = time(SPEEDS[step]);
+                let sending = time(link / ratios[step]);
                 self.packing_time += packing;
                 self.now += packing.max(sending).max(time(supply));
                 self.governor.record(PackingSample {

@@ -414,7 +414,8 @@ mod tests {
             Err(LeftOut::Declined("why"))
         });
         assert_eq!(declined, Err(LeftOut::Declined("why")));
-        let (late, size) = (u64::from(u32::MAX) + 4_999, BATCH_HEADER_LEN + FRAME_HEADER_LEN + 4);
+        let late = u64::from(u32::MAX) + 4_999;
+        let size = BATCH_HEADER_LEN + FRAME_HEADER_LEN + 4;
         assert_eq!(
             batch.add(9, late, size - 1, copy_of(b"long", b"")),
             Err(LeftOut::TooLarge(size))
@@ -461,7 +462,8 @@ mod tests {
         let headers = headers();
         let messages = messages(&headers);
         let whole = build_record(&messages).unwrap();
-        let (mut head, tail) = (built(&messages[..1]), built(&messages[1..]));
+        let mut head = built(&messages[..1]);
+        let tail = built(&messages[1..]);
         assert!(!head.append(&tail, whole.len() - 1), "too long together");
         assert_eq!(head.count(), 1);
         assert!(head.append(&tail, whole.len()));

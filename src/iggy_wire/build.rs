@@ -110,7 +110,8 @@ pub(crate) fn user_headers(encoded: &[u8]) -> impl Iterator<Item = UserHeader<'_
     std::iter::from_fn(move || {
         let start = encoded.len() - rest.len();
         let (key, after) = field(rest)?;
-        let (key_kind, value_kind) = (*rest.first()?, *after.first()?);
+        let key_kind = *rest.first()?;
+        let value_kind = *after.first()?;
         let (value, after) = field(after)?;
         rest = after;
         Some(UserHeader { start, key, value, key_kind, value_kind })

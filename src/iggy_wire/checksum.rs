@@ -81,7 +81,9 @@ pub(super) fn blocks(len: usize) -> usize {
 /// none, they are computed here.
 #[inline(always)]
 pub(super) fn update(input: &mut [u8], stored: u64, deltas: u64, kept: Option<&[Lanes]>) -> u64 {
-    let (sum, old, next) = (unmix(stored), word(input, DELTAS), word(input, DELTAS + 8));
+    let sum = unmix(stored);
+    let old = word(input, DELTAS);
+    let next = word(input, DELTAS + 8);
     let change = |key_at| fold([deltas, next], key_at).wrapping_sub(fold([old, next], key_at));
     let sum = if input.len() <= SHORT {
         // The innermost of the terms that are counted from the end can overlap the deltas.
@@ -303,7 +305,8 @@ mod tests {
     fn an_update_equals_hashing_again_with_and_without_kept_lanes() {
         let mut rng = fastrand::Rng::with_seed(2);
         for input in inputs(&mut rng) {
-            let ((stored, lanes), deltas) = (with_lanes(&input), rng.u64(..));
+            let (stored, lanes) = with_lanes(&input);
+            let deltas = rng.u64(..);
             let mut expected = input.clone();
             expected[16..24].copy_from_slice(&deltas.to_le_bytes());
             for kept in [Some(lanes.as_slice()), None] {
@@ -319,7 +322,8 @@ mod tests {
     fn an_update_keeps_damage_visible() {
         let mut rng = fastrand::Rng::with_seed(3);
         for mut input in inputs(&mut rng) {
-            let (stored, at) = (XxHash3_64::oneshot(&input), rng.usize(..input.len()));
+            let stored = XxHash3_64::oneshot(&input);
+            let at = rng.usize(..input.len());
             input[at] ^= 1 << rng.u8(..8);
             let updated = update(&mut input, stored, rng.u64(..), None);
             assert_ne!(updated, XxHash3_64::oneshot(&input), "byte {at} of {}", input.len());

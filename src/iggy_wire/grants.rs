@@ -325,7 +325,9 @@ impl Query {
         let (code, body) = self.code_and_body();
         let Envelope { client, session, number: request } = envelope;
         let size = u32::try_from(HEADER_LEN.saturating_add(body.len())).unwrap_or(u32::MAX);
-        let (operation, request_checksum, mut head) = (OP_NON_REPLICATED, 0, [0; HEADER_LEN]);
+        let operation = OP_NON_REPLICATED;
+        let request_checksum = 0;
+        let mut head = [0; HEADER_LEN];
         RequestHeader { size, client, request_checksum, request, operation, session, code }
             .encode_into(&mut head);
         Outgoing { head: [&head[..], &body].concat().into(), tail: None, more: Vec::new() }
@@ -386,7 +388,8 @@ mod tests {
 
     #[test]
     fn a_cut_user_is_refused_and_a_damaged_one_causes_no_panic() {
-        let (whole, mut rng) = (user(1, true), fastrand::Rng::with_seed(1));
+        let whole = user(1, true);
+        let mut rng = fastrand::Rng::with_seed(1);
         assert!((0..whole.len()).all(|len| Grants::decode(&whole[..len]).is_none()));
         for _ in 0..5_000 {
             let mut body = whole.clone();

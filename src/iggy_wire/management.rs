@@ -503,7 +503,8 @@ impl Expected {
 }
 
 fn groups(dialect: Dialect, payload: &[u8]) -> Result<Answer, WireError> {
-    let (mut rest, mut groups) = (Reader::new(payload), Vec::new());
+    let mut rest = Reader::new(payload);
+    let mut groups = Vec::new();
     while !rest.rest().is_empty() {
         rest.array::<8>("group id and partition count")?;
         let members = rest.u32("group member count")?;

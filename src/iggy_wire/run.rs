@@ -762,7 +762,8 @@ mod tests {
     fn large_records_are_merged_where_they_lie() {
         let sizes = [70_000, 10, 70_000, 70_000, 10, 10];
         let stored = |(offset, size): (u64, usize)| {
-            let (id, payload) = (offset.into(), &vec![7; size]);
+            let id = offset.into();
+            let payload = &vec![7; size];
             let message =
                 Message { id, origin_timestamp: 9 - offset, payload, ..Message::default() };
             build_record(&[message]).unwrap().stored(0, offset, 0).to_vec()
@@ -810,7 +811,8 @@ mod tests {
     fn a_reply_that_is_ours_alone_is_rewritten_where_it_lies_and_another_is_left_alone() {
         for is_shared in [false, true] {
             let mut polled = polled(&[(0, 1), (1, 2), (2, 3)]);
-            let (before, at) = (polled.records.to_vec(), polled.records.as_ptr());
+            let before = polled.records.to_vec();
+            let at = polled.records.as_ptr();
             let other = is_shared.then(|| polled.records.clone());
             let mut runs = Runs::default();
             runs.push(polled.take_run(Verify::Full).unwrap().unwrap());

@@ -319,7 +319,8 @@ mod tests {
     #[test]
     fn reads_and_operations_never_share_a_number() {
         let mut session = ready();
-        let (mut reads, mut operations) = (Vec::new(), Vec::new());
+        let mut reads = Vec::new();
+        let mut operations = Vec::new();
         for _ in 0..5 {
             reads.push(session.request(&poll()).unwrap().0);
             operations.push(session.request(&send(b"x")).unwrap().0);

@@ -39,7 +39,8 @@ impl UserInfo {
 pub(crate) type Ids = Vec<(u32, String)>;
 
 pub(super) fn users(dialect: Dialect, body: &[u8]) -> Result<Vec<UserInfo>, WireError> {
-    let (mut rest, mut users) = (Reader::new(body), Vec::new());
+    let mut rest = Reader::new(body);
+    let mut users = Vec::new();
     while !rest.rest().is_empty() {
         let id = rest.u32("user id")?;
         rest.u64("user creation time")?;
@@ -86,7 +87,8 @@ pub(super) fn topic_ids(dialect: Dialect, body: &[u8]) -> Result<Ids, WireError>
 
 /// On 0.10, streams and topics have the same row.
 fn resources(body: &[u8]) -> Result<Ids, WireError> {
-    let (mut rest, mut ids) = (Reader::new(body), Ids::new());
+    let mut rest = Reader::new(body);
+    let mut ids = Ids::new();
     while !rest.rest().is_empty() {
         let id = rest.u32("id")?;
         rest.array::<28>("creation time and sizes")?;

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn large_messages_are_not_read_again_once_the_length_of_their_records_is_known() {
-        let (mut anchor, inside) = (Anchor::default(), Tie::Record(APPENDED_AT));
+        let mut anchor = Anchor::default();
+        let inside = Tie::Record(APPENDED_AT);
         let ties = (3..=7).map(|cursor| {
             anchor.handle_reply(reply(cursor), false);
             anchor.choose_tie(cursor, TimePolls::Nearby)
@@ -251,7 +252,8 @@ mod tests {
 
     #[test]
     fn a_reply_must_continue_exactly_where_its_tie_says() {
-        let (inside, later) = (Tie::Record(APPENDED_AT), UnixMicros(9));
+        let inside = Tie::Record(APPENDED_AT);
+        let later = UnixMicros(9);
         for (tie, first, end, is_missed) in [
             (BY_TIME, Some((5, later)), 0, false),
             (BY_TIME, Some((0, later)), 0, true),

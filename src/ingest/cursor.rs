@@ -149,7 +149,8 @@ impl<K: Clone + PartialEq> Cursor<K> {
         }
         let passed = passed.unwrap_or_else(|| Passed::nothing(&settled));
         let acked = CursorPosition { settled, passed, entries: 1, forgotten: None };
-        let (sealed, replaced) = (VecDeque::new(), VecDeque::new());
+        let sealed = VecDeque::new();
+        let replaced = VecDeque::new();
         Cursor { read: acked.clone(), sealed, acked, journal, replaced, count_at: None }
     }
 
@@ -226,7 +227,8 @@ impl<K: Clone + PartialEq> Cursor<K> {
 
     /// Records a row that was sent from beyond the settled key. It replaces an earlier version.
     pub fn record(&mut self, entry: Entry) {
-        let (id, number) = (entry.id, self.read.entries);
+        let id = entry.id;
+        let number = self.read.entries;
         self.replaced.extend(self.last(id).map(|(key, _)| (number, *key)));
         self.journal.insert((id, number), entry);
         self.read.entries += 1;
@@ -245,7 +247,8 @@ impl<K: Clone + PartialEq> Cursor<K> {
             return None;
         }
         self.count_at = Some(now + COUNT_INTERVAL);
-        let (after, settled) = (self.read.passed[0].after.as_ref(), self.read.settled.as_ref()?);
+        let after = self.read.passed[0].after.as_ref();
+        let settled = self.read.settled.as_ref()?;
         (after != Some(settled)).then_some((after, settled))
     }
 
@@ -254,7 +257,8 @@ impl<K: Clone + PartialEq> Cursor<K> {
     pub fn handle_count(&mut self, rows: u64) -> u64 {
         let [counted, next] = &mut self.read.passed;
         let missed = rows.saturating_sub(counted.rows);
-        (counted.rows, next.rows) = (rows, rows.min(next.rows + missed).max(next.rows));
+        counted.rows = rows;
+        next.rows = rows.min(next.rows + missed).max(next.rows);
         missed
     }
 
@@ -327,7 +331,8 @@ impl<V: PartialEq> LookBack<V> {
         match self.seen.back_mut() {
             Some((_, _, last)) if *last == newest => {}
             Some((first, at, last)) if now.since(*first) < self.duration / OBSERVATIONS => {
-                (*at, *last) = (now, newest);
+                *at = now;
+                *last = newest;
             }
             _ => self.seen.push_back((now, now, newest)),
         }

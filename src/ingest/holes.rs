@@ -68,7 +68,8 @@ mod tests {
         let log = [3, 4, 5, 9, 10, 30, 65_537, 65_538, u64::MAX / 2];
         let limits = (0..33).chain([65_537, 65_538, 70_000, u64::MAX / 2, u64::MAX]);
         for (limit, guess) in limits.flat_map(|limit| [0, 1, 6, 20, 31].map(|it| (limit, it))) {
-            let (mut search, mut polls) = (LastBelow::new(limit, guess), 0);
+            let mut search = LastBelow::new(limit, guess);
+            let mut polls = 0;
             while let Some(from) = search.probe() {
                 search.handle_reply(log.into_iter().find(|offset| *offset >= from)).unwrap();
                 polls += 1;

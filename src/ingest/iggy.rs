@@ -284,7 +284,8 @@ impl Reader {
         let anchored_at = self.last_read_fingerprint.map(|_| self.replied_at);
         self.proven_period = (self.proven_period.0.or(anchored_at), self.poll_sent_at);
         self.continuity = Continuity::SeenAt(self.replied_at);
-        let (cursor, end) = (self.cursor, self.reported_end_offset);
+        let cursor = self.cursor;
+        let end = self.reported_end_offset;
         match self.pending_hints.as_mut().and_then(|hints| hints.handle_reply(cursor, end)) {
             Some(pause) => self.sleep_until(self.replied_at + pause),
             None => self.pending_hints = None,
@@ -298,7 +299,8 @@ impl Reader {
 
     /// Records that a long poll was sent, which [`Reader::can_begin_long_poll`] must have allowed.
     pub(crate) fn begin_long_poll(&mut self, now: Millis) {
-        (self.continuity, self.poll_sent_at) = (Continuity::InLongPoll, now);
+        self.continuity = Continuity::InLongPoll;
+        self.poll_sent_at = now;
     }
 
     /// Whether a long poll is in flight, and the reader has not polled or moved since it began.
@@ -353,7 +355,8 @@ impl Reader {
     /// Forgets the reported end if it exceeds `limit`, because it is then that of an earlier log.
     pub(crate) fn forget_end_above(&mut self, limit: u64) {
         if self.reported_end_offset > limit {
-            (self.has_reported_end, self.reported_end_offset) = (false, 0);
+            self.has_reported_end = false;
+            self.reported_end_offset = 0;
         }
     }
 
@@ -503,7 +506,8 @@ impl Reader {
 
     /// Records that the poll was sent.
     pub fn asked(&mut self, ask: PollRequest) {
-        (self.poll_in_flight, self.tie_in_flight) = (Some(ask), self.next_tie());
+        self.tie_in_flight = self.next_tie();
+        self.poll_in_flight = Some(ask);
         self.continuity = Continuity::Unknown;
         self.pending_hints.iter_mut().for_each(PendingHints::handle_poll_sent);
     }
@@ -659,7 +663,8 @@ impl Reader {
     /// Moves the cursor past a reply that was read ahead, and returns its new messages. The reply
     /// must repeat the last message read and add one; otherwise returns `None` and changes nothing.
     pub(crate) fn accept_read_ahead_reply(&mut self, fetched: ReadAheadReply) -> Option<Run> {
-        let (end, time) = (fetched.log_end_offset, fetched.request_period.clone());
+        let end = fetched.log_end_offset;
+        let time = fetched.request_period.clone();
         let (count, bytes) = fetched.message_count_and_bytes;
         let (last_offset, last_message) = self.last_read()?;
         let run = fetched.messages_after(last_offset, last_message)?;
@@ -839,7 +844,8 @@ mod tests {
             |offset: u64| Message { id: offset.into(), payload: history, ..Message::default() };
         let batch = build_record(&offsets.clone().map(message).collect::<Vec<_>>());
         let batch = batch.unwrap();
-        let (count, records) = (batch.count(), batch.stored(0, offsets.start, 0));
+        let count = batch.count();
+        let records = batch.stored(0, offsets.start, 0);
         Polled { partition: 0, current_offset: end - 1, count, records }
     }
 
@@ -1004,7 +1010,8 @@ mod tests {
 
     #[test]
     fn a_node_that_lacks_the_hinted_messages_is_asked_again_for_three_seconds() {
-        let (mut reader, mut times) = (caught_up_reader(), vec![5_000]);
+        let mut reader = caught_up_reader();
+        let mut times = vec![5_000];
         reader.set_long_round_trip(Some(Duration::from_millis(80)));
         let hint = ChangeHint { end: Some(11), messages: 1, bytes: 1_000, unseen_since: None };
         reader.handle_hint(hint);
@@ -1037,7 +1044,10 @@ mod tests {
 
     #[test]
     fn the_poll_after_a_dropped_reply_has_room_for_it_until_its_messages_are_read() {
-        let (mut reader, now, target, size) = (reader(), Millis(1002), 10 << 20, 5 << 20);
+        let mut reader = reader();
+        let now = Millis(1002);
+        let target = 10 << 20;
+        let size = 5 << 20;
         reader.raise_messages_per_poll(50);
         let first = reader.ask(now, target).unwrap();
         assert!(first.count == 51 && first.reserve < size, "{first:?}");

@@ -58,7 +58,8 @@ pub(crate) fn open(
                     (Some((**slot).clone()), snapshots.clone(), guarded.clone())
                 }
                 Some(Checkpoint::Opaque(other)) => {
-                    let (seen, expected) = (other.kind.clone(), SLOT_KIND);
+                    let seen = other.kind.clone();
+                    let expected = SLOT_KIND;
                     return Err(CheckpointError::Kind { seen, expected });
                 }
             };

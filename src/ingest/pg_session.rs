@@ -146,11 +146,13 @@ impl ReadBuffer {
         if self.oversized != Oversized::None {
             self.oversized = Oversized::Received(chunk.len() as u64);
         }
-        (self.reading, self.chunk) = (None, Some(chunk));
+        self.reading = None;
+        self.chunk = Some(chunk);
     }
 
     pub fn handle_too_large(&mut self, now: Millis, size: u32) {
-        (self.reading, self.oversized) = (None, Oversized::Announced { size, since: now });
+        self.reading = None;
+        self.oversized = Oversized::Announced { size, since: now };
     }
 
     /// The chunk to append, unless the batch `is_blocked`.

@@ -113,10 +113,11 @@ impl Source for Random {
                 let id = uuid(seed, self.next);
                 let message = Generated { id, size: self.plan.payload_size, at: cx.now.wall.0 };
                 let Ok(()) = cx.batch.append(route, message);
-                (*left, self.next) = (*left - 1, self.next + 1);
+                *left -= 1;
+                self.next += 1;
             } else if cx.now.mono >= *due_at {
-                (*left, *due_at) =
-                    (cx.rng.u32(self.plan.messages.clone()), cx.now.mono + self.plan.interval);
+                *left = cx.rng.u32(self.plan.messages.clone());
+                *due_at = cx.now.mono + self.plan.interval;
             } else {
                 cx.request(Action::Wake(*due_at));
                 return Ok(Polled::Idle);
@@ -158,7 +159,8 @@ impl Source for Random {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (self.state.count.to_string(), self.durable.to_string());
+        let position = self.state.count.to_string();
+        let durable_position = self.durable.to_string();
         SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }
@@ -209,7 +211,9 @@ mod tests {
     use crate::statefile::routed::OpaqueCheckpoint;
 
     fn open(kind: &str, version: u16, bytes: &[u8]) -> Result<(Option<u64>, u64), CheckpointError> {
-        let (kind, bytes, display) = (kind.into(), bytes.into(), String::new());
+        let kind = kind.into();
+        let bytes = bytes.into();
+        let display = String::new();
         let saved = Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display });
         Random::new(RandomPlan::default(), Some(&saved)).map(|it| (it.state.seed, it.next))
     }

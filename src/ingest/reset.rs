@@ -59,7 +59,9 @@ impl ResetRecord {
     pub fn of(plan: &RoutedPlan, saved: &Checkpoint) -> ResetRecord {
         let (position, mut shown) = match saved {
             Checkpoint::Slot(slot, _, guarded) => {
-                let (system_id, end_lsn, guarded) = (slot.system_id, slot.end_lsn, guarded.clone());
+                let system_id = slot.system_id;
+                let end_lsn = slot.end_lsn;
+                let guarded = guarded.clone();
                 let position = ForgottenPosition::Slot { system_id, end_lsn, guarded };
                 (Some(position), crate::pg_wire::Lsn(end_lsn).to_string())
             }
@@ -169,14 +171,16 @@ mod tests {
     /// The reset of a table that was read up to 45, and has an excluded column.
     fn polled() -> ResetRecord {
         let bytes = include_bytes!("../../tests/golden/state/postgres_poll.v2").to_vec();
-        let (kind, display) = ("postgres_poll".to_owned(), "s.t (45)".to_owned());
+        let kind = "postgres_poll".to_owned();
+        let display = "s.t (45)".to_owned();
         let saved = Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 2, bytes, display });
         ResetRecord::of(&plan(POLL), &saved)
     }
 
     #[test]
     fn a_start_beyond_the_forgotten_position_is_a_gap() {
-        let (file, unknown) = ("kind = 'file'\npaths = ['/a']", ResetRecord::default);
+        let file = "kind = 'file'\npaths = ['/a']";
+        let unknown = ResetRecord::default;
         for (mut record, keys, offset, is_gap) in [
             (polled(), POLL, "", false),
             (polled(), POLL, "initial_offset = '45'", false),

@@ -306,7 +306,8 @@ impl CheckpointFormat {
     /// Encodes `state`. `display` is the position that `tidegate state show` prints.
     pub fn encode(&self, state: &impl Serialize, display: String) -> Checkpoint {
         let bytes = postcard::to_allocvec(state).expect("a checkpoint is a plain value");
-        let (kind, version) = (self.kind.to_owned(), self.version);
+        let kind = self.kind.to_owned();
+        let version = self.version;
         Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })
     }
 

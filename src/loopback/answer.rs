@@ -136,12 +136,15 @@ impl Core {
             Answer::Partition { op, commit, status, body } => {
                 head.cluster = cluster;
                 head.client = if marks { call.head.client } else { transport };
-                (head.op, head.commit, head.status) = (op, commit, status);
+                head.op = op;
+                head.commit = commit;
+                head.status = status;
                 head.timestamp = if status == 0 { call.now } else { 0 };
                 frame(head, status == 0 && op != 0, body)
             }
             Answer::LoggedIn(bound) => {
-                (head.op, head.commit) = (bound.session, bound.session);
+                head.op = bound.session;
+                head.commit = bound.session;
                 frame(head, true, vec![with_result_section(&self.login_response(bound))])
             }
         }

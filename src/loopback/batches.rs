@@ -51,7 +51,8 @@ pub(super) fn verified(
         payload: &message.payload,
     });
     let raw: Vec<_> = raw.collect();
-    let (id, to) = (WireIdentifier::numeric(0), WirePartitioning::PartitionId(partition));
+    let id = WireIdentifier::numeric(0);
+    let to = WirePartitioning::PartitionId(partition);
     let mut body = BytesMut::new();
     SendMessagesEncoder::encode(&mut body, &id, &id, &to, &raw)
         .map_err(|error| ControlError::Batch(error.to_string()))?;

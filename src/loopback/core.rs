@@ -269,7 +269,8 @@ impl Core {
         mut inbound: Inbound,
         now: u64,
     ) -> Vec<Effect> {
-        let (head, is_0_10) = (inbound.head, self.speaks_0_10());
+        let head = inbound.head;
+        let is_0_10 = self.speaks_0_10();
         let context = if is_0_10 { inbound.context } else { Context::default() };
         let call = Call { connection, head, context, now };
         let code = if head.operation == NON_REPLICATED { head.code } else { 0 };

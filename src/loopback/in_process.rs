@@ -126,7 +126,8 @@ mod tests {
     fn requests() -> Vec<Request> {
         let topic = || Request::Topic { stream: "s".into(), topic: "t".into() };
         let stream = || Request::CreateStream { stream: "s".into() };
-        let (stream_name, topic_name) = ("s".into(), "t".into());
+        let stream_name = "s".into();
+        let topic_name = "t".into();
         let create = Request::CreateTopic {
             stream: stream_name,
             topic: topic_name,
@@ -175,7 +176,8 @@ mod tests {
         for delivery in &mut seen {
             if let Seen::Reply { result: Ok(Reply::Topic(Some(topic))), .. } = delivery {
                 topic.created_at = 0;
-                (topic.size, topic.messages_count) = (0, 0);
+                topic.size = 0;
+                topic.messages_count = 0;
                 topic.partitions.clear();
             }
         }

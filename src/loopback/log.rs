@@ -423,7 +423,8 @@ impl Log {
     /// Forgets the last `count` messages, as a crash before a flush does; their offsets are given
     /// out again.
     pub fn lose_tail(&mut self, count: u64) {
-        let (mut left, mut end) = (count, self.end);
+        let mut left = count;
+        let mut end = self.end;
         while let Some(record) = self.records.pop_back_if(|_| left > 0) {
             let segment = self.segments.back_mut().expect("a record lies in a segment");
             segment.is_sealed = false;
@@ -435,7 +436,8 @@ impl Log {
                 self.segments.pop_back();
             }
             let keep = record.count.saturating_sub(u32::try_from(left).unwrap_or(u32::MAX));
-            (left, end) = (left - u64::from(record.count - keep), record.base);
+            left -= u64::from(record.count - keep);
+            end = record.base;
             if let Some(cut) = record.cut(record.base, keep, u64::MAX).filter(|_| keep > 0) {
                 let bytes = Bytes::from([cut.header, cut.blob].concat());
                 let (header, _) = decode_header(&bytes).expect("a cut keeps the layout");
@@ -451,7 +453,8 @@ impl Log {
 
     /// Loses the tail, if any, and makes the next append skip offsets.
     pub fn crash(&mut self, crash: Crash) {
-        let (next, end) = (self.next, self.end);
+        let next = self.next;
+        let end = self.end;
         let lost = crash.lose_tail.min(self.messages);
         self.lose_tail(lost);
         if lost > 0 && self.messages == 0 {
@@ -535,7 +538,8 @@ impl Record {
         let fitting =
             wanted.take_while(|(_, at)| (BATCH_HEADER_SIZE + at.end - start) as u64 <= bytes);
         let (count, end) = fitting.last()?;
-        let (blob, last) = (frames.slice(start..end.end), offset(end.message.header.offset_delta));
+        let blob = frames.slice(start..end.end);
+        let last = offset(end.message.header.offset_delta);
         header.batch_length = (BATCH_HEADER_SIZE + blob.len()) as u64;
         header.message_count = count;
         let mut checksums = Vec::with_capacity(8 * count as usize);

@@ -177,8 +177,9 @@ impl Core {
         let segment = topic.options.segment_size(segment_bytes);
         let limit = topic.options.max_size().min(max_topic_bytes);
         let partition = topic.partition_mut(target.partition)?;
-        let (producer, count, misnumbered) =
-            (batch.producer(), batch.count(), batch.is_misnumbered());
+        let producer = batch.producer();
+        let count = batch.count();
+        let misnumbered = batch.is_misnumbered();
         let base = match discard {
             true => partition.log.discard(batch, target.partition, now),
             false => partition.log.append(batch, target.partition, now, segment),
@@ -249,7 +250,8 @@ impl Core {
         let log = partition.log.awaiting_removal.as_deref().unwrap_or(&partition.log);
         let seen = log.without_last(lag);
         let from = start(&seen, &poll.strategy, poll.count, partition.offsets.get(&key));
-        let (found, current) = (seen.read(from, poll.count), seen.current());
+        let found = seen.read(from, poll.count);
+        let current = seen.current();
         if let Some(last) = found.last.filter(|_| poll.auto_commit) {
             partition.offsets.insert(key, last);
             partition.ops += 1;

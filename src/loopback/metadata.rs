@@ -154,7 +154,8 @@ impl Core {
         if partitions_count > MAX_PARTITIONS {
             return Err(Refusal::Denied(BAD_PARTITION_COUNT));
         }
-        let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
+        let flavour = self.settings.flavour;
+        let segment = self.settings.segment_bytes;
         let options = self.topic_options(&wire).map_err(Refusal::Denied)?;
         let mut topic = Topic::new(call.now, partitions_count, options);
         topic.incarnate(self.commit + 1);
@@ -175,7 +176,8 @@ impl Core {
 
     /// The options of a new topic; the error is a status code.
     pub(super) fn topic_options(&self, wire: &WireOptions) -> Result<TopicOptions, u32> {
-        let (mut options, segment) = (TopicOptions::default(), self.settings.segment_bytes);
+        let mut options = TopicOptions::default();
+        let segment = self.settings.segment_bytes;
         match self.speaks_0_10() {
             true => options.merge_0_10(wire, self.nodes.count(), segment)?,
             false => options.merge(wire, self.settings.flavour, segment)?,

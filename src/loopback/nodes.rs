@@ -228,7 +228,8 @@ impl Nodes {
 
     /// The nodes with a copy of a partition: its primary and those after it.
     pub(super) fn members(&self, partition: u32, factor: Option<usize>) -> Vec<usize> {
-        let (first, count) = (self.primary_of(partition).unwrap_or(0), self.nodes.len());
+        let first = self.primary_of(partition).unwrap_or(0);
+        let count = self.nodes.len();
         (first..first + factor.unwrap_or(count)).map(|node| node % count).collect()
     }
 

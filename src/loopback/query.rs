@@ -112,7 +112,8 @@ impl Core {
     }
 
     fn heads(&self, stream: &Stream) -> Vec<TopicHeader> {
-        let (flavour, segment) = (self.settings.flavour, self.settings.segment_bytes);
+        let flavour = self.settings.flavour;
+        let segment = self.settings.segment_bytes;
         let head =
             |(id, name, topic): (u32, &WireName, &Topic)| topic.head(id, name, flavour, segment);
         stream.topics.iter().map(head).collect()
@@ -172,7 +173,8 @@ impl Core {
     }
 
     fn memberships(&self, connection: u64) -> Vec<ConsumerGroupInfoResponse> {
-        let (mut found, member) = (Vec::new(), self.member(connection));
+        let mut found = Vec::new();
+        let member = self.member(connection);
         for (stream_id, _, stream) in self.streams.iter() {
             for (topic_id, _, topic) in stream.topics.iter() {
                 let joined = topic.groups.iter().filter(|(.., g)| g.members.contains(&member));

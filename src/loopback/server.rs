@@ -255,7 +255,8 @@ impl Shared {
         let listener = Arc::new(TcpListener::from(socket));
         let stopping = Arc::new(AtomicBool::new(false));
         let thread = self.new_thread().spawn({
-            let (shared, listener) = (Arc::clone(self), Arc::clone(&listener));
+            let shared = Arc::clone(self);
+            let listener = Arc::clone(&listener);
             let stopping = Arc::clone(&stopping);
             move || shared.run_accept(&listener, &stopping)
         })?;
@@ -326,13 +327,15 @@ impl Shared {
         let link = Arc::new(Link::new(socket, self.tally.clone()));
         let writer = self.new_thread();
         let writer = writer.spawn({
-            let (shared, link) = (Arc::clone(self), Arc::clone(&link));
+            let shared = Arc::clone(self);
+            let link = Arc::clone(&link);
             move || link.run_timed(&shared.gate)
         })?;
         let id = self.core.connect(self.node, peer.to_string(), &link);
         lock(&self.links).insert(id, Arc::clone(&link));
         let reader = self.new_thread().spawn({
-            let (shared, link) = (Arc::clone(self), Arc::clone(&link));
+            let shared = Arc::clone(self);
+            let link = Arc::clone(&link);
             move || {
                 // How a connection ended is for its client to notice.
                 let _ = shared.serve(id, &link);

@@ -369,7 +369,8 @@ fn control_appends_resets_and_names_what_it_does_not_know() {
     assert_eq!(base, Ok(0));
     let stored = control.dump(STREAM, TOPIC, 1, 1, 10).expect("the partition");
     assert_eq!(stored.len(), 1);
-    let (read, written) = (&stored[0], message(5));
+    let read = &stored[0];
+    let written = message(5);
     assert_eq!((read.offset, read.id), (1, 5));
     assert_eq!(read.origin_timestamp, written.origin_timestamp);
     assert_eq!((&read.payload, &read.user_headers), (&written.payload, &written.user_headers));

@@ -72,7 +72,8 @@ impl Transport {
     /// Encrypts as much of `parts` as the session's buffer takes, and writes all that it has.
     fn send(&self, tls: &Mutex<ServerConnection>, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let _in_order = lock(&self.sending);
-        let (mut tls, mut records) = (lock(tls), Vec::new());
+        let mut tls = lock(tls);
+        let mut records = Vec::new();
         let taken = tls.writer().write_vectored(parts)?;
         while tls.wants_write() {
             tls.write_tls(&mut records)?;

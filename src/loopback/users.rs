@@ -152,7 +152,8 @@ impl Core {
         action: &Action,
         target: Option<Target>,
     ) -> Option<Answer> {
-        let (grants, operation) = (self.grants_of(call)?, call.head.operation);
+        let grants = self.grants_of(call)?;
+        let operation = call.head.operation;
         let lacks = |right, at: Target| !grants.allows(right, Some(at.stream), Some(at.topic));
         let is_denied = match action {
             Action::Send(_) => lacks(Right::Send, target?),
@@ -171,7 +172,8 @@ impl Core {
     /// Whether the user lacks the grant for a request other than a send or a poll.
     pub(super) fn is_denied(&self, call: &Call, body: &[u8]) -> bool {
         let allows = || {
-            let (grants, (right, ids)) = (self.grants_of(call)?, needed(call, body)?);
+            let grants = self.grants_of(call)?;
+            let (right, ids) = needed(call, body)?;
             let (stream, topic) = self.scope(right, ids)?;
             Some(grants.allows(right, stream, topic))
         };

@@ -154,7 +154,8 @@ async fn find_stream(cluster: &AdminClient, name: &str) -> Result<Arc<str>, Comm
         Ok(Reply::Streams(streams)) => streams,
         _ => Vec::new(),
     };
-    let (key, names) = (cluster.key(), Vec::from_iter(streams.iter().map(|info| &*info.name)));
+    let key = cluster.key();
+    let names = Vec::from_iter(streams.iter().map(|info| &*info.name));
     let advice = match nearest(name, &names) {
         Some(similar) => format!("did you mean {similar:?}?"),
         None => format!("`tidegate topics {key}` lists all topics"),

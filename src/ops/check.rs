@@ -69,7 +69,8 @@ pub(crate) fn check(mut plan: Config, is_offline: bool) -> CheckResult {
     findings.extend(plan.routed.iter().flat_map(|it| plugin_findings(it, is_offline)));
     findings.extend(group::findings(&plan, is_offline));
     if !is_offline {
-        let (files, known) = (files.unwrap_or_default(), with_known_state(&plan, &saved));
+        let files = files.unwrap_or_default();
+        let known = with_known_state(&plan, &saved);
         findings.extend(online::check(&known, &files, holder.is_some() || saved.has_members));
     }
     let advisor = Advisor::new(&plan).running(holder.is_some() || saved.has_members);
@@ -328,7 +329,8 @@ fn listener_findings(config: &Config, running: bool) -> Vec<Finding> {
     let mut findings = Vec::from_iter(admin_exposure(config));
     findings.extend(config.admin_tls.as_ref().and_then(|files| unusable(files, "admin")));
     for sources in by_address(config) {
-        let (key, listener) = (&sources[0].key, &sources[0].listener);
+        let key = &sources[0].key;
+        let listener = &sources[0].listener;
         findings
             .extend(listener.tls.as_ref().and_then(|it| unusable(it, &format!("sources.{key}"))));
         if let Err(error) = bind(listener)

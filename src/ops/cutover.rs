@@ -297,7 +297,8 @@ impl Cutover<'_> {
 
     /// Records what is missing. `None` if upstream cannot be read.
     fn take_inventory(&mut self) -> Result<Option<UpstreamInventory>, CommandFailure> {
-        let ((files, saved), now) = (self.read_state()?, wall());
+        let (files, saved) = self.read_state()?;
+        let now = wall();
         let control = files.control(&self.source.key);
         let retired = self.topics.iter().filter(|it| control.retired_at(&it.upstream).is_some());
         self.deleted = retired.cloned().collect();
@@ -369,10 +370,12 @@ impl Cutover<'_> {
         let CutoverRequest { mut quiet_period, timeout, dry_run, force, is_quiet, .. } = *self.args;
         let timeout = timeout.unwrap_or(if dry_run { Duration::ZERO } else { DEFAULT_TIMEOUT });
         let Some(first) = self.take_inventory()? else { return Ok(None) };
-        let (options, topics) = (self.config.mirror_options(&self.source.key), &self.topics);
+        let options = self.config.mirror_options(&self.source.key);
+        let topics = &self.topics;
         let kept = &self.args.keep_group;
         self.connections.run(async |both| mistyped::groups(both, &options, topics, kept).await)?;
-        let (started, mut reported) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut reported = Duration::ZERO;
         let mut leader = first.leader.clone();
         loop {
             std::thread::sleep(match quiet_period.checked_sub(started.elapsed()) {
@@ -388,7 +391,8 @@ impl Cutover<'_> {
                 quiet_period = started.elapsed() + self.args.quiet_period;
                 leader.clone_from(&now.leader);
             }
-            let (behind, blocker) = (now.behind(&first).count(), self.blocker(&now)?);
+            let behind = now.behind(&first).count();
+            let blocker = self.blocker(&now)?;
             let is_over = behind == 0 || blocker.is_some() || elapsed >= timeout;
             let has_grown = !now.growth_since(&first).is_empty();
             if (has_grown && !force) || (is_over && elapsed >= quiet_period) {
@@ -431,7 +435,8 @@ impl Cutover<'_> {
         now: &UpstreamInventory,
     ) -> Result<(), CommandFailure> {
         let behind = now.behind(first).map(|((topic, id), _)| format!("{topic} partition {id}"));
-        let (grown, behind) = (now.growth_since(first), behind.collect::<Vec<_>>());
+        let grown = now.growth_since(first);
+        let behind = behind.collect::<Vec<_>>();
         let cause = self.blocker(now)?.unwrap_or("wait longer with --timeout".to_owned());
         let refused: Vec<_> = now.refused.iter().map(verify::refusal_text).collect();
         let from = &self.source.from.key;
@@ -460,7 +465,8 @@ impl Cutover<'_> {
 
     /// The checks of a source at rest. `first` is `None` if upstream cannot be read.
     fn check(&mut self, first: Option<&UpstreamInventory>) -> Result<(), CommandFailure> {
-        let ((files, saved), plan) = (self.read_state()?, self.plan());
+        let (files, saved) = self.read_state()?;
+        let plan = self.plan();
         let scope = VerifyScope { start: VerifyStart::Tail(TAIL_MESSAGES), share: 1.0 };
         let config = self.config;
         let tails = self.connections.run(async |both| match first {
@@ -479,15 +485,16 @@ impl Cutover<'_> {
                 let found = first.partitions.get(&(entry.upstream.clone(), entry.partition));
                 found.is_some_and(|it| it.created_at == entry.upstream_created_at)
             });
-            let (is_dry, rewinds) = (self.args.dry_run, self.args.rewind_groups);
+            let is_dry = self.args.dry_run;
+            let rewinds = self.args.rewind_groups;
             let rules =
                 Rules { is_dry, rewinds, kept: self.args.keep_group.clone(), ..Rules::default() };
             let source = (self.source, &self.names);
             let (readiness, offsets) = self.connections.run(async |both| {
                 readiness::examine(config, both, source, (&plan.topics, entries), rules).await
             });
-            (self.summary.readiness, self.summary.offsets) =
-                (readiness, Some(LastOffsetSync(offsets)));
+            self.summary.readiness = readiness;
+            self.summary.offsets = Some(LastOffsetSync(offsets));
         }
         match self.take_inventory()? {
             Some(last) => self.assess(first, &last),
@@ -509,7 +516,8 @@ impl Cutover<'_> {
 
     /// Records what the daemon and the state files still know of an upstream that is gone.
     fn recall(&mut self, files: &StateFiles) -> Result<(), CommandFailure> {
-        let (mut status, saved) = (self.mirror.status()?.unwrap_or_default(), self.read_state()?.1);
+        let mut status = self.mirror.status()?.unwrap_or_default();
+        let saved = self.read_state()?.1;
         let entries: Vec<_> = saved.values().flat_map(BTreeMap::values).collect();
         let shown = LeftOut::of_status(&status);
         LastSeen::complete(&mut status, &self.config.daemon.state_dir, self.source, &entries);

@@ -235,7 +235,9 @@ async fn list(
     let mut progress = Progress::read(target)?;
     let mut reader =
         LetterReader::open(cluster, &target.topic, &mut progress).await.map_err(peer)?;
-    let (mut letters, mut count, nothing) = (Vec::new(), 0_u64, Progress::default());
+    let mut letters = Vec::new();
+    let mut count = 0_u64;
+    let nothing = Progress::default();
     let skipped = if all { &nothing } else { &progress };
     while let Some(stored) = reader.next(cluster, skipped).await.map_err(peer)? {
         let message = stored.message();
@@ -254,7 +256,8 @@ async fn list(
     let rows: Vec<Vec<String>> =
         letters.iter().map(|letter| fields.map(|key| field_text(letter, key)).into()).collect();
     let mut text = if rows.is_empty() { String::new() } else { text::table(&head, &rows) };
-    let (DeadLetterTopic { source, topic, .. }, shown) = (target, rows.len());
+    let DeadLetterTopic { source, topic, .. } = target;
+    let shown = rows.len();
     let which = if all { "" } else { " to replay" };
     text += &format!("{source}: {count} dead letters{which} in {topic}, {shown} shown");
     let topic = topic.to_string();

@@ -80,7 +80,8 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         Ok(standing.failback.or(standing.direction))
     })?;
     verify::exact_mirror(&config, key).map_err(|why| (Exit::Usage, why))?;
-    let (dir, mut shared) = (&config.daemon.state_dir, EtcdSource::open(&config, key)?);
+    let dir = &config.daemon.state_dir;
+    let mut shared = EtcdSource::open(&config, key)?;
     let header = shared.as_ref().and_then(EtcdSource::header);
     let standing = CutoverState::read(dir, key, header)?;
     if !standing.is_cut_over {
@@ -114,12 +115,7 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
         return Err(CommandError::Other(Exit::Usage, why));
     }
     std::thread::sleep(args.quiet_period);
-    match check_ends(config, &source, &decided.outcomes) {
-        Err(CommandError::Other(Exit::Findings, why)) => {
-            summary.obstacles.push((FailbackObstacle::Grows, why))
-        }
-        checked => checked?,
-    }
+    summary.obstacles.extend(growth_obstacle(check_ends(config, &source, &decided.outcomes))?);
     let is_accepted = summary.is_accepted(args.force);
     if is_accepted {
         let lost = store.as_ref().and_then(|store| decided.lost(store));
@@ -141,6 +137,16 @@ fn perform(args: &FailbackRequest<'_>, summary: &mut FailbackSummary) -> Result<
     summary.progress = FailbackStage::Done;
     summary.warnings.extend(await_daemon(dir, key, &wanted));
     Ok(())
+}
+
+/// A log that still grows is an obstacle that the summary reports, and not an error of the command.
+fn growth_obstacle(
+    checked: Result<(), CommandError>,
+) -> Result<Option<(FailbackObstacle, String)>, CommandError> {
+    match checked {
+        Err(CommandError::Other(Exit::Findings, why)) => Ok(Some((FailbackObstacle::Grows, why))),
+        checked => checked.map(|()| None),
+    }
 }
 
 /// The configuration, with the source in the direction that `find` gives from `state_dir`.
@@ -192,7 +198,8 @@ fn compare(
     // A cutover that was interrupted has left its marks on the copies.
     let saved = newest_feeds(all.of(&source.key).usable());
     let own: BTreeSet<_> = saved.iter().map(|it| (&it.downstream, &it.upstream)).collect();
-    let (mut source, copies) = (found.plan, found.copies.into_iter().map(|(topic, _)| topic));
+    let mut source = found.plan;
+    let copies = found.copies.into_iter().map(|(topic, _)| topic);
     source.topics.extend(copies.filter(|it| own.contains(&(&it.upstream, &it.downstream))));
     let mut decided =
         PlannedRebuild::new(config, index, &source, all, &rebuild, &Default::default())?;
@@ -282,7 +289,8 @@ fn never_copied(
     source: &MirrorPlan,
     outcomes: &[RebuildOutcome],
 ) -> Result<Vec<Uncopied>, CommandError> {
-    let (mut old, key) = (config.clone(), &*source.key);
+    let mut old = config.clone();
+    let key = &*source.key;
     config.direction(key).iter().for_each(|it| old.set_direction(key, &it.reversed()));
     let forward = verify::exact_mirror(&old, key).map_err(peer)?;
     let forward = lookup::with_discovered(&old, forward, None).map_err(peer)?;

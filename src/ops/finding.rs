@@ -67,7 +67,9 @@ impl Finding {
         expected: impl Into<String>,
         advice: impl Into<AdviceTemplate>,
     ) -> Finding {
-        let (subject, seen, expected) = (subject.into(), seen.into(), expected.into());
+        let subject = subject.into();
+        let seen = seen.into();
+        let expected = expected.into();
         Finding { class, subject, seen, expected, advice: advice.into() }
     }
 

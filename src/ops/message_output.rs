@@ -85,7 +85,10 @@ fn hex_dump_line(bytes: &[u8]) -> String {
 /// instead would sort the keys, drop repeated ones, and round long numbers.
 fn indent_json(json: &str) -> String {
     let mut indented = String::new();
-    let (mut depth, mut is_in_string, mut is_escaped, mut previous) = (0_usize, false, false, ' ');
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut previous = ' ';
     for c in json.chars() {
         if is_in_string {
             is_in_string = is_escaped || c != '"';
@@ -96,7 +99,8 @@ fn indent_json(json: &str) -> String {
         if c.is_ascii_whitespace() {
             continue;
         }
-        let (has_opened, closes) = (matches!(previous, '{' | '['), matches!(c, '}' | ']'));
+        let has_opened = matches!(previous, '{' | '[');
+        let closes = matches!(c, '}' | ']');
         depth = depth.saturating_sub(closes.into());
         if has_opened != closes || previous == ',' {
             indented.push('\n');
@@ -288,16 +292,20 @@ mod tests {
                 bytes.extend(rng.bool().then(|| rng.u8(..)));
                 bytes
             };
-            let (payload, value, rest) = (draw(), draw(), draw());
+            let payload = draw();
+            let value = draw();
+            let rest = draw();
             let mut headers = Vec::new();
             encode_typed(&mut headers, "k\x1b", (seed % 17) as u8, &value);
             headers.extend(&rest);
             let message = message(&payload, &headers);
 
-            let (mut json, mut raw) = (Vec::new(), Vec::new());
+            let mut json = Vec::new();
+            let mut raw = Vec::new();
             write_json_line(&mut json, &MessageContent::of(&message)).unwrap();
             write_printable(&mut raw, &payload).unwrap();
-            let (json, raw) = (String::from_utf8(json).unwrap(), String::from_utf8(raw).unwrap());
+            let json = String::from_utf8(json).unwrap();
+            let raw = String::from_utf8(raw).unwrap();
             let lines = readable_lines(&message).concat();
             let shown = [json.trim_end(), &raw.replace('\n', ""), &lines].concat();
             assert!(!shown.contains(is_unprintable), "seed {seed}: {shown:?}");

@@ -37,7 +37,8 @@ pub(crate) fn plan(
     };
     let saved = SavedState::with_local(config, files);
     chosen.iter().try_for_each(|it| saved.require(&it.key))?;
-    let (files, running) = (saved.files, saved.has_members || statedir::holder(dir).is_some());
+    let files = saved.files;
+    let running = saved.has_members || statedir::holder(dir).is_some();
     let each = chosen.into_iter().map(|source| {
         let connections = MirrorConnections::new(config, source);
         let mut connections = connections.map_err(|error| (Exit::Findings, error.to_string()))?;

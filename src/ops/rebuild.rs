@@ -155,17 +155,20 @@ impl PlannedRebuild {
         // A plan that cannot start must not block a rebuild. The daemon moves entries between
         // shards when it starts.
         let shards = Sizing::plan(plan, all).map_or(1, |sizing| sizing.shards());
-        let (placement, files) = (Placement::of(plan, shards), all.of(&source.key));
+        let placement = Placement::of(plan, shards);
+        let files = all.of(&source.key);
         let selection = args.topic.as_deref();
         let selection = selection.map(|topic| EntrySelection { topic, partition: args.partition });
         let saved = newest_feeds(files.usable());
         let is_auto = args.accept_tail == [Tail::AUTO];
-        let (skips_new, quiet) = (is_auto && selection.is_none(), args.is_quiet);
+        let skips_new = is_auto && selection.is_none();
+        let quiet = args.is_quiet;
         let wanted = LookupRequest { source, selection, accept, saved: &saved, skips_new, quiet };
         let looked = lookup::look_up(plan, wanted).map_err(peer)?;
 
         let clusters = ClusterNames::of(source);
-        let (now, mut outcomes) = (wall().0, Vec::new());
+        let now = wall().0;
+        let mut outcomes = Vec::new();
         for mut looked in looked {
             let Some(topic) = source.topics.get(looked.topic) else { continue };
             let partition = looked.partition;
@@ -194,7 +197,8 @@ impl PlannedRebuild {
     /// Removes the positions of these topics, in either direction. The daemon would otherwise wait
     /// for them for ever.
     pub(crate) fn forget_deleted(&mut self, topics: &[TopicPlan]) {
-        let (saved, now) = (newest_feeds(self.files.usable()), wall().0);
+        let saved = newest_feeds(self.files.usable());
+        let now = wall().0;
         for topic in topics {
             let is_it = |it: &&FeedState| {
                 [(&it.upstream, &it.downstream), (&it.downstream, &it.upstream)]
@@ -288,7 +292,8 @@ impl PlannedRebuild {
         source: &MirrorPlan,
         store: &mut StateStore<'_>,
     ) -> Result<(Vec<String>, SetAside), CommandError> {
-        let (dir, PlannedRebuild { files, outcomes, states, .. }) = (&plan.daemon.state_dir, self);
+        let dir = &plan.daemon.state_dir;
+        let PlannedRebuild { files, outcomes, states, .. } = self;
         let rebuilt = outcomes.iter().filter(|outcome| outcome.is_change());
         let topics: BTreeSet<_> = rebuilt.map(|it| (&it.upstream, &it.downstream)).collect();
         lookup::turn_around(plan, source, &topics).map_err(peer)?;
@@ -323,7 +328,8 @@ pub(crate) fn source_of<'a>(
     let found = plan.mirrors.iter().position(|source| *source.key == *args.source);
     let Some((index, source)) = found.and_then(|i| plan.mirrors.get(i).map(|s| (i, s))) else {
         let known: Vec<&str> = plan.mirrors.iter().map(|source| &*source.key).collect();
-        let (name, known) = (&args.source, known.join(", "));
+        let name = &args.source;
+        let known = known.join(", ");
         if plan.captures().any(|capture| *capture.key == *args.source) {
             return usage(format!(
                 "source {name:?} is a capture: its position cannot be read back from a \
@@ -410,7 +416,8 @@ fn rewrite(
             states.len() - 1
         });
         let Some(state) = states.get_mut(index) else { continue };
-        (state.generation, state.saved_at) = (generation, now);
+        state.generation = generation;
+        state.saved_at = now;
         state.feeds.retain(|feed| !is_same(feed, &entry));
         state.feeds.push(entry);
     }

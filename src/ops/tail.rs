@@ -186,7 +186,8 @@ impl<'a> TopicReader<'a> {
                 }
                 let cursor = &mut self.cursors[index];
                 let Some(record) = cursor.take_record() else { continue };
-                let (topic, partition) = (&self.topic, cursor.partition);
+                let topic = &self.topic;
+                let partition = cursor.partition;
                 for message in record.messages() {
                     self.printed += 1;
                     let tailed = TailedMessage { topic, partition, appended_at: time, message };
@@ -201,7 +202,8 @@ impl<'a> TopicReader<'a> {
     }
 
     fn exit_for(&self, end: TailEnd) -> Result<Exit, CommandFailure> {
-        let (cluster, topic) = (self.cluster.key(), &self.topic);
+        let cluster = self.cluster.key();
+        let topic = &self.topic;
         match end {
             TailEnd::OutputClosed => Ok(Exit::Ok),
             TailEnd::TopicDeleted => {
@@ -217,7 +219,8 @@ impl<'a> TopicReader<'a> {
 
     /// Says why nothing was printed, or which of the requested offsets do not exist.
     fn conclude(&self) -> Exit {
-        let (cluster, topic) = (self.cluster.key(), &self.topic);
+        let cluster = self.cluster.key();
+        let topic = &self.topic;
         if self.printed == 0 {
             let which = match self.request.start {
                 TailStart::Last(1..) if self.request.to_offset.is_none() => "no messages",
@@ -300,7 +303,8 @@ impl<'a> TopicReader<'a> {
             is_in_outage || listed_end != Some(cursor.end) || !cursor.is_at_end()
         };
         let changed = self.cursors.iter().filter(|cursor| has_changed(cursor)).count();
-        let (was_purging, mut has_checked) = (std::mem::take(&mut self.has_restarted), false);
+        let was_purging = std::mem::take(&mut self.has_restarted);
+        let mut has_checked = false;
         for cursor in &mut self.cursors {
             let is_changed = has_changed(cursor);
             let needs_check = !has_checked || was_purging || self.has_restarted;

@@ -51,7 +51,8 @@ pub(crate) fn verify_all(
     request: &VerifyRequest<'_>,
     new_bar: impl FnOnce() -> ProgressBar,
 ) -> Result<Vec<Verified>, String> {
-    let (mut mirrors, mut skipped) = (Vec::new(), Vec::new());
+    let mut mirrors = Vec::new();
+    let mut skipped = Vec::new();
     match request.source {
         Some(source) => mirrors.push(exact_mirror(config, source)?),
         None => config.sources().for_each(|(key, _)| match exact_mirror(config, key) {
@@ -140,7 +141,9 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     };
     let is_wanted = |topic: &TopicName| wanted.is_none_or(|it| topic.to_string() == it);
     let mut all: BTreeSet<_> = topics::saved(config, source, &files).topics.into_iter().collect();
-    let (mut problems, mut copies, mut refused_messages) = (Vec::new(), 0, 0);
+    let mut problems = Vec::new();
+    let mut copies = 0;
+    let mut refused_messages = 0;
     match topics::discover(config, source, clusters).await {
         Ok(found) => {
             if wanted.is_none() {
@@ -188,7 +191,8 @@ async fn verify_source(reader: &SourceVerifier<'_>, wanted: Option<&str>) -> Opt
     let outcomes = compare_topics(reader, &topics, saved).await;
     let unknown = outcomes.iter().filter(|it| it.is_unknown() && source.topics.contains(&it.topic));
     problems.extend(unknown.map(|it| {
-        let (from, name) = (&source.from.key, &it.topic.upstream);
+        let from = &source.from.key;
+        let name = &it.topic.upstream;
         (Exit::Usage, format!("cluster {from} has no topic {name}; correct its name in include"))
     }));
     let clusters = ClusterNames::of(source);

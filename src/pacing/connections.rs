@@ -72,7 +72,8 @@ impl ConnectionCount {
             now >= self.no_trial_until || rate * MIN_TRIAL_SPEEDUP < self.rate_in_failed_trial;
         if was_on_trial && speedup < MIN_TRIAL_SPEEDUP {
             self.count /= 2;
-            (self.no_trial_until, self.rate_in_failed_trial) = (now + RARE_PROBE_INTERVAL, rate);
+            self.no_trial_until = now + RARE_PROBE_INTERVAL;
+            self.rate_in_failed_trial = rate;
         } else if !is_tcp_slow {
             self.count -= self.count / MIN_CONNECTIONS;
         } else if may_try && !is_starting {

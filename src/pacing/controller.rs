@@ -67,7 +67,8 @@ impl HighestRate {
     }
 
     fn scale(&mut self, factor: f64) {
-        (self.current, self.previous) = (self.current * factor, self.previous * factor);
+        self.current *= factor;
+        self.previous *= factor;
     }
 
     fn add(&mut self, rate: f64) {
@@ -79,7 +80,8 @@ impl HighestRate {
         self.period_age += duration.min(now.since(std::mem::replace(&mut self.aged_at, now)));
         if self.period_age >= period {
             self.previous = if self.period_age < 2 * period { self.current } else { 0.0 };
-            (self.current, self.period_age) = (0.0, Duration::ZERO);
+            self.current = 0.0;
+            self.period_age = Duration::ZERO;
         }
     }
 }
@@ -121,8 +123,10 @@ impl RoundTrip {
             _ => report.min_latency.filter(|_| self.least.is_none()),
         };
         if measured.is_some() {
-            (self.least, self.measured_at) = (measured, now);
-            (self.drain, self.highest_rate) = (None, 0.0);
+            self.least = measured;
+            self.measured_at = now;
+            self.drain = None;
+            self.highest_rate = 0.0;
         }
         if report.tcp_min_round_trip.bytes > 0 {
             self.is_near = secs(report.tcp_min_round_trip.get()) < LONG_PATH;
@@ -223,7 +227,8 @@ impl PathController {
 
     /// Returns the current share of the budget for `shard`, with the rules for using it.
     pub fn grant(&self, now: Millis, shard: u16) -> Grant {
-        let (budget, divisor) = (self.usable_budget(now), self.shares.budget_divisor(now, shard));
+        let budget = self.usable_budget(now);
+        let divisor = self.shares.budget_divisor(now, shard);
         let connections = self.connections.total();
         // On a full link, requests begin at the rate of the link. On a free one they begin faster,
         // so that the rate can grow.
@@ -258,9 +263,11 @@ impl PathController {
 
     /// Updates the estimates. If the path is saturated, it counts as such until `valid_until`.
     fn handle_measurements(&mut self, now: Millis, report: &TransferReport, valid_until: Millis) {
-        let (earlier_round_trip, period) = (self.round_trip_secs(), self.rate_period(now));
+        let earlier_round_trip = self.round_trip_secs();
+        let period = self.rate_period(now);
         self.round_trip.handle_report(now, report);
-        let (round_trip, latency) = (self.round_trip_secs(), report.latency.get());
+        let round_trip = self.round_trip_secs();
+        let latency = report.latency.get();
         // A longer round trip may come from a link that has become slower. It must not be
         // multiplied by the earlier rate, so the budget grows only once a new rate is measured.
         self.rate.scale((earlier_round_trip / round_trip).min(1.0));
@@ -287,7 +294,8 @@ impl PathController {
         if has_queue {
             self.link_saturated_until = valid_until;
         }
-        let (rate, is_tcp_slow) = (self.rate.get(), is_slow && now >= self.link_saturated_until);
+        let rate = self.rate.get();
+        let is_tcp_slow = is_slow && now >= self.link_saturated_until;
         self.connections.handle_rate(now, rate, is_tcp_slow, 2 * period);
         let is_burst = self.extend_held_back(now, latency) < MIN_BACKLOG_DURATION;
         if is_burst && self.round_trip.if_long().is_some() {
@@ -393,8 +401,8 @@ mod tests {
         for (direction, tcp_minimum, expected_second) in
             [(Direction::Read, 0.09, 30), (Direction::Read, 0.04, 10), (Direction::Write, 0.09, 10)]
         {
-            let (mut controller, mut report) =
-                (PathController::new(1, direction), report(1e6, true));
+            let mut controller = PathController::new(1, direction);
+            let mut report = report(1e6, true);
             report.tcp_min_round_trip.add(tcp_minimum, MIN_REQUEST_BYTES);
             let drained_at = (0..60_000).step_by(100).map(Millis).find(|now| {
                 controller.handle_report(*now, 0, report);

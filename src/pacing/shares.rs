@@ -115,7 +115,8 @@ impl ShardShares {
         }
         for shard in self.awaiting_permit.drain(..free) {
             let demand = &mut self.shards[usize::from(shard)];
-            (demand.permit, demand.holds_permit) = (demand.permit.wrapping_add(1), true);
+            demand.permit = demand.permit.wrapping_add(1);
+            demand.holds_permit = true;
         }
     }
 

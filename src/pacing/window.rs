@@ -208,7 +208,8 @@ impl InFlightWindow {
         let was_awaited = request.was_limited_by_budget && !self.waiting_feeds.is_empty();
         let charged = if was_awaited { request.bytes } else { 0 };
         self.delivered_bytes += bytes.max(charged);
-        let (report, latency) = (&mut self.report, now.since(request.began_at).as_secs_f64());
+        let report = &mut self.report;
+        let latency = now.since(request.began_at).as_secs_f64();
         report.latency.add(latency, bytes);
         report.min_latency = Some(report.min_latency.map_or(latency, |least| least.min(latency)));
         let delivered = self.delivered_bytes - request.delivered_before;
@@ -286,7 +287,8 @@ impl InFlightWindow {
             return None;
         }
         self.reported_at = Some(now);
-        let (finished_permit, measured) = (self.finished_permit, std::mem::take(&mut self.report));
+        let finished_permit = self.finished_permit;
+        let measured = std::mem::take(&mut self.report);
         Some(TransferReport { finished_permit, wants_permit, ..measured })
     }
 
@@ -390,7 +392,8 @@ mod tests {
 
     #[test]
     fn requests_that_end_with_whole_batches_use_their_allowance_on_average() {
-        let (mut window, batch) = (window_of(1_500_000), 139_000);
+        let mut window = window_of(1_500_000);
+        let batch = 139_000;
         let mut total = 0;
         for number in 0..100 {
             let allowance = window.max_request_bytes(4);

@@ -185,7 +185,8 @@ fn read_truncate<'a>(
         return Err(unexpected_byte_error("truncate flags", flags, "cascade 1 and restart 2"));
     }
     let relations = RelationIds::read(reader, count)?;
-    let (cascade, restart_identity) = (flags & 1 != 0, flags & 2 != 0);
+    let cascade = flags & 1 != 0;
+    let restart_identity = flags & 2 != 0;
     Ok(Message::Truncate { xid, relations, cascade, restart_identity })
 }
 
@@ -249,9 +250,10 @@ fn read_prepared_transaction<'a>(reader: &mut Reader<'a>) -> Result<Prepared<'a>
 
 fn read_rollback_prepared<'a>(reader: &mut Reader<'a>) -> Result<Message<'a>, PgWireError> {
     read_unused_flags(reader)?;
-    let (at, end_lsn) =
-        (read_lsn(reader, "prepare's end LSN")?, read_lsn(reader, "rollback's end LSN")?);
-    let (time, rollback_time) = (reader.i64("prepare time")?, reader.i64("rollback time")?);
+    let at = read_lsn(reader, "prepare's end LSN")?;
+    let end_lsn = read_lsn(reader, "rollback's end LSN")?;
+    let time = reader.i64("prepare time")?;
+    let rollback_time = reader.i64("rollback time")?;
     let xid = reader.u32("transaction")?;
     let gid = reader.text("name of the prepared transaction")?;
     let prepared = Prepared { lsn: at, end_lsn, time, xid, gid };

@@ -442,7 +442,8 @@ impl BodyV6 {
         let mut captures: Vec<CaptureState> = captures.load();
         captures.iter_mut().zip(tables).for_each(|(it, tables)| it.tables = tables.load());
         captures.iter_mut().zip(destinations).for_each(|(it, all)| it.destinations = all.load());
-        let (source, feeds) = (source.into(), feeds.collect());
+        let source = source.into();
+        let feeds = feeds.collect();
         let state = SourceState { source, shard, generation, saved_at, feeds, captures };
         StateFile { state, opaque_entries: self.opaque.load(), snapshots: Vec::new() }
     }

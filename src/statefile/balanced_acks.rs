@@ -59,7 +59,8 @@ impl BalancedAcks {
         let spans = self.0.entry(partition).or_default();
         spans.push(span);
         for index in (1..spans.len() - 1).rev() {
-            let (after, end) = (spans[index - 1].last_offset, spans[index + 1].last_offset);
+            let after = spans[index - 1].last_offset;
+            let end = spans[index + 1].last_offset;
             if end.saturating_sub(after) <= newest.saturating_sub(end).saturating_mul(SPAN_GROWTH) {
                 let merged = spans.remove(index);
                 spans[index].first_upstream_offset = merged.first_upstream_offset;
@@ -144,7 +145,8 @@ impl SavedAcks {
     /// The acks among these entries of state files, unless there are none.
     pub fn of_entries<'a>(entries: impl IntoIterator<Item = &'a OpaqueState>) -> Option<SavedAcks> {
         let entries = entries.into_iter().filter(|entry| entry.checkpoint.is_mirror_acks());
-        let (mut acks, mut backlogs) = (BTreeMap::new(), BTreeMap::new());
+        let mut acks = BTreeMap::new();
+        let mut backlogs = BTreeMap::new();
         for entry in entries {
             let bytes = &entry.checkpoint.bytes;
             let Ok((lists, rest)) = postcard::take_from_bytes::<Vec<(u64, BalancedAcks)>>(bytes)
@@ -196,7 +198,8 @@ impl SavedAcks {
         feeds: impl Iterator<Item = (&'a FeedState, &'a BalancedAcks, Option<Backlog>)>,
     ) -> Option<RoutedState> {
         let mut with_acks: Vec<(&FeedState, &BalancedAcks)> = Vec::new();
-        let (mut ends, mut heads) = (Vec::new(), BTreeMap::new());
+        let mut ends = Vec::new();
+        let mut heads = BTreeMap::new();
         for (entry, acks, backlog) in feeds {
             with_acks.extend((!acks.0.is_empty()).then_some((entry, acks)));
             if let Some(Backlog { end, head }) = backlog.filter(|_| ends.len() < MAX_SAVED_BACKLOGS)
@@ -255,7 +258,8 @@ mod tests {
     fn acks_of(count: u64) -> BalancedAcks {
         let mut acks = BalancedAcks::default();
         for offset in 0..count {
-            let (first_upstream_offset, last_offset) = (offset, offset);
+            let first_upstream_offset = offset;
+            let last_offset = offset;
             let span = AckedSpan {
                 first_upstream_offset,
                 last_offset,
@@ -295,14 +299,16 @@ mod tests {
         assert!(spans.len() <= 20 && spans[0].first_upstream_offset == 0, "{spans:?}");
         assert!(spans.is_sorted_by(|old, new| old.last_offset + 1 == new.first_upstream_offset));
         for span in spans {
-            let (lost, resent) = (count - span.last_offset, count - span.first_upstream_offset);
+            let lost = count - span.last_offset;
+            let resent = count - span.first_upstream_offset;
             assert!(resent <= 4 * lost, "{span:?}");
         }
     }
 
     #[test]
     fn the_acks_of_any_number_of_feeds_fit_a_state_file() {
-        let (entry, acks) = (entry(), acks_of(1000));
+        let entry = entry();
+        let acks = acks_of(1000);
         let bytes = bytes_of(std::iter::repeat_n((&entry, &acks), 3 * MAX_SAVED_SPANS));
         let saved: Vec<(u64, BalancedAcks)> = postcard::from_bytes(&bytes).unwrap();
         assert!(bytes.len() < 1 << 20 && saved.len() == MAX_SAVED_SPANS);

@@ -244,7 +244,8 @@ impl ControlState {
         let known = known.filter(|start| start.seen_at == entry.upstream_created_at);
         let mut offsets = known.map(|start| start.offsets).unwrap_or_default();
         offsets.insert(entry.partition, entry.position);
-        let (seen_at, initial_offset) = (entry.upstream_created_at, String::new());
+        let seen_at = entry.upstream_created_at;
+        let initial_offset = String::new();
         self.starts.insert(key, TopicStart { seen_at, found: None, initial_offset, offsets });
     }
 
@@ -456,7 +457,8 @@ mod tests {
         let stops =
             [Some(2), Some(3), Some(4), None].into_iter().zip(causes.into_iter().chain([None]));
         let stops = stops.map(|(partition, cause)| {
-            let (reason, detail) = ("reason".into(), "detail".into());
+            let reason = "reason".into();
+            let detail = "detail".into();
             ((topic(), partition), Stop { reason, detail, since: 5, epoch: 1, position: 10, cause })
         });
         ControlState { starts: [(topic(), start)].into(), stops: stops.collect() }
@@ -509,7 +511,8 @@ mod tests {
     }
 
     fn diverged(detail: &str, divergence: Divergence) -> ControlState {
-        let (reason, detail) = (DIVERGED.to_owned(), detail.to_owned());
+        let reason = DIVERGED.to_owned();
+        let detail = detail.to_owned();
         let cause = Some(StopCause::Diverged(divergence));
         let stop = Stop { reason, detail, since: 5, epoch: 1, position: 10, cause };
         ControlState { starts: BTreeMap::new(), stops: [((topic(), Some(0)), stop)].into() }

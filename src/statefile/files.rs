@@ -33,7 +33,8 @@ pub(crate) struct StateFile {
 impl StateFile {
     /// Builds a file's content from `state` and the entries of the `routed` sources.
     pub fn new(mut state: SourceState, routed: impl IntoIterator<Item = RoutedState>) -> StateFile {
-        let (mut opaque, mut all) = (Vec::new(), Vec::new());
+        let mut opaque = Vec::new();
+        let mut all = Vec::new();
         for RoutedState { delivery, checkpoint } in routed {
             match checkpoint {
                 Checkpoint::Slot(slot, snapshots, guarded) => {
@@ -108,7 +109,8 @@ impl StateFiles {
     pub fn of(&self, source: &str) -> StateFiles {
         let found = self.found.iter().filter(|file| *file.source == *source).cloned().collect();
         let controls = self.controls.get(source).map(|state| (source.into(), state.clone()));
-        let (opaque, snapshots) = (self.opaque.clone(), self.snapshots.clone());
+        let opaque = self.opaque.clone();
+        let snapshots = self.snapshots.clone();
         StateFiles { found, opaque, snapshots, controls: controls.into_iter().collect() }
     }
 

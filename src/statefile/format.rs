@@ -298,7 +298,8 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
     }
     // Every later version keeps the magic, the version and this checksum in place, so a flipped bit
     // in the version is reported as damage, not as a newer format.
-    let (seen, expected) = (XxHash3_64::oneshot(&header[..56]), u64_at(header, 56));
+    let seen = XxHash3_64::oneshot(&header[..56]);
+    let expected = u64_at(header, 56);
     if seen != expected {
         return Err(Fault::HeaderChecksum { seen, expected });
     }
@@ -307,7 +308,8 @@ fn read_header(bytes: &[u8], known: u32) -> Result<CheckedHeader, Fault> {
         return Err(Fault::NewerVersion { seen: version, known });
     }
     if version < OLDEST_VERSION {
-        let (seen, expected) = (u64::from(version), u64::from(OLDEST_VERSION));
+        let seen = u64::from(version);
+        let expected = u64::from(OLDEST_VERSION);
         return Err(Fault::BadHeader { field: "version", seen, expected });
     }
     let fixed = [

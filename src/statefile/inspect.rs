@@ -351,7 +351,9 @@ fn feed_report(file: &SourceState, feed: &FeedState) -> FeedReport {
 }
 
 fn repeat_report(it: &Repeat) -> RepeatReport {
-    let (first, last, messages) = (it.first, it.last, it.len());
+    let first = it.first;
+    let last = it.last;
+    let messages = it.len();
     RepeatReport { first, last, messages, found_at_us: it.found_at }
 }
 

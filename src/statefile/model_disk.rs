@@ -237,7 +237,8 @@ impl Disk {
 
     /// Drops unlinked files that are no longer open.
     fn drop_unnamed(&mut self) {
-        let (names, open) = (&self.names, &self.open);
+        let names = &self.names;
+        let open = &self.open;
         let is_open = |inode: &usize| open.values().any(|(held, _)| held == inode);
         self.inodes.retain(|inode, _| names.values().any(|n| n == inode) || is_open(inode));
     }

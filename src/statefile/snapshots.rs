@@ -94,7 +94,8 @@ pub(super) fn check(all: &[SlotSnapshots], state: &SourceState) -> Result<(), Fa
         }
         for TableSnapshot { name, key, cursor, .. } in &snapshots.tables {
             if key.len() > 32 || cursor.rereads.len() > MAX_REREADS {
-                let (columns, rereads) = (key.len(), cursor.rereads.len());
+                let columns = key.len();
+                let rereads = cursor.rereads.len();
                 let seen = format!("{columns} key columns and {rereads} rereads in {name:?}");
                 return bad(seen, "at most 32 and 4096");
             }

@@ -449,7 +449,8 @@ mod tests {
         let mut disk = disk(Direct::Works, Some(1), false);
         let (result, ops) = run(&mut disk, &mut save(2), |_, _| None, |_| ());
         let image = encode(&state(2)).len();
-        let (temp, file) = (PathBuf::from(TEMP), PathBuf::from(FILE));
+        let temp = PathBuf::from(TEMP);
+        let file = PathBuf::from(FILE);
         assert_eq!(result, Ok(()));
         assert_eq!(
             ops,
@@ -504,7 +505,8 @@ mod tests {
     #[test]
     fn an_error_at_any_step_keeps_a_whole_state_and_the_next_save_succeeds() {
         for case in 0..3 * 2 * 2 * 2 * 2 {
-            let (direct, bit) = (DIRECTS[case / 16], |n: usize| case >> n & 1 == 1);
+            let direct = DIRECTS[case / 16];
+            let bit = |n: usize| case >> n & 1 == 1;
             let errno = if bit(0) { libc::ENOSPC } else { libc::EIO };
             for step in 0..10 {
                 one_fault(direct, bit(1), errno, bit(2), step..=step + usize::from(bit(3)));
@@ -648,7 +650,8 @@ mod tests {
         for seed in 0..300 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut disk = disk(DIRECTS[rng.usize(..3)], None, false);
-            let (mut durable, mut next) = (None, 1);
+            let mut durable = None;
+            let mut next = 1;
             for _ in 0..30 {
                 let fault = |rng: &mut fastrand::Rng, op: &Op| match (rng.u8(..20), op) {
                     (0, Op::Open { .. } | Op::Sync) => {

@@ -43,7 +43,8 @@ impl ClusterNames {
                     continue;
                 }
             };
-            let (ending, before) = (&word[role.len()..], words[..at].last().copied());
+            let ending = &word[role.len()..];
+            let before = words[..at].last().copied();
             let next = words.get(at + 1).filter(|_| ending.is_empty());
             let qualifies =
                 next.is_some_and(|it| NOUNS.contains(&without_punctuation(it)) || it.contains('/'));

@@ -81,7 +81,8 @@ impl LossReport {
                 humantime::format_duration(Duration::from_secs(seconds.ceil() as u64)).to_string()
             }
         };
-        let (count, plural) = (HumanCount(messages), if messages == 1 { "" } else { "s" });
+        let count = HumanCount(messages);
+        let plural = if messages == 1 { "" } else { "s" };
         format!(
             "a failover now would lose at most the writes of the last {time}, about {count} \
              message{plural}"
@@ -96,7 +97,8 @@ mod tests {
     const SECOND: u64 = 1_000_000;
 
     fn part(copied_until: u64, messages: u64, counted_at: u64, per_second: u64) -> FailoverLoss {
-        let (copied_until, counted_at) = (copied_until * SECOND, counted_at * SECOND);
+        let copied_until = copied_until * SECOND;
+        let counted_at = counted_at * SECOND;
         FailoverLoss { copied_until, messages, counted_at, messages_per_hour: per_second * 3600 }
     }
 

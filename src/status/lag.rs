@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_zero_needs_every_part() {
-        let (zero, unknown) = (LagFigures::CAUGHT_UP, LagFigures::default());
+        let zero = LagFigures::CAUGHT_UP;
+        let unknown = LagFigures::default();
         assert_eq!(LagFigures::total(&[zero, zero], true), zero);
         assert_eq!(LagFigures::total(&[zero, unknown], true), unknown);
         assert_eq!(LagFigures::total(&[zero], false), unknown);

@@ -100,7 +100,8 @@ pub(crate) fn combine(
     now: UnixMicros,
 ) -> Option<Value> {
     let members = Members::of(group, source, own)?;
-    let (parts, waiting) = (members.owners.iter().map(|it| it.1), members.waiting(now));
+    let parts = members.owners.iter().map(|it| it.1);
+    let waiting = members.waiting(now);
     let conditions = members.owners.iter().map(|(member, part)| (&*member.name, &part.status));
     let asked = (&*group.member, own.map_or(&Value::Null, |part| &part.status));
     // A member on standby says so, unless an owner has more to say.
@@ -149,8 +150,8 @@ fn readiness(reports: &[&Value], is_complete: bool) -> Value {
     let oldest = reports.iter().map(|it| it["checked_at"].as_str()).min().flatten();
     let mut whole = json!({"checked_at": oldest.filter(|_| is_complete)});
     for list in ["obstacles", "warnings"] {
-        let (entries, mut seen) =
-            (reports.iter().filter_map(|it| it[list].as_array()), BTreeSet::new());
+        let entries = reports.iter().filter_map(|it| it[list].as_array());
+        let mut seen = BTreeSet::new();
         whole[list] = entries.flatten().filter(|it| seen.insert(it.to_string())).cloned().collect();
     }
     whole
@@ -174,7 +175,8 @@ impl<'a> Members<'a> {
         source: &str,
         own: Option<&'a MemberPart>,
     ) -> Option<Members<'a>> {
-        let (mut members, is_paused) = (Members::default(), group.paused.contains(source));
+        let mut members = Members::default();
+        let is_paused = group.paused.contains(source);
         let has_owners = group.owners(source).next().is_some();
         for member in &group.members {
             let reported = || group.reports.get(&member.id)?.sources.get(source);
@@ -231,7 +233,8 @@ impl<'a> Members<'a> {
         for (member, MemberPart { status, .. }) in &self.idle {
             if is_fault(status) || status["reason"] == reason::UNITS_GIVEN_UP.code {
                 let mut finding = condition_with(status, &[]);
-                (finding["topic"], finding["member"]) = (Value::Null, member.name.as_str().into());
+                finding["topic"] = Value::Null;
+                finding["member"] = member.name.as_str().into();
                 all.push(finding);
             }
         }
@@ -310,9 +313,12 @@ mod tests {
     const SECOND: u64 = 1_000_000;
 
     fn owner(name: &str, partition: u32) -> MemberStatus {
-        let (source, topic) = ("orders".to_owned(), Some("shop/events".to_owned()));
+        let source = "orders".to_owned();
+        let topic = Some("shop/events".to_owned());
         let owns = vec![Owned { source, topic, partitions: vec![partition] }];
-        let (id, name, is_self) = (name.to_owned(), name.to_owned(), name == "a");
+        let is_self = name == "a";
+        let id = name.to_owned();
+        let name = name.to_owned();
         MemberStatus { id, name, is_self, owns, sends_reports: true, ..MemberStatus::default() }
     }
 
@@ -330,8 +336,8 @@ mod tests {
             "status": "Running", "reason": "", "units": {"total": 2},
             "totals": {"lag_messages": 0, "messages": 10},
         });
-        let (lag_as_of, failover_loss) =
-            (Some(60 * SECOND), Some(FailoverLoss::since(UnixMicros(60 * SECOND))));
+        let lag_as_of = Some(60 * SECOND);
+        let failover_loss = Some(FailoverLoss::since(UnixMicros(60 * SECOND)));
         let own = MemberPart { lag_as_of, failover_loss, status, ..MemberPart::default() };
         combine(&group, "orders", Some(&own), UnixMicros(60 * SECOND))
     }

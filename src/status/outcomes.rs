@@ -121,11 +121,13 @@ impl Outcomes {
         count: u64,
         cause: impl FnOnce() -> String,
     ) {
-        let (now, entry) = (self.now, self.entry(outcome, reason));
+        let now = self.now;
+        let entry = self.entry(outcome, reason);
         if entry.last_at.0 / 1_000_000 != now.0 / 1_000_000 {
             entry.formatted = 0;
         }
-        (entry.count, entry.last_at) = (entry.count.saturating_add(count), now);
+        entry.count = entry.count.saturating_add(count);
+        entry.last_at = now;
         if entry.formatted < CAUSES_PER_SECOND {
             entry.formatted += 1;
             entry.last_cause = printable(&cause());
@@ -152,7 +154,8 @@ impl Outcomes {
             let entry = self.entry(new.outcome, new.reason);
             entry.count = entry.count.saturating_add(new.count);
             if new.last_at.0 >= entry.last_at.0 {
-                (entry.last_at, entry.last_cause) = (new.last_at, new.last_cause);
+                entry.last_at = new.last_at;
+                entry.last_cause = new.last_cause;
             }
         }
     }

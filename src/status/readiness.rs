@@ -153,7 +153,8 @@ impl RepeatedCheck {
         found: CutoverReadiness,
         completed_at: Option<u64>,
     ) -> Vec<CutoverConcern> {
-        let (found, before) = (found.shortened(), self.report());
+        let found = found.shortened();
+        let before = self.report();
         let is_new =
             |it: &&CutoverConcern| before.entries().all(|(_, known)| !known.is_about_the_same(it));
         let new = found.entries().map(|(_, it)| it).filter(is_new).cloned().collect();

@@ -48,7 +48,8 @@ impl Now {
     /// Time since `earlier`, to the microsecond. The wall clock can be set, so it only refines the
     /// monotonic one.
     pub(crate) fn since(self, earlier: Now) -> Duration {
-        let (coarse, tick) = (self.mono.since(earlier.mono), Duration::from_millis(1));
+        let coarse = self.mono.since(earlier.mono);
+        let tick = Duration::from_millis(1);
         let fine = Duration::from_micros(self.wall.0.saturating_sub(earlier.wall.0));
         fine.clamp(coarse.saturating_sub(tick), coarse.saturating_add(tick))
     }
@@ -83,10 +84,14 @@ impl Sub for Millis {
 /// RFC 3339 in UTC with microseconds, the format of every displayed timestamp.
 impl fmt::Display for UnixMicros {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
-        let (days, of_day) = (seconds / 86_400, seconds % 86_400);
+        let seconds = self.0 / 1_000_000;
+        let micros = self.0 % 1_000_000;
+        let days = seconds / 86_400;
+        let of_day = seconds % 86_400;
         let (year, month, day) = civil_from_days(days.cast_signed());
-        let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
+        let hour = of_day / 3_600;
+        let minute = of_day / 60 % 60;
+        let second = of_day % 60;
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
     }
 }
@@ -101,7 +106,8 @@ const DAYS_BEFORE_1970: i64 = 719_468;
 #[inline]
 pub(crate) fn civil_from_days(days: i64) -> (i64, u64, u64) {
     let days = days + DAYS_BEFORE_1970;
-    let (era, day) = (days.div_euclid(DAYS_PER_ERA), days.rem_euclid(DAYS_PER_ERA) as u32);
+    let era = days.div_euclid(DAYS_PER_ERA);
+    let day = days.rem_euclid(DAYS_PER_ERA) as u32;
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;
@@ -114,7 +120,8 @@ pub(crate) fn civil_from_days(days: i64) -> (i64, u64, u64) {
 #[inline]
 pub(crate) fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
     let (month, year) = if month > 2 { (month - 3, year) } else { (month + 9, year - 1) };
-    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
+    let era = year.div_euclid(400);
+    let year = year.rem_euclid(400);
     let of_year = (153 * month + 2) / 5 + day - 1;
     era * DAYS_PER_ERA + 365 * year + year / 4 - year / 100 + of_year - DAYS_BEFORE_1970
 }

@@ -39,10 +39,13 @@ impl Timestamp {
 /// In UTC, with nine decimal places.
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, nanos) = (self.0.div_euclid(NANOS), self.0.rem_euclid(NANOS));
+        let seconds = self.0.div_euclid(NANOS);
+        let nanos = self.0.rem_euclid(NANOS);
         let (year, month, day) = civil_from_days(seconds.div_euclid(86_400));
         let of_day = seconds.rem_euclid(86_400);
-        let (hour, minute, second) = (of_day / 3_600, of_day / 60 % 60, of_day % 60);
+        let hour = of_day / 3_600;
+        let minute = of_day / 60 % 60;
+        let second = of_day % 60;
         write!(f, "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}Z")
     }
 }
@@ -58,7 +61,8 @@ fn minutes_east(zone: &str) -> Option<i64> {
 
 /// Numbers of exactly these numbers of digits.
 fn numbers<const N: usize>(text: &str, separator: char, digits: [usize; N]) -> Option<[i64; N]> {
-    let (mut parts, mut numbers) = (text.split(separator), [0; N]);
+    let mut parts = text.split(separator);
+    let mut numbers = [0; N];
     for (number, digits) in numbers.iter_mut().zip(digits) {
         let is_number = |it: &&str| it.len() == digits && it.bytes().all(|b| b.is_ascii_digit());
         *number = parts.next().filter(is_number)?.parse().ok()?;

@@ -137,7 +137,8 @@ impl FileReader {
             None => &open(&listed.candidate.path, inode)?,
         };
         if !listed.found.is_archive() {
-            let (bytes, head) = (read_at(file, at, len, buffer)?, read_head(file)?);
+            let bytes = read_at(file, at, len, buffer)?;
+            let head = read_head(file)?;
             listed.is_stale |= listed.found.head != head || bytes.len() < len;
             return Ok(Data { bytes, head });
         }
@@ -157,7 +158,8 @@ impl FileReader {
         let differing = differing.map(|it| (it.copy, it.original)).collect();
         self.close_unwanted(&scan.keep);
         let mut listing = Listing { differing, ..Listing::default() };
-        let (plan, mut seen) = (self.plan.clone(), HashSet::new());
+        let plan = self.plan.clone();
+        let mut seen = HashSet::new();
         let mut candidates = Candidates::new(scan);
         let has_extension =
             |it: &CandidateFile| rotation::unpacked(rotation::file_name(&it.path)).is_some();
@@ -187,7 +189,8 @@ impl FileReader {
             }
             let name = matched.contains(&inode).then(|| Arc::from(&*candidate.path));
             if let Some(found) = self.list(candidate, scan, is_due, &mut seen, &mut listing) {
-                (found.name, found.log) = (name.filter(|_| !found.is_archive()), log);
+                found.name = name.filter(|_| !found.is_archive());
+                found.log = log;
             }
         }
         for candidate in archives {
@@ -224,7 +227,8 @@ impl FileReader {
         seen: &mut HashSet<Inode>,
         listing: &'a mut Listing,
     ) -> Option<&'a mut Found> {
-        let (inode, path) = (inode_of(&candidate.metadata), candidate.path.clone());
+        let inode = inode_of(&candidate.metadata);
+        let path = candidate.path.clone();
         if !seen.insert(inode) {
             return None;
         }
@@ -322,13 +326,17 @@ impl FileReader {
             && (matches!(last.packing, Packing::Whole | Packing::Partial)
                 || last.is_archive() && (!found.is_open || self.measured >= MEASURE_BYTES))
         {
-            (found.head, found.size, found.packing) = (last.head.clone(), last.size, last.packing);
+            found.head = last.head.clone();
+            found.size = last.size;
+            found.packing = last.packing;
             return Ok(());
         }
         let Some(mut stream) = DecodedStream::open(file)? else {
             let has_extension = rotation::unpacked(rotation::file_name(&found.path)).is_some();
             if has_extension && found.head.len() < MAGIC_BYTES {
-                (found.head, found.size, found.packing) = (Bytes::new(), 0, Packing::Partial);
+                found.head = Bytes::new();
+                found.size = 0;
+                found.packing = Packing::Partial;
             }
             return Ok(());
         };
@@ -352,7 +360,8 @@ impl FileReader {
         let mut read = |inode, at, len| Some(self.read(inode, at, len, Vec::new()).ok()?.bytes);
         let last = read(pair.copy, start, HEAD_BYTES)?;
         let differs = read(pair.original, start, last.len())? != last;
-        let (offset, len) = (pair.position.offset, pair.position.tail_len());
+        let offset = pair.position.offset;
+        let len = pair.position.tail_len();
         let tail = read(pair.original, offset - len as u64, len)?;
         Some(differs && Position::new(offset, &tail) == pair.position)
     }
@@ -395,7 +404,8 @@ fn position_at(file: &File, offset: u64) -> io::Result<Position> {
 
 /// The position after the last newline in the first `size` bytes, or 0.
 fn last_line_end(file: &File, size: u64) -> io::Result<Position> {
-    let (mut end, mut bytes) = (size, Vec::new());
+    let mut end = size;
+    let mut bytes = Vec::new();
     while end > 0 {
         let start = end.saturating_sub(SEARCH_BYTES);
         bytes = read_at(file, start, (end - start) as usize, bytes)?;

@@ -48,7 +48,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> BrokerStream for S {}
 
 /// Starts the thread. It ends after the handle is dropped.
 pub(super) fn start(plan: Arc<MqttPlan>, port: Port) -> io::Result<WorkerHandle> {
-    let (runtime, (sender, requests)) = (runtime()?, unbounded_channel());
+    let runtime = runtime()?;
+    let (sender, requests) = unbounded_channel();
     let thread = std::thread::Builder::new().name("tidegate-mqtt".to_owned());
     thread.spawn(move || runtime.block_on(serve(plan, requests, port)))?;
     Ok(Box::new(move |request| {
@@ -125,7 +126,8 @@ async fn serve(plan: Arc<MqttPlan>, mut requests: UnboundedReceiver<MqttRequest>
         // A send fails after the connection has ended, which its last event reports.
         match (request, &current) {
             (MqttRequest::Dial(id), _) => {
-                let (reads, writes) = (unbounded_channel(), unbounded_channel());
+                let reads = unbounded_channel();
+                let writes = unbounded_channel();
                 let plan = Arc::new(plan.with_current_login());
                 let connection = BrokerConnection { plan, port: port.clone(), id };
                 tokio::spawn(connection.run(reads.1, writes.1));

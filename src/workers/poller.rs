@@ -100,8 +100,10 @@ impl PollerClient {
             request = request.header("Authorization", value);
         }
         let reply = request.send(query.body.as_bytes())?;
-        let (status, limit) = (reply.status().as_u16(), self.plan.max_reply_bytes);
-        let (reader, mut body) = (reply.into_body().into_reader(), Vec::new());
+        let status = reply.status().as_u16();
+        let limit = self.plan.max_reply_bytes;
+        let reader = reply.into_body().into_reader();
+        let mut body = Vec::new();
         if status != 200 {
             // The status says enough if the body breaks off.
             let _ = reader.take(MAX_REFUSAL_BYTES).read_to_end(&mut body);

@@ -28,7 +28,8 @@ fn tls(home: &Home) -> String {
 /// Writes a certificate for `name`, its key, and its new authority as the file `ca`.
 fn issue(home: &Home, name: &str, ca: &str) {
     let authority = Authority::new(ca);
-    let (leaf, pem) = (authority.issue(&[name]), authority.certificate_pem());
+    let leaf = authority.issue(&[name]);
+    let pem = authority.certificate_pem();
     for (file, text) in [("cert.pem", leaf.certificate_pem), ("key.pem", leaf.key_pem), (ca, pem)] {
         fs::write(home.path().join(file), text).expect("written");
     }
@@ -51,7 +52,8 @@ fn assert_run(home: &Home, line: &str, code: i32, words: &str) {
 
 #[test]
 fn commands_verify_the_daemons_certificate_also_after_it_is_renewed() {
-    let (home, pair) = (Home::new(), Pair::start());
+    let home = Home::new();
+    let pair = Pair::start();
     let admin = format!("listen = \"{}\"\n{}", home.admin(), tls(&home));
     configure(&home, &pair.down.address(), &admin);
     issue(&home, "gate.invalid", "old");
@@ -77,7 +79,8 @@ fn commands_verify_the_daemons_certificate_also_after_it_is_renewed() {
 
 #[test]
 fn tls_to_a_plain_port_is_explained() {
-    let (home, pair) = (Home::new(), Pair::start());
+    let home = Home::new();
+    let pair = Pair::start();
     configure(&home, &pair.down.address(), &format!("listen = \"{}\"", home.admin()));
     issue(&home, "127.0.0.1", "ca");
     let daemon = Daemon::start_written(&home, &[]);
@@ -106,7 +109,8 @@ fn check_warns_of_a_token_in_clear_text_and_refuses_tls_on_a_unix_socket() {
 #[test]
 fn the_command_that_a_tls_failure_advises_makes_a_certificate_that_works() {
     require_program("openssl");
-    let (home, pair) = (Home::new(), Pair::start());
+    let home = Home::new();
+    let pair = Pair::start();
     let shell = |line: &str| {
         let mut command = std::process::Command::new("sh");
         let output = command.args(["-c", line]).current_dir(home.path()).output().expect("sh");

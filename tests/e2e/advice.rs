@@ -11,8 +11,10 @@ fn advice_releases_a_line_that_routing_or_admission_holds() {
         ("starting up", "no_destination", "default_topic", ("s", "unmatched")),
         (r#"{"level":"warn"}"#, "destination_refused", "dead_letter", ("logs", "dead_letters")),
     ] {
-        let (server, home) = (Server::start(ServerOptions::default()).unwrap(), Home::new());
-        let (broker, log) = (server.control(), home.path().join("app.log"));
+        let server = Server::start(ServerOptions::default()).unwrap();
+        let home = Home::new();
+        let broker = server.control();
+        let log = home.path().join("app.log");
         std::fs::write(&log, format!("{line}\n")).unwrap();
         let config = format!(
             r#"daemon.state_dir = {:?}

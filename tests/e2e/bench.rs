@@ -316,7 +316,8 @@ fn a_mirror_and_the_copying_peer_are_measured_and_the_report_is_the_documented_o
         assert!(machine["kernel"].as_str().is_some_and(|kernel| !kernel.is_empty()));
         check_relay_side(&report["ours"], 500.0);
         check_relay_side(&report["peer"], 500.0);
-        let (ours, peer) = (&report["ours"], &report["peer"]);
+        let ours = &report["ours"];
+        let peer = &report["peer"];
         // Both sides merge records of 200 messages. The peer sends 1 MiB, or what is left.
         assert!((1_000.0..=1_800.0).contains(&number(&peer["messages_per_send"])), "{report:#}");
         assert!(number(&ours["messages_per_send"]) >= 100.0, "{report:#}");
@@ -446,7 +447,8 @@ fn the_official_client_is_a_peer_in_the_matrix() {
         check_relay_side(&row["ours"], size);
         check_relay_side(&row["peer"], size);
         let rate = |side: &str| number(&row[side]["messages_per_second"]);
-        let (ratio, expected) = (&row["ratio"]["rate_over_peer"], rate("ours") / rate("peer"));
+        let ratio = &row["ratio"]["rate_over_peer"];
+        let expected = rate("ours") / rate("peer");
         assert!((number(&ratio["value"]) - expected).abs() <= 0.002 + expected * 0.01, "{row:#}");
     }
 }
@@ -536,7 +538,8 @@ fn saves_are_counted_alone_and_beside_a_mirror() {
     assert_eq!(number(&report["machine"]["bytes"]) % 4096.0, 0.0);
     for side in ["alone", "under_load"] {
         let side = &report[side];
-        let (saves, rate) = (number(&side["saves"]), number(&side["saves_per_second"]));
+        let saves = number(&side["saves"]);
+        let rate = number(&side["saves_per_second"]);
         assert!(saves > 0.0 && rate <= saves && rate > saves * 0.5, "{side:#}");
         assert!(number(&side["p50_us"]) <= number(&side["p99_us"]), "{side:#}");
         // One after the other: together they take no longer than the run.

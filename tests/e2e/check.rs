@@ -90,7 +90,9 @@ fn copied(home: &Home, config: &Config, up: &dyn Cluster, down: &dyn Cluster, to
 #[test]
 fn a_good_place_is_ok_and_says_what_a_start_will_create() {
     let Some(brokers) = Loopbacks::start("a good place") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 3, 10);
     let config = Config::new(&brokers.pair).topic(&topic);
     Checked::of(&home, &config).notes("it will be created, partitions: 3 (auto_create)");
@@ -105,7 +107,8 @@ fn a_good_place_is_ok_and_says_what_a_start_will_create() {
 #[test]
 fn a_cluster_that_cannot_be_used_exits_with_4_and_says_why() {
     let Some(brokers) = Loopbacks::start("a cluster that cannot be used") else { return };
-    let (home, up) = (Home::new(), &*brokers.pair.up);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
     let topic = topic(up, 1, 0);
     let to = |address: &str| Config::between(up.address(), address).topic(&topic);
 
@@ -163,8 +166,10 @@ fn other_service(answer: &'static [u8]) -> String {
 #[test]
 fn the_port_of_another_service_is_said_not_to_be_that_of_iggy() {
     let Some(brokers) = Loopbacks::start("the port of another service") else { return };
-    let (home, up) = (Home::new(), &*brokers.pair.up);
-    let (topic, iggy) = (topic(up, 1, 0), brokers.pair.down.address().to_string());
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let topic = topic(up, 1, 0);
+    let iggy = brokers.pair.down.address().to_string();
     let to = |address: &str| Config::between(up.address(), address).topic(&topic);
     let gateway = Gateway::to(std::slice::from_ref(&iggy));
     let services = [
@@ -186,7 +191,8 @@ fn the_port_of_another_service_is_said_not_to_be_that_of_iggy() {
 #[test]
 fn a_mistyped_topic_is_answered_with_the_nearest_name() {
     let Some(brokers) = Loopbacks::start("a mistyped topic") else { return };
-    let (home, up) = (Home::new(), &*brokers.pair.up);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
     let stream = unique_topic("typo").stream;
     up.create_topic(&TopicName::new(&stream, "orders"), 1);
     let suggestion = format!("did you mean \"{stream}/orders\"?");
@@ -213,7 +219,9 @@ fn a_mistyped_topic_is_answered_with_the_nearest_name() {
 #[test]
 fn of_several_addresses_one_has_to_answer() {
     let Some(brokers) = Loopbacks::start("several addresses") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 1, 0);
     let config = Config::new(&brokers.pair).topic(&topic).text(&home);
     let several = |first: &str, second: &str| {
@@ -249,7 +257,9 @@ fn a_missing_upstream_topic_is_judged_by_its_policy() {
 #[test]
 fn a_destination_that_auto_create_would_mend_is_a_note_and_else_a_finding() {
     let Some(brokers) = Loopbacks::start("a destination to be mended") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 3, 0);
     let config = Config::new(&brokers.pair).topic(&topic);
     let by_hand = config.clone().source("auto_create", false);
@@ -270,7 +280,9 @@ fn a_destination_that_auto_create_would_mend_is_a_note_and_else_a_finding() {
 #[test]
 fn a_filled_destination_without_saved_positions_is_judged_by_its_policy() {
     let Some(brokers) = Loopbacks::start("a filled destination") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 2, 5);
     down.create_topic(&topic, 2);
     fill(down, &topic, 1);
@@ -288,7 +300,9 @@ fn a_filled_destination_without_saved_positions_is_judged_by_its_policy() {
 #[test]
 fn saved_positions_of_another_topic_are_found_on_either_side() {
     let Some(brokers) = Loopbacks::start("saved positions of another topic") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 1, 20);
     let config = Config::new(&brokers.pair).topic(&topic);
     copied(&home, &config, up, down, &topic);
@@ -328,7 +342,9 @@ fn saved_positions_of_another_topic_are_found_on_either_side() {
 #[test]
 fn an_upstream_that_lost_its_tail_and_grew_past_the_position_is_found_as_a_start_finds_it() {
     let Some(brokers) = Loopbacks::start("a lost tail") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 1, 20);
     let config = Config::new(&brokers.pair).topic(&topic);
     copied(&home, &config, up, down, &topic);
@@ -343,7 +359,8 @@ fn an_upstream_that_lost_its_tail_and_grew_past_the_position_is_found_as_a_start
     let mut daemon = Daemon::start(&home, &config);
     let feed = daemon.wait_for_reason(SECONDS, &topic, 0, "history_changed");
     // Only the advice for a stopped daemon starts one.
-    let (beside, live) = (crate::support::Advice::of(&feed), &feed["advice"]);
+    let beside = crate::support::Advice::of(&feed);
+    let live = &feed["advice"];
     let (rebuild, _) = advice.split_once(" while the daemon is stopped").expect("a start");
     assert!(beside.contains(rebuild) && !beside.contains("tidegate run"), "{advice}\n{live}");
     daemon.stop();
@@ -352,7 +369,9 @@ fn an_upstream_that_lost_its_tail_and_grew_past_the_position_is_found_as_a_start
 #[test]
 fn a_saved_position_that_include_does_not_list_is_kept_and_check_says_so() {
     let Some(brokers) = Loopbacks::start("a position that is not listed") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let (first, second) = (topic(up, 1, 20), topic(up, 1, 5));
     copied(&home, &Config::new(&brokers.pair).topic(&first), up, down, &first);
     let other = Config::new(&brokers.pair).topic(&second);
@@ -367,7 +386,9 @@ fn a_saved_position_that_include_does_not_list_is_kept_and_check_says_so() {
 #[test]
 fn beside_a_running_daemon_a_check_is_a_note_and_disturbs_nothing() {
     let Some(brokers) = Loopbacks::start("beside a running daemon") else { return };
-    let (home, up, down) = (Home::new(), &*brokers.pair.up, &*brokers.pair.down);
+    let home = Home::new();
+    let up = &*brokers.pair.up;
+    let down = &*brokers.pair.down;
     let topic = topic(up, 1, 20);
     let config = Config::new(&brokers.pair).topic(&topic);
     let daemon = Daemon::start(&home, &config);

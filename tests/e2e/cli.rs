@@ -138,7 +138,8 @@ fn feed(partition: u32, epoch: u64, sequence: u64, position: u64) -> FeedState {
 
 fn state(shard: u16, generation: u64, feeds: Vec<FeedState>) -> SourceState {
     let saved_at = 1_700_000_000_000_000;
-    let (source, captures) = ("orders".into(), Vec::new());
+    let source = "orders".into();
+    let captures = Vec::new();
     SourceState { source, shard, generation, saved_at, feeds, captures }
 }
 

@@ -97,7 +97,8 @@ fn init_writes_a_private_file_and_replaces_nothing() {
 
 #[test]
 fn init_sets_a_new_admin_token_and_commands_find_its_file() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let [first, second] = [dir.path(), other.path()].map(|dir| {
         let said = output(dir, "config init --kind random");
         let file = as_json(&std::fs::read_to_string(dir.join("tidegate.toml")).unwrap());

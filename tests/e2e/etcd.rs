@@ -23,7 +23,8 @@ struct Rig {
 
 impl Rig {
     fn start() -> Rig {
-        let (authority, home) = (Authority::new("etcd"), Home::new());
+        let authority = Authority::new("etcd");
+        let home = Home::new();
         let client = authority.issue_client("stranger");
         for (name, text) in [
             ("ca.pem", authority.certificate_pem()),
@@ -56,7 +57,8 @@ impl Rig {
 
     /// Writes the configuration with these replacements.
     fn configure(&self, changes: &[(&str, &str)]) {
-        let (dir, down) = (self.home.path().display(), self.pair.down.address());
+        let dir = self.home.path().display();
+        let down = self.pair.down.address();
         let mut text = format!(
             "[daemon]\nstate_dir = '{dir}/state'\n{}member = 'first'\n\
              username = 'tidegate'\npassword = '${{file:{dir}/password}}'\n\
@@ -137,7 +139,8 @@ fn check_names_a_wrong_certificate_login_or_permission_and_writes_nothing() {
 fn a_daemon_passes_over_dead_endpoints_logs_in_and_replaces_its_token() {
     let rig = Rig::start();
     rig.require_login("readwrite");
-    let (refusing, silent) = (Port::hold(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let refusing = Port::hold();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (first, second) = (refusing.address(), silent.local_addr().unwrap());
     let dead = format!("etcd = ['https://{first}', 'https://{second}', ");
     rig.configure(&[("etcd = [", dead.as_str())]);
@@ -187,7 +190,8 @@ fn answer_with_empty_messages(mut socket: TcpStream) -> io::Result<()> {
 
 #[test]
 fn a_panic_in_a_task_that_nobody_joins_ends_the_daemon_with_1() {
-    let (home, pair) = (Home::new(), Pair::start());
+    let home = Home::new();
+    let pair = Pair::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let etcd = listener.local_addr().unwrap();
     std::thread::spawn(move || {

@@ -75,7 +75,8 @@ fn kills_and_lost_replies_repeat_nothing_and_the_key_can_be_turned_on_and_off() 
         let kill_during_a_send = |count| {
             // While one partition waits for its ack, the checkpoint covers nothing that follows.
             down.fault_once(Fault::HoldReply, Scope::sends());
-            let (before, daemon) = (distinct(&pair), start(count, ON));
+            let before = distinct(&pair);
+            let daemon = start(count, ON);
             eventually(limit(), "a held reply", || when(down.held() > 0));
             wait_for(&pair, before + 10);
             daemon.kill();
@@ -150,7 +151,8 @@ fn a_takeover_finds_what_the_last_owner_has_sent() {
 /// `write` makes a message upstream, each time under the same id. Two are appended without an ack
 /// before a kill, and one follows.
 fn assert_equal_ids_arrive_once(brokers: &Loopbacks, keys: &str, write: impl Fn(u64)) {
-    let (Loopbacks { pair, down, .. }, home) = (brokers, Home::new());
+    let Loopbacks { pair, down, .. } = brokers;
+    let home = Home::new();
     fs::write(home.config_file(), source(&home, pair, &format!("{ON}{keys}"))).expect("written");
     let daemon = Daemon::start_written(&home, &[]);
     eventually(limit(), "running", || when(daemon.status()?["sources"][0]["status"] == "Running"));
@@ -187,7 +189,8 @@ fn versions_of_a_row_with_an_id_column_are_told_apart() {
 #[test]
 fn upstream_messages_with_one_id_are_told_apart() {
     let Some(brokers) = Loopbacks::start("once from a mirror") else { return };
-    let (up, from) = (&brokers.pair.up, TopicName::new("up", "events"));
+    let up = &brokers.pair.up;
+    let from = TopicName::new("up", "events");
     up.create_topic(&from, 1);
     let keys = "kind = 'iggy'\nfrom = 'up'\ninclude = [{ stream = 'up', topic = 'events' }]\n\
                 transforms.route = { topic_field = 'to', default_stream = 'once', \

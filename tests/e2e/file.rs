@@ -189,7 +189,8 @@ fn a_renamed_file_is_finished_first_and_followed_while_it_grows() {
 fn a_copy_supplies_the_unread_rest_and_is_not_sent_again() {
     // With the long header, the file has the same head after the truncation.
     for (glob, header) in [("app.log", "h"), ("app.log*", "h"), ("app.log*", &*"h".repeat(2000))] {
-        let (rig, header) = (Rig::new(glob, ""), format!("{header}\n"));
+        let rig = Rig::new(glob, "");
+        let header = format!("{header}\n");
         let part = |numbers| header.clone() + &lines(numbers);
         rig.append("app.log", part(0..10));
         rig.expect(rig.start(), &part(0..10));
@@ -266,7 +267,8 @@ fn links_are_read_once_and_other_kinds_of_file_are_skipped() {
 
 #[test]
 fn latest_begins_at_a_line_and_is_saved_without_a_destination() {
-    let (rig, away) = (Rig::new("*.log", "initial_offset = \"latest\""), Port::hold());
+    let rig = Rig::new("*.log", "initial_offset = \"latest\"");
+    let away = Port::hold();
     rig.append("a.log", lines(0..100) + "half");
     rig.start_without_destination(&away).kill();
     rig.append("a.log", " a line\n");
@@ -279,7 +281,8 @@ fn latest_begins_at_a_line_and_is_saved_without_a_destination() {
 
 #[test]
 fn lost_bytes_are_counted_and_deleted_files_are_forgotten() {
-    let (rig, away) = (Rig::new("*.log", "rotate_wait = \"50ms\""), Port::hold());
+    let rig = Rig::new("*.log", "rotate_wait = \"50ms\"");
+    let away = Port::hold();
     rig.append("a.log", lines(0..10));
     rig.start_without_destination(&away).kill();
     rig.rewrite("a.log", "new\nno newline");
@@ -327,7 +330,8 @@ fn a_long_line_holds_its_file_until_the_limit_is_raised() {
 #[test]
 fn long_lines_are_dropped_or_become_dead_letters() {
     for policy in ["drop", "dead_letter"] {
-        let (rig, dead) = (Rig::new("a.log", ""), unique_topic("dead"));
+        let rig = Rig::new("a.log", "");
+        let dead = unique_topic("dead");
         let mut keys = format!(
             "max_line_bytes = \"10B\"\n[sources.logs.routing.admission]\n\
              on_admission_failure = {policy:?}\n"
@@ -351,7 +355,8 @@ fn long_lines_are_dropped_or_become_dead_letters() {
 #[test]
 fn lines_are_routed_by_a_field_and_a_refused_destination_holds_the_position() {
     let rig = Rig::new("a.log", "");
-    let (stream, denied) = (&rig.topic.stream, "denylist = [{ stream = \"*\", topic = \"b\" }]");
+    let stream = &rig.topic.stream;
+    let denied = "denylist = [{ stream = \"*\", topic = \"b\" }]";
     let keys = format!(
         "[sources.logs.transforms.route]\ntopic_field = \"to.kind\"\ndefault_stream = {stream:?}\n\
          default_topic = \"rest\"\nmapping = {{ x = \"a\", y = \"b\" }}\n"
@@ -427,7 +432,8 @@ fn kills_and_rotations_lose_no_line_and_repeats_keep_their_ids() {
     let daemon = rig.start();
     arrived(23_999);
     daemon.stop();
-    let (mut ids, mut text) = (BTreeMap::new(), Vec::<u8>::new());
+    let mut ids = BTreeMap::new();
+    let mut text = Vec::<u8>::new();
     for Got { id, raw, .. } in rig.messages() {
         let first = ids.entry(raw.clone()).or_insert_with(|| {
             text.extend(raw.iter().chain(b"\n"));

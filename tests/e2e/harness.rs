@@ -102,7 +102,8 @@ fn a_proxy_pauses_swallows_delays_and_cuts() {
     assert!(matches!(ask(), Ok(Ok(Reply::Done))));
 
     proxy.pause();
-    let (pings, begun) = (Duration::from_millis(300), std::time::Instant::now());
+    let pings = Duration::from_millis(300);
+    let begun = std::time::Instant::now();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             std::thread::sleep(pings);

@@ -21,7 +21,8 @@ impl Rig {
     fn new() -> Rig {
         let rig = Rig { home: Home::new(), pair: Pair::start(), topic: unique_topic("switch") };
         fs::create_dir(rig.home.path().join("connectors")).expect("created");
-        let (admin, iggy) = (rig.home.admin(), rig.pair.down.address());
+        let admin = rig.home.admin();
+        let iggy = rig.pair.down.address();
         rig.write(
             "runtime.toml",
             &format!(

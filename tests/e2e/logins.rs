@@ -69,8 +69,8 @@ fn assert_reachable(daemon: &Daemon) {
 #[test]
 fn every_source_logs_in_once_and_another_client_is_served_meanwhile() {
     let rig = Rig::new(ServerVersion::V0_9, Duration::from_millis(40));
-    let (other, topic) =
-        (over_the_wire(&rig.broker.address().to_string()), TopicName::new("s", "t0"));
+    let other = over_the_wire(&rig.broker.address().to_string());
+    let topic = TopicName::new("s", "t0");
     // The queue lasts for 2 s, which is longer than the timeout.
     let daemon = rig.start(&format!("address = '$broker'\nconnect_timeout = '1s'\n{PASSWORD}"));
     rig.wait_for_all(|| assert_reachable(&daemon));
@@ -102,7 +102,8 @@ fn a_silent_node_holds_the_queue_for_one_timeout_and_not_for_one_each() {
 fn a_token_and_the_bind_of_a_session_cost_no_hash() {
     for login in ["token = 'secret'", PASSWORD] {
         // Fifty such hashes would take longer than any test may.
-        let (rig, slow) = (Rig::new(ServerVersion::V0_10, Duration::ZERO), limit() / 10);
+        let rig = Rig::new(ServerVersion::V0_10, Duration::ZERO);
+        let slow = limit() / 10;
         if login != PASSWORD {
             rig.broker.set_hash_time(slow);
         }

@@ -103,7 +103,8 @@ impl Migration {
     /// Waits until the first message that is due in this topic has been copied.
     #[track_caller]
     fn wait_for_copy(&self, daemon: &mut Daemon, topic: usize) {
-        let (down, name) = (self.pair.down.clone(), self.name(topic));
+        let down = self.pair.down.clone();
+        let name = self.name(topic);
         eventually(LIMIT, &format!("a copy in {name}"), || {
             daemon.assert_running();
             std::thread::sleep(Duration::from_millis(50));
@@ -124,13 +125,15 @@ impl Migration {
     #[track_caller]
     fn consume(&self, cluster: &dyn Cluster, topic: usize, most: usize) -> Vec<Read> {
         let TopicName { stream, topic } = self.name(topic);
-        let (address, most) = (cluster.address(), most.to_string());
+        let address = cluster.address();
+        let most = most.to_string();
         let arguments: [&str; 5] = [&address, "billing", &stream, &topic, &most];
         let output = Command::new(consumer()).args(arguments).output().expect("the consumer");
         assert!(output.status.success(), "{output:?}");
         let read = |line: &str| {
             let mut words = line.split(' ');
-            let (partition, offset) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+            let partition = words.next()?.parse().ok()?;
+            let offset = words.next()?.parse().ok()?;
             Some(Read { partition, offset, id: words.next()?.parse().ok()? })
         };
         String::from_utf8_lossy(&output.stdout).lines().map(|it| read(it).expect(it)).collect()
@@ -154,7 +157,8 @@ impl Migration {
 
         let share = (TOPICS - OLD) / KILLS;
         for first in (OLD..TOPICS).step_by(share) {
-            let (up, kill_at) = (self.pair.up.clone(), first + random.usize(share / 2..share));
+            let up = self.pair.up.clone();
+            let kill_at = first + random.usize(share / 2..share);
             for topic in first..first + share {
                 self.create(&*up, topic);
                 self.write(&*up, topic - OLD, FIRST..FIRST + LATER);
@@ -217,7 +221,9 @@ fn the_official_client_continues_after_a_cutover_of_1000_topics() {
     if !consumer().is_file() {
         return skipped(TEST, "it needs: cargo build -p tidegate-sdk --example sdk_consumer");
     }
-    let (pair, home, prefix) = (Pair::start(), Home::new(), unique("migration"));
+    let pair = Pair::start();
+    let home = Home::new();
+    let prefix = unique("migration");
     let mut it = Migration { pair, home, prefix, phase_started: Instant::now() };
     let daemon = it.mirror_under_kills();
     let wait = "status --wait-caught-up --timeout 10m";

@@ -102,7 +102,9 @@ fn a_plan_names_what_happens_to_each_topic_and_changes_nothing() {
 
 #[test]
 fn a_plan_counts_from_the_start_or_the_saved_position_and_skips_a_copy() {
-    let (pair, home, topic) = (Pair::start(), Home::new(), unique_topic("lag-plan"));
+    let pair = Pair::start();
+    let home = Home::new();
+    let topic = unique_topic("lag-plan");
     pair.up.create_topic(&topic, 1);
     write(&*pair.up, &topic, 30);
     let config = Config::new(&pair).topic(&topic);
@@ -127,7 +129,8 @@ fn a_plan_counts_from_the_start_or_the_saved_position_and_skips_a_copy() {
     assert_eq!(files(&home), before);
 
     // The name of a mark never changes.
-    let (stream, copy) = (&topic.stream, TopicName::new(&topic.stream, "back"));
+    let stream = &topic.stream;
+    let copy = TopicName::new(&topic.stream, "back");
     pair.up.create_topic(&copy, 1);
     let created_at = pair.down.topic(&topic).expect("the copy").created_at;
     let mark = format!("tidegate.copy-of.{created_at}.{}.{topic}", stream.len());

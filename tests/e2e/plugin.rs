@@ -201,7 +201,8 @@ fn a_failed_save_never_commits() {
 
 #[test]
 fn a_polling_commit_is_retried_through_a_pause_and_messages_reach_their_partitions() {
-    let (rig, topic) = (Rig::new(), TopicName::new("scripted", "a"));
+    let rig = Rig::new();
+    let topic = TopicName::new("scripted", "a");
     rig.pair.down.create_topic(&topic, 3);
     rig.put("on-commit", "fail");
     rig.put("batch-1", "");
@@ -282,7 +283,8 @@ fn a_fault_stops_the_source_and_a_restart_continues_at_its_state() {
 #[test]
 fn a_plugin_of_iggy_is_acked_and_continues_at_its_state() {
     let rig = Rig::new();
-    let (library, keys) = (compile(&rig.home, "SOUND"), format!("{BOUND}abi = \"iggy\"\n"));
+    let library = compile(&rig.home, "SOUND");
+    let keys = format!("{BOUND}abi = \"iggy\"\n");
     rig.put("source_p.state", "1");
     let keys = format!("{keys}import_state = {:?}\n", rig.home.path().join("source_p.state"));
     let daemon = rig.start(&library, &keys);
@@ -321,11 +323,13 @@ fn other_versions_and_garbage_are_refused() {
 
 #[test]
 fn a_member_releases_a_plugin_only_after_its_process_has_ended() {
-    let (rig, etcd) = (Rig::new(), Etcd::start());
+    let rig = Rig::new();
+    let etcd = Etcd::start();
     rig.put("on-poll", "hang");
     rig.put("batch-1", "- one");
     etcd.ctl(&["put", "/tidegate/test/sources/p", "{}"]);
-    let (dir, group) = (rig.home.path(), etcd.table("300s"));
+    let dir = rig.home.path();
+    let group = etcd.table("300s");
     let keys = format!("{BOUND}plugin_config = {{ dir = {dir:?}, mode = \"polling\" }}\n{group}");
     let daemon = rig.start(&EXAMPLES.join("libscripted.so"), &keys);
     rig.wait_for_calls("poll 1,");

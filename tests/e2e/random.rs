@@ -319,7 +319,9 @@ fn entries_of_other_kinds_under_its_key_are_kept() {
     let rig = Rig::new("max_count = 5");
     let golden = include_bytes!("../golden/state/v5.state");
     let mut state = tidegate::statefile::format::decode(golden, "golden").expect("a state");
-    (state.source, state.shard, state.feeds) = ("load".into(), 0, Vec::new());
+    state.source = "load".into();
+    state.shard = 0;
+    state.feeds = Vec::new();
     fs::write(rig.state_file(), tidegate::statefile::format::encode(&state)).expect("written");
     let slots = || {
         let shown: Value = serde_json::from_str(&rig.run(&["state", "show", "--json"]).1).unwrap();

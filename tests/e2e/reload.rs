@@ -32,7 +32,8 @@ impl Rig {
 
     /// Replaces the file. The text of `sources` may also hold other tables.
     fn write(&self, sources: &[&str]) {
-        let (state_dir, admin) = (self.home.state_dir(), self.home.admin());
+        let state_dir = self.home.state_dir();
+        let admin = self.home.admin();
         let text = format!(
             "[daemon]\nstate_dir = {state_dir:?}\ncore_dumps = true\ndrain_timeout = \"30s\"\n\
              [admin]\nlisten = \"{admin}\"\ntoken = {ADMIN_TOKEN:?}\n{}{}{}",
@@ -147,7 +148,8 @@ fn post(socket: &mut TcpStream, path: &str) -> u16 {
 #[test]
 fn a_mirror_under_load_is_not_interrupted_while_others_are_added_changed_and_removed() {
     let rig = Rig::new(&Pair::start());
-    let (kept, moved) = (rig.topic(), rig.topic());
+    let kept = rig.topic();
+    let moved = rig.topic();
     let writers = [rig.load(&kept), rig.load(&moved)];
     let steady = mirror("steady", "down", &kept);
     let daemon = rig.start(&[&steady]);
@@ -201,8 +203,11 @@ fn a_mirror_under_load_is_not_interrupted_while_others_are_added_changed_and_rem
 #[test]
 fn webhooks_share_a_listener_that_outlives_their_changes() {
     let Some(brokers) = Loopbacks::start("reload") else { return };
-    let (rig, shared, own) = (Rig::new(&brokers.pair), Port::hold(), Port::hold());
-    let (shared, own) = (shared.address(), own.address());
+    let rig = Rig::new(&brokers.pair);
+    let shared = Port::hold();
+    let own = Port::hold();
+    let shared = shared.address();
+    let own = own.address();
     let first = webhook("first", shared, "/first");
     let daemon = rig.start(&[&first]);
     let mut socket = TcpStream::connect(shared).unwrap();
@@ -371,8 +376,10 @@ fn a_plugin_has_one_process_and_none_once_it_is_removed() {
 #[test]
 fn many_reloads_leave_nothing_behind_and_a_stop_ends_them() {
     let Some(brokers) = Loopbacks::start("reload") else { return };
-    let (rig, port) = (Rig::new(&brokers.pair), Port::hold());
-    let (topic, log) = (rig.topic(), rig.home.path().join("app.log"));
+    let rig = Rig::new(&brokers.pair);
+    let port = Port::hold();
+    let topic = rig.topic();
+    let log = rig.home.path().join("app.log");
     std::fs::write(&log, "a line\n").unwrap();
     let kept = routed("kept", "random", "max_count = 1");
     let daemon = rig.start(&[&kept]);

@@ -29,7 +29,8 @@ struct Rig {
 
 /// Message `number`. Its origin times lie further apart than one record can hold.
 fn message(number: u64, padding: usize) -> Message {
-    let (kind, text) = (number % 2, "x".repeat(padding));
+    let kind = number % 2;
+    let text = "x".repeat(padding);
     let mut headers = Vec::new();
     encode_header(&mut headers, "number", &number.to_string());
     Message {
@@ -86,7 +87,8 @@ impl Rig {
 
     /// The first copy of each message in a partition of the destination.
     fn copies(&self, topic: &str, partition: u32) -> Vec<Message> {
-        let (topic, mut ids) = (TopicName::new(&self.topic.stream, topic), BTreeSet::new());
+        let topic = TopicName::new(&self.topic.stream, topic);
+        let mut ids = BTreeSet::new();
         let stored =
             self.pair.down.topic(&topic).map(|_| self.pair.down.dump(&topic, partition, 0));
         let first = stored.into_iter().flatten().filter(|it| ids.insert(it.id));
@@ -205,8 +207,10 @@ fn a_topic_is_split_by_a_field_across_kills_with_ids_headers_and_times() {
 #[test]
 fn outages_holes_pauses_and_a_purge_over_tls() {
     let Some(brokers) = Loopbacks::start("a routed mirror under faults") else { return };
-    let (mut rig, authority) = (Rig::new(&brokers.pair), Authority::new("upstream"));
-    let (leaf, ca_file) = (authority.issue(&["127.0.0.1"]), rig.home.path().join("ca.pem"));
+    let mut rig = Rig::new(&brokers.pair);
+    let authority = Authority::new("upstream");
+    let leaf = authority.issue(&["127.0.0.1"]);
+    let ca_file = rig.home.path().join("ca.pem");
     brokers.up.serve_tls(&leaf.certificate_pem, &leaf.key_pem).expect("a certificate");
     std::fs::write(&ca_file, authority.certificate_pem()).expect("written");
     rig.up_keys = format!("tls = {{ ca_file = {:?} }}", ca_file.display().to_string());

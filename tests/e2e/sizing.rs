@@ -18,7 +18,8 @@ fn json(home: &Home, arguments: &[&str]) -> Value {
 
 #[test]
 fn check_show_the_log_and_the_status_agree_on_the_effective_sizes() {
-    let (pair, home) = (Pair::start(), Home::new());
+    let pair = Pair::start();
+    let home = Home::new();
     let config = Config::new(&pair).topic(&unique_topic("sizing"));
     let daemon = Daemon::start(&home, &config.daemon("shards", "auto"));
     let file = home.config_file().display().to_string();
@@ -70,7 +71,9 @@ fn a_daemon_and_a_gateway_pin_only_if_their_quota_covers_the_allowed_cpus() {
         return skipped("a CPU quota", "it needs two CPUs, and user namespaces");
     }
     for (quota, is_pinned) in [(allowed - 1, false), (allowed, true)] {
-        let (pair, home, port) = (Pair::start(), Home::new(), Port::hold());
+        let pair = Pair::start();
+        let home = Home::new();
+        let port = Port::hold();
         let config = Config::new(&pair).topic(&unique_topic("quota")).daemon("shards", 1);
         std::fs::write(home.config_file(), config.text(&home)).expect("a file");
         let daemon = Daemon::start_command(under_quota(quota, PROGRAM), &home, &[]);

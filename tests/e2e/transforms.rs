@@ -101,7 +101,8 @@ fn messages_are_routed_and_edited_and_the_mapping_can_be_fetched_from_the_daemon
     ));
     let daemon = Daemon::start_written(&rig.home, &[]);
     for got in rig.wait_for("greetings", COUNT) {
-        let (id, at) = (&got.payload["id"], got.origin);
+        let id = &got.payload["id"];
+        let at = got.origin;
         let expected = format!(r#"{{"id":{id},"name":"World","at":{at}}}"#);
         assert_eq!(String::from_utf8_lossy(&got.raw), expected);
     }
@@ -155,7 +156,8 @@ fn unmapped_values_are_counted_and_a_dead_letter_names_the_mapped_destination() 
 #[test]
 fn a_mapping_url_without_a_usable_mapping_refuses_the_start_and_shows_the_cause() {
     let rig = Rig::new("");
-    let (good, ok) = (r#"{"Hello": "t"}"#, "200 OK");
+    let good = r#"{"Hello": "t"}"#;
+    let ok = "200 OK";
     let explain = ["route", "explain", "--source", "load", "--payload", "{}"];
     for (command, reply, cause) in [
         (&["run"][..], reply("500 Oops", good), "answered 500 Internal Server Error"),

@@ -199,7 +199,8 @@ fn assert_copied(brokers: &Brokers, topic: &str, partition: u32, count: u64) {
 #[test]
 fn three_partitions_are_found_created_copied_and_drained() {
     for driver in [IoDriver::Uring, IoDriver::Epoll] {
-        let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+        let brokers = brokers();
+        let dir = tempfile::tempdir().expect("a directory");
         brokers.up.create_topic("shop", "a", 3);
         for partition in 0..3 {
             produce(&brokers.up, "a", partition, 0..500);
@@ -222,7 +223,8 @@ fn three_partitions_are_found_created_copied_and_drained() {
 
 #[test]
 fn a_restart_goes_on_where_it_stopped_whatever_the_number_of_shards() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 4);
     brokers.up.create_topic("shop", "b", 1);
     let mut produced = 0;
@@ -247,7 +249,8 @@ fn a_restart_goes_on_where_it_stopped_whatever_the_number_of_shards() {
 
 #[test]
 fn a_topic_that_leaves_the_plan_and_comes_back_goes_on_where_it_stood() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     for topic in ["a", "b"] {
         brokers.up.create_topic("shop", topic, 2);
     }
@@ -273,7 +276,8 @@ fn a_topic_that_leaves_the_plan_and_comes_back_goes_on_where_it_stood() {
 
 #[test]
 fn partitions_added_while_running_are_mirrored_from_their_first_message() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     let mut mirror = mirror(&brokers, &["a"]);
     mirror.initial_offset = InitialOffset::Latest;
@@ -289,7 +293,8 @@ fn partitions_added_while_running_are_mirrored_from_their_first_message() {
 
 #[test]
 fn partitions_beyond_the_shares_run_without_a_finding_and_start_again() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     let planned = || {
         let mut plan = plan(dir.path(), vec![mirror(&brokers, &["a"])]);
@@ -313,7 +318,8 @@ fn partitions_beyond_the_shares_run_without_a_finding_and_start_again() {
 
 #[test]
 fn a_missing_topic_is_named_and_the_others_flow() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     for topic in ["a", "b"] {
         brokers.up.create_topic("shop", topic, 1);
         produce(&brokers.up, topic, 0, 0..10);
@@ -338,7 +344,8 @@ fn a_missing_topic_is_named_and_the_others_flow() {
 
 #[test]
 fn letters_do_not_make_it_publish_more_than_twice_a_second() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 8);
     let daemon =
         Daemon::start(plan(dir.path(), vec![mirror(&brokers, &["a"])]), 2, IoDriver::Uring);
@@ -347,7 +354,8 @@ fn letters_do_not_make_it_publish_more_than_twice_a_second() {
         let feeds = shown.0.iter().flat_map(|shard| &shard.feeds);
         feeds.filter(|feed| feed.condition.status == Status::Running).count() == 8
     });
-    let (start, before) = (Instant::now(), daemon.publications.load(Ordering::Relaxed));
+    let start = Instant::now();
+    let before = daemon.publications.load(Ordering::Relaxed);
     std::thread::sleep(Duration::from_secs(2));
     let shown = daemon.publications.load(Ordering::Relaxed) - before;
     let most = start.elapsed().as_millis() / 500 + 1;
@@ -360,7 +368,8 @@ fn letters_do_not_make_it_publish_more_than_twice_a_second() {
 
 #[test]
 fn a_destination_that_comes_late_is_waited_for() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     produce(&brokers.up, "a", 0, 0..10);
     brokers.down.stop();
@@ -380,7 +389,8 @@ fn a_destination_that_comes_late_is_waited_for() {
 #[test]
 fn a_deleted_destination_stops_its_feeds_or_is_filled_again() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
-        let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+        let brokers = brokers();
+        let dir = tempfile::tempdir().expect("a directory");
         brokers.up.create_topic("shop", "a", 2);
         produce(&brokers.up, "a", 0, 0..30);
         produce(&brokers.up, "a", 1, 0..30);
@@ -415,7 +425,8 @@ fn a_deleted_destination_stops_its_feeds_or_is_filled_again() {
 
 #[test]
 fn a_destination_deleted_before_its_first_message_is_lost_for_topic_and_feeds_alike() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     let mirror = mirror(&brokers, &["a"]);
     let daemon = Daemon::start(plan(dir.path(), vec![mirror]), 1, IoDriver::Uring);
@@ -434,7 +445,8 @@ fn a_destination_deleted_before_its_first_message_is_lost_for_topic_and_feeds_al
 #[test]
 fn a_destination_replaced_while_idle_is_noticed_before_anything_is_sent_to_it() {
     for policy in [OnDestinationLost::Fail, OnDestinationLost::Refill] {
-        let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+        let brokers = brokers();
+        let dir = tempfile::tempdir().expect("a directory");
         brokers.up.create_topic("shop", "a", 2);
         for partition in 0..2 {
             produce(&brokers.up, "a", partition, 0..30);
@@ -468,7 +480,8 @@ fn a_destination_replaced_while_idle_is_noticed_before_anything_is_sent_to_it() 
 
 #[test]
 fn an_unreadable_state_file_stops_its_source_alone() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     brokers.up.create_topic("shop", "b", 1);
     produce(&brokers.up, "a", 0, 0..10);
@@ -490,7 +503,8 @@ fn an_unreadable_state_file_stops_its_source_alone() {
 
 #[test]
 fn an_unreadable_state_file_is_set_aside_when_told_so() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     produce(&brokers.up, "a", 0, 0..10);
     std::fs::write(dir.path().join("orders.0.state"), b"torn").expect("written");
@@ -507,7 +521,8 @@ fn an_unreadable_state_file_is_set_aside_when_told_so() {
 
 #[test]
 fn a_stop_waits_no_longer_than_the_drain_timeout_for_a_silent_destination() {
-    let (brokers, dir) = (brokers(), tempfile::tempdir().expect("a directory"));
+    let brokers = brokers();
+    let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
     let mut plan = plan(dir.path(), vec![mirror(&brokers, &["a"])]);
     plan.daemon.drain_timeout = Duration::from_millis(500);

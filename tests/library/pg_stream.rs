@@ -124,7 +124,9 @@ impl Run {
         // Reads what a json column may hold and no string of Rust can, a lone surrogate.
         let json = serde_json::from_str::<serde::de::IgnoredAny>(&payload);
         assert!(json.is_ok(), "{json:?}: {payload}");
-        let (xid, ordinal, op) = (row.tx.xid, row.ordinal, row.op);
+        let xid = row.tx.xid;
+        let ordinal = row.ordinal;
+        let op = row.op;
         self.messages.push(Message { xid, ordinal, op, odd, payload });
     }
 }
@@ -194,7 +196,8 @@ fn recorded_values_are_the_same_from_text_and_binary() {
         };
         let text = of("text", Decoder::PgOutput);
         assert!(text.iter().all(|message| !message.odd));
-        let (text, binary) = (scalars(text), scalars(of("binary", Decoder::PgOutput)));
+        let text = scalars(text);
+        let binary = scalars(of("binary", Decoder::PgOutput));
         assert!(text.len() >= 10);
         assert_eq!(text, binary);
     }

@@ -239,7 +239,8 @@ fn a_dial_and_a_request_end_in_events_and_the_slot_can_be_dialled_again() {
 fn a_connection_to_postgres_ends_in_an_event_and_its_slot_can_be_dialled_again() {
     both(|driver| {
         let plan = PostgresPlan::parse("host=127.0.0.1 port=1 user=u", None).expect("a plan");
-        let (conn, plan) = (PgConnId(3), Arc::new(plan));
+        let conn = PgConnId(3);
+        let plan = Arc::new(plan);
         let mut downs = 0;
         let mut rig = Rig::start(driver, move |_, event, out| {
             let connect = PgCommand::Connect { plan: plan.clone(), replication: true };
@@ -397,7 +398,8 @@ fn a_gap_does_not_end_the_thread_of_a_real_pipeline() {
         })
     });
     let append = |id| {
-        let (payload, user_headers) = ("text".into(), Default::default());
+        let payload = "text".into();
+        let user_headers = Default::default();
         let message = Message { id, origin_timestamp: 1, payload, user_headers };
         up.append("orders", "events", 0, &[message]).expect("a partition");
     };

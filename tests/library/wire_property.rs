@@ -115,7 +115,8 @@ fn name() -> impl Strategy<Value = String> {
 
 /// The run of a reply that holds `records` from offset `base` on.
 fn polled(records: &[Vec<Made>], base: u64) -> Run {
-    let (mut bytes, mut next) = (Vec::new(), base);
+    let mut bytes = Vec::new();
+    let mut next = base;
     for made in records {
         bytes.extend_from_slice(&build(made).stored(3, next, 1_700_000_000_000_000));
         next += made.len() as u64;
@@ -149,7 +150,8 @@ proptest! {
         sizes in vec((700..40_000usize, 500..40_000usize, 1..300u32, 300..9_000usize), 1..8),
     ) {
         let mut all: Vec<Made> = replies.iter().flatten().flatten().cloned().collect();
-        let (mut runs, mut next) = (Runs::default(), base);
+        let mut runs = Runs::default();
+        let mut next = base;
         let dropped = dropped.index(replies[0].iter().map(Vec::len).sum());
         for (nth, reply) in replies.iter().enumerate() {
             let run = polled(reply, next);
@@ -158,7 +160,8 @@ proptest! {
             next = end;
         }
         all.drain(..dropped);
-        let (mut at, mut limits) = (base + dropped as u64, sizes.iter().cycle());
+        let mut at = base + dropped as u64;
+        let mut limits = sizes.iter().cycle();
         while !runs.is_empty() {
             let (bytes, merged, messages, large) = *limits.next().unwrap();
             let limits = Limits { bytes, merged: merged.min(bytes), messages, large };
@@ -171,7 +174,8 @@ proptest! {
             prop_assert!(batch.records() == 1 || batch.len() <= merged, "{:?}", batch);
             prop_assert!(runs.bytes() < waited);
             assert_relayed(batch.relay(), &all[..count]);
-            let (seen, last) = (batch.last().unwrap(), &all[count - 1]);
+            let seen = batch.last().unwrap();
+            let last = &all[count - 1];
             prop_assert_eq!((seen.offset, seen.id), (at + count as u64 - 1, last.id));
             prop_assert_eq!(seen.origin_timestamp, last.origin_timestamp);
             prop_assert_eq!((seen.payload, seen.user_headers),
@@ -326,7 +330,8 @@ proptest! {
     ) {
         let envelope = Envelope { client: 1, session: 2, number: 3 };
         let (stream, topic): (Arc<str>, Arc<str>) = (stream.into(), topic.into());
-        let (from, count) = (PollFrom::Last, 1);
+        let from = PollFrom::Last;
+        let count = 1;
         let poll = Request::Poll {
             stream: stream.clone(), topic: topic.clone(), partition, from, count,
         };

@@ -33,7 +33,8 @@ impl Place {
     fn on(pg: Postgres, sql: &str) -> Place {
         pg.sql(sql);
         let broker = Server::start(ServerOptions::default()).expect("a broker");
-        let (connection, home) = (pg.url(), Home::new());
+        let connection = pg.url();
+        let home = Home::new();
         let source = format!("tables = [\"public.orders\"]\n{BOUND}");
         Place { pg, broker, home, connection, source }
     }

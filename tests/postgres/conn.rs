@@ -108,7 +108,8 @@ fn unix_sockets_and_further_hosts_are_tried_in_order() {
 
 #[test]
 fn a_server_of_the_wrong_kind_is_passed_over() {
-    let (pg, read_only) = (shared_server(), Postgres::start());
+    let pg = shared_server();
+    let read_only = Postgres::start();
     read_only.set("default_transaction_read_only", "on");
     let port = |pg: &Postgres| PostgresHost::Tcp { host: "127.0.0.1".into(), port: pg.port() };
     let wanted = |hosts: Vec<PostgresHost>| {

@@ -226,7 +226,8 @@ fn an_error_of_the_server_ends_the_copy_and_not_the_connection() {
     publish(pg, "failing");
     insert(pg, "failing", 1);
     on_both(async || {
-        let (one, two) = (Client::up(plan(pg), true).await, Client::up(plan(pg), true).await);
+        let one = Client::up(plan(pg), true).await;
+        let two = Client::up(plan(pg), true).await;
         one.start("failing", "failing", START).await;
         let options = [("proto_version", "1"), ("publication_names", "failing")];
         let start = replication::start_replication_sql("failing", START, &options);
@@ -430,8 +431,8 @@ fn a_slot_that_waits_too_long_for_a_transaction_is_given_up_and_gone() {
     older.sql("BEGIN; INSERT INTO t VALUES (1)");
     let slots = || pg.value("SELECT count(*) FROM pg_replication_slots");
     on(IoDriver::Epoll, async || {
-        let (query, stream) =
-            (Client::up(plan(&pg), false).await, Client::up(plan(&pg), true).await);
+        let query = Client::up(plan(&pg), false).await;
+        let stream = Client::up(plan(&pg), true).await;
         let mut setup = Setup::new(SetupOptions { create_looks: 1, ..SetupOptions::new("s", "p") });
         let mut step = setup.begin();
         while let Step::Ask(ask) = &step {

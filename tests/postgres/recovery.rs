@@ -136,7 +136,8 @@ fn a_rotated_password_is_used_at_the_next_login() {
             std::fs::write(file.path(), format!("{prefix}{password}\n")).expect("written");
         };
         rotate(&stage, "first");
-        let (port, path) = (stage.pg.port(), file.path().display());
+        let port = stage.pg.port();
+        let path = file.path().display();
         stage.connection = format!("host=127.0.0.1 port={port} user=reader dbname=postgres");
         match is_passfile {
             true => stage.connection += &format!(" passfile={path}"),

@@ -79,7 +79,8 @@ fn unhex(text: &str) -> Vec<u8> {
 
 /// The JSON of both forms, which are the same.
 fn json(type_oid: u32, text: &str, bytes: &str) -> String {
-    let (mut from_text, mut from_binary) = (Vec::new(), Vec::new());
+    let mut from_text = Vec::new();
+    let mut from_binary = Vec::new();
     let options = ValueOptions::default();
     json_from_text(&mut from_text, type_oid, &unhex(text), options).unwrap();
     json_from_binary(&mut from_binary, type_oid, &unhex(bytes), options).unwrap();

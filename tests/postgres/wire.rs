@@ -509,7 +509,8 @@ proptest! {
             (b'Z', b"I".to_vec()),
         ]);
         let mut damaged = run.clone();
-        let (at, cut) = (at % run.len(), cut % run.len());
+        let at = at % run.len();
+        let cut = cut % run.len();
         damaged[at] = byte;
         for run in [&damaged[..], &run[..cut], &damaged[..cut]] {
             let mut collector = Collector::new();

@@ -54,7 +54,8 @@ impl Sim {
                 let number = self.topics.len();
                 let own = births.rng.bool().then(|| format!("{STREAM}-{number}"));
                 let name = TopicName::new(own.as_deref().unwrap_or(STREAM), &format!("t{number}"));
-                let (partitions, line) = (births.rng.u32(1..3), self.lines.len());
+                let partitions = births.rng.u32(1..3);
+                let line = self.lines.len();
                 self.lines.extend((0..partitions).map(|it| Line::new(number, it)));
                 self.topics.push(Topic { name, partitions });
                 self.create_upstream(number);

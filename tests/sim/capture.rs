@@ -177,8 +177,9 @@ impl Captures {
         let line = |shown: CaptureSnapshot| {
             let capture = self.all.iter().find(|capture| *capture.policy.slot == *shown.source);
             let wanted = capture.map_or(0, |capture| capture.expected.last_end());
-            let (source, position, pending) =
-                (shown.source, shown.durable_position, shown.pending_batches);
+            let source = shown.source;
+            let position = shown.durable_position;
+            let pending = shown.pending_batches;
             let Condition { status, reason, detail, .. } = shown.condition;
             format!(
                 "{source} {status:?} {reason} {detail:?} at {position:x} of {wanted:x}, \
@@ -229,7 +230,9 @@ fn change(world: &mut World, transaction: usize, most: u64) {
                 7 => Op::Update(Some(rng.u32(0..50))),
                 _ => Op::Insert,
             };
-            let (key, kind, mark) = (rng.u32(0..50), rng.u8(0..4), postgres.log.mark());
+            let key = rng.u32(0..50);
+            let kind = rng.u8(0..4);
+            let mark = postgres.log.mark();
             let filler = if rng.u8(0..16) == 0 { rng.u32(0..600) } else { 0 };
             Change { table, op, key, kind, mark, filler, undone }
         })

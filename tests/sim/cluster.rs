@@ -133,7 +133,8 @@ impl Cluster {
         let Some(log) = self.log(topic, partition).filter(|log| log.next() > from) else {
             return from;
         };
-        let (next, records) = (log.next(), log.read(from, u32::MAX).pieces.concat().into());
+        let next = log.next();
+        let records = log.read(from, u32::MAX).pieces.concat().into();
         for record in record::scan(&records, Verify::FramingOnly).expect("sound records") {
             let messages = record.messages().filter(|message| message.offset >= from);
             messages.for_each(|message| take(message.id, message.payload));

@@ -215,7 +215,9 @@ impl Control {
             let shard = self.placement.shard(number, 0);
             let id = self.add_home(shard);
             let (spec, _) = saved.open(id, source, world.accept_gap).expect("its own checkpoint");
-            let (spec, plan, accept_gap) = (Box::new(spec), source.clone(), world.accept_gap);
+            let spec = Box::new(spec);
+            let plan = source.clone();
+            let accept_gap = world.accept_gap;
             world.agenda.later(0, Due::AddRouted(shard, NewSource { spec, plan, accept_gap }));
         }
     }
@@ -232,11 +234,13 @@ impl Control {
             return world.disk.save(&mut world.agenda, Owner::Control(index), file, image);
         }
         for (shard, entries) in &source.saved.carried {
-            let (plan, generation) = (source.plan.clone(), source.saved.generation);
+            let plan = source.plan.clone();
+            let generation = source.saved.generation;
             let carry = Input::Carry { plan, generation, entries: entries.clone() };
             tell(world, *shard, carry);
         }
-        let (now, seed) = (world.agenda.clock(), world.rng.u64(..));
+        let now = world.agenda.clock();
+        let seed = world.rng.u64(..);
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
         let plan = (source.plan.clone(), &*source.options);
         let mut machine = Provisioner::with_checks(now, plan, &source.saved.feeds, &file, seed);
@@ -331,8 +335,9 @@ impl Control {
     /// A snapshot of a shard.
     pub fn handle_feeds(&mut self, world: &mut World, shard: &Pipeline) {
         let now = world.agenda.clock();
-        let (feeds, causes, verdicts) =
-            (shard.snapshot(now), shard.feeds.stop_causes(), shard.copy_verdicts(now));
+        let feeds = shard.snapshot(now);
+        let causes = shard.feeds.stop_causes();
+        let verdicts = shard.copy_verdicts(now);
         let maps = shard.feeds.offset_maps();
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };

@@ -57,8 +57,8 @@ impl Sim {
             return None;
         }
         let (line, topic) = self.any_line();
-        let (place, partition) =
-            ((&*topic.name.stream, &*topic.name.topic), self.lines[line].partition);
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let partition = self.lines[line].partition;
         let messages = self.world.clusters[EAST].log(place, partition)?.messages();
         let mut crash = self.any_crash(messages.saturating_sub(1));
         let log = self.world.clusters[EAST].log(place, partition)?;
@@ -89,8 +89,8 @@ impl Sim {
             return None;
         }
         let (line, topic) = self.any_line();
-        let (place, partition) =
-            ((&*topic.name.stream, &*topic.name.topic), self.lines[line].partition);
+        let place = (&*topic.name.stream, &*topic.name.topic);
+        let partition = self.lines[line].partition;
         let messages = self.world.clusters[WEST].log(place, partition)?.messages();
         // What is old enough for retention is on disk, and so is the message behind it.
         let kept = u64::from(!self.lines[line].expired.is_empty());

@@ -141,7 +141,8 @@ impl Daemon {
                 self.shards[usize::from(shard)].push(world, event);
             }
             Due::News(Owner::Control(source), event) => {
-                let (shards, clock) = (&self.shards, world.agenda.clock());
+                let shards = &self.shards;
+                let clock = world.agenda.clock();
                 let feeds = || shards.iter().flat_map(|s| s.pipeline.snapshot(clock)).collect();
                 self.control.take(world, &mut self.wires, (source, event), feeds);
             }
@@ -179,7 +180,8 @@ impl Daemon {
                 continue;
             }
             turns += 1;
-            let (mut inputs, mut out) = (Vec::new(), Vec::new());
+            let mut inputs = Vec::new();
+            let mut out = Vec::new();
             shard.queue.take_inputs(&mut inputs);
             inputs.iter().for_each(|input| shard.memory.input(input));
             shard.remover.before_step(&mut inputs, &mut world.rng);
@@ -310,7 +312,8 @@ impl Daemon {
                     self.check_send(world, shard, &request);
                 }
                 world.blame.asked((shard, ticket), &request);
-                let (to, what) = ((owner, conn), (ticket, &request));
+                let to = (owner, conn);
+                let what = (ticket, &request);
                 self.wires.request(world, to, what, reply_limit, timeout);
             }
             Output::Call { conn, ticket, call, reply_limit, timeout } => {
@@ -321,7 +324,8 @@ impl Daemon {
                 world.disk.save(&mut world.agenda, owner, file, image);
             }
             Output::Pg { conn, command } => {
-                let (agenda, client) = (&mut world.agenda, (shard, conn));
+                let agenda = &mut world.agenda;
+                let client = (shard, conn);
                 match world.table.as_mut().filter(|table| table.serves(client, &command)) {
                     Some(table) => table.command(agenda, client, command),
                     None => world.postgres.command(agenda, client, command),

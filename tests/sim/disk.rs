@@ -223,7 +223,8 @@ impl Disk {
     /// Clears all faults.
     pub fn mend(&mut self) {
         self.trouble.clear();
-        (self.full, self.pace) = (false, 1);
+        self.full = false;
+        self.pace = 1;
     }
 
     /// I4: no reader finds an older state than was reported as durable.

@@ -58,13 +58,15 @@ impl Trial {
         let mut scenario = Scenario::plain(policy, false, String::new());
         let name = crate::batch::TopicName::new(STREAM, "t1");
         scenario.topics.push(Topic { name, partitions: 1 });
-        (scenario.has_patterns, scenario.is_far) = (!seed.is_multiple_of(3), rng.bool());
+        scenario.has_patterns = !seed.is_multiple_of(3);
+        scenario.is_far = rng.bool();
         let mut sim = Sim::with_scenario(seed, scenario);
         sim.lines.iter_mut().for_each(|line| line.upstream_changed());
         sim.write(2, 1);
         sim.start();
         sim.run_for(3 * GRACE);
-        let (lives, message_size) = (vec![Life::default()], [10, 1500][rng.usize(0..2)]);
+        let lives = vec![Life::default()];
+        let message_size = [10, 1500][rng.usize(0..2)];
         Trial {
             sim,
             lives,
@@ -116,7 +118,9 @@ impl Trial {
     }
 
     fn create(&mut self, topic: &str, created_at: u64) {
-        let (stream, topic, options) = (STREAM.into(), topic.into(), Vec::new());
+        let stream = STREAM.into();
+        let topic = topic.into();
+        let options = Vec::new();
         let create = Request::CreateTopic { stream, topic, partitions: PARTITIONS, options };
         self.sim.world.clusters[EAST].administer(created_at, &[create]);
     }
@@ -152,7 +156,8 @@ impl Trial {
 
     /// An older topic with older messages takes the name.
     fn rename_into_place(&mut self) {
-        let (count, now) = (self.overshoot(), self.sim.world.agenda.wall());
+        let count = self.overshoot();
+        let now = self.sim.world.agenda.wall();
         self.delete();
         self.sim.world.story.tell(|| format!("an old topic of {count} messages takes the name"));
         let long_ago = crate::sim::agenda::EPOCH - 1_000_000 * self.lives.len() as u64;
@@ -187,7 +192,8 @@ impl Trial {
     /// Pauses the mirror until status shows a backlog. The caller resumes it.
     fn show_backlog(&mut self) {
         self.sim.run_for(3 * GRACE);
-        let (copied, written) = (self.copied()[self.lives.len() - 1], self.life().written_at.len());
+        let copied = self.copied()[self.lives.len() - 1];
+        let written = self.life().written_at.len();
         let is_caught_up =
             self.feed().is_some_and(|it| it.condition.reason.is_empty() && it.position == copied);
         self.sim.pause(&"mirror".into(), true);
@@ -216,7 +222,8 @@ impl Trial {
             6 if self.is_version_0_9() => self.swap_ids(),
             7 => {
                 self.sim.world.story.tell(|| "upstream restarts with its clock set back".into());
-                (self.clock_lag, self.appended_at) = (self.clock_lag + 60_000_000, 0);
+                self.clock_lag += 60_000_000;
+                self.appended_at = 0;
                 self.sim.cut(EAST);
             }
             8 if may_kill => {
@@ -237,14 +244,17 @@ impl Trial {
 
     /// How many messages of each log the destination has. They must be the first ones, in order.
     fn copied(&mut self) -> Vec<u64> {
-        let (mut counts, mut newest) = (vec![0; self.lives.len()], 0);
+        let mut counts = vec![0; self.lives.len()];
+        let mut newest = 0;
         self.sim.world.clusters[WEST].read_from((STREAM, NAME), 0, 0, |_, payload| {
             let text = String::from_utf8_lossy(&payload[..payload.len().min(12)]);
             let mut numbers = text.split(' ').map(|word| word.parse::<u64>().expect("a number"));
-            let (log, offset) = (numbers.next().expect("a log") as usize, numbers.next());
+            let log = numbers.next().expect("a log") as usize;
+            let offset = numbers.next();
             assert!(log != PRIVATE, "a message of a topic that is not mirrored was sent");
             assert!(log >= newest && offset == Some(counts[log]), "{text} follows {counts:?}");
-            (newest, counts[log]) = (log, counts[log] + 1);
+            newest = log;
+            counts[log] += 1;
         });
         counts
     }
@@ -298,13 +308,15 @@ impl Trial {
             self.sim.obey();
             self.sim.run_for(4 * GRACE);
         }
-        let (copied, feed) = (self.copied(), self.feed().expect("a feed"));
+        let copied = self.copied();
+        let feed = self.feed().expect("a feed");
         // After a kill, copies that were not saved yet cannot be told from foreign messages.
         if feed.condition.reason == reason::DIVERGED.code && self.has_killed {
             return;
         }
         assert_eq!(copied.last(), Some(&(self.life().written_at.len() as u64)), "{feed:#?}");
-        let (mut lost, mut shown) = (0, 0);
+        let mut lost = 0;
+        let mut shown = 0;
         for (life, copied) in self.lives.iter().zip(&copied) {
             lost += life.written_at.len() as u64 - copied;
             shown += life.shown_end.saturating_sub(*copied);

@@ -329,7 +329,8 @@ impl Sim {
         let partition = self.lines[line].partition;
         let place = (&*topic.name.stream, &*topic.name.topic);
         let log = self.world.clusters[EAST].log(place, partition)?;
-        let (before, end) = (log.earliest().min(log.end()), log.stored_end());
+        let before = log.earliest().min(log.end());
+        let end = log.stored_end();
         if end < 2 {
             // An empty log says the same as one that lost its only message.
             return None;
@@ -351,7 +352,8 @@ impl Sim {
         let mut gone = self.world.clusters[WEST].read(place, partition);
         let saved_end = self.world.disk.saved_end(&topic.name, partition);
         let log = self.world.clusters[WEST].log(place, partition)?;
-        let (before, end) = (log.earliest(), log.end());
+        let before = log.earliest();
+        let end = log.end();
         // Nothing shows a hole before messages that are gone, or an unsaved sole message.
         let may_empty = end > 0 && ((end > 1 && !self.crashes_often) || saved_end == Some(end));
         let is_emptied = may_empty && end == log.stored_end() && self.rng.bool();
@@ -436,7 +438,8 @@ impl Sim {
         self.world.story.tell(|| format!("{name} is purged there"));
         let mut had_messages = false;
         for line in 0..self.lines.len() {
-            let (partition, place) = (self.lines[line].partition, (&*name.stream, &*name.topic));
+            let partition = self.lines[line].partition;
+            let place = (&*name.stream, &*name.topic);
             let log = self.world.clusters[WEST].log(place, partition);
             let Some(log) = log.filter(|_| self.lines[line].topic == topic) else { continue };
             had_messages |= log.end() > 0;
@@ -494,8 +497,10 @@ impl Sim {
     /// Returns false if the fault has no observable effect.
     fn unsettle_nodes(&mut self, fault: Fault) -> bool {
         let cluster = &mut self.world.clusters[WEST];
-        let (count, nodes) = (cluster.nodes.len(), cluster.core.nodes());
-        let (node, primary) = (self.rng.usize(0..count), nodes.primary().unwrap_or(0));
+        let count = cluster.nodes.len();
+        let nodes = cluster.core.nodes();
+        let node = self.rng.usize(0..count);
+        let primary = nodes.primary().unwrap_or(0);
         let follower = (primary + self.rng.usize(1..count.max(2))) % count;
         match fault {
             Fault::LeaderMoves => {

@@ -57,7 +57,8 @@ impl Logs {
     /// Draws from a generator of its own, so that the other seeds keep their stories.
     pub fn of(seed: u64) -> Option<Logs> {
         let mut rng = (seed % 5 == 3).then(|| fastrand::Rng::with_seed(!seed))?;
-        let (matches_all, (stream, topic)) = (rng.bool(), TOPIC);
+        let matches_all = rng.bool();
+        let (stream, topic) = TOPIC;
         let config = format!(
             "[sources.{KEY}]\nkind = \"file\"\nto = \"west\"\nstream = {stream:?}\n\
              topic = {topic:?}\npaths = [\"/logs/*.log{}\"]\npoll_interval = \"{}ms\"\n\
@@ -132,7 +133,8 @@ impl Logs {
             return self.write(self.generations.len() - 1, count);
         }
         self.acts_left -= 1;
-        let (now, at) = (world.agenda.now(), self.rng.usize(0..self.generations.len()));
+        let now = world.agenda.now();
+        let at = self.rng.usize(0..self.generations.len());
         let Generation { log, name, bytes, lines, rotated_at, is_renamed } = &self.generations[at];
         let is_delivered = lines.iter().all(|(label, ..)| self.arrived.contains_key(label));
         // Siblings from before the first save count as older than the first start. With a glob
@@ -167,10 +169,12 @@ impl Logs {
     }
 
     fn rotate(&mut self, world: &mut World, at: usize) {
-        let (old, is_copy) = (&mut self.generations[at], self.rng.bool());
-        let (log, how) = (old.log, if is_copy { "copied" } else { "renamed" });
-        (old.name, old.is_renamed) =
-            (format!("{}-{}", name_of(log), 20260999 - self.acts_left), !is_copy);
+        let old = &mut self.generations[at];
+        let is_copy = self.rng.bool();
+        let log = old.log;
+        let how = if is_copy { "copied" } else { "renamed" };
+        old.name = format!("{}-{}", name_of(log), 20260999 - self.acts_left);
+        old.is_renamed = !is_copy;
         old.rotated_at = Some(world.agenda.now());
         world.story.tell(|| format!("{} is {how} with {} bytes", old.name, old.bytes.len()));
         if is_copy {
@@ -184,8 +188,11 @@ impl Logs {
     }
 
     fn begin(&mut self, log: usize) {
-        let (name, bytes, lines) = (name_of(log), Vec::new(), Vec::new());
-        let (rotated_at, is_renamed) = (None, false);
+        let name = name_of(log);
+        let bytes = Vec::new();
+        let lines = Vec::new();
+        let rotated_at = None;
+        let is_renamed = false;
         self.generations.push(Generation { log, name, bytes, lines, rotated_at, is_renamed });
     }
 

@@ -69,11 +69,12 @@ impl FileSystem {
     /// Replaces a file by its archive, which gets a new time unless it `keeps_time`.
     pub fn compress(&mut self, from: &str, to: &str, keeps_time: bool) {
         let Node { bytes, modified, .. } = &self.nodes[&self.names[from]];
-        let (bytes, modified) = (bytes.clone(), *modified);
+        let bytes = bytes.clone();
+        let modified = *modified;
         self.create(to, &bytes);
         let node = self.nodes.get_mut(&self.names[to]).expect("its node");
-        (node.is_archive, node.modified) =
-            (true, if keeps_time { modified } else { node.modified });
+        node.is_archive = true;
+        node.modified = if keeps_time { modified } else { node.modified };
         self.delete(from);
     }
 

@@ -49,7 +49,8 @@ fn buffers(shard: &Shard) {
 
 /// I1: durable ≤ watermark, and what is called durable is on disk.
 fn positions(world: &World, shard: u16, feed: &FeedSnapshot) {
-    let (durable, position) = (feed.durable_position, feed.position);
+    let durable = feed.durable_position;
+    let position = feed.position;
     let entry = world.disk.entry(&feed.source, shard, &feed.upstream, feed.partition);
     // By the disk: status shows no more as durable than the position anyway.
     let on_disk = entry.map_or((0, 0), |entry| (entry.epoch, entry.position));
@@ -80,7 +81,8 @@ pub fn check_send(
     first: u64,
 ) {
     let Some(log) = world.clusters[WEST].log((stream, topic), partition) else { return };
-    let (end, is_empty) = (log.stored_end(), log.messages() == 0);
+    let end = log.stored_end();
+    let is_empty = log.messages() == 0;
     let name = TopicName::new(stream, topic);
     let entry = world.disk.entry(source, shard, &name, partition);
     let replaced_at = world.replaced.get(&name).copied().unwrap_or_default();

@@ -112,8 +112,8 @@ impl Sim {
     }
 
     fn routed(&self) -> RoutedSnapshot {
-        let (shards, now) =
-            (&self.daemon.as_ref().expect("it runs").shards, self.world.agenda.clock());
+        let shards = &self.daemon.as_ref().expect("it runs").shards;
+        let now = self.world.agenda.clock();
         shards.iter().flat_map(|it| it.pipeline.routed_status_reports(now)).next().expect("a feed")
     }
 }
@@ -185,7 +185,8 @@ fn every_kind_of_writer_tells_a_loss_from_a_removal() {
 /// Writes to the mirror's partitions for a while, and calls `strike` now and then.
 fn play(sim: &mut Sim, mut strike: impl FnMut(&mut Sim)) {
     for _ in 0..60 {
-        let (line, count) = (sim.rng.usize(0..2), sim.rng.u64(1..20));
+        let line = sim.rng.usize(0..2);
+        let count = sim.rng.u64(1..20);
         sim.write(line, count);
         let pause = [0, 3, 50, 700][sim.rng.usize(0..4)];
         sim.run_for(pause);
@@ -259,7 +260,8 @@ fn a_purge_that_a_busy_feed_fills_at_once_makes_no_idle_feed_send_its_history_ag
         sim.kill();
         sim.start();
         sim.run_for(VERDICT);
-        let (copies, feeds) = (sim.copies(), sim.feeds());
+        let copies = sim.copies();
+        let feeds = sim.feeds();
         assert!(feeds.iter().all(|it| it.condition.status == Status::Running), "{feeds:#?}");
         assert_eq!(copies, Vec::from_iter(first..first + 5), "seed {seed}");
     }

@@ -91,7 +91,8 @@ impl Sim {
         if !self.is_newer(EAST) || !all_run(self) {
             return;
         }
-        let (since, end) = (self.world.agenda.wall(), self.world.agenda.now() + LAG_RENEWAL);
+        let since = self.world.agenda.wall();
+        let end = self.world.agenda.now() + LAG_RENEWAL;
         let is_renewed = |sim: &Sim| {
             let now = sim.world.agenda.clock();
             sim.daemon.iter().flat_map(|daemon| &daemon.shards).all(|shard| {

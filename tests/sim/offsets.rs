@@ -93,7 +93,8 @@ impl Task {
     }
 
     pub fn turn(&mut self, world: &mut World, daemon: &mut Daemon) {
-        let (now, shared) = (world.agenda.clock(), self.shared.clone());
+        let now = world.agenda.clock();
+        let shared = self.shared.clone();
         if now.mono.0 >= self.report_at {
             self.report_at = now.mono.0 + REPORT_MS;
             // Topics and partitions come and go.
@@ -132,8 +133,10 @@ impl Task {
     }
 
     fn send(&mut self, world: &mut World, daemon: &mut Daemon, side: usize) {
-        let (plan, connection) = (daemon.plan.mirrors[0].clone(), &mut self.connections[side]);
-        let (to, cluster) = ((Owner::Offsets, ConnId(side as u32)), [&plan.from, &plan.to][side]);
+        let plan = daemon.plan.mirrors[0].clone();
+        let connection = &mut self.connections[side];
+        let to = (Owner::Offsets, ConnId(side as u32));
+        let cluster = [&plan.from, &plan.to][side];
         if connection.is_up && connection.wants_leader {
             if self.in_flight.values().all(|(of, _)| *of != side) {
                 daemon.wires.close(world, to.0, to.1);
@@ -225,7 +228,8 @@ impl Consumers {
         self.observe(world, topics, lines);
         let at = self.rng.usize(..lines.len());
         let (side, group) = [(EAST, MOVED), (EAST, BOTH), (WEST, BOTH)][self.rng.usize(..3)];
-        let (names, partition) = (names(topics, &lines[at], group), lines[at].partition);
+        let names = names(topics, &lines[at], group);
+        let partition = lines[at].partition;
         let cluster = &mut world.clusters[side];
         let Some((_, members)) = cluster.core.group(names) else { return };
         if side == WEST && !members.leave(CONSUMER) {
@@ -253,8 +257,8 @@ impl Consumers {
         for (line, before) in lines.iter().zip(&mut self.before) {
             for side in [EAST, WEST] {
                 *before = [MOVED, BOTH].map(|group| {
-                    let (names, core) =
-                        (names(topics, line, group), &mut world.clusters[side].core);
+                    let names = names(topics, line, group);
+                    let core = &mut world.clusters[side].core;
                     let stored = core.group_offset(names, line.partition)?;
                     let end = core.log(names.0, names.1, line.partition)?.stored_end();
                     let kept = end.checked_sub(1).min(Some(stored));
@@ -301,7 +305,8 @@ impl Consumers {
         feeds: &[FeedSnapshot],
     ) -> Option<String> {
         lines.iter().zip(&self.processed).find_map(|(line, processed)| {
-            let (name, names) = (&topics[line.topic].name, names(topics, line, MOVED));
+            let name = &topics[line.topic].name;
+            let names = names(topics, line, MOVED);
             let is_it = |it: &&FeedSnapshot| it.upstream == *name && it.partition == line.partition;
             let feed = feeds.iter().find(is_it)?;
             if oracle::is_beyond_help(feed)
@@ -310,8 +315,8 @@ impl Consumers {
             {
                 return None;
             }
-            let ([_, mut due], [read, unread]) =
-                (split(world, EAST, names, line), split(world, WEST, names, line));
+            let [_, mut due] = split(world, EAST, names, line);
+            let [read, unread] = split(world, WEST, names, line);
             // The oracle judges whether the mirror was right to skip a message.
             if world.policies.is_some() {
                 due.retain(|number| read.contains(number) || unread.contains(number));

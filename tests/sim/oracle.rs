@@ -107,8 +107,10 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
         "{which} lacks {missing:?}, its gap records say {:?}; there are {runs:?}",
         feed.gaps
     );
-    let (messages, gaps) = (feed.counters.messages, feed.counters.gap_messages);
-    let (there, missing) = (down.len() as u64, missing.len() as u64);
+    let messages = feed.counters.messages;
+    let gaps = feed.counters.gap_messages;
+    let there = down.len() as u64;
+    let missing = missing.len() as u64;
     // Some may have been copied before both sides lost them.
     let is_true = (missing..=missing + skipped).contains(&gaps)
         && (there..=there + missing).contains(&messages);

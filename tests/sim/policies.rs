@@ -47,7 +47,8 @@ impl Policies {
         let Input::AddFeed(spec) = input else {
             return Vec::new();
         };
-        let (on_bad_record, is_throttled) = (self.on_bad_record.clone(), self.rate.is_some());
+        let on_bad_record = self.on_bad_record.clone();
+        let is_throttled = self.rate.is_some();
         let connections = MaxConnections(8);
         let policies = MirrorEvent::Policies { on_bad_record, is_throttled, connections };
         let events = [policies].into_iter().chain(self.rate.map(MirrorEvent::Rate));

@@ -63,7 +63,8 @@ impl Table {
     pub fn of(seed: u64) -> Option<Table> {
         let mut rng = (seed % 7 == 3).then(|| fastrand::Rng::with_seed(!seed))?;
         let modes = ["", "", "delete_after_read = true", "processed_column = \"done\""];
-        let (mode, by_time) = (modes[rng.usize(..modes.len())], rng.bool());
+        let mode = modes[rng.usize(..modes.len())];
+        let by_time = rng.bool();
         let (stream, topic) = TOPIC;
         let config = format!(
             "[sources.{KEY}]\nkind = \"postgres_poll\"\nto = \"west\"\nstream = {stream:?}\n\
@@ -77,7 +78,9 @@ impl Table {
         let (open, removed, sessions) = Default::default();
         let ahead = seed.is_multiple_of(3).then_some(Row { id: 1 << 40, at: 0, xmin: 0 });
         let rows = ahead.map(|row| (row.id, row)).into_iter().collect();
-        let (steps_left, is_destructive, counter) = (rng.u32(20..300), !mode.is_empty(), 0);
+        let steps_left = rng.u32(20..300);
+        let is_destructive = !mode.is_empty();
+        let counter = 0;
         Some(Table {
             config,
             rng,
@@ -145,7 +148,8 @@ impl Table {
     fn write(&mut self) {
         self.counter += 1;
         self.steps_left = self.steps_left.saturating_sub(1);
-        let (now, index) = (self.counter, self.rng.usize(..self.open.len().max(1)));
+        let now = self.counter;
+        let index = self.rng.usize(..self.open.len().max(1));
         match if self.steps_left == 0 { 0 } else { self.rng.u8(..12) } {
             0..=6 if self.open.is_empty() => {}
             0 | 1 => {
@@ -160,7 +164,8 @@ impl Table {
             9 if self.by_time || self.is_destructive => {
                 let index = self.rng.usize(..=self.rows.len());
                 if let Some(row) = self.rows.values_mut().nth(index) {
-                    (row.at, row.xmin) = (now, now);
+                    row.at = now;
+                    row.xmin = now;
                 }
             }
             _ => drop(self.rows.insert(now, Row { id: now, at: now, xmin: now })),
@@ -181,7 +186,8 @@ impl Table {
         let of = |wanted| Messages::new(messages).filter(move |(tag, _)| *tag == wanted);
         let mut answer = Vec::new();
         for ((_, sql), (_, bind)) in of(b'P').zip(of(b'B')) {
-            let (sql, parameters) = (String::from_utf8_lossy(sql), parameters(bind));
+            let sql = String::from_utf8_lossy(sql);
+            let parameters = parameters(bind);
             if sql.contains("set_config") || sql.contains("SET transaction_isolation") {
                 answer.push(Rows::default());
                 continue;
@@ -245,7 +251,8 @@ impl Table {
         let hidden = vec!["key"; self.width() + usize::from(self.is_destructive)];
         let names = [hidden, vec!["id", "version"]].concat();
         let message = |tag: u8, body: Vec<u8>| {
-            let (length, count) = (body.len() as u32 + 6, names.len() as u16);
+            let length = body.len() as u32 + 6;
+            let count = names.len() as u16;
             [&[tag][..], &length.to_be_bytes(), &count.to_be_bytes(), &body].concat()
         };
         let int8 = |name: &&str| [name.as_bytes(), &[0; 10], &[20], &[0; 8]].concat();

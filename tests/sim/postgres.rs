@@ -194,7 +194,8 @@ impl Postgres {
         self.sessions.insert(self.last, session);
         let refusal = match self.state {
             State::Up => {
-                let (version_num, backend_pid) = (VERSION, 1);
+                let version_num = VERSION;
+                let backend_pid = 1;
                 let parameters = BTreeMap::new();
                 let info = ServerInfo { parameters, version_num, backend_pid, tls: false };
                 return self.say(agenda, self.last, PgEvent::Up(Box::new(info)));
@@ -349,8 +350,11 @@ impl Postgres {
                 let field = body[at..at + 8].try_into().expect("a status update");
                 u64::from_be_bytes(field)
             };
-            (copy.written, copy.flushed) = (field(1), field(9));
-            (copy.heard, copy.asked, copy.told_end) = (agenda.now(), false, false);
+            copy.written = field(1);
+            copy.flushed = field(9);
+            copy.heard = agenda.now();
+            copy.asked = false;
+            copy.told_end = false;
             if body.last() == Some(&1) {
                 let sent = Lsn(copy.sender.sent());
                 frame(&mut copy.urgent, &wire::keepalive(sent, false));

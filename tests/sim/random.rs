@@ -26,7 +26,8 @@ impl Generator {
     /// Draws from a generator of its own, so that the other seeds keep their stories.
     pub fn of(seed: u64) -> Option<Generator> {
         let mut rng = seed.is_multiple_of(5).then(|| fastrand::Rng::with_seed(!seed))?;
-        let (max_count, partitions) = (rng.u64(1..600), rng.u32(1..4));
+        let max_count = rng.u64(1..600);
+        let partitions = rng.u32(1..4);
         let interval = [0, 20, 300, 1000][rng.usize(0..4)];
         let (stream, topic) = TOPIC;
         let config = format!(

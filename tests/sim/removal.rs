@@ -106,14 +106,16 @@ impl Remover {
 
     /// What adds the mirror again, once it is gone from the shard with this number.
     pub fn reload(&mut self, removed: RemovedSource, number: u16, world: &mut World) -> Vec<Input> {
-        let (plan, source) = (self.reloading.take().expect("a removal"), removed.source);
+        let plan = self.reloading.take().expect("a removal");
+        let source = removed.source;
         let mut counts = RELOADED.get().expect("it was set");
         counts[usize::from(!removed.was_drained_in_time)] += 1;
         RELOADED.set(Some(counts));
         let files = world.disk.settle_where(|key, it| (key, it) == (&*source, number)).of(&source);
         let file = files.usable().find(|file| file.shard == number);
         let (generation, entries) = file.map(|it| (it.generation, it.feeds.clone())).unzip();
-        let (generation, entries) = (generation.unwrap_or(0), entries.unwrap_or_default());
+        let generation = generation.unwrap_or(0);
+        let entries = entries.unwrap_or_default();
         let paused = world.paused.contains(&source);
         let specs = self.feeds.extract_if(.., |spec| spec.plan.key == source);
         let feeds: Vec<_> = specs.map(|spec| Input::AddFeed(Box::new(spec))).collect();
@@ -143,7 +145,8 @@ impl Remover {
 
 #[test]
 fn a_removed_feed_that_is_added_again_loses_and_repeats_nothing() {
-    let (first, count) = (seeds::variable("SEED"), seeds::variable("SEEDS").unwrap_or(40));
+    let first = seeds::variable("SEED");
+    let count = seeds::variable("SEEDS").unwrap_or(40);
     REMOVED.set(Some([0, 0]));
     for seed in first.map_or(0..count, |seed| seed..seed + 1) {
         eprintln!("seed {seed}");
@@ -155,7 +158,8 @@ fn a_removed_feed_that_is_added_again_loses_and_repeats_nothing() {
 
 #[test]
 fn a_reloaded_mirror_loses_and_repeats_nothing_even_if_it_has_not_drained() {
-    let (first, count) = (seeds::variable("SEED"), seeds::variable("SEEDS").unwrap_or(40));
+    let first = seeds::variable("SEED");
+    let count = seeds::variable("SEEDS").unwrap_or(40);
     RELOADED.set(Some([0, 0]));
     for seed in first.map_or(0..count, |seed| seed..seed + 1) {
         eprintln!("seed {seed}");

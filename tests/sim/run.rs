@@ -142,7 +142,8 @@ impl Sim {
         let exactly_once = exactly_once::is_on(seed).then(Default::default);
         let world =
             World { table, policies, exactly_once, ..World::new(rng.u64(..), clusters, is_told) };
-        let (topics, lines) = (scenario.topics.clone(), lines(&scenario.topics));
+        let topics = scenario.topics.clone();
+        let lines = lines(&scenario.topics);
         let figures = Figures::default();
         Sim {
             rng,
@@ -279,7 +280,8 @@ impl Sim {
 
     /// What every feed is doing; `None` without a daemon.
     pub fn met(&self) -> Option<Vec<Met>> {
-        let (clock, mut met) = (self.world.agenda.clock(), Vec::new());
+        let clock = self.world.agenda.clock();
+        let mut met = Vec::new();
         for (shard, Shard { pipeline, .. }) in (0..).zip(&self.daemon.as_ref()?.shards) {
             for feed in pipeline.snapshot(clock) {
                 let state = State::of(&feed.condition, feed.lag_messages > 0);
@@ -535,7 +537,8 @@ impl Sim {
                     }
                 }
                 false => {
-                    let (line, count) = (self.rng.usize(0..self.lines.len()), self.rng.u64(1..20));
+                    let line = self.rng.usize(0..self.lines.len());
+                    let count = self.rng.u64(1..20);
                     self.write(line, count);
                 }
             }

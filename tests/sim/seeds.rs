@@ -72,7 +72,8 @@ pub fn run_one(seed: u64) -> Figures {
 
 /// What `work` makes of each number below `count`, in order.
 pub fn on_all_cores<T: Send>(count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let done = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -131,9 +132,12 @@ pub fn run_all() {
     let number = usize::try_from(count).expect("a number of seeds");
     let outcomes = on_all_cores(number, |n| (first + n as u64, attempt(first + n as u64)));
     let took = started.elapsed().as_secs_f64();
-    let (mut steps, mut faults, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut faults = Vec::new();
+    let mut failed = Vec::new();
     let mut coverage = Coverage::default();
-    let (mut listing, mut large) = (0, 0);
+    let mut listing = 0;
+    let mut large = 0;
     for (seed, outcome) in outcomes {
         match outcome {
             Outcome::Passed(figures) => {

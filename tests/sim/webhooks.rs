@@ -69,7 +69,8 @@ impl Senders {
         );
         let unsent = (0..rng.u32(1..60)).map(|number| delivery(&mut rng, number)).collect();
         let (open, arrived, read) = Default::default();
-        let (next_request, delivered) = (0, 0);
+        let next_request = 0;
+        let delivered = 0;
         Some(Senders {
             config,
             rng,

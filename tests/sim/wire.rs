@@ -120,7 +120,8 @@ impl Wires {
             entropy,
         });
         self.last += 1;
-        let (number, (sockets, sends, timer_at)) = (self.last, Default::default());
+        let number = self.last;
+        let (sockets, sends, timer_at) = Default::default();
         let link = Link { number, owner, conn, cluster, plan, client, sockets, sends, timer_at };
         self.links.insert(number, link);
         self.drive(world, number, |_, _| ());
@@ -233,7 +234,8 @@ impl Wires {
             }),
             Due::Dial { link, socket, address, why } => self.drive(world, link, |link, world| {
                 if !matches!(link.sockets.get(&socket), Some(Some(Socket { is_open: true, .. }))) {
-                    let (address, why) = (address.to_string(), why.to_owned());
+                    let address = address.to_string();
+                    let why = why.to_owned();
                     link.end(world, socket, ConnFailure::Dial { address, why });
                 }
             }),
@@ -362,7 +364,8 @@ impl Link {
     }
 
     fn apply(&mut self, world: &mut World, socket: SocketId, effects: Vec<Effect>) {
-        let (link, cluster) = (self.number, self.cluster);
+        let link = self.number;
+        let cluster = self.cluster;
         let latency = world.clusters[cluster].latency;
         let arrives = |frame| Agendum::Wire(Due::Frame { link, socket, frame });
         for effect in effects {

@@ -45,7 +45,8 @@ pub fn write(
 /// One message at the destination that is none of the copy.
 pub fn write_foreign(world: &mut World, name: &TopicName, partition: u32) {
     let message = Message { payload: FOREIGN, ..Message::default() };
-    let (batch, now) = (build_record(&[message]).expect("a batch"), world.agenda.wall());
+    let batch = build_record(&[message]).expect("a batch");
+    let now = world.agenda.wall();
     world.clusters[WEST].append((&name.stream, &name.topic), partition, &batch, now);
     world.shared.insert((name.clone(), partition));
 }

@@ -46,7 +46,8 @@ impl Client {
         let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(PATIENCE))?;
-        let (id, start) = (fastrand::u128(1 << 64..), fastrand::u64(1..1 << 60));
+        let id = fastrand::u128(1 << 64..);
+        let start = fastrand::u64(1..1 << 60);
         let credentials =
             Credentials::Password { username: "iggy".to_owned(), password: "iggy".into() };
         let session = Session::new(id, start, credentials);

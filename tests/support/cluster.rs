@@ -77,7 +77,8 @@ pub trait Cluster: Send + Sync {
     /// Deletes the sealed segments, as retention does, and waits until `left` messages remain.
     /// A server ignores this for a lone segment that ends at offset 0; see [`Cluster::expire`].
     fn trim(&self, topic: &TopicName, partition_id: u32, left: u64) {
-        let (stream_id, topic_id) = (named(&topic.stream), named(&topic.topic));
+        let stream_id = named(&topic.stream);
+        let topic_id = named(&topic.topic);
         let body = DeleteSegmentsRequest { stream_id, topic_id, partition_id, segments_count: 100 };
         // A server seals a segment after it has acked the append that filled it.
         eventually(PATIENCE, "the deletion of the segments", || {
@@ -195,7 +196,8 @@ impl Loopbacks {
         if count > 1 {
             Gateway::advertise(nodes.iter().chain([&up.control]).map(Control::address));
         }
-        let (up_control, down_control) = (up.control.clone(), down.control.clone());
+        let up_control = up.control.clone();
+        let down_control = down.control.clone();
         let pair = Pair { up: Arc::new(up), down: Arc::new(down) };
         Some(Loopbacks { pair, up: up_control, down: down_control, nodes })
     }
@@ -375,14 +377,16 @@ impl Cluster for Real {
     }
 
     fn delete_topic(&self, topic: &TopicName) {
-        let (stream_id, topic_id) = (named(&topic.stream), named(&topic.topic));
+        let stream_id = named(&topic.stream);
+        let topic_id = named(&topic.topic);
         let body = DeleteTopicRequest { stream_id, topic_id };
         let gone = || operate(self.client(), DELETE_TOPIC, &body);
         insist(ServerError::is_not_found, gone).expect("a topic");
     }
 
     fn purge(&self, topic: &TopicName) {
-        let (stream_id, topic_id) = (named(&topic.stream), named(&topic.topic));
+        let stream_id = named(&topic.stream);
+        let topic_id = named(&topic.topic);
         let body = PurgeTopicRequest { stream_id, topic_id };
         let purge = || operate(self.client(), PURGE_TOPIC, &body);
         insist(|_| false, purge).expect("a topic");
@@ -425,7 +429,8 @@ impl Cluster for Real {
     }
 
     fn dump(&self, topic: &TopicName, partition: u32, from: u64) -> Vec<StoredMessage> {
-        let (mut all, mut next) = (Vec::new(), from);
+        let mut all = Vec::new();
+        let mut next = from;
         self.with_client(|client| {
             loop {
                 let from = PollFrom::Offset(next);

@@ -127,7 +127,9 @@ impl Config {
     /// The same by address, for proxies.
     pub fn between(up: impl ToString, down: impl ToString) -> Config {
         let (up, down) = (up.to_string(), down.to_string());
-        let (include, keys, more) = (Vec::new(), Default::default(), String::new());
+        let include = Vec::new();
+        let keys = Default::default();
+        let more = String::new();
         let config = Config { up, down, include, keys, more };
         // A broker in this process may call itself anything; a real one may be a snapshot.
         let config = config.up("allow_untested_server", true).down("allow_untested_server", true);

@@ -32,7 +32,8 @@ impl Etcd {
     pub fn start_with(authority: Option<&Authority>, flags: &[&str]) -> Etcd {
         let dir = tempfile::tempdir().expect("a directory");
         if let Some(authority) = authority {
-            let (server, root) = (authority.issue(&["127.0.0.1"]), authority.issue_client("root"));
+            let server = authority.issue(&["127.0.0.1"]);
+            let root = authority.issue_client("root");
             for (name, pem) in [
                 ("ca.pem", authority.certificate_pem()),
                 ("server.pem", server.certificate_pem),
@@ -44,7 +45,9 @@ impl Etcd {
             }
         }
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let (client, peer, has_tls) = (Port::hold(), Port::hold(), authority.is_some());
+        let client = Port::hold();
+        let peer = Port::hold();
+        let has_tls = authority.is_some();
         let mut etcd = Etcd { dir, client, peer, has_tls, flags, child: None };
         etcd.restart();
         etcd
@@ -71,7 +74,8 @@ impl Etcd {
     /// Kills it if it runs, and starts it with the same data and port.
     pub fn restart(&mut self) {
         self.kill();
-        let (url, peer) = (self.url(), format!("http://{}", self.peer.address()));
+        let url = self.url();
+        let peer = format!("http://{}", self.peer.address());
         let log = self.dir.path().join("log");
         let mut command = self.command("etcd");
         command.args(["--name=test", "--data-dir=data", "--enable-grpc-gateway=false"]);
@@ -98,7 +102,8 @@ impl Etcd {
 
     /// Starts `etcd grpc-proxy` in front of it, and returns without waiting.
     pub fn grpc_proxy(&self, port: &Port) -> Process {
-        let (mut command, listen) = (self.command("etcd"), port.address().to_string());
+        let mut command = self.command("etcd");
+        let listen = port.address().to_string();
         command.args(["grpc-proxy", "start", "--endpoints", &self.address().to_string()]);
         command.args(["--listen-addr", &listen, "--advertise-client-url", &listen]);
         Process::spawn(command).expect("install the package etcd-server")

@@ -38,7 +38,8 @@ impl Fleet {
 
     /// Writes a member's configuration: `text`, and the table `[coordination]`.
     pub fn configure(&self, member: usize, text: &str) {
-        let (etcd, proxy) = (self.etcd.address(), self.proxies[member].address());
+        let etcd = self.etcd.address();
+        let proxy = self.proxies[member].address();
         let table = self.etcd.table(self.lease).replace(&etcd.to_string(), &proxy.to_string());
         let text = format!("{text}\n{table}\nmember = \"member-{member}\"\n");
         std::fs::write(self.homes[member].config_file(), text).expect("a configuration file");

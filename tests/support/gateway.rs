@@ -34,7 +34,8 @@ impl Gateway {
 
     /// The same with more options.
     pub fn with(nodes: &[String], options: &[&str]) -> Gateway {
-        let (listen, admin) = (Port::hold(), Port::hold());
+        let listen = Port::hold();
+        let admin = Port::hold();
         let mut arguments = Vec::from_iter(nodes.iter().map(|node| format!("--to={node}")));
         arguments.push(format!("--listen={}", listen.address()));
         arguments.push(format!("--admin={}", admin.address()));
@@ -76,7 +77,8 @@ impl Gateway {
     /// The value of a series, whose name is given without `tidegate_gateway_`.
     #[track_caller]
     pub fn metric(&self, series: &str) -> u64 {
-        let (scrape, prefix) = (self.get("/metrics").1, format!("tidegate_gateway_{series} "));
+        let scrape = self.get("/metrics").1;
+        let prefix = format!("tidegate_gateway_{series} ");
         let value = scrape.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
         value.unwrap_or_else(|| panic!("no {series} in {scrape}"))
     }

@@ -29,7 +29,8 @@ pub(crate) fn row(cells: &[&str]) -> String {
 /// Compares the page's tables of this kind with the `rows` of their names, or rewrites them.
 pub(crate) fn check(page: &str, kind: &str, header: &[&str], rows: impl Fn(&str) -> Vec<String>) {
     let text = read(page);
-    let (mut generated, mut lines) = (String::new(), text.lines().peekable());
+    let mut generated = String::new();
+    let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         generated.extend([line, "\n"]);
         let names = marker(line, kind);

@@ -114,7 +114,8 @@ pub fn compare(
 ) -> Report {
     let mut sum = Report::default();
     for partition in 0..partitions {
-        let (upstream, copy) = (up.seen(from, partition, 0), down.seen(to, partition, 0));
+        let upstream = up.seen(from, partition, 0);
+        let copy = down.seen(to, partition, 0);
         let mut report = compare_logs(&upstream, &copy);
         if let Some(difference) = &mut report.first_difference {
             *difference = format!("in partition {partition}: {difference}");

@@ -193,7 +193,8 @@ fn forward(
     from.set_read_timeout(Some(READ_AT_MOST)).expect("a socket option");
     std::thread::spawn(move || {
         let way = &switches.ways[toward as usize];
-        let (mut buffer, mut held) = (vec![0; 64 << 10], Vec::new());
+        let mut buffer = vec![0; 64 << 10];
+        let mut held = Vec::new();
         let is_held =
             || toward == Toward::Server && number < switches.held_below.load(Ordering::Relaxed);
         while !switches.ending.load(Ordering::Relaxed) {

@@ -61,7 +61,8 @@ impl Relay {
     /// Listens on a port of its own and forwards to `target`.
     pub fn to(target: &str) -> Relay {
         let state = Arc::new(Mutex::new(State { frame_limit: MAX_REQUEST, ..State::default() }));
-        let (weak, target) = (Arc::downgrade(&state), target.to_owned());
+        let weak = Arc::downgrade(&state);
+        let target = target.to_owned();
         std::thread::spawn(move || {
             while let Some(state) = weak.upgrade() {
                 if !accept(&state, &target) {

@@ -75,7 +75,8 @@ impl Stage {
     pub fn with_pair(pg: Postgres, sql: &str, source: &str, pair: Pair) -> Stage {
         pg.sql(sql);
         let stream = format!("cap{:x}", fastrand::u64(..));
-        let (connection, address) = (pg.url(), pair.down.address());
+        let connection = pg.url();
+        let address = pair.down.address();
         let cluster = "request_timeout = \"2s\"".to_owned();
         let daemon = "log_level = \"info,tidegate=debug\"".to_owned();
         let source = source.replace("$stream", &stream);

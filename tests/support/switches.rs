@@ -34,7 +34,8 @@ impl Switches {
             }
         };
         let pair = Pair::start();
-        let ((from, up), (to, down)) = (switched(pair.up), switched(pair.down));
+        let (from, up) = switched(pair.up);
+        let (to, down) = switched(pair.down);
         Switches { pair: Pair { up: from, down: to }, up, down }
     }
 }

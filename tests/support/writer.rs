@@ -31,14 +31,18 @@ impl Writer {
         per_second: u64,
         seed: u64,
     ) -> Writer {
-        let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (topic, workload) = (topic.clone(), Workload::new(seed));
+        let stop = Arc::new(AtomicBool::new(false));
+        let written = Arc::new(AtomicU64::new(0));
+        let topic = topic.clone();
+        let workload = Workload::new(seed);
         let thread = std::thread::spawn({
-            let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
+            let stop = Arc::clone(&stop);
+            let written = Arc::clone(&written);
             move || {
                 let mut next: Vec<u64> =
                     (0..partitions).map(|partition| cluster.end(&topic, partition)).collect();
-                let (begun, mut rng) = (Instant::now(), Rng::with_seed(seed));
+                let begun = Instant::now();
+                let mut rng = Rng::with_seed(seed);
                 while !stop.load(Ordering::Relaxed) {
                     let due = begun.elapsed().as_secs_f64() * per_second as f64;
                     if written.load(Ordering::Relaxed) as f64 >= due {

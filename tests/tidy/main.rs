@@ -259,7 +259,9 @@ fn names_say_what_things_are() {
 fn every_dependency_has_its_reason() {
     let text = read(Path::new("Cargo.toml"));
     let mut wrong = Vec::new();
-    let (mut inside, mut explained, mut count) = (false, false, 0);
+    let mut inside = false;
+    let mut explained = false;
+    let mut count = 0;
     for (index, line) in text.lines().enumerate() {
         if line.starts_with('[') {
             inside = line.trim_end_matches(']').ends_with("dependencies");
@@ -308,7 +310,8 @@ fn every_failure_in_the_documents_names_a_test_that_exists() {
         .iter()
         .flat_map(|name| words(&read(&PathBuf::from(format!("docs/reference/{name}.md")))))
         .collect();
-    let (mut wrong, mut rows) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut rows = 0;
     let path = Path::new("docs/reference/delivery.md");
     for (index, line) in read(path).lines().enumerate().filter(|(_, line)| line.starts_with("| ")) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').collect();
@@ -422,7 +425,8 @@ fn import_table() -> BTreeMap<String, Allowed> {
     let mut table = BTreeMap::new();
     for row in section.lines().filter(|line| line.starts_with("| `")) {
         let mut cells = row.trim_matches('|').split('|');
-        let (modules, allowed) = (cells.next().unwrap_or(""), cells.next().unwrap_or(""));
+        let modules = cells.next().unwrap_or("");
+        let allowed = cells.next().unwrap_or("");
         for module in ticked(modules) {
             let targets = ticked(allowed).iter().map(|name| segments(name)).collect();
             let everything = allowed.trim() == "everything";

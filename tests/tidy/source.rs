@@ -136,7 +136,9 @@ pub fn use_tree(text: &str) -> Vec<Vec<String>> {
 
 /// The comma-separated parts of a group up to its closing brace.
 pub fn split_group(text: &str) -> Vec<&str> {
-    let (mut depth, mut from, mut parts) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut from = 0;
+    let mut parts = Vec::new();
     for (at, c) in text.char_indices() {
         match c {
             '{' => depth += 1,
@@ -156,7 +158,8 @@ pub fn split_group(text: &str) -> Vec<&str> {
 
 /// Where the body of the function that begins here ends; `None` for a declaration.
 pub fn body_end(code: &str) -> Option<usize> {
-    let (mut round, mut braces) = (0, 0);
+    let mut round = 0;
+    let mut braces = 0;
     for (at, c) in code.char_indices() {
         match c {
             '(' | '[' => round += 1,
@@ -202,7 +205,8 @@ pub fn skip(chars: &[char], at: usize) -> usize {
     match (chars[at], next(1)) {
         ('/', Some('/')) => find(at, &|i| chars[i] == '\n'),
         ('/', Some('*')) => {
-            let (mut i, mut depth) = (at + 2, 1);
+            let mut i = at + 2;
+            let mut depth = 1;
             while i < chars.len() && depth > 0 {
                 match (chars[i], chars.get(i + 1)) {
                     ('/', Some('*')) => (i, depth) = (i + 2, depth + 1),

@@ -57,7 +57,8 @@ impl HostSampler {
         let seconds = (now.at - self.older.at).as_secs_f64();
         let used = now.process_seconds.zip(self.older.process_seconds);
         let host_cpu = now.host.zip(self.older.host).map(|(now, before)| {
-            let (busy, total) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+            let busy = now.0.saturating_sub(before.0);
+            let total = now.1.saturating_sub(before.1);
             100.0 * busy as f64 / total.max(1) as f64
         });
         let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -75,7 +76,8 @@ impl HostSampler {
 fn host_ticks(stat: &str) -> Option<(u64, u64)> {
     let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
     let ticks: Vec<u64> = fields.map(|it| it.parse().ok()).collect::<Option<_>>()?;
-    let (total, idle) = (ticks.iter().sum::<u64>(), ticks.get(3)? + ticks.get(4)?);
+    let total = ticks.iter().sum::<u64>();
+    let idle = ticks.get(3)? + ticks.get(4)?;
     Some((total - idle, total))
 }
 

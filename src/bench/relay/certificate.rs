@@ -20,7 +20,8 @@ impl BenchCertificate {
     pub fn generate() -> io::Result<BenchCertificate> {
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), FAR.to_string()]);
         let made = made.map_err(io::Error::other)?;
-        let (pem, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let pem = made.cert.pem();
+        let key = made.signing_key.serialize_pem();
         let dir = Scratch::create("bench-tls")?;
         let ca_file = Some(dir.write_private("ca.pem", &pem)?.display().to_string());
         let trusted = TlsPlan { ca_file, ..TlsPlan::default() };

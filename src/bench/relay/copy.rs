@@ -133,7 +133,8 @@ fn copy(args: &CopyArgs, up: &ServerLogin, down: &ServerLogin, mine: Vec<u32>) -
     let signals = |most: usize| -> Vec<Rc<Notify>> {
         (0..most.min(mine.len())).map(|_| Rc::default()).collect()
     };
-    let (polls, sends) = (signals(UPSTREAM_CONNECTIONS), signals(DOWNSTREAM_CONNECTIONS));
+    let polls = signals(UPSTREAM_CONNECTIONS);
+    let sends = signals(DOWNSTREAM_CONNECTIONS);
     let feed = |(at, partition): (usize, &u32)| {
         Rc::new(CopiedPartition {
             partition: *partition,
@@ -342,7 +343,8 @@ impl CopyWriter {
     }
 
     fn prepare(&mut self, partition: u32, messages: u32) -> io::Result<(Bytes, Bytes)> {
-        let (to, payload) = ((&*self.stream, &*self.topic, partition), vec![0; self.size as usize]);
+        let to = (&*self.stream, &*self.topic, partition);
+        let payload = vec![0; self.size as usize];
         let send = self.wire.prepare(&send_request(to, 0..messages.into(), |_| 1, &payload)?)?;
         let prepared = (send.head, send.tail.unwrap_or_default());
         self.prepared.insert((partition, messages), prepared.clone());

@@ -58,13 +58,16 @@ pub fn run(args: &IdleArgs) -> Exit {
 /// Runs the benchmark on these brokers and returns its report.
 pub(crate) fn perform(args: &IdleArgs, brokers: Brokers) -> Result<String, BenchError> {
     let waiter = ConditionWaiter::for_bench(WAIT)?;
-    let (mut cpu, mut memory) = (Vec::new(), Vec::new());
+    let mut cpu = Vec::new();
+    let mut memory = Vec::new();
     for _ in 0..args.runs {
         let (share, peak) = measure(args, brokers, &waiter)?;
         cpu.push(share * 100.0);
         memory.push(peak as f64 / MIB);
     }
-    let (cpu, memory, runs) = (Spread::of(cpu), Spread::of(memory), args.runs as usize);
+    let cpu = Spread::of(cpu);
+    let memory = Spread::of(memory);
+    let runs = args.runs as usize;
     if !args.json {
         let lines = [
             vec!["CPU, percent of a core".to_owned(), cpu.shown(2)],

@@ -139,7 +139,8 @@ fn turns(
         };
         bench.upstream(super::Brokers::default()).map(|upstream| (bench, upstream, Vec::new()))
     };
-    let (mut easy, mut strained) = (easy.map(filled).transpose()?, filled(strained)?);
+    let mut easy = easy.map(filled).transpose()?;
+    let mut strained = filled(strained)?;
     let mut sides: Vec<_> = easy.iter_mut().chain([&mut strained]).collect();
     for _ in 0..args.runs {
         for (bench, upstream, runs) in &mut sides {
@@ -193,7 +194,8 @@ fn stalled(args: &StrainArgs, waiter: &ConditionWaiter) -> Result<StrainFigures,
         side.stop()?;
     }
     let strained = Spread::of(peaks);
-    let (name, what) = ("peak_memory_mib", "largest memory, MiB");
+    let name = "peak_memory_mib";
+    let what = "largest memory, MiB";
     let kept = strained.median - setting.buffers() as f64 / MIB;
     let all = vec![StrainFigure { name, what, easy: None, strained }];
     Ok(StrainFigures { all, kept, of: "MiB above max_buffered_bytes" })

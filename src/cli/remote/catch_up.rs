@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_stuck_shard_and_a_restart_start_the_wait_over() {
-        let (mut wait, mut status) = (CatchUp::default(), report([mirror(&[Some(0)], Some(0))]));
+        let mut wait = CatchUp::default();
+        let mut status = report([mirror(&[Some(0)], Some(0))]);
         status.shards[0].live = false;
         assert!((0..9).all(|at| !feed(&mut wait, at, &status).unwrap().is_caught_up));
         status.shards[0].live = true;
@@ -281,7 +282,8 @@ mod tests {
     #[test]
     fn an_end_of_the_wal_from_the_first_moments_may_lack_an_asynchronous_commit() {
         let is_caught_up = |asked_at_millis: u64| {
-            let (mut wait, status) = (CatchUp::default(), report([capture(16, 16, Some(5))]));
+            let mut wait = CatchUp::default();
+            let status = report([capture(16, 16, Some(5))]);
             feed(&mut wait, 0, &status).unwrap();
             let elapsed = Duration::from_millis(5000 + asked_at_millis);
             wait.handle_source(elapsed, &status, &status.sources[0]).unwrap().is_caught_up

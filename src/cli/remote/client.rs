@@ -213,7 +213,8 @@ impl DaemonClient {
         if code == 200 {
             return Ok(body);
         }
-        let (address, refusal) = (self.address(), serde_json::from_slice::<Refusal>(&body));
+        let address = self.address();
+        let refusal = serde_json::from_slice::<Refusal>(&body);
         Err(match (code, refusal.map(|it| it.error)) {
             (401, Ok(_)) => match &self.target.token {
                 Ok((_, origin)) => Error::Other(

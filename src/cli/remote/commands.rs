@@ -145,7 +145,8 @@ pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
     if args.truncate {
         body["truncate"] = true.into();
     }
-    let (table, begun) = (Text::from(args.table.to_string()), Instant::now());
+    let table = Text::from(args.table.to_string());
+    let begun = Instant::now();
     send(&client, (args.source.as_str(), args.json), "snapshot", &body.to_string(), |now| {
         // A small table is done again before status can show anything else.
         now.capture.iter().any(|it| it.snapshots.has_unfinished(&table))
@@ -154,12 +155,14 @@ pub(super) fn snapshot(args: &SnapshotArgs) -> Result<Exit, Error> {
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<Exit, Error> {
-    let (client, key) = (DaemonClient::new(&args.source.target)?, &args.source.source);
+    let client = DaemonClient::new(&args.source.target)?;
+    let key = &args.source.source;
     let (status, _) = client.status(None)?;
     let loss = Loss::of(&status, status.source(key)?, args.oldest, args.through)?;
     if !args.yes {
         let lines: Vec<&str> = loss.lines.iter().map(String::as_str).collect();
-        let (question, stdin) = (format!("Lose these rows of {key:?} for good?"), io::stdin());
+        let question = format!("Lose these rows of {key:?} for good?");
+        let stdin = io::stdin();
         confirm(&question, &lines, stdin.is_terminal(), &mut stdin.lock())?;
     }
     // The daemon refuses if `oldest` has moved while the operator was reading.
@@ -252,7 +255,8 @@ impl Loss {
                 ("current".to_owned(), "all that have been read when you answer".to_owned())
             }
         };
-        let (batches, bytes) = (pending.batches, HumanBytes(pending.bytes));
+        let batches = pending.batches;
+        let bytes = HumanBytes(pending.bytes);
         let mut held = format!("held:  {batches} batch(es), {bytes}");
         let age = pending.since.as_ref().and_then(|since| status.age(since));
         held.extend(age.map(|age| format!(", for {}", span(age))));

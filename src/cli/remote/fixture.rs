@@ -53,8 +53,10 @@ pub fn capture(position: u64, end: u64, age: Option<u64>) -> Value {
 
 /// Gives a source or a feed another condition.
 pub fn set(part: &mut Value, status: &str, reason: &str) {
-    (part["status"], part["reason"]) = (status.into(), reason.into());
-    (part["detail"], part["advice"]) = ("the facts".into(), format!("fix {reason}").into());
+    part["status"] = status.into();
+    part["reason"] = reason.into();
+    part["detail"] = "the facts".into();
+    part["advice"] = format!("fix {reason}").into();
 }
 
 /// A capture without lag that has snapshots of three tables: two are done, and one is in `stage`.

@@ -45,7 +45,8 @@ impl Group {
                 (!differs.is_empty()).then(|| format!("disagrees on {}", differs.join(", "))),
             ];
             let notes = Vec::from_iter(notes.into_iter().flatten()).join("; ");
-            let (units, admin) = (it.units.to_string(), it.admin.as_deref().unwrap_or("-"));
+            let units = it.units.to_string();
+            let admin = it.admin.as_deref().unwrap_or("-");
             [&*it.name, &*units, &*it.version, admin, &*it.home, &*notes].map(cut).to_vec()
         };
         let mut rows: Vec<_> = self.by_name().into_iter().take(MAX_MEMBERS).map(row).collect();

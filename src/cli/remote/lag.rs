@@ -24,7 +24,8 @@ pub(super) struct Lag {
 
 impl Lag {
     pub fn of(report: &Report, source: &Source) -> Lag {
-        let (totals, routed) = (&source.totals, source.routed());
+        let totals = &source.totals;
+        let routed = source.routed();
         let as_of = totals.lag_as_of.as_ref().and_then(Option::as_ref);
         let mut age = as_of.and_then(|it| report.age(it));
         let unit = source.lag_unit();
@@ -96,7 +97,8 @@ mod tests {
         };
         let stating = |unit: Option<&str>| {
             let mut source = routed("http", Some(0));
-            (source["lag_unit"], source["commands"]) = (json!(unit), json!([]));
+            source["lag_unit"] = json!(unit);
+            source["commands"] = json!([]);
             source
         };
         let idle = |status: &str, age| {

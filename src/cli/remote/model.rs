@@ -383,12 +383,15 @@ impl Report {
                 continue;
             };
             let own = std::mem::replace(&mut source.condition, all.condition);
-            (source.subject, source.totals) = (all.subject, all.totals);
-            (source.capture, source.routed) = (all.capture, all.routed);
+            source.subject = all.subject;
+            source.totals = all.totals;
+            source.capture = all.capture;
+            source.routed = all.routed;
             source.readiness = all.readiness;
             source.findings.extend(all.findings);
             source.feeds.extend(all.feeds);
-            (source.bottleneck, source.whole) = (all.bottleneck, Some(Whole { own, ..whole }));
+            source.bottleneck = all.bottleneck;
+            source.whole = Some(Whole { own, ..whole });
         }
         self
     }

@@ -56,7 +56,8 @@ pub(super) fn warn_of_repeats(source: &Source) {
 
 /// What `tidegate status` says if the last reload was refused.
 pub(super) fn refusal(last: Option<&ReloadReport>) -> Option<String> {
-    let (at, error) = (&last?.finished_at, last?.error.as_ref()?);
+    let at = &last?.finished_at;
+    let error = last?.error.as_ref()?;
     Some(lines(&format!(
         "The reload at {at} was refused, and the daemon runs its earlier configuration:\n{error}"
     )))

@@ -44,7 +44,8 @@ pub(in crate::cli) struct StatusArgs {
 }
 
 pub(super) fn run(args: &StatusArgs) -> Result<Exit, Error> {
-    let (client, key) = (DaemonClient::new(&args.target)?, args.source.as_deref());
+    let client = DaemonClient::new(&args.target)?;
+    let key = args.source.as_deref();
     let members = args.member.iter().map(|address| client.member(address));
     let members = members.collect::<Result<Vec<_>, _>>()?;
     let (status, body) = match args.wait_caught_up {
@@ -232,8 +233,9 @@ orders: Degraded (waiting_upstream), a/b\n\u{1b}[2J
     fn an_outage_is_shown_once_for_all_that_it_stops() {
         let standby = |key: &str| {
             let mut source = mirror(&[Some(0), Some(0)], Some(1));
-            (source["key"], source["from"], source["to"]) =
-                (key.into(), "east".into(), "west".into());
+            source["key"] = key.into();
+            source["from"] = "east".into();
+            source["to"] = "west".into();
             source["findings"] = json!([{}, {"topic": {"stream": "a", "topic": "b"}}, {}]);
             for part in ["", "/feeds/0", "/feeds/1", "/findings/0", "/findings/1"] {
                 let condition = source.pointer_mut(part).unwrap();
@@ -267,7 +269,8 @@ dr, logs: Degraded (upstream_unreachable)
         let mut orders = mirror(&[Some(1); 1000], Some(1));
         for part in ["/totals", "/feeds/700"] {
             let part = orders.pointer_mut(part).unwrap();
-            (part["lag_seconds"], part["lag_bytes"]) = (7300.5.into(), 2048.into());
+            part["lag_seconds"] = 7300.5.into();
+            part["lag_bytes"] = 2048.into();
             part["retention_headroom_seconds"] = 90.into();
         }
         let finding = json!({"status": "Degraded", "reason": "waiting_upstream"});

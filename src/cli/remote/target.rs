@@ -245,8 +245,8 @@ mod tests {
             ("https://a.invalid", "http://b.invalid", "http://b.invalid"),
             ("a.invalid:81", "b.invalid:81", "http://b.invalid:81"),
         ] {
-            let (address, trusted) =
-                (AdminAddress::parse(own).unwrap(), Trusted::Certificate("c".into()));
+            let address = AdminAddress::parse(own).unwrap();
+            let trusted = Trusted::Certificate("c".into());
             let target = DaemonTarget { address, trusted, token: Err(String::new()) };
             let member = target.member(member).ok().unwrap();
             assert_eq!(member.address.to_string(), shown);

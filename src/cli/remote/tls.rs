@@ -67,7 +67,8 @@ impl<T: Transport> Connector<T> for TlsConnector {
     ) -> Result<Option<TlsTransport<T>>, Error> {
         let Some(socket) = socket else { return Ok(None) };
         let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let (session, config) = (self.0.begin(host).map_err(explain)?, details.config);
+        let session = self.0.begin(host).map_err(explain)?;
+        let config = details.config;
         let buffers = LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size());
         let mut transport = TlsTransport { socket, session, buffers, decrypted: Vec::new() };
         while transport.session.is_handshaking() {

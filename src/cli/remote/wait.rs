@@ -28,7 +28,9 @@ pub(super) fn run(
     key: Option<&str>,
     timeout: Option<Duration>,
 ) -> Result<(Report, Vec<u8>), Error> {
-    let (began, mut wait, mut display) = (Instant::now(), Owners::default(), Display::new());
+    let began = Instant::now();
+    let mut wait = Owners::default();
+    let mut display = Display::new();
     loop {
         let elapsed = began.elapsed();
         let left = || timeout.map(|it| it.saturating_sub(began.elapsed()).max(MIN_REQUEST_TIME));

@@ -86,7 +86,8 @@ fn the_table_and_the_string_make_one_setting() {
         config.map(|config| (config.access["c"].tls.clone(), config.warnings.len()))
     };
     let plan = |ca_file: Option<&str>, domain: Option<&str>, insecure_skip_verify| {
-        let (ca_file, domain) = (ca_file.map(Into::into), domain.map(Into::into));
+        let ca_file = ca_file.map(Into::into);
+        let domain = domain.map(Into::into);
         Some(TlsPlan { ca_file, domain, insecure_skip_verify })
     };
     assert_eq!(tls("?tls=false&nodelay=true", ""), Ok((None, 0)));

@@ -92,8 +92,8 @@ fn the_table_has_defaults_and_https_turns_tls_on() {
 fn each_wrong_value_has_one_error_without_a_secret() {
     let many = format!("etcd = {:?}", ["http://e:1"; 17]);
     let tls = |keys: &str| format!("etcd = ['https://e:1']\ntls = {{ {keys} }}");
-    let (half, pem) =
-        (tls("cert_file = 'c'"), tls("cert_file = 'c', key_file = '-----BEGIN hunter2'"));
+    let half = tls("cert_file = 'c'");
+    let pem = tls("cert_file = 'c', key_file = '-----BEGIN hunter2'");
     for (keys, key, seen) in [
         ("etcd = []", "etcd", "0 usable URLs"),
         (many.as_str(), "etcd", "17 usable URLs"),

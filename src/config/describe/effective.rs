@@ -167,7 +167,8 @@ fn scalar<'t>(
     else {
         return MASK.into();
     };
-    let (text, raw) = (Secret::from(text), Secret::from(raw));
+    let text = Secret::from(text);
+    let raw = Secret::from(raw);
     let visible = match shown {
         StringDisplay::AsWritten => return verbatim(value.get_ref()),
         StringDisplay::Resolved => Some(text.expose().to_owned()),

@@ -197,7 +197,8 @@ fn foreign_advice(homes: &[&MappedTable]) -> Option<String> {
     let variants = same.filter_map(|table| table.place.needs.as_ref());
     let mut values = Vec::from_iter(variants.map(|variant| variant.values.as_str()));
     values.dedup();
-    let (header, values) = (best.header(), values.join(" or "));
+    let header = best.header();
+    let values = values.join(" or ");
     Some(format!("remove the key; it belongs in {header}, but only if {key} is {values}"))
 }
 

@@ -58,7 +58,8 @@ impl SettingDigests {
 
     /// Whether `source` reads from `cluster` or writes to it.
     pub fn uses(&self, source: &str, cluster: &str) -> bool {
-        let (table, cluster) = (dotted("sources", source), digest(&cluster.into()));
+        let table = dotted("sources", source);
+        let cluster = digest(&cluster.into());
         ["from", "to"].iter().any(|key| self.keys.get(&dotted(&table, key)) == Some(&cluster))
     }
 

@@ -62,7 +62,8 @@ fn places() -> Vec<Place> {
     let doc = Document::new(EVERY_TABLE, "t.toml", &Echo, true);
     crate::config::read(&doc).unwrap_or_else(|errors| panic!("{errors}"));
     let root = DeTable::parse(EVERY_TABLE).unwrap();
-    let (types, mut places) = (ValueTypes(vec![ValueType::Table(ROOT.to_owned())]), Vec::new());
+    let types = ValueTypes(vec![ValueType::Table(ROOT.to_owned())]);
+    let mut places = Vec::new();
     collect(&doc.record, &doc.root(root.get_ref()), &types, &[], &mut places);
     places
 }
@@ -94,13 +95,15 @@ fn collect(
         Used::Value(value) | Used::Implied(value, _) if !at.has(&key) => Some((key, value)),
         _ => None,
     });
-    let (path, steps) = (at.path().to_owned(), steps.to_vec());
+    let path = at.path().to_owned();
+    let steps = steps.to_vec();
     all.push(Place { name, keys, path, steps, defaults: defaults.collect() });
 }
 
 /// For each described table, a file without the other sources in which it occurs, and where.
 fn samples() -> BTreeMap<&'static str, (Table, Place)> {
-    let (whole, mut samples) = (EVERY_TABLE.parse::<Table>().unwrap(), BTreeMap::new());
+    let whole = EVERY_TABLE.parse::<Table>().unwrap();
+    let mut samples = BTreeMap::new();
     for place in places() {
         let mut file = whole.clone();
         let source = if place.path.starts_with("sources.") { &place.steps[1] } else { "mirror" };
@@ -124,7 +127,8 @@ const ONE_KEY_TABLES: [&str; 3] = ["field_value", "key_pattern", "value_pattern"
 
 /// The findings after `key` is set to `value`, or removed.
 fn findings(sample: &(Table, Place), key: &str, value: Option<Value>) -> Vec<ConfigError> {
-    let (mut file, place) = (sample.0.clone(), &sample.1);
+    let mut file = sample.0.clone();
+    let place = &sample.1;
     let table = table_at(&mut file, &place.steps).unwrap();
     if ONE_KEY_TABLES.contains(&place.name) {
         table.clear();
@@ -144,7 +148,8 @@ fn expected_words(findings: &[ConfigError], key: &str, seen: &str) -> Option<BTr
 
 #[test]
 fn each_table_refuses_the_keys_that_the_schema_does_not_give_it() {
-    let (samples, schema) = (samples(), schema());
+    let samples = samples();
+    let schema = schema();
     let definitions = schema["definitions"].as_object().unwrap();
     for (name, table) in definitions.iter().chain([(&ROOT.to_owned(), &schema)]) {
         let sample = samples.get(name.as_str());
@@ -219,7 +224,8 @@ fn the_described_defaults_are_those_that_the_readers_apply() {
     let mut applied = BTreeSet::new();
     for place in places() {
         for (name, value) in &place.defaults {
-            let (key, at) = (&place.keys[name], format!("[{}] {name}", place.name));
+            let key = &place.keys[name];
+            let at = format!("[{}] {name}", place.name);
             let Some(described) = &key.default else {
                 assert!(key.otherwise.is_some(), "{at} has the default {value:?}");
                 continue;

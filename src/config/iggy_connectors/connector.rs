@@ -126,7 +126,8 @@ fn refuse_background(input: &mut ConnectorInput<'_>) {
 
 /// The one entry of `[[streams]]`. As in Iggy, variables decide the length of the list.
 fn read_streams(input: &mut ConnectorInput<'_>) -> Option<ConnectorStream> {
-    let (environment, findings) = (input.environment, input.findings);
+    let environment = input.environment;
+    let findings = input.findings;
     let mut entries = input.list("streams");
     let prefix = input.prefix.as_ref().map(|prefix| format!("{prefix}STREAMS_"));
     let mut variables = prefix.as_ref().map(|it| environment.with_prefix(it)).unwrap_or_default();

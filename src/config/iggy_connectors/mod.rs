@@ -77,10 +77,12 @@ fn translate(
         return Err(ConfigErrors::new(errors));
     }
     let runtime::RuntimeFile { mut root, state_path, mut native_sources, .. } = runtime;
-    let (mut sources, mut clusters) = (root.place.table(), root.place.table());
+    let mut sources = root.place.table();
+    let mut clusters = root.place.table();
     let mut refused: Vec<RefusedSource> = Vec::new();
     for file in files {
-        let (name, own) = (source_name(&file.key), TranslationFindings::default());
+        let name = source_name(&file.key);
+        let own = TranslationFindings::default();
         let native = native_sources.remove(&name);
         let Some(mut source) = connector::read(file, &state_path, environment, &own) else {
             continue;

@@ -81,7 +81,8 @@ impl Provider {
         let shown = redact(self.url.expose());
         let data = self.download(environment).and_then(|body| self.data(&body, &shown));
         let mut data = data.map_err(|cause| {
-            let (seen, expected) = (format!("GET {shown}: {cause}"), "the active configurations");
+            let seen = format!("GET {shown}: {cause}");
+            let expected = "the active configurations";
             let advice = "check the provider, and base_url, request_headers and response";
             self.base_url.place.finding(words(seen, expected, advice))
         })?;
@@ -108,7 +109,8 @@ impl Provider {
         let header = |(name, item): &(String, TreeItem)| Some((name.clone(), item.text()?.into()));
         let headers: Vec<_> = self.headers.entries().iter().filter_map(header).collect();
         let timeout = value::duration(self.timeout.text().unwrap_or_default()).unwrap_or_default();
-        let (mut retries, mut pause) = (0, self.retry.first);
+        let mut retries = 0;
+        let mut pause = self.retry.first;
         loop {
             match environment.disk.download(&self.url, &headers, timeout) {
                 Ok(body) => return Ok(body),
@@ -117,7 +119,8 @@ impl Provider {
                 Err(failure) => return Err(format!("{} ({} tries)", failure.cause, retries + 1)),
             }
             environment.disk.pause(pause.min(self.retry.longest));
-            (retries, pause) = (retries + 1, pause.saturating_mul(self.retry.multiplier));
+            retries += 1;
+            pause = pause.saturating_mul(self.retry.multiplier);
         }
     }
 

@@ -130,8 +130,9 @@ fn read_http(mut http: ConnectorInput<'_>) -> Option<TreeItem> {
     let mut admin = http.place().table();
     let address = http.text_or("address", "127.0.0.1:8081");
     let key = http.filled("api_key");
-    let (mut metrics, mut tls, mut cors) =
-        (http.table("metrics"), http.table("tls"), http.table("cors"));
+    let mut metrics = http.table("metrics");
+    let mut tls = http.table("tls");
+    let mut cors = http.table("cors");
     let endpoint = metrics.text_or("endpoint", "/metrics");
     if metrics.enabled("enabled", false).is_some() && endpoint.text() != Some("/metrics") {
         let said = words("metrics are served at /metrics only", "\"/metrics\"", "scrape that path");

@@ -200,7 +200,8 @@ impl TreeItem {
 
     /// This item and all below it, by the paths that the reader gives them.
     pub fn by_path(&self) -> BTreeMap<String, &TreeItem> {
-        let (mut all, mut open) = (BTreeMap::new(), vec![(String::new(), self)]);
+        let mut all = BTreeMap::new();
+        let mut open = vec![(String::new(), self)];
         while let Some((path, item)) = open.pop() {
             open.extend(item.entries().iter().map(|(key, it)| (dotted(&path, key), it)));
             if let TreeValue::List(items) = &item.value {

@@ -168,7 +168,8 @@ fn read_places(
     skip_hosts: bool,
     skip_ports: bool,
 ) -> Result<(), ConnInfoError> {
-    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for place in places.split(',') {
         if place.contains('@') {
             let advice = "write a '@' or '/' inside user or password as %40 or %2F, or use the \

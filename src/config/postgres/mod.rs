@@ -203,7 +203,8 @@ impl PostgresPlan {
     /// Server and database in one line, without the password, for logs and status.
     pub fn redacted(&self) -> String {
         let hosts: Vec<String> = self.hosts.iter().map(PostgresHost::to_string).collect();
-        let (user, database) = (conninfo::encode(&self.user), conninfo::encode(&self.database));
+        let user = conninfo::encode(&self.user);
+        let database = conninfo::encode(&self.database);
         format!("postgresql://{user}@{}/{database}", hosts.join(","))
     }
 

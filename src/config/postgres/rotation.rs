@@ -13,7 +13,8 @@ impl PostgresPlan {
     pub(in crate::config) fn following_files(mut self, section: &Section<'_>) -> PostgresPlan {
         let written = written_with_files(section, ["connection", "password"]);
         let Some([Some(connection), password]) = written else { return self };
-        let (hosts, database) = (self.hosts.clone(), self.database.clone());
+        let hosts = self.hosts.clone();
+        let database = self.database.clone();
         let read = move || {
             let password = password.as_ref().map(read_credential).transpose()?;
             let connection = expanded(connection.expose(), &SystemSecrets)?;

@@ -266,7 +266,9 @@ proptest! {
         secret in "[ -~äß€]{1,20}",
         database in "[ -~äß€]{1,20}",
     ) {
-        let (u, p, d) = (every(&user), every(&secret), every(&database));
+        let u = every(&user);
+        let p = every(&secret);
+        let d = every(&database);
         let uri = plan(&format!("postgresql://{u}:{p}@h/{d}"));
         let quote = |text: &str| text.replace('\\', "\\\\").replace('\'', "\\'");
         let pairs = plan(&format!(

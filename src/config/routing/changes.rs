@@ -97,7 +97,8 @@ fn check_route(
     let table = section.table_or_empty("transforms").table_or_empty("route");
     let [new, old] = row_fields(plan.dialect);
     let expected = "one place for all changes of a row";
-    let (mut columns, mut unwrapped) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut unwrapped = Vec::new();
     for transform in &plan.transforms {
         if let Transform::Split(path)
         | Transform::Fields(FieldTransform { edit: Edit::Unwrap(path), .. }) = transform

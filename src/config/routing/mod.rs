@@ -90,8 +90,10 @@ pub(super) fn read_plugin_routing(section: &Section<'_>) -> Option<RoutingPlan> 
         routing.fail(key, words("the source has no columns or tables", expected, "remove the key"));
         return None;
     }
-    let (default, topic_defaults) = (read_defaults(&routing, false), read_topic_defaults(&routing));
-    let (admission, missing) = (read_admission(&routing), read_missing(&routing, &routing));
+    let default = read_defaults(&routing, false);
+    let topic_defaults = read_topic_defaults(&routing);
+    let admission = read_admission(&routing);
+    let missing = read_missing(&routing, &routing);
     let plan = RoutingPlan {
         bound: None,
         topic_column: None,
@@ -168,7 +170,9 @@ fn read_table(
     let strip = routing.boolean("strip_routing_columns").unwrap_or(false);
     let [topic_column, stream_column] =
         ["topic_column", "stream_column"].map(|key| optional(routing, key));
-    let (bound, defaults, admission) = (bound?, defaults?, admission?);
+    let bound = bound?;
+    let defaults = defaults?;
+    let admission = admission?;
     let by_table = by_table?;
     let plan = RoutingPlan {
         bound,

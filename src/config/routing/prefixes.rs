@@ -24,7 +24,8 @@ pub(in crate::config) fn read(section: &Section<'_>) -> Vec<String> {
     section.record_default(KEY, Vec::<&str>::new());
     let texts = section.texts(KEY, "write message_prefixes = [\"outbox\"]").unwrap_or_default();
     if texts.len() > MAX_PREFIXES {
-        let (seen, expected) = (format!("{} prefixes", texts.len()), MAX_PREFIXES.to_string());
+        let seen = format!("{} prefixes", texts.len());
+        let expected = MAX_PREFIXES.to_string();
         let advice = "use fewer prefixes, and route by a field with transforms.route";
         section.fail(KEY, words(seen, expected + " at most", advice));
         return Vec::new();

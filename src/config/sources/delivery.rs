@@ -77,7 +77,8 @@ fn read_settings(table: &SourceTable<'_>, routing: Option<RoutingPlan>) -> Optio
     let drain = drain_timeout.unwrap_or(default_grace);
     let grace = section.interval_or("commit_stop_grace", default_grace.min(drain));
     if grace > drain {
-        let (grace, drain) = (show_duration(grace), show_duration(drain));
+        let grace = show_duration(grace);
+        let drain = show_duration(drain);
         let seen = format!("commit_stop_grace is {grace}, daemon.drain_timeout is {drain}");
         let expected = "a grace no longer than drain_timeout, which bounds every stop";
         let advice = "lower commit_stop_grace or raise drain_timeout";

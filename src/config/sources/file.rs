@@ -113,7 +113,8 @@ fn read_paths(section: &Section<'_>) -> Option<Vec<Pattern>> {
     section.require("paths", "the files to read, as a list of globs", &advice)?;
     let texts = section.texts("paths", EXAMPLE)?;
     if !(1..=MAX_GLOBS).contains(&texts.len()) {
-        let (seen, expected) = (format!("{} globs", texts.len()), format!("1 to {MAX_GLOBS}"));
+        let seen = format!("{} globs", texts.len());
+        let expected = format!("1 to {MAX_GLOBS}");
         section.fail("paths", words(seen, expected, advice));
         return None;
     }

@@ -84,7 +84,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     }
     let timeout = |key| section.interval_or(key, Duration::from_secs(10));
     let body_bytes = section.size_in("max_body_bytes", 1..=MAX_BODY_BYTES);
-    let (id_header, token_header) = (section.text("id_header"), read_token_header(section));
+    let id_header = section.text("id_header");
+    let token_header = read_token_header(section);
     let secret = token_header.as_ref();
     if iggy_api && delivery.as_ref().is_some_and(DeliveryPlan::splits) {
         let expected = "one message for each request, as Iggy's source sends it";
@@ -133,7 +134,8 @@ fn read_basic_auth(table: &Section<'_>) -> Option<AdminToken> {
     for key in ["username", "password"] {
         table.require(key, &format!("the {key} that the sender gives"), &format!("add {key}"));
     }
-    let (name, password) = (table.text("username"), table.credential("password"));
+    let name = table.text("username");
+    let password = table.credential("password");
     let name = name?.value;
     if name.contains(':') {
         let expected = "a name without one, since the password begins there";

@@ -173,7 +173,8 @@ fn read_standalone_consumers(section: &Section<'_>) -> Vec<ConsumerId> {
         return Vec::new();
     };
     if items.len() > MAX_STANDALONE_CONSUMERS {
-        let (seen, most) = (format!("{} consumers", items.len()), MAX_STANDALONE_CONSUMERS);
+        let seen = format!("{} consumers", items.len());
+        let most = MAX_STANDALONE_CONSUMERS;
         section.fail(KEY, words(seen, format!("at most {most}"), "move some into groups"));
     }
     let mut consumers = Vec::new();

@@ -85,7 +85,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let on_history_changed = read_history_policy(section);
     let on_missing_upstream = policy(section, "on_missing_upstream", &MISSING_UPSTREAM);
     let mut delivery = delivery::read(table, read_plugin_routing(section))?;
-    let (from, topics) = (from?.1?, topics?);
+    let from = from?.1?;
+    let topics = topics?;
     delivery.is_keyed = true;
     if keeps_topics {
         add_destinations(section, &mut delivery, &topics);
@@ -139,8 +140,8 @@ fn read_topics(section: &Section<'_>, keeps_topics: bool) -> Option<Vec<TopicPla
     let listed = topics::read(section, false)?.listed;
     section.record("max_topics", Used::Nothing);
     if listed.len() > MAX_TOPICS {
-        let (seen, expected) =
-            (format!("{} topics", listed.len()), format!("{MAX_TOPICS} at most"));
+        let seen = format!("{} topics", listed.len());
+        let expected = format!("{MAX_TOPICS} at most");
         section.fail("include", words(seen, expected, "divide them among several sources"));
     }
     if !keeps_topics {
@@ -175,7 +176,8 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, topics: 
         let seen = format!("admission refuses {to}");
         section.fail("include", words(seen, "destinations that are admitted", advice));
     }
-    let (named, limit) = (delivery.literals().len(), admission.max_destinations);
+    let named = delivery.literals().len();
+    let limit = admission.max_destinations;
     if named > limit as usize {
         let seen = format!("{named} destinations, and max_destinations is {limit}");
         let advice = "raise max_destinations in routing.admission";

@@ -157,7 +157,8 @@ pub(super) fn read(
         let written = section.value("kind").and_then(|value| value.get_ref().as_str());
         if let Some((word, kind)) = written.zip(written.and_then(kind_called)) {
             let names = Vec::from_iter(KINDS.iter().map(|kind| kind.0));
-            let (seen, expected) = (format!("{word:?} is unknown here"), list(&names));
+            let seen = format!("{word:?} is unknown here");
+            let expected = list(&names);
             let advice = format!("write kind = {kind:?}");
             section.fail("kind", words(seen, format!("one of {expected}"), advice));
             continue;
@@ -170,7 +171,8 @@ pub(super) fn read(
                 if let Some((delivery, source)) = read(&table).filter(|_| named) {
                     let plan = RoutedPlan { kind, delivery: Arc::new(delivery), source };
                     super::transforms::lint::warn(&section, &plan);
-                    let (path, at) = (section.path().to_owned(), section.at());
+                    let path = section.path().to_owned();
+                    let at = section.at();
                     sources.routed.push(LocatedRouted { plan, path, at });
                 }
             }
@@ -313,7 +315,8 @@ fn check_retry_order(section: &Section<'_>, first: Duration, longest: Duration) 
     if first > longest {
         let key =
             if section.has("retry_interval") { "retry_interval" } else { "max_retry_interval" };
-        let (first, longest) = (show_duration(first), show_duration(longest));
+        let first = show_duration(first);
+        let longest = show_duration(longest);
         let seen = format!("retry_interval is {first}, max_retry_interval is {longest}");
         let expected = "retry_interval no longer than max_retry_interval";
         section.fail(key, words(seen, expected, "lower the first or raise the second"));

@@ -128,7 +128,8 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let broker = read_broker(section);
     let protocol = policy(section, "protocol", &[MqttVersion::V5, MqttVersion::V311].map(named));
     let client_id = section.or("client_id", read_name(section, "client_id"), default_id(key));
-    let (username, password) = (read_name(section, "username"), read_password(section));
+    let username = read_name(section, "username");
+    let password = read_password(section);
     let password = password.map(|secret| following_files(section, "password", secret));
     if section.has("password") {
         section.require("username", "the user of the password", "add username = \"…\"");
@@ -137,7 +138,8 @@ fn read_plan(key: &str, section: &Section<'_>) -> Option<MqttPlan> {
     let session_expiry = read_seconds(section, "session_expiry_interval", 24 * 3600, u32::MAX);
     let include_metadata = section.boolean_or("include_metadata", false);
     if include_metadata && protocol == MqttVersion::V311 {
-        let (seen, advice) = ("MQTT 3.1.1 has no properties", "remove one of the two keys");
+        let seen = "MQTT 3.1.1 has no properties";
+        let advice = "remove one of the two keys";
         section.fail("include_metadata", words(seen, "protocol = \"mqtt5\"", advice));
     }
     let property_headers = section.boolean_or("property_headers", true) && !include_metadata;
@@ -232,7 +234,8 @@ fn read_password(section: &Section<'_>) -> Option<Secret> {
     }
     section.record(KEY, Used::Secret);
     let ExpandedText { value, shown } = section.text(KEY)?;
-    let (value, _shown) = (Secret::from(value), Secret::from(shown));
+    let value = Secret::from(value);
+    let _shown = Secret::from(shown);
     let text = value.expose();
     if !(1..=usize::from(u16::MAX)).contains(&text.len()) || text.contains(['\n', '\r', '\0']) {
         let advice = "check the value, or what its reference leads to; it is not shown here";
@@ -246,7 +249,8 @@ fn read_seconds(section: &Section<'_>, key: &str, default: u64, max: u32) -> u32
     let value = section.duration_or(key, Duration::from_secs(default));
     let seconds = u32::try_from(value.as_secs()).ok().filter(|it| (1..=max).contains(it));
     if seconds.is_none() {
-        let (expected, advice) = (format!("1s to {max}s"), "choose a time in that range");
+        let expected = format!("1s to {max}s");
+        let advice = "choose a time in that range";
         section.fail(key, words(show_duration(value), expected, advice));
     }
     seconds.unwrap_or(max)
@@ -293,7 +297,8 @@ fn read_subscription(entry: &Section<'_>) -> Option<Subscription> {
 
 /// Checks that each subscription has one destination, and names those in the plan.
 fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[Subscription]) {
-    let (routing, has_route) = (&delivery.routing, delivery.route().is_some());
+    let routing = &delivery.routing;
+    let has_route = delivery.route().is_some();
     let has_fallback = has_route || routing.bound.is_some() || routing.default.is_some();
     let entries = section.table_array("subscriptions", EXAMPLE).unwrap_or_default();
     for (entry, Subscription { filter, to, .. }) in entries.iter().zip(all) {
@@ -326,8 +331,8 @@ fn add_destinations(section: &Section<'_>, delivery: &mut DeliveryPlan, all: &[S
 /// unnoticed. So a message without an admitted destination is counted and dropped by default, or
 /// becomes a dead letter if the source has a topic for those.
 fn drop_by_default(section: &Section<'_>, delivery: &mut DeliveryPlan) {
-    let (admission, routing) =
-        (section.table_or_empty("routing").table_or_empty("admission"), &mut delivery.routing);
+    let admission = section.table_or_empty("routing").table_or_empty("admission");
+    let routing = &mut delivery.routing;
     let has_dead_letters = routing.admission.dead_letter.is_some();
     if !admission.has("on_admission_failure") {
         let (word, policy) = match has_dead_letters {

@@ -85,7 +85,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
 }
 
 fn read_path(section: &Section<'_>) -> Option<PathBuf> {
-    let (expected, advice) = ("the file of a shared library", "write path = \"/opt/libmine.so\"");
+    let expected = "the file of a shared library";
+    let advice = "write path = \"/opt/libmine.so\"";
     section.require("path", expected, advice)?;
     let path = section.text("path")?.value;
     if path.trim().is_empty() || path.contains('\0') {

@@ -113,7 +113,8 @@ fn read_decoding(section: &Section<'_>, dialect: Dialect) -> (Decoder, bool, boo
     let decoder = policy(section, "decoder", &decoder);
     let streaming = policy(section, "streaming", &[("off", false), ("on", true)]);
     let binary = section.boolean_or("binary", false);
-    let (has_messages, is_debezium) = (prefixes::is_listed(section), dialect == Dialect::Debezium);
+    let has_messages = prefixes::is_listed(section);
+    let is_debezium = dialect == Dialect::Debezium;
     for (key, on) in [
         ("streaming", streaming),
         ("binary", binary),
@@ -191,7 +192,8 @@ pub(super) fn read_connection(section: &Section<'_>) -> Option<PostgresLogin> {
     }
     let password = section.credential("password");
     let ExpandedText { value, shown } = section.text("connection")?;
-    let (text, _shown) = (Secret::from(value), Secret::from(shown));
+    let text = Secret::from(value);
+    let _shown = Secret::from(shown);
     let mut login = match PostgresLogin::parse(text.expose(), password.as_ref().map(Secret::expose))
     {
         Ok(login) => login,

@@ -101,7 +101,8 @@ pub(super) fn read(table: &SourceTable<'_>) -> Option<(DeliveryPlan, SourcePlan)
     let numeric_as_string = read_numeric_as_string(section);
     let follows_path = section.boolean_or("follow_search_path", false);
     let delivery = delivery::read(table, routing)?;
-    let ((envelope, dialect), tables) = (envelope?, tables?);
+    let (envelope, dialect) = envelope?;
+    let tables = tables?;
     let template = template::read(section, &TableSelection::of(tables.clone()));
     let delivery = DeliveryPlan { dialect, template, ..delivery };
     let written = section.texts("tables", TABLES_EXAMPLE)?;

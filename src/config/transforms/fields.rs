@@ -197,7 +197,8 @@ pub(super) fn read_delete(table: &Section<'_>) -> Option<Transform> {
         let advice = "add fields = [\"password\"], or paths = [\"customer.email\"]";
         table.require("fields", "the names of the fields", advice)?;
     }
-    let (deleted, paths) = (read_names(table, "fields", "paths"), path::read_list(table, "paths"));
+    let deleted = read_names(table, "fields", "paths");
+    let paths = path::read_list(table, "paths");
     let mut edit = ObjectEdit { deleted, ..ObjectEdit::default() };
     let has_names = !edit.deleted.is_empty();
     for mut path in paths? {
@@ -208,7 +209,8 @@ pub(super) fn read_delete(table: &Section<'_>) -> Option<Transform> {
 }
 
 pub(super) fn read_unwrap(table: &Section<'_>) -> Option<Transform> {
-    let (expected, advice) = ("the name of the field to promote", "write field = \"data\"");
+    let expected = "the name of the field to promote";
+    let advice = "write field = \"data\"";
     let path = if table.has("path") {
         if table.has("field") {
             table.fail("path", words("path next to field", "one of the two", "remove the other"));
@@ -236,7 +238,8 @@ pub(super) fn read_filter(table: &Section<'_>) -> Option<Transform> {
         is_inverted: !table.boolean_or("include_matching", true),
         patterns: read_all(&patterns, read_pattern)?,
     };
-    let (has_names, paths) = (!filter.keep_fields.is_empty() || !patterns.is_empty(), paths?);
+    let has_names = !filter.keep_fields.is_empty() || !patterns.is_empty();
+    let paths = paths?;
     let filter = (has_names || !paths.is_empty()).then_some(filter);
     let mut edit = ObjectEdit { filter, ..ObjectEdit::default() };
     for mut path in paths {
@@ -301,12 +304,14 @@ fn read_assignments(table: &Section<'_>, name: &'static str, described: &str) ->
                     vec![key.value]
                 }),
             };
-            let (value, mut path) = (read_value(&entry)?, path?);
+            let value = read_value(&entry)?;
+            let mut path = path?;
             let key = path.pop()?;
             Some((path, Assignment { json_key: json::quote(&key) + ":", key, value, condition }))
         })
     });
-    let (fields, mut edit) = (fields?, ObjectEdit::default());
+    let fields = fields?;
+    let mut edit = ObjectEdit::default();
     let has_names = !fields.is_empty();
     for (parents, assignment) in fields.into_iter().chain(paths?) {
         edit.at(&parents).assignments.push(assignment);

@@ -111,7 +111,8 @@ fn read_header(table: &Section<'_>, key: &str) -> Option<HeaderValue> {
         return Some(HeaderValue::Unexpanded(raw.into()));
     }
     let ExpandedText { value, shown } = table.text(key)?;
-    let (value, _shown) = (Secret::from(value), Secret::from(shown));
+    let value = Secret::from(value);
+    let _shown = Secret::from(shown);
     let is_printable = value.expose().bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if !is_printable || !(1..=MAX_HEADER_BYTES).contains(&value.expose().len()) {
         return refuse("not a valid header value");
@@ -158,7 +159,8 @@ impl DeliveryPlan {
         if let Some(to) = plan.targets().find(|to| admission.is_mirrored(&to.stream, &to.topic)) {
             return Err(format!("the mapping names {to}, which a mirror writes to or reads"));
         }
-        let (named, limit) = (plan.literals().len(), admission.max_destinations);
+        let named = plan.literals().len();
+        let limit = admission.max_destinations;
         if named > limit as usize {
             return Err(format!(
                 "with the mapping the source has {named} destinations, and max_destinations is \

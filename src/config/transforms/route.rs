@@ -92,7 +92,8 @@ pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
     if has_only_key(table) {
         return key?.map(Transform::PartitionKey);
     }
-    let (topic, url) = (read_selector(table, TOPIC_KEYS), MappingUrl::read(table));
+    let topic = read_selector(table, TOPIC_KEYS);
+    let url = MappingUrl::read(table);
     let has_any = |keys: &[&str]| keys.iter().any(|key| table.has(key));
     let is_fixed = has_any(&PARTITION_KEYS)
         && table.has("default_topic")
@@ -128,7 +129,9 @@ pub(super) fn read(table: &Section<'_>) -> Option<Transform> {
         return None;
     }
     let topic = topic.filter(|topic| topic.is_some() || is_fixed)?;
-    let (key, mapping, default) = (key?, mapping?, default.flatten());
+    let key = key?;
+    let mapping = mapping?;
+    let default = default.flatten();
     let route = RouteTransform { topic, key, mapping, url, default_stream, template, default };
     warn_of_unused_names(table, &route);
     Some(Transform::Route(route))

@@ -114,7 +114,8 @@ fn each_mistake_next_to_a_route_is_one_error() {
 
 #[test]
 fn each_bad_key_of_a_route_is_one_error() {
-    let (field, stream) = ("topic_field = \"a\"\n", "default_stream = \"s\"\n");
+    let field = "topic_field = \"a\"\n";
+    let stream = "default_stream = \"s\"\n";
     let deep = format!("topic_field = \"a{}\"\nmapping.a = \"t\"", ".a".repeat(32));
     for (keys, expected) in [
         (format!("{stream}mapping.a = \"t\""), "topic_field: the key is missing"),

@@ -140,7 +140,8 @@ impl BacklogHistory {
 
     /// Returns `None` until the destination has everything that upstream had at some known time.
     pub fn failover_loss(&self, now: Now) -> Option<FailoverLoss> {
-        let (sample, rate) = (self.latest?, self.write_rate?);
+        let sample = self.latest?;
+        let rate = self.write_rate?;
         let copied_until = self.arrivals.front().map_or(self.end_seen_at, |it| it.absent_at)?;
         Some(FailoverLoss {
             copied_until: now.wall_time_of(copied_until).0,
@@ -151,8 +152,10 @@ impl BacklogHistory {
     }
 
     fn record(&mut self, now: Millis, sample: FeedSample) {
-        let (is_full, end) = (self.arrivals.len() == MAX_ARRIVALS, sample.end);
-        let (after, absent_at) = (self.current_at, self.end_seen_at);
+        let is_full = self.arrivals.len() == MAX_ARRIVALS;
+        let end = sample.end;
+        let after = self.current_at;
+        let absent_at = self.end_seen_at;
         match self.arrivals.back_mut() {
             Some(last) if end <= last.end => {}
             Some(last) if is_full => (last.end, last.by) = (end, now),
@@ -173,7 +176,8 @@ impl BacklogHistory {
 
     /// The offset of the oldest uncopied message, if only its append time can date it.
     pub fn undated(&self) -> Option<u64> {
-        let (position, first) = (self.latest?.position, self.arrivals.front()?);
+        let position = self.latest?.position;
+        let first = self.arrivals.front()?;
         let is_dated = first.is_precise() || self.oldest.is_some_and(|it| it.position == position);
         (!is_dated).then_some(position)
     }
@@ -188,7 +192,8 @@ impl BacklogHistory {
         if self.arrivals.is_empty() {
             return if sample.is_current { LagFigures::CAUGHT_UP } else { LagFigures::default() };
         }
-        let (age, rates) = (self.age(now), self.rates(now.mono, sample));
+        let age = self.age(now);
+        let rates = self.rates(now.mono, sample);
         let expires = retention.expiry.zip(age).map(|(expiry, age)| expiry.saturating_sub(age));
         let fills = retention.share.zip(retention.message_bytes).and_then(|(share, size)| {
             let room = share as f64 / size - lag;
@@ -303,9 +308,10 @@ mod tests {
     #[test]
     fn no_uncopied_message_is_older_than_the_bound() {
         for seed in 0..100 {
-            let (mut rng, mut backlog) =
-                (fastrand::Rng::with_seed(seed), BacklogHistory::default());
-            let (mut appended_at, mut shown) = (Vec::new(), seen(1, 0, 0));
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let mut backlog = BacklogHistory::default();
+            let mut appended_at = Vec::new();
+            let mut shown = seen(1, 0, 0);
             backlog.handle_sample(Millis(1000), shown);
             for second in 2..300 {
                 if rng.u8(..4) > 0 {
@@ -388,7 +394,8 @@ mod tests {
     #[test]
     fn a_size_limit_is_reached_at_the_write_rate() {
         let limit = |share| Retention { message_bytes: Some(100.0), expiry: None, share };
-        let (growing, idle) = (run(10, |s| sample(0, 10 * s)), run(10, |_| sample(0, 100)));
+        let growing = run(10, |s| sample(0, 10 * s));
+        let idle = run(10, |_| sample(0, 100));
         assert_eq!(times(&growing, 10, limit(Some(50_000)))[2], Some(40));
         assert_eq!(times(&idle, 10, limit(Some(50_000)))[2], None);
         assert_eq!(times(&idle, 10, limit(Some(9_000)))[2], Some(0));

@@ -91,7 +91,8 @@ impl Backlogs {
 
     /// Adds the figures of the source's feeds to a report. Returns whether requests are due.
     pub fn handle_status(&mut self, now: Now, source: &str, status: &mut ShardStatus) -> bool {
-        let (shard, report) = (status.shard.shard, self.reports + 1);
+        let shard = status.shard.shard;
+        let report = self.reports + 1;
         self.reports = report;
         self.due.retain(|(_, of, _)| *of != shard);
         for feed in status.shard.feeds.iter().filter(|it| *it.source == *source) {
@@ -103,7 +104,9 @@ impl Backlogs {
             if tracked.epoch != feed.epoch {
                 *tracked = TrackedFeed::default();
             }
-            (tracked.shard, tracked.report, tracked.epoch) = (shard, report, feed.epoch);
+            tracked.shard = shard;
+            tracked.report = report;
+            tracked.epoch = feed.epoch;
             let end_seen_at = status.ends_seen_at.get(&feed.id).map(|at| now.mono_time_of(*at));
             tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
             let loss = match status.copy_verdicts.get(&feed.id) {
@@ -126,8 +129,9 @@ impl Backlogs {
                 self.due.push((lookup_at, shard, BacklogProbe::Topic(feed.upstream.clone())));
             }
             if let Some(position) = tracked.backlog.undated().filter(|_| read_at <= now.mono) {
-                let (feed, topic, partition) =
-                    (Some(feed.id), feed.upstream.clone(), feed.partition);
+                let topic = feed.upstream.clone();
+                let partition = feed.partition;
+                let feed = Some(feed.id);
                 let probe = BacklogProbe::Oldest { feed, topic, partition, position };
                 self.due.push((read_at, shard, probe));
             }

@@ -40,7 +40,9 @@ impl UnstartedBacklogs {
         mut due: impl FnMut(Millis, BacklogProbe),
     ) -> UnstartedLag {
         let mut before = std::mem::take(&mut self.topics);
-        let (mut lags, mut figures, mut is_partial) = (Vec::new(), Vec::new(), false);
+        let mut lags = Vec::new();
+        let mut figures = Vec::new();
+        let mut is_partial = false;
         self.ends.clear();
         for Unstarted { index, name, info, starts, is_current } in topics {
             let known = before.remove(name).filter(|it| it.created_at == info.created_at);

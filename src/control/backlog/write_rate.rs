@@ -38,7 +38,8 @@ impl WriteRate {
     }
 
     pub fn messages_per_hour(self) -> u64 {
-        let ((from, first), (to, last)) = (self.previous_period, self.latest);
+        let (from, first) = self.previous_period;
+        let (to, last) = self.latest;
         let seconds = to.since(from).max(MIN_SPAN).as_secs_f64();
         (last.saturating_sub(first) as f64 * 3600.0 / seconds).round() as u64
     }

@@ -96,7 +96,8 @@ impl Destinations {
             source: plan.key.clone(),
             upstream: Some(topic.upstream.clone()),
         };
-        let (key, name) = ((self.number(&plan.to), topic.downstream.clone()), &topic.downstream);
+        let key = (self.number(&plan.to), topic.downstream.clone());
+        let name = &topic.downstream;
         match &*self.writers.entry(key).or_insert_with(own) {
             writer if *writer == own() => Ok(()),
             DestinationWriter { source, upstream: Some(other) } => {

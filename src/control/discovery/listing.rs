@@ -166,7 +166,8 @@ impl TopicListing {
             if (stream.created_at, stream.count) == (info.created_at, Some(info.topics as usize)) {
                 unchanged.push((stream.listed_in, name.clone()));
             } else {
-                (stream.created_at, stream.count) = (info.created_at, None);
+                stream.created_at = info.created_at;
+                stream.count = None;
                 due.push(name.clone());
             }
             self.streams.insert(name, stream);
@@ -185,7 +186,8 @@ impl TopicListing {
         stream.matching = all.filter(|(name, _)| self.selection.matching(name).is_some()).collect();
         self.unmatched_exclusions.retain(|it| !topics.iter().any(|topic| it.matches(&full(topic))));
         stream.newest = topics.iter().map(|it| it.created_at).max().unwrap_or(0);
-        (stream.count, stream.listed_in) = (Some(topics.len()), self.pass);
+        stream.count = Some(topics.len());
+        stream.listed_in = self.pass;
     }
 
     /// A lasting failure concerns one list only, so the pass goes on without it.

@@ -368,7 +368,8 @@ impl Discovery {
             return None;
         }
         let selection = &self.listing.selection;
-        let (topic, limit) = (selection.matching(upstream)?, selection.max_topics);
+        let topic = selection.matching(upstream)?;
+        let limit = selection.max_topics;
         let longest = topic.downstream.stream.len().max(topic.downstream.topic.len());
         let (reason, why) = if longest > MAX_NAME {
             let seen = format!("with its prefix, a name of the copy has {longest} bytes");

@@ -141,7 +141,8 @@ impl Rig {
 fn a_literal_stream_takes_one_request_and_listed_topics_keep_their_entry() {
     let keys = "include = [{ stream = \"s\", topic = \"*\" }, \
                 { stream = \"s\", topic = \"b\", to_topic = \"other\" }]";
-    let (mut rig, mut upstream) = (Rig::new(&config("b", keys)), Upstream::of(&["t/a"]));
+    let mut rig = Rig::new(&config("b", keys));
+    let mut upstream = Upstream::of(&["t/a"]);
     assert_eq!(rig.findings()[0].0, "discovering");
     assert!(rig.added(&mut upstream).is_empty());
     assert_eq!(rig.findings(), [("no_topics", "no upstream topic is selected by s/*")]);
@@ -152,7 +153,8 @@ fn a_literal_stream_takes_one_request_and_listed_topics_keep_their_entry() {
 
 #[test]
 fn unchanged_streams_take_turns_and_a_changed_one_is_listed_at_once() {
-    let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::default());
+    let mut rig = Rig::new(&config("b", ALL));
+    let mut upstream = Upstream::default();
     upstream.topics.extend((0..40).map(|n| (name(&format!("s{n}/a")), 1)));
     assert_eq!((rig.added(&mut upstream).len(), upstream.lists), (40, 41));
     upstream.topics.insert(name("s9/new"), 2);
@@ -166,14 +168,16 @@ fn unchanged_streams_take_turns_and_a_changed_one_is_listed_at_once() {
 
 #[test]
 fn five_hundred_streams_are_listed_in_two_round_trips() {
-    let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::default());
+    let mut rig = Rig::new(&config("b", ALL));
+    let mut upstream = Upstream::default();
     upstream.topics.extend((0..500).map(|n| (name(&format!("s{n}/a")), 1)));
     assert_eq!((rig.added(&mut upstream).len(), upstream.round_trips), (500, 2));
 }
 
 #[test]
 fn a_missing_grant_is_named_and_is_no_deletion() {
-    let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::of(&["s/a"]));
+    let mut rig = Rig::new(&config("b", ALL));
+    let mut upstream = Upstream::of(&["s/a"]);
     rig.pass(&mut upstream);
     upstream.denied = "s";
     upstream.topics.insert(name("t/a"), 2);
@@ -186,7 +190,8 @@ fn a_missing_grant_is_named_and_is_no_deletion() {
 
 #[test]
 fn an_absence_is_a_deletion_after_reset_grace_until_the_topic_returns() {
-    let (mut rig, mut upstream) = (Rig::new(&config("b", ALL)), Upstream::of(&["s/a"]));
+    let mut rig = Rig::new(&config("b", ALL));
+    let mut upstream = Upstream::of(&["s/a"]);
     let topic = rig.pass(&mut upstream).added.remove(0);
     let passes = [(); 4].map(|()| rig.pass(&mut Upstream::default()).deleted);
     assert_eq!(passes, [vec![], vec![], vec![(topic.clone(), true)], vec![]]);
@@ -256,7 +261,8 @@ impl Daemon {
     fn start(now: Now, file: &ControlState) -> Daemon {
         let config = config("b", &format!("{ALL}initial_offset = \"latest\""));
         let mut machine = Provisioner::restore(now, config.mirrors[0].clone(), &[], file, 1);
-        let (options, mut destinations) = (config.mirror_options("m"), Destinations::default());
+        let options = config.mirror_options("m");
+        let mut destinations = Destinations::default();
         machine.discover(now, &options.selection, (&[], BTreeSet::new()), &mut destinations, 1);
         Daemon { machine, destinations }
     }

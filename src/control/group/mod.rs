@@ -165,7 +165,8 @@ impl GroupTask {
         files: &StateFiles,
         digest: Result<String, StartFailure>,
     ) {
-        let (mut source, home) = (SharedSource::new(key.clone(), plan, files), self.home());
+        let mut source = SharedSource::new(key.clone(), plan, files);
+        let home = self.home();
         let offer = digest.and_then(|digest| {
             let offer = source.offer(control, files, (digest, &home));
             offer.map_err(|why| (reason::STATE_UNREADABLE, why))
@@ -173,7 +174,8 @@ impl GroupTask {
         match offer {
             Ok(offer) => self.update(|member| {
                 member.offer(offer);
-                let (now, untested) = (control.clock.now().mono, EligibilityEvidence::default());
+                let now = control.clock.now().mono;
+                let untested = EligibilityEvidence::default();
                 member.handle_evidence(now, &self.view.borrow(), key, untested);
             }),
             Err(failure) => source.failure = Some(failure),
@@ -220,7 +222,8 @@ impl GroupTask {
 
     /// Like [`GroupTask::ledgers`], but without the changes that etcd does not have yet.
     pub fn stored_ledgers(&self) -> Vec<(SourceKey, LossLedger)> {
-        let (sources, view) = (self.sources.borrow(), self.view.borrow());
+        let sources = self.sources.borrow();
+        let view = self.view.borrow();
         let stored = |key: &SourceKey| Some((key.clone(), view.header(key)?.losses.clone()));
         sources.keys().filter_map(stored).collect()
     }
@@ -298,7 +301,8 @@ impl GroupTask {
 
     /// Tells the member what the probes, the feeds and these findings show about each source.
     pub fn weigh(&self, control: &Control, shards: &[ShardStatus], findings: &[SourceFinding]) {
-        let (now, view) = (control.clock.now().mono, self.view.borrow());
+        let now = control.clock.now().mono;
+        let view = self.view.borrow();
         let mut all = evidence::gather(&self.member.borrow(), shards, findings);
         for (key, source) in self.sources.borrow_mut().iter_mut() {
             let mut seen = all.remove(key).unwrap_or_default();
@@ -321,7 +325,8 @@ impl GroupTask {
 
     /// Hands the member a report of the published status, if one is due.
     pub fn send_report(&self, control: &Control) {
-        let (now, view) = (control.clock.now().mono, self.view.borrow());
+        let now = control.clock.now().mono;
+        let view = self.view.borrow();
         let is_due = self.member.borrow().wants_report(now, &view);
         let Some((mut report, is_live)) = is_due.then(&self.make_report).flatten() else { return };
         report.max_lag_age_ms = self.requested_lag_age.take().map(|age| age.as_millis() as u64);
@@ -335,7 +340,8 @@ impl GroupTask {
     /// Publishes the group's status if it has changed. Returns a finding for each source that has
     /// one.
     pub fn publish(&self, control: &Control) -> Vec<SourceFinding> {
-        let (member, view) = (self.member.borrow(), self.view.borrow());
+        let member = self.member.borrow();
+        let view = self.view.borrow();
         let published = &mut *self.status.borrow_mut();
         let shown = (published.status.has_lease, published.status.problem.as_deref());
         let has_changed = published.version != Some(view.version)
@@ -466,7 +472,8 @@ impl GroupTask {
             }
             Output::Saved(id, result) => {
                 let Some((shard, save)) = self.saves.borrow_mut().remove(&id) else { return };
-                let (step, path) = ("writing", "the checkpoint to etcd".to_owned());
+                let step = "writing";
+                let path = "the checkpoint to etcd".to_owned();
                 let result = result.map_err(|why| SaveError::Io { step, path, why });
                 control.shards.send(shard, ShardCommand::Shared(save, result));
                 control.wake.notify();

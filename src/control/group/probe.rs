@@ -74,7 +74,8 @@ impl LoginProbe {
 
     pub fn begin(self: &Rc<LoginProbe>, control: &Rc<Control>) {
         self.began_at.set(Some(control.clock.now().mono));
-        let (probe, control) = (self.clone(), control.clone());
+        let probe = self.clone();
+        let control = control.clone();
         monoio::spawn(async move {
             let result = probe.log_in(&control).await;
             probe.failures.set(if result.is_ok() {

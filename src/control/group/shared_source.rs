@@ -58,8 +58,8 @@ impl SharedSource {
         let files = files.of(&key);
         let generation = files.usable().map(|file| file.generation).max().unwrap_or(0);
         let own_files = Some(files.iter().map(|file| file.file.clone()).collect());
-        let ((hold, claimed, failure, has_fault), probe) =
-            (Default::default(), LoginProbe::new(&plan));
+        let (hold, claimed, failure, has_fault) = Default::default();
+        let probe = LoginProbe::new(&plan);
         SharedSource { key, plan, generation, own_files, hold, claimed, failure, probe, has_fault }
     }
 
@@ -119,7 +119,8 @@ impl SharedSource {
         files: &StateFiles,
         (digest, home): (String, &str),
     ) -> Result<Offer, String> {
-        let (dir, key) = (control.state_dir.path(), &self.key);
+        let dir = control.state_dir.path();
+        let key = &self.key;
         let unreadable = |error| format!("{} cannot be read: {error}", dir.display());
         let local = if marker::exists(dir, key).map_err(unreadable)? {
             LocalState::Cache
@@ -166,7 +167,8 @@ impl SharedSource {
                 )
             })?;
             if Reversal::between(&direction::of(plan, options), wanted).is_some() {
-                let (source, reply) = (self.key.clone(), Box::new(drop));
+                let source = self.key.clone();
+                let reply = Box::new(drop);
                 control.requests.push(ReopenCommand { source, purpose: Reopen::Reverse, reply });
                 return Err((
                     reason::STATE_LOCKED,
@@ -242,7 +244,8 @@ impl SharedSource {
         let mut files = StateFiles::default();
         record.add_to(&self.key, &mut files);
         control.commands.apply_hold(control, &self.key, &self.hold);
-        let (shard, accept_gap) = (*shard, std::mem::take(accept_gap));
+        let shard = *shard;
+        let accept_gap = std::mem::take(accept_gap);
         let start = RoutedStart { files: &files, generation: self.generation, shard, accept_gap };
         let feed = Ok(sources::start_routed(control, plan, start, workers)?);
         control

@@ -52,7 +52,8 @@ impl CopiedPartition {
     /// Translates the offset of the last message that a consumer has processed, if any.
     pub fn translate(&self, stored: Option<u64>) -> Translated {
         let wanted = stored.map_or(0, |offset| offset.saturating_add(1));
-        let (next, pieces) = (wanted.min(self.position), self.map.pieces());
+        let next = wanted.min(self.position);
+        let pieces = self.map.pieces();
         // The destination's messages below the map may be copies that the consumer has not read:
         // from before a rebuild or a reset, by another program, or under dropped pieces.
         if let Some(first) = pieces.first().filter(|it| next < it.from_upstream && target(it) > 0) {
@@ -72,7 +73,9 @@ impl Copies {
         for entry in entries {
             let (upstream, downstream) = (entry.upstream.clone(), entry.downstream.clone());
             let created_at = (entry.upstream_created_at, entry.downstream_created_at);
-            let (epoch, position, map) = (entry.epoch, entry.position, entry.map());
+            let epoch = entry.epoch;
+            let position = entry.position;
+            let map = entry.map();
             let copied = CopiedPartition { epoch, position, map, created_at };
             copies.set(TopicPlan { upstream, downstream }, entry.partition, Some(copied));
         }
@@ -84,7 +87,8 @@ impl Copies {
     /// The acked position is as safe as the durable one: every change of the map is saved before
     /// the next send, so a restart finds each acked message at the same offset.
     pub fn handle_feed(&mut self, feed: &FeedSnapshot, map: Option<FeedMap>) {
-        let (epoch, position) = (feed.epoch, feed.position);
+        let epoch = feed.epoch;
+        let position = feed.position;
         let copied = map.filter(|_| feed.condition.status == Status::Running).map(
             |FeedMap { map, created_at, .. }| CopiedPartition { epoch, position, map, created_at },
         );

@@ -31,7 +31,8 @@ fn the_next_message_at_the_destination_is_the_copy_of_the_next_one_upstream() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut up, mut down) = (rng.u64(0..3) * 7, rng.u64(0..3) * 5);
-        let (mut map, mut pairs) = (OffsetMap::starting(up, down), Vec::new());
+        let mut map = OffsetMap::starting(up, down);
+        let mut pairs = Vec::new();
         let older = down.checked_sub(1);
         for _ in 0..rng.usize(0..30) {
             match rng.u8(0..8) {
@@ -51,7 +52,8 @@ fn the_next_message_at_the_destination_is_the_copy_of_the_next_one_upstream() {
         }
         let copied = copied(map, up);
         for stored in (0..up + 3).map(Some).chain([None, Some(u64::MAX)]) {
-            let (translated, first) = (copied.translate(stored), &copied.map.pieces()[0]);
+            let translated = copied.translate(stored);
+            let first = &copied.map.pieces()[0];
             if target(first) > 0 && stored < first.from_upstream.checked_sub(1) {
                 let unmapped = stored.map(|_| Translated::Unmapped(first.from_upstream));
                 assert_eq!(translated, unmapped.unwrap_or(Translated::Exact(None)), "seed {seed}");
@@ -288,7 +290,9 @@ fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
         servers.round(&rounds(), &copies(1, 10), moment);
         assert!(!servers.g(Side::Downstream).is_joined, "stopped at call {moment}");
 
-        let (mut servers, rounds, copies) = (Servers::new(), rounds(), copies(1, 10));
+        let mut servers = Servers::new();
+        let rounds = rounds();
+        let copies = copies(1, 10);
         let round = async |scope: &SyncScope<'_, _>| rounds.run(scope, Now::default).await;
         servers.serve(&copies, usize::MAX, round, |servers, side, call| {
             let is_lost = servers.calls.len() == moment;
@@ -309,7 +313,8 @@ fn a_stop_or_a_failure_at_any_call_leaves_the_group() {
 
 #[test]
 fn an_offset_ahead_of_the_copy_is_capped_and_finished_later() {
-    let (mut servers, rounds) = (Servers::new(), rounds());
+    let mut servers = Servers::new();
+    let rounds = rounds();
     servers.round(&rounds, &copies(1, 2), usize::MAX);
     assert_eq!((servers.g(Side::Downstream).offset, rounds.figures().groups.behind), (Some(11), 1));
     servers.round(&rounds, &copies(1, 9), usize::MAX);
@@ -358,7 +363,9 @@ fn an_outage_or_a_stopped_feed_keeps_the_known_obstacles() {
 
 #[test]
 fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round() {
-    let (mut servers, rounds, many) = (Servers::default(), rounds(), copies(100, 10));
+    let mut servers = Servers::default();
+    let rounds = rounds();
+    let many = copies(100, 10);
     (0..2).for_each(|_| servers.round(&rounds, &many, usize::MAX));
     assert!(servers.calls.len() == 100 && servers.calls.iter().all(|it| it.0 == Side::Upstream));
     servers.g(Side::Downstream).offset = Some(12);
@@ -370,7 +377,8 @@ fn topics_without_consumers_cost_no_call_to_the_destination_until_a_full_round()
 #[test]
 fn a_group_is_ahead_only_of_an_exact_position_and_the_daemon_never_rewinds_it() {
     for (upstream, position, ahead) in [(Some(4), 10, 1), (None, 10, 1), (Some(9), 5, 0)] {
-        let (mut servers, rounds) = (Servers::new(), rounds());
+        let mut servers = Servers::new();
+        let rounds = rounds();
         servers.g(Side::Upstream).offset = upstream;
         servers.g(Side::Downstream).offset = Some(17);
         servers.round(&rounds, &copies(1, position), usize::MAX);
@@ -388,7 +396,9 @@ fn nothing_is_written_for_a_replaced_topic_or_under_an_old_epoch() {
         assert!(failures[0].ends_with("the topic was deleted or replaced"), "{failures:?}");
         assert!(servers.groups[1].is_empty());
     }
-    let (mut servers, copies, rules) = (Servers::new(), copies(1, 10), Rules::default());
+    let mut servers = Servers::new();
+    let copies = copies(1, 10);
+    let rules = Rules::default();
     let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &rules).await;
     let report = servers.serve(&copies, usize::MAX, pass, |_, _, _| {
         let refilled = CopiedPartition { epoch: 1, ..copied(OffsetMap::starting(3, 0), 10) };
@@ -401,7 +411,8 @@ fn nothing_is_written_for_a_replaced_topic_or_under_an_old_epoch() {
 #[test]
 fn a_store_is_repeated_while_the_partition_learns_its_owner_and_not_for_ever() {
     for (refusals, offset) in [(3, Some(14)), (u32::MAX, None)] {
-        let (mut servers, mut left) = (Servers::new(), refusals);
+        let mut servers = Servers::new();
+        let mut left = refusals;
         let report = servers.pass(false, |_, call| {
             let is_refused = matches!(call, Call::StoreOffset { .. }) && left > 0;
             left -= u32::from(is_refused);
@@ -436,7 +447,8 @@ fn large_pass(cancel_after: usize) -> (Report, usize) {
         copies.borrow_mut().set(plan(topic), partition, Some(copied));
     }
     let [upstream, destination] = &["east", "west"].map(QueuedAdmin::new);
-    let (round_trips, rules) = (Cell::new(0), Rules::default());
+    let round_trips = Cell::new(0);
+    let rules = Rules::default();
     let is_cancelled = &|| round_trips.get() >= cancel_after;
     let scope = SyncScope { upstream, destination, copies, is_cancelled };
     let mut joined = BTreeSet::new();

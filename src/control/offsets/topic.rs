@@ -391,7 +391,8 @@ impl<'a, A: ClusterAdmin> TopicSync<'a, A> {
         for group in &mut self.groups {
             let Consumer::Group(name) = &group.report.consumer else { continue };
             let members = members.get(&**name).copied();
-            (group.report.is_new, group.has_members) = (members.is_none(), members > Some(0));
+            group.report.is_new = members.is_none();
+            group.has_members = members > Some(0);
             if lacks_external && group.wanted.iter().any(|it| it.is_external && it.offset.is_some())
             {
                 let why = "destination: server 0.9 cannot keep the offsets of Kafka groups";

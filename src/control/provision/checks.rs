@@ -138,7 +138,8 @@ impl Checks {
 
     pub fn handle_destination(&self, now: Now, topic: &mut ProvisionedTopic, info: &TopicInfo) {
         let written = info.partitions.iter().filter(|row| row.end() > 0).map(|row| row.id);
-        let (checks, is_refused) = (&mut topic.checks, !accepts_other_messages(&self.plan));
+        let checks = &mut topic.checks;
+        let is_refused = !accepts_other_messages(&self.plan);
         let is_foreign = |id: &u32| !topic.added.contains(id) || checks.foreign.contains(id);
         // Another member of a group may have begun a copy before this one has found it.
         let written = written.filter(|id| !topic.positioned.contains(id));
@@ -232,7 +233,8 @@ impl Checks {
     /// A copy is marked right after its creation and before its first message. A pattern therefore
     /// leaves a new topic alone until it has a message, or its mark has had time to arrive.
     fn unmarked_until(&self, now: Now, topic: &ProvisionedTopic) -> Option<Millis> {
-        let (info, (_, seen_at)) = (topic.upstream.as_ref()?, topic.checks.first_seen?);
+        let info = topic.upstream.as_ref()?;
+        let (_, seen_at) = topic.checks.first_seen?;
         let is_new = info.created_at.saturating_add(CLOCK_SLACK) > now.wall.0;
         let is_empty = info.partitions.iter().all(|row| row.end() == 0);
         let is_unknown = topic.added.is_empty() && !topic.was_copied_before_rename;
@@ -248,7 +250,8 @@ impl Checks {
         records: &mut ControlRecords,
     ) -> CheckOutcome {
         self.held.remove(&topic.name);
-        let (upstream, cluster) = (&topic.name.upstream, &self.plan.to.key);
+        let upstream = &topic.name.upstream;
+        let cluster = &self.plan.to.key;
         let place = match origin.name() {
             Some(name) => format!("{name} on cluster {cluster}"),
             None => format!("{origin}, perhaps on cluster {cluster}"),

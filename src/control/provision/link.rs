@@ -72,7 +72,8 @@ impl ClusterReachability {
             Ok(_) => configured,
             Err(Failure::Refused(code)) if !ServerError { code }.is_passing() => configured,
             Err(failure) => {
-                let (cluster, why) = (&self.cluster.key, failure.to_string());
+                let cluster = &self.cluster.key;
+                let why = failure.to_string();
                 return Err(format!("asking which nodes cluster {cluster} has: {why}"));
             }
         };

@@ -107,7 +107,9 @@ impl LoopGuard {
             *self = LoopGuard { read_at: (info.created_at, written), ..LoopGuard::default() };
         } else if written != self.read_at.1 && now >= self.read_again {
             self.pause = (self.pause * 2).max(interval).min(LONGEST_PAUSE);
-            (self.origins, self.read_at.1, self.read_again) = (None, written, now + self.pause);
+            self.origins = None;
+            self.read_at.1 = written;
+            self.read_again = now + self.pause;
         }
     }
 
@@ -119,12 +121,15 @@ impl LoopGuard {
 
     /// The marks of both sides may have changed.
     pub fn forget(&mut self) {
-        (self.origins, self.marks, self.is_read_only) = (None, None, false);
+        self.origins = None;
+        self.marks = None;
+        self.is_read_only = false;
     }
 
     pub fn poll(&mut self, facts: TopicFacts<'_>) -> LoopGuardDecision {
         if std::mem::take(&mut self.has_withdrawn) {
-            (self.origins, self.returning) = (None, None);
+            self.origins = None;
+            self.returning = None;
             return LoopGuardDecision::Withdrawn;
         }
         let Some(origins) = &self.origins else {

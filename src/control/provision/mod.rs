@@ -240,7 +240,8 @@ impl Provisioner {
     pub(crate) fn unstarted(&self) -> impl Iterator<Item = Unstarted<'_>> {
         let is_current = self.rounds.link(Side::Upstream).condition.is_none();
         self.topics.values().filter_map(move |topic| {
-            let (index, name) = (topic.index, &topic.name.upstream);
+            let index = topic.index;
+            let name = &topic.name.upstream;
             if let Some(info) = self.deleted.successor(topic) {
                 let rows = info.partitions.iter().filter(|row| !topic.remote.contains(&row.id));
                 let starts =
@@ -609,8 +610,8 @@ impl Provisioner {
     /// A feed has released a destination that is gone. `began_in` is the creation time of the topic
     /// in which it has a position.
     pub fn released(&mut self, now: Now, topic: usize, feed: FeedId, began_in: Option<u64>) {
-        let (settle, round) =
-            (self.rounds.link(Side::Downstream).settle(), self.plan.discovery_interval);
+        let settle = self.rounds.link(Side::Downstream).settle();
+        let round = self.plan.discovery_interval;
         let Some((topic, is_busy)) = self.topic(topic) else { return };
         topic.release(feed, began_in);
         if !topic.is_released() {

@@ -64,7 +64,8 @@ impl OptionSync {
     pub fn handle_outcome(&mut self, outcome: Result<(), String>, again: Millis) -> Option<String> {
         let tracked = self.known.get_mut(self.current)?;
         let is_news = outcome.is_ok() && tracked.outcome != Some(Ok(()));
-        (tracked.outcome, tracked.due) = (Some(outcome), again);
+        tracked.outcome = Some(outcome);
+        tracked.due = again;
         let it = &tracked.difference;
         let (old, new) = (it.readable(&it.destination), it.readable(&it.upstream));
         is_news.then(|| format!("{} is changed from {old} to {new}", it.key))

@@ -27,7 +27,8 @@ pub fn options_for(
     upstream: &TopicInfo,
     catalogue: &BTreeSet<String>,
 ) -> (Vec<TopicOption>, Vec<&'static str>) {
-    let (mut kept, mut left_out) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut left_out = Vec::new();
     for key in COPIED {
         match value_of(upstream, key) {
             Some(value) if catalogue.contains(key) => {
@@ -72,7 +73,8 @@ pub(crate) struct Difference {
 /// only the three that can be updated.
 pub(crate) fn differences(upstream: &TopicInfo, destination: &TopicInfo) -> Vec<Difference> {
     let compare = |key| {
-        let (upstream, destination) = (effective(upstream, key)?, effective(destination, key)?);
+        let upstream = effective(upstream, key)?;
+        let destination = effective(destination, key)?;
         (upstream != destination).then_some(Difference { key, upstream, destination })
     };
     COPIED.into_iter().filter_map(compare).collect()
@@ -189,7 +191,8 @@ mod tests {
         let up = topic(&[("segment_size", "1048576"), ("durability", "persisted")]);
         let mut down = TopicInfo { max_size: u64::MAX, ..topic(&[("segment_size", "1048576")]) };
         assert_eq!(differences(&up, &down), []);
-        (down.message_expiry, down.max_size) = (0, 3 << 30);
+        down.message_expiry = 0;
+        down.max_size = 3 << 30;
         down.options[0].value = "512".into();
         let found = differences(&up, &down);
         let facts = |it: &Difference| (it.to_string(), it.is_updatable(), it.lowers_a_limit());

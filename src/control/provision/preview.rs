@@ -48,7 +48,8 @@ impl Preview {
         entries: &[&FeedState],
         info: &TopicInfo,
     ) -> BTreeMap<u32, Start> {
-        let (records, now) = (&mut self.records, Now::default());
+        let records = &mut self.records;
+        let now = Now::default();
         let mut topic = ProvisionedTopic::new(name.clone(), 0, self.backoff.clone(), now);
         entries.iter().for_each(|entry| topic.resume(entry));
         records.start_of(name).into_iter().for_each(|start| topic.recall(start));

@@ -97,7 +97,8 @@ impl ControlRecords {
     }
 
     pub fn handle_saved(&mut self) {
-        (self.is_unsaved, self.has_leftovers) = (false, false);
+        self.is_unsaved = false;
+        self.has_leftovers = false;
     }
 
     /// See [`ControlState::first_listing`].
@@ -203,7 +204,8 @@ impl ControlRecords {
         if let Some(leftover) = self.leftover(topic) {
             return self.start_after(&leftover, topic, info, now);
         }
-        let (known, first_count) = (self.start_of(&topic.name), topic.first_count());
+        let known = self.start_of(&topic.name);
+        let first_count = topic.first_count();
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(id));
         let rows = info.partitions.iter();
         let rows = rows.filter(|row| !topic.added.contains(&row.id) && !is_fixed(&row.id));
@@ -270,7 +272,8 @@ impl ControlRecords {
         &self,
         topic: &'a ProvisionedTopic,
     ) -> Option<(&'a PartitionInfo, UnixMicros)> {
-        let (time, known) = (micros(self.start_time?), self.start_of(&topic.name));
+        let time = micros(self.start_time?);
+        let known = self.start_of(&topic.name);
         let is_fixed = |id| known.is_some_and(|start| start.offsets.contains_key(&id));
         let is_open = |id| id < topic.first_count() && !topic.added.contains(&id) && !is_fixed(id);
         Some((topic.upstream.as_ref()?.partitions.iter().find(|row| is_open(row.id))?, time))
@@ -373,8 +376,10 @@ impl ControlRecords {
             at <= (old.epoch, old.position) && (is_same || old.cause.is_some() && cause.is_none())
         });
         if !stays {
-            let (reason, detail) = (condition.reason.to_owned(), condition.detail.clone());
-            let (since, (epoch, position)) = (condition.since, at);
+            let reason = condition.reason.to_owned();
+            let detail = condition.detail.clone();
+            let since = condition.since;
+            let (epoch, position) = at;
             self.state.stops.insert(key, Stop { reason, detail, since, epoch, position, cause });
             self.is_unsaved = true;
         }

@@ -98,7 +98,8 @@ impl ProvisionRounds {
             Err(CallError::Unreachable(error)) => return self.unreachable(now, topic, &error),
         };
         link.handle_contact();
-        let (silent, is_lost) = (link.silent, matches!(reply, Err(Failure::Lost)));
+        let silent = link.silent;
+        let is_lost = matches!(reply, Err(Failure::Lost));
         match reply {
             reply if is_roster => {
                 let reply = reply.map(Answer::into_reply);
@@ -107,7 +108,8 @@ impl ProvisionRounds {
                 }
             }
             answer if topic.step.is_check() => {
-                let (checks, records) = (self.checks.as_mut(), &mut self.records);
+                let checks = self.checks.as_mut();
+                let records = &mut self.records;
                 match checks.and_then(|it| it.handle_answer(now, topic, records, (answer, silent)))
                 {
                     Some(outcome) => self.follow(now, topic, outcome),
@@ -237,7 +239,8 @@ impl ProvisionRounds {
     fn upstream_missing(&mut self, now: Now, topic: &mut ProvisionedTopic) {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
-        (topic.is_missing, topic.found_at) = (true, Some(now.wall));
+        topic.is_missing = true;
+        topic.found_at = Some(now.wall);
         self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is

@@ -176,7 +176,8 @@ impl MirrorTask {
 
     /// Stops copying these topics, and copies the others.
     pub(in crate::control) fn hold_topics(&self, control: &Control, held: HeldTopics) {
-        let (now, old) = (control.clock.now(), self.held.borrow().0.clone());
+        let now = control.clock.now();
+        let old = self.held.borrow().0.clone();
         if held == old {
             return;
         }
@@ -197,7 +198,8 @@ impl MirrorTask {
     /// them. Returns the partitions whose offsets are not to be synced, because their topics are
     /// held or deleted.
     fn hide_cut_over(&self, status: &mut ShardStatus) -> Vec<(TopicPlan, u32)> {
-        let (held, mut partitions) = (self.held.borrow(), Vec::new());
+        let held = self.held.borrow();
+        let mut partitions = Vec::new();
         status.shard.feeds.retain(|feed| {
             let hold = held.0.of(&feed.upstream);
             let is_deleted = feed.condition.reason == reason::UPSTREAM_DELETED.code;
@@ -244,7 +246,8 @@ impl MirrorTask {
 
     /// The upstream topics that have a feed on this daemon.
     pub(in crate::control) fn upstream_topics(&self) -> BTreeSet<TopicName> {
-        let (machine, feeds) = (self.machine.borrow(), self.feeds.borrow());
+        let machine = self.machine.borrow();
+        let feeds = self.feeds.borrow();
         let name = |(topic, _)| Some(machine.as_ref()?.name(topic).upstream.clone());
         feeds.all().filter(|(_, (_, id))| !feeds.is_retired(*id)).filter_map(name).collect()
     }
@@ -330,7 +333,8 @@ impl MirrorTask {
         for change in changes {
             let (name, partition) = match change {
                 PartitionChange::Start(name, feed, record) => {
-                    let (Record { control: shared, file }, partition) = (*record, feed.partition);
+                    let Record { control: shared, file } = *record;
+                    let partition = feed.partition;
                     let acks = file.and_then(|file| SavedAcks::of_entries(&file.opaque_entries));
                     let shared = shared.without_superseded(feed.saved.as_slice());
                     let recalled = machine.records().adopt(&name, partition, &shared);
@@ -425,7 +429,8 @@ impl MirrorTask {
         let mut machine = self.machine.borrow_mut();
         let Some(machine) = machine.as_mut() else { return };
         let held = self.hide_cut_over(status);
-        let (now, mut backlogs) = (control.clock.now(), self.backlogs.borrow_mut());
+        let now = control.clock.now();
+        let mut backlogs = self.backlogs.borrow_mut();
         let mut unstarted = backlogs.handle_unstarted(now, machine.unstarted());
         for &(topic, partition, end) in backlogs.unstarted_ends() {
             machine.handle_shown_end(topic, partition, end);
@@ -433,7 +438,8 @@ impl MirrorTask {
         if backlogs.handle_status(now, &self.plan.key, status) {
             self.poke();
         }
-        let (mut feeds, listing_due) = (self.feeds.borrow_mut(), machine.listing_due());
+        let mut feeds = self.feeds.borrow_mut();
+        let listing_due = machine.listing_due();
         for feed in status.shard.feeds.iter().filter(|feed| feed.source == self.plan.key) {
             machine.records().handle_feed(feed, &status.stop_causes);
             feeds.handle_report(feed.id);
@@ -578,15 +584,18 @@ pub(crate) async fn run(
     source.set_findings(Vec::new());
     // Each shard's file must keep these entries, also before their feeds start.
     for (shard, entries) in &saved.carried {
-        let (plan, entries, generation) = (source.plan.clone(), entries.clone(), saved.generation);
+        let plan = source.plan.clone();
+        let entries = entries.clone();
+        let generation = saved.generation;
         control.send(*shard, Input::Carry { plan, generation, entries });
     }
     let now = control.clock.now();
-    let (plan, seed) = (source.plan.clone(), fastrand::u64(..));
+    let plan = source.plan.clone();
+    let seed = fastrand::u64(..);
     let mut machine =
         Provisioner::with_checks(now, (plan, &source.options), &saved.feeds, &file, seed);
-    let (selection, known) =
-        (&source.options.selection, (&saved.feeds[..], source.misplaced_topics.take()));
+    let selection = &source.options.selection;
+    let known = (&saved.feeds[..], source.misplaced_topics.take());
     machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     machine.hold(now, &source.held.borrow().0);

@@ -96,7 +96,8 @@ impl ModelCluster {
                 if self.topics.contains_key(&key(stream, topic)) {
                     return refuse(2013);
                 }
-                let (partitions, options) = (*partitions, options.clone());
+                let partitions = *partitions;
+                let options = options.clone();
                 let made = ModelTopic { partitions, created_at: now, options };
                 let reply = Reply::Topic(Some(info(topic, &made)));
                 self.topics.insert(key(stream, topic), made);
@@ -119,7 +120,8 @@ impl ModelCluster {
 }
 
 fn node(name: &&'static str) -> Node {
-    let (ip, tcp_port) = ("127.0.0.1".into(), 8090);
+    let ip = "127.0.0.1".into();
+    let tcp_port = 8090;
     Node { name: (*name).into(), ip, tcp_port, leader: true, healthy: true }
 }
 

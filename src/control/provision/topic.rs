@@ -241,7 +241,8 @@ impl ProvisionedTopic {
         Call::Plain(match self.step {
             ProvisionStep::LoopGuard(step) => return self.checks.loop_guard.call(step, &self.name),
             ProvisionStep::FindStart(query) => {
-                let (partition, time) = (query.partition, query.time());
+                let partition = query.partition;
+                let time = query.time();
                 return Call::FirstSince { stream, topic, partition, time };
             }
             ProvisionStep::UpdateOption => {
@@ -329,7 +330,8 @@ impl ProvisionedTopic {
 
     /// The topic that was first seen at `seen_at` was replaced before it had feeds.
     pub fn forget_first_sight(&mut self, seen_at: UnixMicros) {
-        (self.known_count, self.missing_at) = (None, Some(seen_at));
+        self.known_count = None;
+        self.missing_at = Some(seen_at);
     }
 
     /// `initial_offset` applies to none of the partitions.
@@ -370,8 +372,12 @@ impl ProvisionedTopic {
             self.known_count.get_or_insert(count);
         }
         self.bearers.insert(info.created_at);
-        (self.upstream, self.changed, self.is_stream_denied) = (Some(info.clone()), false, false);
-        (self.destination, self.watched_at, self.is_missing) = (None, None, false);
+        self.upstream = Some(info.clone());
+        self.changed = false;
+        self.is_stream_denied = false;
+        self.destination = None;
+        self.watched_at = None;
+        self.is_missing = false;
     }
 
     /// Whether the next step is the first of a round that nothing but the time has made due.
@@ -400,7 +406,8 @@ impl ProvisionedTopic {
     }
 
     pub fn go(&mut self, step: ProvisionStep, due: Millis) {
-        (self.step, self.due) = (step, due);
+        self.step = step;
+        self.due = due;
     }
 
     /// The end of a hold begins a new round, which marks the copy again.
@@ -489,7 +496,8 @@ impl ProvisionedTopic {
     /// copy of a partition that upstream has removed.
     pub fn lost(&self, info: &TopicInfo, counts: bool, follows_history: bool) -> Option<String> {
         let name = &self.name.downstream;
-        let (now_at, known) = (info.created_at, self.downstream_created_at);
+        let now_at = info.created_at;
+        let known = self.downstream_created_at;
         if known != 0 && known != now_at {
             return Some(format!(
                 "destination topic {name} was created at {}, messages were copied to \

@@ -172,7 +172,8 @@ impl WatchedReplies {
         now: Now,
         is_mirrored: impl Fn(&TopicName) -> bool,
     ) -> Vec<(Arc<str>, Now, Vec<TopicInfo>)> {
-        let (mut listings, mut current) = (std::mem::take(&mut self.listings), Vec::new());
+        let mut listings = std::mem::take(&mut self.listings);
+        let mut current = Vec::new();
         for (stream, listing) in listings.iter_mut().filter(|(_, it)| !it.is_superseded) {
             let mut names = listing.topics.iter().map(|it| TopicName::new(stream, &it.name));
             let valid_at = match self.has_many_topics && names.all(|name| is_mirrored(&name)) {

@@ -163,15 +163,16 @@ impl Check<'_> {
     ) -> Result<(), CheckError> {
         let reading = CheckError::needing("read_users");
         let (upstream, here) = monoio::join!(users(up), users(down));
-        let (upstream, mut here) = (upstream.map_err(&reading)?, here.map_err(&reading)?);
+        let upstream = upstream.map_err(&reading)?;
+        let mut here = here.map_err(&reading)?;
         let clients = || upstream.values().filter(|it| !it.is_root());
         let is_missing =
             |it: &&UserInfo| it.is_active && here.get(&it.name).is_none_or(|it| !it.is_active);
         let missing = clients().filter(is_missing).map(|it| format!("{:?}", it.name));
         let missing: Vec<String> = missing.collect();
         if !missing.is_empty() {
-            let (names, fix) =
-                (list(&missing, ", "), "create them there; passwords are not copied");
+            let names = list(&missing, ", ");
+            let fix = "create them there; passwords are not copied";
             let detail = format!("the users {names} are missing or inactive at the destination");
             report.warn(kind::USERS_MISSING, format!("{detail}: {fix}"));
         }
@@ -225,7 +226,8 @@ impl Check<'_> {
         granted: &Grants,
         may_manage: bool,
     ) -> Result<CutoverReadiness, CheckError> {
-        let (name, syncs) = (user.name, self.options.sync_permissions);
+        let name = user.name;
+        let syncs = self.options.sync_permissions;
         let mut report = CutoverReadiness::default();
         let wanted = syncs.then(|| user.translate(granted)).filter(|wanted| wanted != granted);
         let Some(wanted) = wanted else {

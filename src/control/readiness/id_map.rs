@@ -62,7 +62,8 @@ pub(super) struct Mirrors<'a> {
 
 impl IdMap {
     pub fn new(mirrors: &Mirrors<'_>, upstream: &IdCatalog, destination: &IdCatalog) -> IdMap {
-        let (mut originals, mut whole) = (BTreeMap::new(), BTreeMap::new());
+        let mut originals = BTreeMap::new();
+        let mut whole = BTreeMap::new();
         for (stream, (stream_id, topics)) in upstream {
             whole.extend(mirrors.own.stream_copy_of(stream).map(|copy| (copy, stream)));
             for (topic, id) in topics {
@@ -88,7 +89,8 @@ impl IdMap {
                     let named = namesake.map(|it| (Some(it.0), it.1.get(topic).copied()));
                     let (upstream, is_moving) =
                         original.unwrap_or((named.unwrap_or_default(), false));
-                    let (label, here) = (format!("topic {name}"), (Some(*id), Some(*topic_id)));
+                    let label = format!("topic {name}");
+                    let here = (Some(*id), Some(*topic_id));
                     let is_copy = original.is_some();
                     id_map.push(MappedResource { label, here, upstream, is_copy, is_moving });
                 }

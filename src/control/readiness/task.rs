@@ -60,7 +60,9 @@ pub(in crate::control) fn log(source: &str, new: Vec<CutoverConcern>) {
 
 /// Runs checks until the source is ending.
 pub(in crate::control) async fn run(control: Rc<Control>, source: Rc<MirrorTask>) {
-    let (plan, options, watch) = (&*source.plan, &*source.options, &source.readiness);
+    let plan = &*source.plan;
+    let options = &*source.options;
+    let watch = &source.readiness;
     let up = AdminClient::new(&plan.from, &control.resolver);
     let down = AdminClient::new(&plan.to, &control.resolver);
     up.link().set_idle_ping(options.idle_pace.ping());

@@ -121,7 +121,8 @@ fn a_wide_grant_is_narrowed_where_it_would_reach_more_than_copies() {
 #[test]
 fn a_wide_grant_stays_where_it_reaches_more_than_copies() {
     let everywhere = Grants::global(std::array::from_fn(|at| at == 8));
-    let (in_stream, none) = (grants(&[(Right::Poll, 0, None)]), grants(&[]));
+    let in_stream = grants(&[(Right::Poll, 0, None)]);
+    let none = grants(&[]);
     let moved = pattern("*", "").without(&[TopicName::new("a", "x")]);
     for (own, down, here) in [
         (&pattern("a", ""), "a/x a/y other/t", &everywhere),

@@ -40,7 +40,8 @@ fn control() -> ControlState {
         offsets: offsets.iter().copied().collect(),
     };
     let stop = |partition, (epoch, position), cause| {
-        let (reason, detail) = ("diverged".into(), "offset 9 differs".into());
+        let reason = "diverged".into();
+        let detail = "offset 9 differs".into();
         ((topic(), Some(partition)), Stop { reason, detail, since: 6, epoch, position, cause })
     };
     let absent = (TopicName::new("a/b", "absent"), TopicName::new("c", "100%"));
@@ -134,7 +135,9 @@ fn the_record_of_another_unit_or_a_newer_release_is_refused() {
 
 #[test]
 fn damage_is_refused_and_noise_never_panics() {
-    let (unit, good, mut rng) = (unit(7), sample().encode(), fastrand::Rng::with_seed(1));
+    let unit = unit(7);
+    let good = sample().encode();
+    let mut rng = fastrand::Rng::with_seed(1);
     for at in 0..good.len() {
         assert!(Record::decode(&unit, &good[..at]).is_err(), "cut at {at}");
         let mut bytes = good.to_vec();
@@ -149,7 +152,8 @@ fn damage_is_refused_and_noise_never_panics() {
 #[test]
 fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
     let mut file = full_file();
-    (file.state.shard, file.state.feeds) = (3, Vec::new());
+    file.state.shard = 3;
+    file.state.feeds = Vec::new();
     let mut files = StateFiles::default();
     Record { file: Some(file), ..Record::default() }.add_to(&source(), &mut files);
     assert_eq!(files.usable().count(), 1);
@@ -157,7 +161,8 @@ fn the_record_of_a_routed_source_is_usable_whichever_shard_has_saved_it() {
 
 #[test]
 fn a_backlog_follows_the_record_of_its_partition() {
-    let (state, acks) = (shard_file(0, entries()).state, BalancedAcks::default());
+    let state = shard_file(0, entries()).state;
+    let acks = BalancedAcks::default();
     let backlog =
         Some(Backlog { end: 5000, head: Some(BacklogHead { offset: 1, fingerprint: 2 }) });
     let saved = SavedAcks::encode(state.feeds.iter().map(|entry| (entry, &acks, backlog)));

@@ -43,7 +43,8 @@ impl Clients {
         counts: [u64; PARTITIONS as usize],
     ) -> Result<(), ControlError> {
         for ((partition, count), offset) in (0..).zip(counts).zip(Clients::offsets(broker)) {
-            let (from, count) = (offset.map_or(0, |it| it + 1), count.try_into());
+            let from = offset.map_or(0, |it| it + 1);
+            let count = count.try_into();
             for message in broker.dump(STREAM, TOPIC, partition, from, count.unwrap_or(u32::MAX))? {
                 self.repeats += u64::from(!self.consumed.insert(message.id));
                 broker.core().set_group_offset(GROUP, partition, Some(message.offset));

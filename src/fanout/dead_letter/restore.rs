@@ -70,12 +70,14 @@ impl LetterRestorer {
                 return Ok(vec![RestoredMessage { id, payload, to, partition }]);
             }
         };
-        let (input, mut values) = (LetterInput { letter, id, origin_us }, RereadValues::default());
+        let input = LetterInput { letter, id, origin_us };
+        let mut values = RereadValues::default();
         let Ok(mut message) =
             TransformedMessage::new(route, input, &mut self.buffers, |_, outcome| {
                 values.observe(outcome);
             });
-        let (mut restored, mut has_message) = (Vec::new(), !message.is_empty_split());
+        let mut restored = Vec::new();
+        let mut has_message = !message.is_empty_split();
         while has_message {
             if message.decisions.unreadable_and_refused.is_some() {
                 return Err(UNREADABLE_PAYLOAD_REASON);

@@ -93,7 +93,8 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
         let config = Config::parse(&text, "t.toml", &SystemSecrets).unwrap();
         let plan = &config.routed[0].delivery;
         let route = Producer::with_plan(plan.clone()).bind("", "", &[]).unwrap();
-        let (mut request, mut headers) = (Vec::new(), Vec::new());
+        let mut request = Vec::new();
+        let mut headers = Vec::new();
         encode_header(&mut request, "x-kind", "login");
         write_reason_headers(&mut headers, "unknown", b"s", b"rest");
         write_source(&mut headers, plan, "unknown");
@@ -106,7 +107,8 @@ fn an_element_or_a_request_follows_a_mapping_that_was_added_since() {
 
 #[test]
 fn damaged_headers_yield_a_prefix_of_themselves() {
-    let (mut rng, mut headers) = (fastrand::Rng::with_seed(35), Vec::new());
+    let mut rng = fastrand::Rng::with_seed(35);
+    let mut headers = Vec::new();
     for key in ["own", REASON, "also own", REASON, SOURCE] {
         encode_header(&mut headers, key, "value");
     }

@@ -89,7 +89,8 @@ pub(super) fn of_row(
                 false => table.to_string(),
             };
             let data = if rows.include_metadata { data } else { format!(r#"{{"data":{data}}}"#) };
-            let (table, time) = (Value::from(name), UnixMicros(IDENTITY.1));
+            let table = Value::from(name);
+            let time = UnixMicros(IDENTITY.1);
             let head = format!(r#""table_name":{table},"operation_type":"{}""#, rows.operation);
             format!(r#"{{{head},"timestamp":"{time}","data":{data},"old_data":null}}"#)
         }
@@ -126,13 +127,15 @@ pub(super) fn without_excluded(
 fn of_debezium(rows: &RowFormat<'_>, table: &TableName, data: &str) -> String {
     let [name, db, schema, table] =
         [rows.source.0, rows.source.1, &table.schema, &table.name].map(Value::from);
-    let (version, times) = (env!("CARGO_PKG_VERSION"), r#""ts_us":0,"ts_ns":0"#);
+    let version = env!("CARGO_PKG_VERSION");
+    let times = r#""ts_us":0,"ts_ns":0"#;
     let source = [
         format!(r#""version":"{version}","connector":"postgresql","name":{name},"ts_ms":0"#),
         format!(r#""snapshot":"false","db":{db},"sequence":"[\"0\",\"0\"]",{times}"#),
         format!(r#""schema":{schema},"table":{table},"txId":0,"lsn":0,"xmin":null"#),
     ];
-    let (source, rest) = (source.join(","), r#""transaction":null,"op":"c","ts_ms":0"#);
+    let source = source.join(",");
+    let rest = r#""transaction":null,"op":"c","ts_ms":0"#;
     format!(r#"{{"before":null,"after":{data},"source":{{{source}}},{rest},{times}}}"#)
 }
 
@@ -156,7 +159,8 @@ pub(super) fn describe(
     outcome: TransformOutcome<'_>,
 ) -> String {
     let [field, key] = transform.selectors().map(|it| it.map(ToString::to_string));
-    let (field, key) = (field.unwrap_or_default(), key.unwrap_or_default());
+    let field = field.unwrap_or_default();
+    let key = key.unwrap_or_default();
     let missing = || super::missing_words(plan);
     let words = match outcome {
         TransformOutcome::Mapped(value) => format!("{field} is {value}, which is in the mapping"),

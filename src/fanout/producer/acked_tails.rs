@@ -219,7 +219,8 @@ impl AckedTails {
                 && tracked.tail.topic_created_at != info.created_at
             {
                 tracked.tail.topic_created_at = info.created_at;
-                (tracked.has_pending_check, has_new_acks) = (false, true);
+                tracked.has_pending_check = false;
+                has_new_acks = true;
             }
             let tail = tracked.tail;
             let row = info.partition(place.partition).filter(|_| {
@@ -233,7 +234,8 @@ impl AckedTails {
             // Without a crash, only the removal of old segments lowers the count but keeps the end.
             let is_trimmed = !is_short && row.is_some_and(|row| !is_counted(tail.last_offset, row));
             if is_trimmed && tail.interruptions_when_seen == self.interruptions {
-                (tracked.is_gone, self.needs_save) = (true, true);
+                tracked.is_gone = true;
+                self.needs_save = true;
             }
             if !std::mem::replace(&mut tracked.has_looked_short, is_short) && is_short {
                 tracked.has_pending_check = true;
@@ -363,7 +365,8 @@ impl AckedTails {
             return None;
         }
         let check = self.running_check.insert(self.due_checks.pop_front()?);
-        let (request, suspect) = (check.next_request(), check.needs_own_connection());
+        let request = check.next_request();
+        let suspect = check.needs_own_connection();
         Some(ProducerRequest { token: TAIL_CHECK_TOKEN, request, suspect })
     }
 

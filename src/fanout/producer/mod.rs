@@ -458,7 +458,8 @@ impl Producer {
     /// status can name it. Only the first such row of each batch and destination is kept.
     pub fn name_kept(&mut self, dest: DestId, row: impl FnOnce() -> String) {
         self.forget_released_rows(dest);
-        let (batch, kept) = (self.queues.batches(), &mut self.destinations.at_mut(dest).kept);
+        let batch = self.queues.batches();
+        let kept = &mut self.destinations.at_mut(dest).kept;
         if kept.back().is_none_or(|(last, _)| *last != batch) {
             kept.push_back((batch, row().into()));
         }
@@ -612,7 +613,8 @@ impl Producer {
     /// The problems that hold messages up, starting with the destination of the oldest batch. A
     /// loss of acked messages precedes them for the duration of `degraded_after`.
     pub(crate) fn delivery_problems(&self, now: Millis) -> Vec<DeliveryProblem> {
-        let (pinned, mut errors) = (self.queues.pinned_by(), Vec::new());
+        let pinned = self.queues.pinned_by();
+        let mut errors = Vec::new();
         for view in DestinationView::for_all_destinations(&self.destinations, &self.queues) {
             let Some(error) = view.problem_for_status() else { continue };
             errors.insert(if pinned == Some(view.dest) { 0 } else { errors.len() }, error);

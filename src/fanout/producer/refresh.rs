@@ -65,7 +65,8 @@ impl TopicRefresh {
             // messages.
             if entry.facts.is_some() && self.destinations_awaiting_reply.insert(dest) {
                 let (stream, topic) = (entry.topic.stream.clone(), entry.topic.topic.clone());
-                let (token, request) = (Token::Ensure(dest), Request::Topic { stream, topic });
+                let token = Token::Ensure(dest);
+                let request = Request::Topic { stream, topic };
                 return Some(ProducerRequest { token, request, suspect: entry.is_suspect() });
             }
         }
@@ -94,7 +95,8 @@ impl TopicRefresh {
     ) {
         self.destinations_awaiting_reply.remove(&dest);
         let Ok(Reply::Topic(Some(info))) = reply else { return };
-        let (partitions, created_at) = (info.partitions_count, info.created_at);
+        let partitions = info.partitions_count;
+        let created_at = info.created_at;
         if partitions > 0
             && cx.destinations.at(dest).partitions().is_some_and(|known| known != partitions)
         {

@@ -141,7 +141,8 @@ impl RefusedRows {
         rows: &[UnverifiedPartitionRow],
         policy: Disposition,
     ) -> Vec<String> {
-        let (reason, mut lines) = (Reason::PartitionIdOutOfRange.as_str(), Vec::new());
+        let reason = Reason::PartitionIdOutOfRange.as_str();
+        let mut lines = Vec::new();
         for UnverifiedPartitionRow { dest, batch_number: batch, description, .. } in rows {
             let Destination { topic, kept, .. } = destinations.at_mut(*dest);
             if policy != Disposition::Keep {

@@ -30,7 +30,8 @@ pub struct ProducerRequest {
 impl ProducerRequest {
     pub(super) fn from_send(send: Send, destinations: &Destinations) -> ProducerRequest {
         let TopicName { stream, topic } = destinations.at(send.dest).topic.clone();
-        let (to, record) = (SendTo::Partition(send.partition), send.relay);
+        let to = SendTo::Partition(send.partition);
+        let record = send.relay;
         let request = Request::Send { stream, topic, to, record };
         ProducerRequest { token: Token::Send(send.lane), request, suspect: send.suspect }
     }

@@ -178,7 +178,8 @@ impl<'a> DestinationView<'a> {
 
     /// The latest error, followed by the first row that waits for an operator's decision.
     pub fn last_error_with_held_row(&self) -> Option<Arc<str>> {
-        let (entry, complete) = (self.entry, self.queues.complete());
+        let entry = self.entry;
+        let complete = self.queues.complete();
         let Some((_, row)) = entry.kept.iter().find(|(batch, _)| *batch >= complete) else {
             return entry.last_error.clone();
         };
@@ -203,7 +204,8 @@ impl<'a> DestinationView<'a> {
 
     /// Why the destination's messages are held, if they are.
     pub fn obstacle(&self) -> Option<DeliveryObstacle> {
-        let (entry, waits) = (self.entry, self.queues.waits_for(self.dest));
+        let entry = self.entry;
+        let waits = self.queues.waits_for(self.dest);
         match entry.standing {
             Standing::Refused(reason) => waits.then_some(DeliveryObstacle::Refused(reason)),
             Standing::Nowhere => waits.then_some(self.obstacle_of_placeholder()),

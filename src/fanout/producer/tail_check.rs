@@ -185,7 +185,8 @@ impl LostTailCheck {
         if info.created_at != self.tail.topic_created_at || partition >= info.partitions_count {
             return LostTailVerdict::Obsolete;
         }
-        let (row, offset) = (info.partition(partition), self.tail.last_offset);
+        let row = info.partition(partition);
+        let offset = self.tail.last_offset;
         let may_have_expired = info.may_have_removed(self.tail.age(now));
         let evidence = match polled {
             PollEvidence::OffsetReused => Evidence::OffsetReused,
@@ -240,7 +241,8 @@ impl LostTailCheck {
 
     /// Describes the jump in offsets that caused the check, if one did.
     pub fn describe_offset_jump(&self) -> Option<String> {
-        let (last, next) = (self.tail.last_offset, self.offset_after_jump?);
+        let last = self.tail.last_offset;
+        let next = self.offset_after_jump?;
         Some(format!("{} went from offset {last} to {next}", self.place))
     }
 
@@ -251,7 +253,8 @@ impl LostTailCheck {
     }
 
     pub fn describe_loss(&self) -> String {
-        let (place, last) = (&self.place, self.tail.last_offset);
+        let place = &self.place;
+        let last = self.tail.last_offset;
         let seen = match self.describe_offset_jump() {
             Some(jump) => format!("{jump}, and the last acked message is gone"),
             None => format!("{place} does not return the message that it acked at offset {last}"),
@@ -270,7 +273,8 @@ impl LostTailCheck {
     pub fn describe_missing_message(&self, now: Millis) -> Option<String> {
         let since = self.missing_since.filter(|_| self.verdict_if_lasting.is_loss());
         since.filter(|since| now.since(*since) >= SHOW_MISSING_AFTER)?;
-        let (place, last) = (&self.place, self.tail.last_offset);
+        let place = &self.place;
+        let last = self.tail.last_offset;
         Some(format!(
             "{place} does not return the message that it acked at offset {last}; it is lost \
              unless the server is still starting, so wait {} s before you send it again{}",

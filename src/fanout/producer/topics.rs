@@ -237,7 +237,8 @@ impl TopicLookups {
             Outcome::Ready(facts, took) => {
                 if let Some(took) = took {
                     self.topic_creation_latency.add(took);
-                    let (topic, partitions) = (&entry.topic, facts.partitions);
+                    let topic = &entry.topic;
+                    let partitions = facts.partitions;
                     let text = format!("made topic {topic} with {partitions} partitions");
                     cx.notice_log.push(Notice::Done(text));
                 }
@@ -296,7 +297,9 @@ impl TopicLookups {
             }
             let entry = cx.destinations.at_mut(dest);
             let Some(before) = entry.facts.take() else { continue };
-            let (topic, before, now) = (&entry.topic, before.partitions, facts.partitions);
+            let topic = &entry.topic;
+            let before = before.partitions;
+            let now = facts.partitions;
             cx.notice_log
                 .push(Notice::Done(format!("{topic} has {now} partitions now, it had {before}")));
             self.handle_topic_found(cx, dest, facts);
@@ -370,7 +373,8 @@ impl TopicLookups {
         dest: DestId,
         facts: TopicFacts,
     ) -> bool {
-        let (entry, require) = (cx.destinations.at_mut(dest), self.plan.require_durable);
+        let entry = cx.destinations.at_mut(dest);
+        let require = self.plan.require_durable;
         if let Some(why) = facts.not_durable.as_ref().filter(|_| require != RequireDurable::Off) {
             let text = format!("topic {} is not durable: {why}", entry.topic);
             cx.notice_log.log_remark_once(text.clone());
@@ -384,7 +388,8 @@ impl TopicLookups {
         }
         let is_for_rows = self.plan.routing.admission.dead_letter.as_ref() != Some(&entry.topic);
         if self.plan.changes.lacks_partition_key && facts.partitions > 1 && is_for_rows {
-            let (topic, advice) = (&entry.topic, self.plan.partition_key_advice());
+            let topic = &entry.topic;
+            let advice = self.plan.partition_key_advice();
             cx.notice_log.log_remark_once(format!(
                 "unordered: {topic} has several partitions and rows have no partition key, so a \
                  consumer may read the changes of a row out of order; {advice}"
@@ -400,7 +405,8 @@ impl TopicLookups {
     }
 
     fn topic_spec<'a>(&'a self, topic: &'a TopicName) -> TopicSpec<'a> {
-        let (defaults, auto_create) = (&self.plan.routing.topic_defaults, self.plan.auto_create);
+        let defaults = &self.plan.routing.topic_defaults;
+        let auto_create = self.plan.auto_create;
         TopicSpec { topic, defaults, auto_create, catalogue: self.supported_topic_options.as_ref() }
     }
 }

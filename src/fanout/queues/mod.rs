@@ -217,7 +217,8 @@ impl PartitionQueues {
         let queue = self.scheduler.queue_mut(id)?;
         queue.reset_backoff();
         let messages = u64::from(merged.encoded_record.count());
-        let (dest, partition) = (queue.dest, queue.last_sent_partition);
+        let dest = queue.dest;
+        let partition = queue.last_sent_partition;
         let end_offset = base_offset.saturating_add(messages);
         let before = queue.last_ack.replace(LastAck { partition, end_offset });
         let before = before.filter(|last| last.partition == partition);
@@ -332,7 +333,8 @@ impl PartitionQueues {
         self.scheduler.all_queues().iter().find_map(|queue| {
             let frame = queue.connection_resets.refused_message()?;
             let id = queue.record_being_sent.as_ref()?.encoded_record.first_id()?;
-            let (topic, partition) = (&destinations.at(queue.dest).topic, queue.partition);
+            let topic = &destinations.at(queue.dest).topic;
+            let partition = queue.partition;
             Some(format!(
                 "the destination closes the connection on the message with id {id} for partition \
                  {partition} of {topic}, which needs a frame of {frame} bytes"
@@ -650,7 +652,8 @@ impl PartitionQueues {
     ) -> Option<Send> {
         let ordered = self.is_ordered();
         let queue = self.scheduler.queue_mut(id)?;
-        let (dest, entry) = (queue.dest, destinations.at_mut(queue.dest));
+        let dest = queue.dest;
+        let entry = destinations.at_mut(queue.dest);
         let partition = queue.target_partition(entry.partitions()?, self.options.by_id)?;
         let most = entry.most_record - (MAX_REQUEST - self.send_size_limit.poll(now));
         let most = if split::has_large_message(queue) {
@@ -665,7 +668,8 @@ impl PartitionQueues {
         let merged = queue.prepare_next_record(max_bytes, ordered, below)?;
         self.first_unsent_batch =
             merged.batch_numbers.iter().map(|n| n + 1).fold(self.first_unsent_batch, u64::max);
-        let (relay, suspect) = (merged.encoded_record.clone(), entry.is_suspect());
+        let relay = merged.encoded_record.clone();
+        let suspect = entry.is_suspect();
         queue.has_outstanding_send = true;
         queue.sent_to_failing_destination = suspect;
         queue.last_sent_partition = partition;

@@ -90,7 +90,8 @@ impl PartitionAssigner {
 
     /// Moves a destination's waiting message groups to their queues, as far as their order allows.
     pub fn assign_waiting(&mut self, cx: &mut PartitionAssignCtx<'_>) {
-        let (dest, is_hashed) = (cx.dest, !cx.options.by_id);
+        let dest = cx.dest;
+        let is_hashed = !cx.options.by_id;
         let Some(count) = cx.destinations.at(dest).admitted_partition_count() else { return };
         if self.last_used_partition_counts.insert(dest, count).is_some_and(|before| before != count)
             && is_hashed
@@ -217,16 +218,16 @@ impl PartitionAssignCtx<'_> {
         let topic = self.destinations.at(self.dest).topic.clone();
         for partition in 0..count {
             let place = format!("{}\0{}\0{partition}", topic.stream, topic.topic);
-            let (place, mut copy) =
-                (XxHash3_128::oneshot(place.as_bytes()), BatchBuilder::default());
+            let place = XxHash3_128::oneshot(place.as_bytes());
+            let mut copy = BatchBuilder::default();
             for message in original.messages() {
                 let mut headers = message.user_headers().to_vec();
                 if let Some(stamp) = MessageStamp::read(&headers) {
                     let position = stamp.position.mixed(place);
                     MessageStamp { position, ..stamp }.write(&mut headers, 0);
                 }
-                let (id, body) =
-                    ((message.id() ^ place).max(1), copy_of(message.payload(), &headers));
+                let id = (message.id() ^ place).max(1);
+                let body = copy_of(message.payload(), &headers);
                 let added = copy.add(id, message.origin_timestamp(), usize::MAX, body);
                 assert!(added.is_ok(), "a copy is as large as its original");
             }

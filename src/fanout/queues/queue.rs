@@ -249,9 +249,11 @@ impl PartitionQueue {
             let first = self
                 .message_groups
                 .pop_front_if(|item| matches!(item.content, Content::Batch(_)))?;
-            let (sequence, mut batches) = (first.sequence_in_feed, vec![first.batch_number]);
+            let sequence = first.sequence_in_feed;
+            let mut batches = vec![first.batch_number];
             let Content::Batch(mut record) = first.content else { return None };
-            let (mut last, mut counts) = (sequence, vec![record.count()]);
+            let mut last = sequence;
+            let mut counts = vec![record.count()];
             while let Some(QueuedMessageGroup {
                 content: Content::Batch(next),
                 batch_number: batch,

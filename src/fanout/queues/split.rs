@@ -45,7 +45,8 @@ pub(super) fn split_head_to_fit(
         .and_then(|merged| unmerge_into_message_groups(merged, &[]))
         && let Some(merged) = queue.record_being_sent.take()
     {
-        let (cost, batches) = (merged.memory_bytes, &merged.batch_numbers);
+        let cost = merged.memory_bytes;
+        let batches = &merged.batch_numbers;
         replace_head_with_parts(queue, pending_batches, groups, cost, batches);
     }
     if queue.record_being_sent.is_none()
@@ -53,7 +54,8 @@ pub(super) fn split_head_to_fit(
             queue.message_groups.front().and_then(|item| split_message_group(item, most))
         && let Some(whole) = queue.message_groups.pop_front()
     {
-        let (cost, batches) = (whole.memory_bytes(), &[whole.batch_number]);
+        let cost = whole.memory_bytes();
+        let batches = &[whole.batch_number];
         replace_head_with_parts(queue, pending_batches, parts, cost, batches);
     }
 }
@@ -79,7 +81,8 @@ pub(super) fn requeue_without_delivered(
     breaker.succeeded();
     queue.reset_backoff();
     queue.connection_resets = Resets::default();
-    let (cost, batches) = (merged.memory_bytes, &merged.batch_numbers);
+    let cost = merged.memory_bytes;
+    let batches = &merged.batch_numbers;
     replace_head_with_parts(queue, pending_batches, groups, cost, batches);
 }
 
@@ -112,7 +115,8 @@ fn unmerge_into_message_groups(
     let mut messages = records.iter().flat_map(Record::messages).enumerate();
     let mut groups = Vec::new();
     for (&batch, &count) in merged.batch_numbers.iter().zip(&merged.message_counts) {
-        let (mut group, all) = (BatchBuilder::default(), messages.by_ref().take(count as usize));
+        let mut group = BatchBuilder::default();
+        let all = messages.by_ref().take(count as usize);
         for (_, message) in all.filter(|(at, _)| omitted.get(*at) != Some(&true)) {
             let body = copy_of(message.payload, message.user_headers);
             group.add(message.id, message.origin_timestamp, usize::MAX, body).ok()?;
@@ -132,7 +136,8 @@ fn split_message_group(whole: &QueuedMessageGroup, most: usize) -> Option<Vec<Qu
     if group.record_len() <= most || group.count() == 1 {
         return None;
     }
-    let (mut parts, mut part) = (Vec::new(), BatchBuilder::default());
+    let mut parts = Vec::new();
+    let mut part = BatchBuilder::default();
     for message in group.messages() {
         part.push(message);
         if part.record_len() > most && part.count() > 1 {

@@ -46,7 +46,8 @@ impl World {
             let dest = destinations.admit("s", topic).unwrap();
             destinations.at_mut(dest).facts = facts(4);
         }
-        let (rng, now) = (fastrand::Rng::with_seed(7), Millis(0));
+        let rng = fastrand::Rng::with_seed(7);
+        let now = Millis(0);
         World { destinations, queues: PartitionQueues::new(settings), rng, now }
     }
 
@@ -272,7 +273,8 @@ fn what_waits_for_its_topic_falls_apart_by_its_wishes() {
     world.destinations.at_mut(A).facts = facts(2);
     world.destinations.at_mut(A).turn = 1;
     world.queues.resolved(world.now, &world.destinations, A);
-    let (p0, p1) = (world.sent(), world.sent());
+    let p0 = world.sent();
+    let p1 = world.sent();
     assert_eq!((p0.1, p1.1), (vec![1, 4], vec![2, 3, 5]), "each partition in the order of rows");
     world.ack(p0.0, 0);
     assert_eq!(world.queues.complete(), 0);
@@ -311,7 +313,8 @@ fn ids_outside_their_topic_wait_alone_or_are_given_back() {
     let mut world = outside(Disposition::Drop);
     let given = world.queues.take_outside();
     assert_eq!(given.len(), 2);
-    let (dest, letter) = (B, batch_group(B, Target::Partition(0), &[3]));
+    let dest = B;
+    let letter = batch_group(B, Target::Partition(0), &[3]);
     let Content::Batch(letter) = letter.content else { panic!("messages") };
     world.queues.settle_outside(world.now, &world.destinations, &given[0], None);
     world.queues.settle_outside(world.now, &world.destinations, &given[1], Some((dest, letter)));
@@ -352,7 +355,8 @@ fn offsets_that_do_not_grow_mean_a_lost_tail() {
     }
     world.queues.forget_offsets(A);
     world.submit(&[(A, 0, &[6]), (A, 1, &[7])]);
-    let (p0, p1) = (world.sent().0, world.sent().0);
+    let p0 = world.sent().0;
+    let p1 = world.sent().0;
     assert_eq!(world.ack(p0, 0).lost_tail, None, "another topic");
     assert_eq!(world.ack(p1, 0).lost_tail, None, "another partition");
 }

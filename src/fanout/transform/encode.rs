@@ -74,7 +74,8 @@ pub(crate) fn encode_payload(
             write_protobuf_any(STRING_VALUE_TYPE_URL, compact_json(json()?)?.as_bytes(), out)
         }
         PayloadEncoding::ProtoText => {
-            let (text, millis) = (serde_json::Value::from(text()?), origin_us / 1000);
+            let text = serde_json::Value::from(text()?);
+            let millis = origin_us / 1000;
             let value = format!(r#"{{"text":{text},"timestamp":{millis},"encoding":"utf-8"}}"#);
             write_protobuf_any(STRING_VALUE_TYPE_URL, value.as_bytes(), out);
         }
@@ -109,7 +110,8 @@ fn write_protobuf_any(type_url: &str, value: &[u8], out: &mut Vec<u8>) {
 /// Rewrites well-formed JSON as Iggy's connectors do: without white space, with the fewest escapes,
 /// and with the shortest digits of each float. A number that they could not parse stays as it is.
 fn compact_json(json: &str) -> Result<String, ScanError> {
-    let (mut out, mut rest) = (String::with_capacity(json.len()), json);
+    let mut out = String::with_capacity(json.len());
+    let mut rest = json;
     while let Some(first) = rest.bytes().next() {
         let mut len = 1;
         match first {
@@ -221,11 +223,13 @@ fn write_avro_union(
     let takes_objects =
         |kind: &&Arc<AvroType>| matches!(***kind, AvroType::Record(_) | AvroType::Map(_));
     let may_drop_members = branches.iter().filter(takes_objects).count() < 2;
-    let (start, mut innermost) = (out.len(), AvroMismatch::default());
+    let start = out.len();
+    let mut innermost = AvroMismatch::default();
     // The best datum so far stays in `out`, and each further branch is tried behind it.
     let mut least: Option<AvroLoss> = None;
     for (index, kind) in (0..).zip(branches) {
-        let (attempt_start, mut lost) = (out.len(), AvroLoss::default());
+        let attempt_start = out.len();
+        let mut lost = AvroLoss::default();
         write_avro_long(index, out);
         let written = write_avro(kind, json, out, &mut lost);
         let fits = written.is_ok() && (may_drop_members || lost.dropped_members == 0);

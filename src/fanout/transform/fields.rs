@@ -95,13 +95,15 @@ impl FieldEditor<'_> {
         if arrays == MAX_NESTED_ARRAYS {
             return Err(ScanError::TooManyArrays);
         }
-        let (start, mut whole) = (out.len(), Ok(ValueChange::Keep));
+        let start = out.len();
+        let mut whole = Ok(ValueChange::Keep);
         out.push(b'[');
         JsonScanner::default().for_each_array_element(json, |element| {
             if whole.is_err() {
                 return;
             }
-            let (element, end) = (&json[element], out.len());
+            let element = &json[element];
+            let end = out.len();
             if end > start + 1 {
                 out.push(b',');
             }

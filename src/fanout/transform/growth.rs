@@ -43,7 +43,8 @@ impl Transforms {
         let mut output_bytes = 0;
         for range in elements {
             let original_payload = &array.original_payload[range.clone()];
-            let (mut rewritten, mut decisions) = (None, decisions);
+            let mut rewritten = None;
+            let mut decisions = decisions;
             let element = TransformInput { original_payload, ..array };
             self.apply(element, &mut rewritten, &mut decisions, scratch, |_, _| {});
             output_bytes += rewritten.as_ref().map_or(range.len(), Vec::len);

@@ -176,7 +176,8 @@ impl TransformBuffers {
                 why,
             ),
             None => {
-                let (why, what) = (decisions.unreadable_but_passed?, "passed a message unchanged");
+                let why = decisions.unreadable_but_passed?;
+                let what = "passed a message unchanged";
                 (&mut self.unreadable_counts.passed_unchanged, "unparsed_payload", what, why)
             }
         };
@@ -337,7 +338,8 @@ impl Transforms {
         decisions: TransformDecisions<'t>,
         scratch: &mut TransformBuffers,
     ) -> Result<Option<Vec<Range<usize>>>, ScanError> {
-        let (json, max) = (array.original_payload, max_messages_per_payload(array.headers.len()));
+        let json = array.original_payload;
+        let max = max_messages_per_payload(array.headers.len());
         let elements = split::array_element_ranges(json, path, max, &mut scratch.scanner)?;
         if let Some(elements) = &elements {
             self.check_growth_of_split(array, elements, decisions, scratch)?;

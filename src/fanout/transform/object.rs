@@ -92,7 +92,8 @@ impl<'a> JsonObject<'a> {
         &mut self,
         mut change: impl FnMut(&str, &[u8], &mut Vec<u8>) -> Result<ValueChange, ScanError>,
     ) -> Result<(), ScanError> {
-        let (json, mut result) = (self.json, Ok(ValueChange::Keep));
+        let json = self.json;
+        let mut result = Ok(ValueChange::Keep);
         let JsonObjectBuffers { members, unescaped_names: names, added_json_bytes: added } =
             self.buffers;
         members.retain_mut(|member| {

@@ -208,7 +208,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
         // first element, and not for every element.
         split.decisions_before_split.unreadable_but_passed = None;
         scratch.recycle_payload_buffer(self.payload.take().unwrap_or_default());
-        let (identity, first) = (split.element_id_and_origin_us, split.next_transform_index);
+        let identity = split.element_id_and_origin_us;
+        let first = split.next_transform_index;
         let input = TransformInput {
             original_payload: original,
             headers: &self.encoded_headers,
@@ -314,7 +315,8 @@ impl<'r, M: SourceMessage> TransformedMessage<'r, M> {
     /// applies them.
     #[inline]
     pub fn untransformed(route: &'r BoundRoute, message: M) -> TransformedMessage<'r, M> {
-        let (message, stripped) = (Named::new(route, message), Stripped::default());
+        let message = Named::new(route, message);
+        let stripped = Stripped::default();
         TransformedMessage {
             route_after_transforms: route,
             oversized_payload_len: None,

@@ -39,7 +39,8 @@ pub(super) fn array_element_ranges(
         let is_hidden = !path.is_empty() && has_elements_in_other_shape(json, path, scanner);
         return if is_hidden { Err(ScanError::NoArray) } else { Ok(None) };
     };
-    let (start, mut elements) = (array.start, Vec::new());
+    let start = array.start;
+    let mut elements = Vec::new();
     scanner.for_each_array_element(&json[array], |element| {
         if elements.len() <= max {
             elements.push(start + element.start..start + element.end);

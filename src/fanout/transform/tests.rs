@@ -85,7 +85,8 @@ impl Rig {
         let Rig { producer, route } = self;
         let Ok(mut prepared) =
             TransformedMessage::new(route, message, &mut producer.transform_buffers, |_, _| {});
-        let (route, mut payload) = (prepared.route_after_transforms, Vec::new());
+        let route = prepared.route_after_transforms;
+        let mut payload = Vec::new();
         (&mut prepared).write_payload(&mut payload, &[]).unwrap();
         prepared.recycle_buffers(&mut producer.transform_buffers);
         let topic = match producer.route(route, &message) {
@@ -160,7 +161,8 @@ fn without_a_policy_the_default_takes_the_unmatched_and_without_a_default_they_w
 
 #[test]
 fn route_refuses_nesting_beyond_the_limit_and_an_edit_does_not() {
-    let (mut route, mut delete) = (Rig::new(ROUTE), Rig::new("delete_fields.fields = [\"e\"]"));
+    let mut route = Rig::new(ROUTE);
+    let mut delete = Rig::new("delete_fields.fields = [\"e\"]");
     for (open, close) in [("[", "]"), ("{\"k\":", "}")] {
         for depth in [MAX_JSON_DEPTH, MAX_JSON_DEPTH + 1, 1_000_000] {
             let value = format!("{}1{}", open.repeat(depth), close.repeat(depth));
@@ -174,7 +176,8 @@ fn route_refuses_nesting_beyond_the_limit_and_an_edit_does_not() {
 
 #[test]
 fn each_transform_sees_the_result_of_the_one_before() {
-    let (unwrap, delete) = ("unwrap_envelope.field = \"d\"\n", "delete_fields.fields = [\"e\"]\n");
+    let unwrap = "unwrap_envelope.field = \"d\"\n";
+    let delete = "delete_fields.fields = [\"e\"]\n";
     let message = Bytes(3, br#"{"e":{"type":"z"},"d":{"e":{"type":"a"},"n":1}}"#);
     for (order, topic, payload) in [
         ([unwrap, ROUTE, delete], "A", r#"{"n":1}"#),
@@ -341,7 +344,8 @@ fn generate(rng: &mut Rng, depth: u32, out: &mut String) {
     const SCALARS: [&str; 9] =
         ["\"a\"", "\"\\u007a\"", "\"é\\n\"", "\"],\\\\\"", "7", "-1.25", "true", "false", "null"];
     out.push_str(["", "", " ", "\r\n\t"][rng.usize(..4)]);
-    let (is_object, is_array) = (rng.u32(..4) < depth + 1 && depth > 0, rng.u8(..8) == 0);
+    let is_object = rng.u32(..4) < depth + 1 && depth > 0;
+    let is_array = rng.u8(..8) == 0;
     if !is_object && !is_array {
         return out.push_str(SCALARS[rng.usize(..SCALARS.len())]);
     }
@@ -408,7 +412,8 @@ fn modelled_topic(payload: &Value) -> &'static str {
 
 #[test]
 fn any_order_of_transforms_agrees_with_serde_json_on_sound_and_damaged_payloads() {
-    let (mut matched, mut malformed) = (0, 0);
+    let mut matched = 0;
+    let mut malformed = 0;
     for seed in 0..100 {
         let mut rng = Rng::with_seed(seed);
         let mut models = MODELS;
@@ -453,7 +458,8 @@ fn a_byte_order_mark_hides_no_field_and_stays_in_an_unedited_payload() {
         ("\u{feff}{\"ssn\":1, \"e\":{\"type\":7}}", "{\"e\":{\"type\":7}}"),
         ("\u{feff} {\"e\": {\"type\":7}}", "\u{feff} {\"e\": {\"type\":7}}"),
     ] {
-        let (message, mut is_mapped) = (Bytes(0, payload.as_bytes()), false);
+        let message = Bytes(0, payload.as_bytes());
+        let mut is_mapped = false;
         let observe = |_: &Transform, it: TransformOutcome<'_>| {
             is_mapped |= matches!(it, TransformOutcome::Mapped(_))
         };
@@ -495,8 +501,8 @@ fn unparsed_payloads_are_logged_ever_more_rarely() {
 #[test]
 fn the_elements_of_another_array_have_other_positions() {
     let positions = |path: &str| {
-        let (rig, mut scratch) =
-            (Rig::new(&format!("split.path = {path:?}")), TransformBuffers::default());
+        let rig = Rig::new(&format!("split.path = {path:?}"));
+        let mut scratch = TransformBuffers::default();
         let message = Bytes(2, br#"{"x":[1,1],"y":[2,1]}"#);
         let Ok(mut it) = TransformedMessage::new(&rig.route, message, &mut scratch, |_, _| {});
         let first = SourceMessage::position(&mut &mut it);

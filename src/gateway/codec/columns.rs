@@ -310,7 +310,8 @@ impl Decompressor {
             let room = free.split_off_mut(..len).ok_or(UnpackError::Columns)?;
             if form == Form::Zstd {
                 let frame_len = body.length()?;
-                let (frame, dictionary) = (body.bytes(frame_len)?, dictionary.for_column(len));
+                let frame = body.bytes(frame_len)?;
+                let dictionary = dictionary.for_column(len);
                 let filled = self.context.decompress_using_dict(room, frame, dictionary);
                 let failure = |code| UnpackError::Compression(zstd_safe::get_error_name(code));
                 if filled.map_err(failure)? != len {

@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn the_history_keeps_the_newest_bytes_within_its_limits() {
         let mut rng = fastrand::Rng::with_seed(1);
-        let (mut history, mut all) = (History::new(), Vec::new());
+        let mut history = History::new();
+        let mut all = Vec::new();
         for (longest, most_kept) in [(2 << 10, 8 << 10), (MAX_BLOCK_LEN, MAX_BLOCK_LEN)] {
             for _ in 0..30 {
                 let mut column = vec![0; rng.usize(1..=longest)];

@@ -52,9 +52,11 @@ impl SampleRecord {
         let fields = [3, self.base_offset, self.time + 150, self.time, 256 + frames.len() as u64];
         let fields = fields.map(u64::to_le_bytes).concat();
         let count = (messages.len() as u32).to_le_bytes();
-        let (mut section, mut hashed_section) = (Vec::new(), Vec::new());
+        let mut section = Vec::new();
+        let mut hashed_section = Vec::new();
         if let Some(id) = self.producer {
-            let (id, sequence) = (id.to_le_bytes(), (self.base_offset as u32).to_le_bytes());
+            let id = id.to_le_bytes();
+            let sequence = (self.base_offset as u32).to_le_bytes();
             section = [&[1, 0, 0, 0][..], &id, &[7, 0, 0, 0], &sequence].concat();
             hashed_section = [&[1][..], &id, &[7, 0], &sequence].concat();
         }
@@ -106,7 +108,8 @@ pub(crate) fn poll_reply(layout: PollLayout, records: &[u8]) -> Vec<u8> {
 /// Messages with random ids, and JSON payloads of about 60 bytes.
 pub(crate) fn events(rng: &mut Rng, count: usize) -> Vec<SampleMessage> {
     let event = |nth| {
-        let (room, level) = (["hall", "office", "lab"][rng.usize(..3)], rng.u8(..));
+        let room = ["hall", "office", "lab"][rng.usize(..3)];
+        let level = rng.u8(..);
         let payload = format!(r#"{{"sensor":"temperature","room":"{room}","level":{level}}}"#);
         let id = rng.u128(..);
         SampleMessage { id, time_delta: 3 * nth, payload: payload.into(), user_headers: Vec::new() }
@@ -125,8 +128,8 @@ pub(crate) fn pack_all(direction: Direction, effort: Effort, stream: &[u8]) -> V
 
 /// Packs a stream in format 2, one frame at a time, as on a connection with little traffic.
 pub(crate) fn pack_live(direction: Direction, effort: Effort, mut stream: &[u8]) -> Vec<u8> {
-    let (mut packer, mut frames) =
-        (Packer::new(direction, Format::V2), FrameTracker::new(direction));
+    let mut packer = Packer::new(direction, Format::V2);
+    let mut frames = FrameTracker::new(direction);
     let mut blocks = Vec::new();
     while !stream.is_empty() {
         let piece;
@@ -139,7 +142,8 @@ pub(crate) fn pack_live(direction: Direction, effort: Effort, mut stream: &[u8])
 
 /// The original bytes of all whole blocks.
 pub(crate) fn unpack_all(mut blocks: &[u8]) -> Result<Vec<u8>, UnpackError> {
-    let (mut unpacker, mut stream) = (Unpacker::new(), Vec::new());
+    let mut unpacker = Unpacker::new();
+    let mut stream = Vec::new();
     while let Some(len) = unpacker.unpack_next(blocks, &mut stream)? {
         blocks = &blocks[len..];
     }
@@ -156,7 +160,8 @@ pub(crate) fn varied_stream(
     for _ in 0..rng.usize(1..5) {
         stream.append(&mut match (rng.u8(..4), direction) {
             (0, _) => {
-                let (operation, code) = ([1, 2, 2, 146, 161][rng.usize(..5)], rng.u32(99..101));
+                let operation = [1, 2, 2, 146, 161][rng.usize(..5)];
+                let code = rng.u32(99..101);
                 frame(direction, operation, code, &varied_bytes(rng, 4 * longest_payload / 3))
             }
             (_, Direction::Requests) => send(&varied_record(rng, longest_payload)),
@@ -174,7 +179,8 @@ pub(crate) fn varied_stream(
 fn varied_record(rng: &mut Rng, longest_payload: usize) -> Vec<u8> {
     let count = [1, 2, 10, 30, 150][rng.usize(..5)];
     let mut messages = events(rng, count);
-    let (first_id, step) = (rng.u128(..), [0, 1, 1 << 64, u128::MAX][rng.usize(..4)]);
+    let first_id = rng.u128(..);
+    let step = [0, 1, 1 << 64, u128::MAX][rng.usize(..4)];
     if rng.bool() {
         for (nth, message) in (0..).zip(&mut messages) {
             message.id = first_id.wrapping_add(step.wrapping_mul(nth));

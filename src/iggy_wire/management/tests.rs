@@ -22,7 +22,9 @@ fn body_of(call: &Call) -> Bytes {
 
 #[test]
 fn requests_have_the_layout_of_the_protocol_crate() {
-    let (stream, topic, consumer) = ("s".into(), "t".into(), Consumer::Group("g".into()));
+    let stream = "s".into();
+    let topic = "t".into();
+    let consumer = Consumer::Group("g".into());
     let store = Call::StoreOffset { stream, topic, consumer, partition: 7, offset: Some(1 << 40) };
     let seen = StoreConsumerOffsetRequest::decode_from(&body_of(&store)).unwrap();
     assert_eq!((seen.consumer.kind, seen.consumer.id.as_str()), (KIND_CONSUMER_GROUP, Some("g")));
@@ -76,7 +78,9 @@ fn an_empty_reply_means_that_there_is_nothing() {
 #[test]
 fn the_first_offset_of_a_cut_record_includes_its_delta() {
     let mut body = vec![0; 16 + BATCH_HEADER_LEN + 48];
-    (body[12], body[16 + 8], body[16 + BATCH_HEADER_LEN + 24]) = (1, 40, 2);
+    body[12] = 1;
+    body[16 + 8] = 40;
+    body[16 + BATCH_HEADER_LEN + 24] = 2;
     assert!(matches!(decoded(Expected::FirstOffset, &body), Ok(Answer::Offset(Some(42)))));
     assert!(decoded(Expected::FirstOffset, &body[..16 + BATCH_HEADER_LEN]).is_err());
 }

@@ -214,13 +214,15 @@ mod tests {
 
     /// A reply of some records, with messages on both sides of each length at which XXH3 changes.
     fn reply(rng: &mut fastrand::Rng) -> Polled {
-        let (mut records, mut count) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut count = 0;
         let mut payload = vec![0; 70_000];
         rng.fill(&mut payload);
         for _ in 0..rng.usize(1..6) {
             let mut message = |_| {
                 let most = [100, 300, 300, 3_000, 3_000, 70_000][rng.usize(..6)];
-                let (payload, origin_timestamp) = (&payload[..rng.usize(..most)], rng.u64(..900));
+                let payload = &payload[..rng.usize(..most)];
+                let origin_timestamp = rng.u64(..900);
                 Message { id: rng.u128(..), origin_timestamp, payload, user_headers: b"" }
             };
             let messages: Vec<_> = (0..1 + count % 7).map(&mut message).collect();
@@ -232,7 +234,8 @@ mod tests {
     }
 
     fn scan_in_pieces(records: &Bytes, rng: &mut fastrand::Rng) -> Result<Scanned, RecordError> {
-        let (mut scan, mut end) = (Scan::new(records.len(), Verify::Full), 0);
+        let mut scan = Scan::new(records.len(), Verify::Full);
+        let mut end = 0;
         while end < records.len() {
             end = records.len().min(end + [1, 47, 255, 1_000, 40_000][rng.usize(..5)]);
             scan.advance(&records[..end])?;
@@ -254,7 +257,8 @@ mod tests {
         for seed in 0..150 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut polled = reply(&mut rng);
-            let (offset, most) = (rng.u64(..u64::from(polled.count)), [1, 3, 99][rng.usize(..3)]);
+            let offset = rng.u64(..u64::from(polled.count));
+            let most = [1, 3, 99][rng.usize(..3)];
             let [whole, unverified] = [Verify::Full, Verify::FramingOnly].map(|verify| {
                 sent(polled.clone().take_run(verify).unwrap().unwrap(), offset, most)
             });
@@ -285,7 +289,8 @@ mod tests {
 
     #[test]
     fn each_dialect_says_where_its_decoder_finds_the_records() {
-        let (body, header) = (Bytes::from(vec![1; 100]), ReplyHeader::default());
+        let body = Bytes::from(vec![1; 100]);
+        let header = ReplyHeader::default();
         let Ok(Ok(Reply::Polled(old))) = decode(Expect::Polled, &header, body.clone()) else {
             panic!("a poll's reply")
         };

@@ -56,7 +56,8 @@ impl Stamps {
             (reply.op == 0 || reply.op != reply.commit, "an operation that is not committed"),
         ];
         differences.into_iter().find(|(differs, _)| *differs).map_or(Ok(()), |(_, seen)| {
-            let (what, seen) = ("committed result", seen.to_owned());
+            let what = "committed result";
+            let seen = seen.to_owned();
             Err(WireError::Invalid { what, seen, expected: "that of the request" })
         })
     }

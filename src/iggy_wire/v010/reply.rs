@@ -141,7 +141,8 @@ pub(crate) fn sections(body: &Bytes) -> Result<Vec<Section>, WireError> {
     let mut sections = Vec::with_capacity(table.len());
     for (section, length) in table {
         if section.status != 0 && length != 0 {
-            let (what, seen) = ("section of a fetch", format!("status {}", section.status));
+            let what = "section of a fetch";
+            let seen = format!("status {}", section.status);
             return Err(WireError::Invalid { what, seen, expected: "status 0 with records" });
         }
         let records = body.slice_ref(rest.bytes(wide(length), "section records")?);

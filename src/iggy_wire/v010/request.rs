@@ -144,7 +144,8 @@ pub(crate) fn put_poll_limits(buf: &mut BytesMut, limits: &PollLimits) {
 pub(crate) fn put_fetch(buf: &mut BytesMut, consumer: u32, fetch: &Fetch) -> Result<(), WireError> {
     let Fetch { stream, topic, limits, count, targets } = fetch;
     if !(1..=MOST_TARGETS).contains(&targets.len()) {
-        let (what, seen) = ("partitions of a fetch", targets.len().to_string());
+        let what = "partitions of a fetch";
+        let seen = targets.len().to_string();
         return Err(WireError::Invalid { what, seen, expected: "1 to 1000" });
     }
     put_consumer(buf, consumer);

@@ -52,7 +52,8 @@ impl Model {
 
     /// One pass, which ends after `limit` rows.
     fn pass(&mut self, look_back: &mut LookBack<i64>, limit: usize) {
-        let (now, reached) = (Millis(self.now), (self.now / self.unit) as i64);
+        let now = Millis(self.now);
+        let reached = (self.now / self.unit) as i64;
         let mut rows: Vec<_> = self.rows.iter().map(|(id, it)| ((it.0, *id), it.1)).collect();
         rows.sort_unstable();
         let newest = rows.iter().map(|((value, _), _)| *value).rfind(|value| *value <= reached);
@@ -108,7 +109,8 @@ impl Model {
     fn run(&mut self, seed: u64, slips: bool) -> usize {
         let rng = &mut fastrand::Rng::with_seed(seed);
         self.unit = [1, 1_000, 5_000][rng.usize(..3)];
-        (self.capacity, self.batches) = (rng.usize(8..200), [Vec::new()].into());
+        self.capacity = rng.usize(8..200);
+        self.batches = [Vec::new()].into();
         let duration = Duration::from_millis(LATE + self.unit);
         let mut look_back = LookBack::new(duration);
         self.save();
@@ -127,7 +129,8 @@ impl Model {
                 _ => {
                     self.cursor = Cursor::restore(postcard::from_bytes(&self.disk).unwrap());
                     self.delivered.clone_from(&self.durable);
-                    (self.batches, look_back) = ([Vec::new()].into(), LookBack::new(duration));
+                    self.batches = [Vec::new()].into();
+                    look_back = LookBack::new(duration);
                 }
             }
             assert!(self.cursor.journal_len() <= self.capacity);

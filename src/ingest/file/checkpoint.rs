@@ -88,7 +88,8 @@ fn decode_1(saved: &Checkpoint) -> Result<(Header, BTreeMap<u64, Entry>), Checkp
     let restore = |(serial, record, path, name): Entry1| {
         let (inode, created, head_len, head_hash, size, written, acked) = record;
         let known = Record { created, head_len, head_hash, ..Record::new(inode, acked) };
-        let (record, name) = (Record { size, written, ..known }, name.as_ref().unwrap_or(&path));
+        let record = Record { size, written, ..known };
+        let name = name.as_ref().unwrap_or(&path);
         (serial, Entry::restore(record, Stage::Followed, path_of(&path), path_of(name)))
     };
     let header = Header { seed, next_serial, lost_bytes, history: History::default() };
@@ -124,7 +125,8 @@ pub(super) fn sizes<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<usize> 
 
 fn save((serial, entry): (u64, &Entry), last: Option<(u64, &Entry)>) -> SavedEntry {
     let suffix = |path: &Path, previous: Option<&Arc<Path>>| {
-        let (path, previous) = (bytes(path), previous.map_or(&[][..], |it| bytes(it)));
+        let path = bytes(path);
+        let previous = previous.map_or(&[][..], |it| bytes(it));
         let shared = path.iter().zip(previous).take_while(|(a, b)| a == b).count();
         (shared, path[shared..].to_vec())
     };

@@ -153,7 +153,9 @@ mod tests {
         for _ in 0..500 {
             let letters = ['a', ' ', '"', '\\', 'é', '\r', '\0', ':', 'P'];
             let text: String = (0..rng.usize(0..9)).filter_map(|_| rng.choice(letters)).collect();
-            let (stream, is_partial, time) = (rng.usize(0..2), rng.bool(), "2026-01-31T00:00:00Z");
+            let stream = rng.usize(0..2);
+            let is_partial = rng.bool();
+            let time = "2026-01-31T00:00:00Z";
             let (tag, end) = if is_partial { ("P", "") } else { ("F:x", "\n") };
             let cri = format!("{time} {} {tag} {text}", STREAMS[stream]);
             let log = format!("{text}{end}");

@@ -28,7 +28,8 @@ pub(super) fn detect(
     now: Millis,
 ) -> bool {
     let differing: HashSet<_> = differing.iter().copied().collect();
-    let (mut heads, mut decided) = (None, Vec::new());
+    let mut heads = None;
+    let mut decided = Vec::new();
     for (&serial, entry) in entries.iter().filter(|(_, it)| it.stage == Stage::Followed) {
         let (originals, since) = match &entry.origin {
             Origin::Unknown if entry.is_open() && entry.backlog() > 0 => {
@@ -55,7 +56,9 @@ pub(super) fn detect(
         {
             entry.origin = Origin::Distinct;
         } else if is_quiet && since < now {
-            (entry.stage, entry.origin, is_changed) = (Stage::Ignored, Origin::Unknown, true);
+            entry.stage = Stage::Ignored;
+            entry.origin = Origin::Unknown;
+            is_changed = true;
         } else {
             entry.origin = Origin::CopyOf(originals, since);
         }

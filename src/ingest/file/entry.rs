@@ -167,7 +167,8 @@ impl Entry {
         let record = Record::new(found.inode, found.end);
         let mut entry = Entry::restore(record, Stage::Followed, found.path.clone(), name);
         entry.update(found, now);
-        (entry.was_empty, entry.cursor.is_verified) = (found.head.is_empty(), true);
+        entry.was_empty = found.head.is_empty();
+        entry.cursor.is_verified = true;
         entry
     }
 
@@ -211,13 +212,17 @@ impl Entry {
         let mut is_renewed =
             (record.inode, record.head_len, record.size) != (found.inode, found.head.len(), size);
         if self.path.as_os_str() != found.path.as_os_str() && !is_too_long(&found.path) {
-            (self.path, is_renewed) = (found.path.clone(), true);
+            self.path = found.path.clone();
+            is_renewed = true;
         }
         if !self.is_listed {
-            (self.changed_at, self.cursor.is_verified) = (now, true);
+            self.changed_at = now;
+            self.cursor.is_verified = true;
         }
         if (record.size, record.modified) != (size, found.modified) {
-            (self.changed_at, self.cursor.is_verified, self.is_finished) = (now, false, false);
+            self.changed_at = now;
+            self.cursor.is_verified = false;
+            self.is_finished = false;
         }
         let has_name =
             found.name.as_ref().is_some_and(|it| it.as_os_str() == self.name.as_os_str());
@@ -233,14 +238,21 @@ impl Entry {
         if size != record.size {
             record.written = record.written.max(size);
         }
-        (record.inode, record.created, record.size) = (found.inode, found.created, size);
-        (record.modified, record.is_archive) = (found.modified, found.is_archive());
+        record.inode = found.inode;
+        record.created = found.created;
+        record.size = size;
+        record.modified = found.modified;
+        record.is_archive = found.is_archive();
         if self.head.is_empty() || self.head != found.head {
             record.head_len = found.head.len();
             record.head_hash = XxHash3_64::oneshot(&found.head);
         }
-        (self.head, self.packing, self.place) = (found.head.clone(), found.packing, place);
-        (self.is_listed, self.is_overdue, self.missing_since) = (true, false, None);
+        self.head = found.head.clone();
+        self.packing = found.packing;
+        self.place = place;
+        self.is_listed = true;
+        self.is_overdue = false;
+        self.missing_since = None;
         self.presence = if found.is_open { Presence::Open } else { Presence::Closed };
         is_renewed
     }
@@ -260,13 +272,17 @@ impl Entry {
     pub fn move_to_copy(&mut self, found: &Found, is_truncated: bool, now: Millis) {
         self.resume_if_changed(found);
         if self.stage == Stage::Followed && self.original.is_none() {
-            let (record, path, head) = (self.record.clone(), self.path.clone(), self.head.clone());
+            let record = self.record.clone();
+            let path = self.path.clone();
+            let head = self.head.clone();
             self.original = Some(Box::new(Original { record, path, head, is_truncated }));
         }
         self.rejected.retain(|it| *it != identity(found));
         self.update(found, now);
-        (self.cursor, self.error) = (Cursor::at(self.cursor.next), None);
-        (self.changed_at, self.is_finished) = (now, false);
+        self.cursor = Cursor::at(self.cursor.next);
+        self.error = None;
+        self.changed_at = now;
+        self.is_finished = false;
     }
 
     /// `found` is the entry's inode, on any device: a reboot may renumber devices.
@@ -288,7 +304,8 @@ impl Entry {
 
     /// `found` is the entry's file, and has only been appended to.
     pub fn is_continued_by(&self, found: &Found) -> bool {
-        let (size, read) = (self.record.size, self.cursor.next.offset);
+        let size = self.record.size;
+        let read = self.cursor.next.offset;
         let has_size = match found.packing {
             // No read can verify a copy that ends before the position. If it grows, it is no copy.
             Packing::Plain => found.size == size || (size >= read && found.size > size),
@@ -339,7 +356,9 @@ impl Entry {
 
     /// A read has found the expected bytes before the position.
     pub fn verify(&mut self) {
-        (self.cursor.is_verified, self.original, self.was_cut) = (true, None, false);
+        self.cursor.is_verified = true;
+        self.original = None;
+        self.was_cut = false;
         self.verified = (self.record.written, self.record.modified);
         if !self.may_be_replaced() {
             self.rejected.clear();
@@ -355,11 +374,13 @@ impl Entry {
             let Original { record, path, head, .. } = *original;
             self.packing = if record.is_archive { Packing::Unmeasured } else { Packing::Plain };
             self.record = Record { acked: self.record.acked, sent: self.record.sent, ..record };
-            (self.path, self.head) = (path, head);
+            self.path = path;
+            self.head = head;
         } else if !is_cut {
             (self.record.written, self.record.modified) = self.verified;
         }
-        (self.presence, self.is_finished) = (Presence::Missing, false);
+        self.presence = Presence::Missing;
+        self.is_finished = false;
         self.cursor = Cursor::at(self.cursor.next);
     }
 

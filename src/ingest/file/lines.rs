@@ -134,7 +134,8 @@ impl Chunk {
         }
         self.skip_hole();
         let is_last = out.end == Some(self.start + self.bytes.len() as u64);
-        let (is_plain, file) = (out.plan.format == FileFormat::Lines, out.file);
+        let is_plain = out.plan.format == FileFormat::Lines;
+        let file = out.file;
         let mut held = None;
         let is_used_up = loop {
             let rest = &self.bytes[self.at..];
@@ -146,7 +147,8 @@ impl Chunk {
             if out.batch.should_yield() {
                 break false;
             }
-            let (offset, mut bytes) = (self.start + self.at as u64, &rest[..len]);
+            let offset = self.start + self.at as u64;
+            let mut bytes = &rest[..len];
             if offset == 0 {
                 bytes = bytes.strip_prefix(BOM).unwrap_or(bytes);
             }
@@ -178,9 +180,11 @@ impl Chunk {
                 return;
             }
         };
-        let (size, file) = (end.offset - cursor.next.offset, out.file);
+        let size = end.offset - cursor.next.offset;
+        let file = out.file;
         if size <= out.plan.max_record_bytes() + FRAMING_BYTES {
-            (cursor.searched, cursor.is_complete) = (end, true);
+            cursor.searched = end;
+            cursor.is_complete = true;
         } else if let Some(size) = out.refuse(&file, cursor.next.offset, size - newline) {
             cursor.held = Some(size);
         } else {
@@ -229,7 +233,9 @@ impl Output<'_, '_> {
     /// as it is.
     #[inline(never)]
     fn join(&mut self, offset: u64, record: &[u8], before: &[u8]) -> Option<u64> {
-        let (file, is_sent, max) = (self.file, offset < self.sent, self.plan.max_line_bytes);
+        let file = self.file;
+        let is_sent = offset < self.sent;
+        let max = self.plan.max_line_bytes;
         let Some(fragment) = container::parse(self.plan.format, record) else {
             return if is_sent { None } else { self.send(&file, offset, record) };
         };

@@ -208,9 +208,11 @@ impl Files {
         serial: u64,
         write: impl FnOnce(&mut Cursor, &mut Output<'_, '_>) -> T,
     ) -> Option<T> {
-        let (route, entry) = (self.route.as_ref()?, self.registry.entries.get_mut(&serial)?);
+        let route = self.route.as_ref()?;
+        let entry = self.registry.entries.get_mut(&serial)?;
         let salt = XxHash3_128::oneshot_with_seed(self.seed.unwrap_or(0), &serial.to_le_bytes());
-        let (before, labels) = (entry.cursor.next, Labels::new(&self.plan, &entry.name));
+        let before = entry.cursor.next;
+        let labels = Labels::new(&self.plan, &entry.name);
         let mut streams = self.partials.take(&entry.name);
         for partial in streams.iter_mut().flatten() {
             // A replay must see all that follows a partial line, also in the other stream.
@@ -259,10 +261,12 @@ impl Files {
         let Some(entry) = self.registry.entries.get_mut(&serial) else { return };
         entry.read_at = cx.now.mono;
         let inode = entry.record.inode;
-        let (offset, len) = (from.offset - from.tail_len() as u64, from.tail_len() + len as usize);
+        let offset = from.offset - from.tail_len() as u64;
+        let len = from.tail_len() + len as usize;
         let buffer = std::mem::take(&mut self.spare);
         cx.request(request(FileRequest::Read { inode, offset, len, buffer }));
-        (self.pending, self.last) = (Some(Pending::Read(read)), Some(read));
+        self.pending = Some(Pending::Read(read));
+        self.last = Some(read);
     }
 
     /// Starts a scan that is due, or else chooses the next read.
@@ -291,7 +295,9 @@ impl Files {
 
     /// Drops what is read and not appended. The cursors still point to it.
     fn drop_input(&mut self) {
-        (self.next, self.chunk, self.spare) = (None, None, Vec::new());
+        self.next = None;
+        self.chunk = None;
+        self.spare = Vec::new();
         self.ended.clear();
         if let Some(Pending::Read(read)) = self.pending {
             self.pending = Some(Pending::Cancelled(read.bytes()));
@@ -305,7 +311,8 @@ impl Source for Files {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        (self.route, self.scan_at) = (Some(cx.batch.bind_tableless_route()), cx.now.mono);
+        self.route = Some(cx.batch.bind_tableless_route());
+        self.scan_at = cx.now.mono;
         self.is_scanning = true;
         self.proceed(cx);
         Ok(())
@@ -365,7 +372,8 @@ impl Source for Files {
 
     fn stop(&mut self, _: &mut SourceCtx<'_>, why: Stop) {
         self.is_scanning = why == Stop::Suspend;
-        (self.route, self.saving) = (None, None);
+        self.route = None;
+        self.saving = None;
         self.drop_input();
     }
 
@@ -418,7 +426,8 @@ impl Source for Files {
     fn acked(&mut self, below: BatchId) {
         while let Some(progress) = self.sealed.pop_front_if(|it| it.batch < below) {
             if let Some(entry) = self.registry.entries.get_mut(&progress.serial) {
-                (entry.record.acked, entry.record.sent) = (progress.position, progress.sent);
+                entry.record.acked = progress.position;
+                entry.record.sent = progress.sent;
             }
             self.acked.push_back(progress);
         }

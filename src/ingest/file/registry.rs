@@ -128,7 +128,8 @@ impl Registry {
             self.admit(&mut round, nanoseconds(now));
         }
         if round.changes.is_complete {
-            let (entries, below) = (&mut self.entries, self.restored_below);
+            let entries = &mut self.entries;
+            let below = self.restored_below;
             round.changes.needs_save |=
                 copies::detect(entries, &listing.differing, below, now.mono);
             self.forget_oldest_siblings(nanoseconds(now));
@@ -200,7 +201,8 @@ impl Registry {
         let mut displaced = Vec::new();
         // After a truncation two entries may name one inode, which belongs to the younger.
         for (&serial, entry) in self.entries.iter_mut().rev() {
-            let (inode, before) = (entry.record.inode, entry.presence);
+            let inode = entry.record.inode;
+            let before = entry.presence;
             if before == Presence::Gone {
                 continue;
             }
@@ -256,7 +258,8 @@ impl Registry {
     /// Moves a missing entry to the file that has its content now, or gives it up.
     fn relocate(&mut self, round: &mut Round<'_>, serial: u64) {
         let Some(entry) = self.entries.get(&serial) else { return };
-        let (is_truncated, renumbered) = (round.is_truncated(entry), round.find_renumbered(entry));
+        let is_truncated = round.is_truncated(entry);
+        let renumbered = round.find_renumbered(entry);
         let copy = || round.find_copy(&self.entries, serial);
         let replacement = || round.find_replacement(&self.entries, serial);
         if renumbered.is_none()
@@ -269,7 +272,8 @@ impl Registry {
             round.claimed.insert(found.inode, serial);
             review(entry, found, &self.plan);
             entry.update(found, round.now);
-            (round.changes.needs_scan, round.changes.needs_save) = (true, true);
+            round.changes.needs_scan = true;
+            round.changes.needs_save = true;
             return;
         }
         let searched = round.now.since(*entry.missing_since.get_or_insert(round.now));
@@ -286,8 +290,10 @@ impl Registry {
         if is_followed {
             round.changes.report_gone(entry, is_truncated);
         }
-        (entry.presence, entry.is_wanted) = (Presence::Gone, is_followed);
-        (entry.cursor, entry.error) = (Cursor::at(entry.cursor.next), None);
+        entry.presence = Presence::Gone;
+        entry.is_wanted = is_followed;
+        entry.cursor = Cursor::at(entry.cursor.next);
+        entry.error = None;
         round.changes.needs_save = true;
     }
 
@@ -310,14 +316,16 @@ impl Registry {
         }
         let Some(entry) = self.entries.get_mut(&serial) else { return };
         if entry.stage == Stage::Followed {
-            let (path, copy, offset) =
-                (shown(&entry.path), shown(&to.path), entry.cursor.next.offset);
+            let path = shown(&entry.path);
+            let copy = shown(&to.path);
+            let offset = entry.cursor.next.offset;
             let what = if is_truncated { "truncated" } else { "replaced" };
             let text = format!("{path} was {what}; its copy {copy} is read from {offset}");
             round.changes.notes.push(text);
         }
         entry.move_to_copy(to, is_truncated, round.now);
-        (round.changes.needs_scan, round.changes.needs_save) = (true, true);
+        round.changes.needs_scan = true;
+        round.changes.needs_save = true;
     }
 
     /// Creates entries for the new siblings and then for the new matched files, oldest first.
@@ -328,7 +336,8 @@ impl Registry {
             return;
         };
         let since = *self.history.since.get_or_insert(wall);
-        (round.changes.is_complete, self.is_full) = (true, false);
+        round.changes.is_complete = true;
+        self.is_full = false;
         round.changes.needs_save |= is_first;
         self.reuse_empty_entries(round, &mut new);
         // A log that has just given its entry away may be the original of a later sibling.
@@ -375,7 +384,9 @@ impl Registry {
     /// Entries for the siblings that hold lines which no entry has had. `None` if one is listed for
     /// the first time: the next scan shows whether it is part of a rotation that this one missed.
     fn new_siblings(&mut self, round: &mut Round<'_>, wall: u64) -> Option<Vec<Entry>> {
-        let (since, listing, now) = (self.history.since, round.listing, round.now);
+        let since = self.history.since;
+        let listing = round.listing;
+        let now = round.now;
         let is_new = |it: &&Found| {
             it.name.is_none()
                 && it.log.as_ref().is_some_and(|log| round.is_free(it) && self.plan.matches(log))

@@ -50,26 +50,30 @@ impl Changes {
             let path = shown(if entry.place.is_matched { &entry.name } else { &entry.path });
             self.notes.push(format!("following {path} from offset {}", entry.cursor.next.offset));
         }
-        (self.needs_scan, self.needs_save) = (true, true);
+        self.needs_scan = true;
+        self.needs_save = true;
     }
 
     pub fn report_closed(&mut self, entry: &Entry) {
         if entry.packing == Packing::Partial {
             self.report_damage(entry);
         }
-        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        let path = shown(&entry.path);
+        let offset = entry.cursor.next.offset;
         self.notes.push(format!("closed the rotated or deleted {path} at offset {offset}"));
     }
 
     pub fn report_damage(&mut self, entry: &Entry) {
-        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        let path = shown(&entry.path);
+        let offset = entry.cursor.next.offset;
         let why = "is cut off, damaged, or needs more than 128 MiB to decode";
         self.losses.push((0, format!("{path} {why}; its lines after offset {offset} are lost")));
     }
 
     /// The search for the entry's content has failed.
     pub fn report_gone(&mut self, entry: &Entry, is_truncated: bool) {
-        let (path, offset) = (shown(&entry.path), entry.cursor.next.offset);
+        let path = shown(&entry.path);
+        let offset = entry.cursor.next.offset;
         let rest = format!("anything written after offset {offset} is lost");
         if is_truncated {
             self.losses.push((0, format!("{path} was truncated and has no copy; {rest}")));
@@ -82,7 +86,8 @@ impl Changes {
 
     /// Reports the written bytes that the entry's file lacks, or all unread ones if it `is_over`.
     pub fn report_loss(&mut self, entry: &mut Entry, is_over: bool) {
-        let (record, read) = (&mut entry.record, entry.cursor.next.offset);
+        let record = &mut entry.record;
+        let read = entry.cursor.next.offset;
         let end = if is_over { read } else { read.max(record.size) };
         if record.written <= end {
             return;
@@ -92,10 +97,12 @@ impl Changes {
             (_, Packing::Partial) => "the archive that had them is cut off or damaged",
             _ => "they were written after the file was copied",
         };
-        let (bytes, name) = (record.written - end, shown(&entry.name));
+        let bytes = record.written - end;
+        let name = shown(&entry.name);
         self.losses
             .push((bytes, format!("{bytes} bytes at offset {end} of {name} are lost: {why}")));
-        (record.written, self.needs_save) = (end, true);
+        record.written = end;
+        self.needs_save = true;
     }
 }
 
@@ -152,7 +159,8 @@ impl Reporter {
     fn condition(&self, files: &Registry, now: Millis) -> Problem {
         let entries = || files.followed();
         if let Some((entry, size)) = entries().find_map(|it| Some((it, it.cursor.held?))) {
-            let (offset, path) = (entry.cursor.next.offset, shown(&entry.path));
+            let offset = entry.cursor.next.offset;
+            let path = shown(&entry.path);
             let detail = format!(
                 "too_large: the line at offset {offset} of {path} has {size} bytes, and \
                  max_line_bytes is {}",
@@ -180,7 +188,8 @@ impl Reporter {
         let mut unfinished = entries().filter(is_quiet).filter(|entry| entry.ends_within_line());
         let detail = match unfinished.next() {
             Some(entry) => {
-                let (offset, path) = (entry.cursor.next.offset, shown(&entry.path));
+                let offset = entry.cursor.next.offset;
+                let path = shown(&entry.path);
                 let more = and_more(unfinished.count());
                 format!("the line at offset {offset} of {path} waits for its newline (LF){more}")
             }

@@ -103,7 +103,8 @@ impl Logs {
             self.0.insert(parent.into(), Directory::default());
         }
         let Some(directory) = self.0.get_mut(parent) else { return };
-        let (own, matched) = (file_name(path), file_name(name));
+        let own = file_name(path);
+        let matched = file_name(name);
         if let Some((prefix, extension)) = around_index(own)
             && is_rotated
             && matched.strip_suffix(extension) == Some(&prefix[..prefix.len() - 1])
@@ -167,7 +168,8 @@ mod tests {
 
     #[test]
     fn an_index_before_the_extension_counts_once_the_log_has_rotated_that_way() {
-        let (mut logs, name) = (Logs::default(), Arc::<Path>::from(Path::new("/l/app.log")));
+        let mut logs = Logs::default();
+        let name = Arc::<Path>::from(Path::new("/l/app.log"));
         logs.add(&name, &name, false);
         assert_eq!(logs.known(Path::new("/l/app-1.log")), None);
         logs.add(Path::new("/l/app-2.log.gz"), &name, true);

@@ -128,7 +128,8 @@ impl<'a> Round<'a> {
     /// or rejects it.
     pub fn find_copy(&self, entries: &Entries, serial: u64) -> Option<&'a Found> {
         let entry = entries.get(&serial)?;
-        let (read, modified) = (entry.cursor.next.offset, entry.record.modified);
+        let read = entry.cursor.next.offset;
+        let modified = entry.record.modified;
         let is_truncated = !entry.is_present() && self.is_truncated(entry);
         let least = if is_truncated { read } else { read.max(entry.record.size) };
         let is_long = |found: &Found| {

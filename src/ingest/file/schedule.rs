@@ -27,7 +27,8 @@ enum Need {
 /// The files in order of priority for the available descriptors. An idle file stays
 /// open if it can, since its last lines are otherwise lost if it is written and deleted at once.
 pub(super) fn open_order(entries: &BTreeMap<u64, Entry>) -> Vec<Inode> {
-    let (mut names, mut all) = (HashSet::new(), Vec::new());
+    let mut names = HashSet::new();
+    let mut all = Vec::new();
     let is_followed = |it: &&Entry| it.stage == Stage::Followed && it.presence != Presence::Gone;
     for entry in entries.values().filter(is_followed) {
         let is_first = entry.has_unread() && names.insert(entry.name.as_os_str());
@@ -54,7 +55,8 @@ pub(super) fn choose<'a>(
     entries: impl Iterator<Item = (&'a u64, &'a Entry)>,
     last: Option<u64>,
 ) -> Option<u64> {
-    let (mut names, mut has_archive) = (HashSet::new(), false);
+    let mut names = HashSet::new();
+    let mut has_archive = false;
     let mut ready = entries
         .filter(|(_, it)| it.has_unread() && names.insert(it.name.as_os_str()) && it.is_ready())
         .filter(|(_, it)| !it.record.is_archive || !std::mem::replace(&mut has_archive, true))

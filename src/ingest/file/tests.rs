@@ -15,7 +15,8 @@ pub(crate) fn saved_offset(checkpoint: &[u8], content: &[u8], head: usize) -> Op
 }
 
 fn open(version: u16, bytes: &[u8]) -> Result<Files, CheckpointError> {
-    let (kind, display) = ("file".to_owned(), String::new());
+    let kind = "file".to_owned();
+    let display = String::new();
     let saved = OpaqueCheckpoint { kind, version, bytes: bytes.into(), display };
     Files::new(plan(), Some(&Checkpoint::Opaque(saved)))
 }
@@ -68,7 +69,8 @@ fn a_checkpoint_of_version_1_opens() {
         (files.seed, files.registry.next_serial, files.reporter.lost_bytes),
         (Some(7), 5, 9)
     );
-    let (opened, expected) = (&files.registry.entries[&4], entry("/l/a.1", "/l/a", 2000));
+    let opened = &files.registry.entries[&4];
+    let expected = entry("/l/a.1", "/l/a", 2000);
     assert_eq!(opened.record, expected.record);
     assert_eq!((&opened.path, &opened.name), (&expected.path, &expected.name));
     assert!(matches!(open(1, &frozen[..frozen.len() - 1]), Err(CheckpointError::Damaged(_))));
@@ -77,11 +79,17 @@ fn a_checkpoint_of_version_1_opens() {
 #[test]
 fn a_checkpoint_of_version_2_opens_and_is_written_again_unchanged() {
     let mut files = Files::new(plan(), None).unwrap();
-    (files.seed, files.registry.next_serial, files.reporter.lost_bytes) = (Some(7), 7, 9);
+    files.seed = Some(7);
+    files.registry.next_serial = 7;
+    files.reporter.lost_bytes = 9;
     files.registry.history = checkpoint::History { since: Some(11), skipped_before: 3 };
     let (mut old, mut new) = (entry("/l/a.2.gz", "/l/a", 2000), entry("/l/a", "/l/a", 3000));
-    (old.stage, old.record.is_archive, old.record.modified) = (Stage::Retired, true, 12);
-    (new.record.size, new.record.written, new.record.sent) = (3200, 3300, 3100);
+    old.stage = Stage::Retired;
+    old.record.is_archive = true;
+    old.record.modified = 12;
+    new.record.size = 3200;
+    new.record.written = 3300;
+    new.record.sent = 3100;
     files.registry.entries.extend([(4, old), (6, new)]);
     let saved = encoded(&mut files);
     assert_eq!((&saved.bytes[..], &*saved.display), (GOLDEN, "/l/a:3000"));

@@ -60,7 +60,8 @@ impl<'a> Messages<'a> {
 
 /// The whole body, or each of its lines that is not blank, without its line ending.
 fn payloads(submission: &Submission) -> impl Iterator<Item = &[u8]> {
-    let (body, is_lines) = (&submission.body[..], submission.is_lines);
+    let body = &submission.body[..];
+    let is_lines = submission.is_lines;
     let text = if is_lines { body.strip_prefix(BOM).unwrap_or(body) } else { &[] };
     let mut start = 0;
     let lines = memchr::memchr_iter(b'\n', text).chain([text.len()]).map(move |end| {

@@ -223,7 +223,8 @@ impl Http {
     /// Answers the requests whose messages are acked.
     fn reply_acked(&mut self, cx: &mut SourceCtx<'_>) {
         let SourceCtx { batch, actions, now, .. } = cx;
-        let (producer, reservations) = (batch.producer(), self.reserved.len());
+        let producer = batch.producer();
+        let reservations = self.reserved.len();
         let has_recovered = self.acks.advance(
             now.mono,
             |dest| producer.first_undelivered_batch(dest),
@@ -263,7 +264,8 @@ impl Source for Http {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        (self.route, self.stopped) = (Some(cx.batch.bind_tableless_route()), None);
+        self.route = Some(cx.batch.bind_tableless_route());
+        self.stopped = None;
         self.announce(cx);
         self.report_health(cx);
         cx.request(Action::Report(reason::RUNNING, String::new()));
@@ -293,7 +295,8 @@ impl Source for Http {
         let Some(route) = self.route.take_if(|_| !self.submitted.is_empty()) else {
             return Ok(Polled::Idle);
         };
-        let (waiting, now) = (self.submitted.len(), cx.now.mono);
+        let waiting = self.submitted.len();
+        let now = cx.now.mono;
         // Full buffers are a reason to wait only while an ack can be expected to make room. They
         // may be full of the very requests that wait here.
         let is_blocked = cx.batch.must_wait_for_acks() && self.acks.all_stalled_at(now).is_some();
@@ -322,7 +325,8 @@ impl Source for Http {
             Stop::Suspend => "the source is paused",
             Stop::Fail => "the source has stopped with an error",
         };
-        (self.route, self.stopped) = (None, Some(why));
+        self.route = None;
+        self.stopped = Some(why);
         self.report_health(cx);
         let submitted = self.submitted.drain(..).chain(self.deferred.drain(..)).map(|(id, _)| id);
         let waiting: Vec<_> = submitted.chain(self.reserving.drain(..).map(|(id, _)| id)).collect();
@@ -366,7 +370,8 @@ impl Source for Http {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (NO_POSITION.into(), NO_POSITION.into());
+        let position = NO_POSITION.into();
+        let durable_position = NO_POSITION.into();
         SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }

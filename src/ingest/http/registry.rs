@@ -61,7 +61,8 @@ impl Registry {
         if self.is_empty() {
             return Some(empty_checkpoint());
         }
-        let (registered, revoked) = (self.registered.len(), self.revoked.len());
+        let registered = self.registered.len();
+        let revoked = self.revoked.len();
         let display = format!("{registered} imported and {revoked} revoked endpoints");
         Some(FORMAT.encode(self, display))
             .filter(|it| matches!(it, Checkpoint::Opaque(it) if it.bytes.len() <= MAX_BYTES))

@@ -7,7 +7,8 @@ use crate::fanout::writer::SourceMessage;
 use crate::time::UnixMicros;
 
 fn submission(body: &[u8], is_lines: bool, delivery_id: Option<&str>) -> Submission {
-    let (body, delivery_id) = (body.to_vec().into(), delivery_id.map(Vec::from));
+    let body = body.to_vec().into();
+    let delivery_id = delivery_id.map(Vec::from);
     Submission { body, is_lines, delivery_id, ..Submission::default() }
 }
 
@@ -65,7 +66,9 @@ fn ids_repeat_only_for_the_same_source_delivery_and_line() {
 
 #[test]
 fn a_stuck_destination_delays_only_the_requests_that_need_it() {
-    let (stuck, healthy, mut acks) = (DestId(0), DestId(1), AckTracker::default());
+    let stuck = DestId(0);
+    let healthy = DestId(1);
+    let mut acks = AckTracker::default();
     acks.insert(Millis(0), 1, 1, 0, &[stuck]);
     acks.insert(Millis(0), 2, 2, 0, &[stuck, healthy]);
     acks.insert(Millis(0), 3, 1, 1, &[healthy]);

@@ -86,7 +86,8 @@ impl Follow {
         if let Some(cursor) = cursors.find(|cursor| cursor.basis == wanted.basis) {
             self.found.insert(partition, cursor);
             self.wanted.pop();
-            (self.from, self.large) = (None, 0);
+            self.from = None;
+            self.large = 0;
             return if self.wanted.is_empty() {
                 FollowProgress::Found
             } else {

@@ -289,8 +289,10 @@ impl Source for RoutedMirror {
         else {
             return Ok(Polled::Idle);
         };
-        let (topic, partition) = (&self.plan.topics[page.topic].upstream, page.partition);
-        let (place, key) = (self.upstream.place(page.topic), partition.to_string());
+        let topic = &self.plan.topics[page.topic].upstream;
+        let partition = page.partition;
+        let place = self.upstream.place(page.topic);
+        let key = partition.to_string();
         while let Some(record) = page.records.pop_front_if(|_| !cx.batch.should_yield()) {
             let next = self.position.cursor(place, partition).next;
             if record.first_offset() > next {
@@ -411,7 +413,8 @@ impl Source for RoutedMirror {
     fn rewind(&mut self, _: &mut SourceCtx<'_>) {
         self.drop_input();
         self.sealed.clear();
-        (self.position, self.has_moved) = (self.acked.clone(), false);
+        self.position = self.acked.clone();
+        self.has_moved = false;
         self.upstream.restart(&mut self.position);
     }
 
@@ -429,7 +432,8 @@ impl Source for RoutedMirror {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (self.acked.to_string(), self.durable.clone());
+        let position = self.acked.to_string();
+        let durable_position = self.durable.clone();
         let lag_messages = self.lag().map(|(messages, _)| messages);
         SourceStatus { position, durable_position, lag_messages, ..SourceStatus::default() }
     }
@@ -459,7 +463,8 @@ impl SourceMessage for UpstreamMessage<'_> {
     fn position(&mut self) -> stamp::MessagePosition {
         let names = [&*self.topic.stream, &*self.topic.topic, self.key];
         let hash = |seed, name: &&str| XxHash3_64::oneshot_with_seed(seed, name.as_bytes());
-        let (seed, view) = (names.iter().fold(0, hash), &self.view);
+        let seed = names.iter().fold(0, hash);
+        let view = &self.view;
         let fields = [view.offset, view.origin_timestamp, fingerprint(view).hash];
         let fields = fields.map(u64::to_le_bytes);
         let place = XxHash3_128::oneshot_with_seed(seed, fields.as_flattened());

@@ -234,7 +234,8 @@ impl PartitionReader {
         let is_new_connection = std::mem::replace(&mut self.connection, reply.connection)
             != reply.connection
             || reply.connection.is_none();
-        let (tie, end) = (self.tie(cursor), end_of_log_read(reply.polled, cursor.next));
+        let tie = self.tie(cursor);
+        let end = end_of_log_read(reply.polled, cursor.next);
         let end = if self.vanished_end == Some(end) { cursor.next } else { end };
         let first = reply.records.first().map(|it| (it.first_offset(), it.appended_at()));
         if is_new_connection && matches!(tie, Tie::Time(_) | Tie::Record(_)) {

@@ -80,7 +80,8 @@ pub(super) struct TopicPosition {
 impl TopicPosition {
     /// Applies `initial_offset`. What appears later begins at its first message.
     pub fn start(&mut self, plan: &RoutedMirrorPlan, info: Option<&TopicInfo>) {
-        (self.is_started, self.created_at) = (true, info.map(|info| info.created_at));
+        self.is_started = true;
+        self.created_at = info.map(|info| info.created_at);
         for row in info.iter().flat_map(|info| &info.partitions) {
             self.partitions.entry(row.id).or_insert(match plan.initial_offset {
                 InitialOffset::Earliest => PartitionCursor {

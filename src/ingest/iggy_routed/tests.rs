@@ -117,7 +117,8 @@ impl Rig {
         };
         let log = &self.logs[partition as usize];
         let from = if let PollFrom::Offset(offset) = from { offset } else { 0 };
-        let (mut records, mut found) = (Vec::<u8>::new(), 0);
+        let mut records = Vec::<u8>::new();
+        let mut found = 0;
         for &(offset, id, size) in
             log.messages.iter().filter(|it| it.0 >= from).take(count as usize)
         {
@@ -131,7 +132,8 @@ impl Rig {
         if records.len() > limit as usize {
             return LinkAnswer::TooLarge(records.len() as u32);
         }
-        let (current_offset, records) = (log.end.saturating_sub(1), records.into());
+        let current_offset = log.end.saturating_sub(1);
+        let records = records.into();
         let polled = wire::Polled { partition, current_offset, count: found, records };
         LinkAnswer::Reply(Reply::Polled(polled))
     }
@@ -158,7 +160,8 @@ impl Rig {
     }
 
     fn call<T>(&mut self, call: impl FnOnce(&mut RoutedMirror, &mut SourceCtx<'_>) -> T) -> T {
-        let (mut rng, mut actions) = (fastrand::Rng::with_seed(0), Vec::new());
+        let mut rng = fastrand::Rng::with_seed(0);
+        let mut actions = Vec::new();
         let yield_at = self.producer.open_bytes() + 500;
         let batch = BatchWriter::new(&mut self.producer, yield_at, false);
         let now = Now { mono: self.now, wall: UnixMicros(9) };
@@ -255,14 +258,15 @@ impl Rig {
             source.stop(cx, Stop::Suspend);
         });
         self.pending.clear();
-        (self.producer, self.is_saving) = (Producer::with_plan(self.plan.delivery.clone()), false);
+        self.producer = Producer::with_plan(self.plan.delivery.clone());
+        self.is_saving = false;
         self.call(|source, cx| source.start(cx)).unwrap();
     }
 
     fn crash(&mut self) {
         let plan = self.plan.mirror().unwrap().clone();
-        (self.source, self.asked) =
-            (RoutedMirror::new(plan, self.saved.as_ref()).unwrap(), VecDeque::new());
+        self.source = RoutedMirror::new(plan, self.saved.as_ref()).unwrap();
+        self.asked = VecDeque::new();
         self.restart();
     }
 
@@ -286,7 +290,8 @@ impl Rig {
 #[test]
 fn crashes_and_rewinds_lose_no_message_and_keep_the_order() {
     for seed in 0..40 {
-        let (mut rng, mut rig) = (fastrand::Rng::with_seed(seed), Rig::new("", 2));
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut rig = Rig::new("", 2);
         for _ in 0..400 {
             let partition = rng.usize(..rig.logs.len());
             match rng.u8(..100) {
@@ -461,7 +466,8 @@ fn a_purge_is_noticed_between_any_two_polls_of_a_backlog_of_large_messages() {
         rig.write(0, 200, size);
         (0..steps).for_each(|_| rig.step().map(|()| rig.ack()).unwrap());
         // The ids are also the times of the appends, in microseconds.
-        (rig.logs[0], rig.ids) = (Log::default(), u128::from(rig.now.0) * 1000);
+        rig.logs[0] = Log::default();
+        rig.ids = u128::from(rig.now.0) * 1000;
         rig.write(0, 300, size);
         assert_eq!(rig.settle(), Some("history_changed"), "{size} bytes, {steps} steps");
         assert!(rig.delivered.iter().all(|id| *id <= 201), "{size} bytes, {steps} steps");
@@ -521,7 +527,9 @@ fn a_restarted_server_whose_clock_has_gone_back_is_compared_by_its_last_message(
     rig.ids = 100;
     rig.write(0, 3, 20_000);
     rig.settle();
-    (rig.logs[0], rig.ids, rig.connection) = (Log::default(), 0, 2);
+    rig.logs[0] = Log::default();
+    rig.ids = 0;
+    rig.connection = 2;
     rig.write(0, 3, 20_000);
     assert_eq!(rig.settle(), Some("history_changed"));
 }

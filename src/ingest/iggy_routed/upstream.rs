@@ -21,7 +21,9 @@ use crate::config::{
     InitialOffset, OnHistoryChanged, OnMissingUpstream, OnOffsetExpired, RoutedMirrorPlan,
 };
 use crate::iggy_wire::management::Call;
-use crate::iggy_wire::{PartitionInfo, Polled, Record, Reply, Request, TopicInfo, Verify};
+use crate::iggy_wire::{
+    PartitionInfo, Polled, Record, Reply, Request, ServerError, TopicInfo, Verify,
+};
 use crate::ingest::evidence::{AgreedTopic, Evidence};
 use crate::ingest::history::is_from_deleted_topic;
 use crate::ingest::io::{Action, SourceCtx};
@@ -339,7 +341,8 @@ impl UpstreamSession {
 
     /// The offsets from `position` to the ends, and the time up to which they count every message.
     pub fn lag(&self, position: &MirrorPosition) -> Option<(u64, Millis)> {
-        let (mut lag, mut as_of) = (0_u64, Millis::NEVER);
+        let mut lag = 0_u64;
+        let mut as_of = Millis::NEVER;
         let evidence = self.evidence();
         for (index, topic) in self.topics.iter().enumerate() {
             let name = self.name(index);
@@ -411,11 +414,7 @@ impl UpstreamSession {
                 self.topics[topic].creation = Some(CreateTopic(topic));
             }
             (CreateTopic(topic), LinkAnswer::Refused(error)) => {
-                let name = self.name(topic);
-                let why = format!("upstream topic {name} could not be created: {error}");
-                let topic = &mut self.topics[topic];
-                (topic.creation, topic.absence) = (None, Some(why));
-                topic.lookup_at = cx.now.mono + self.plan.discovery_interval;
+                self.handle_refused_creation(cx.now.mono, topic, error);
             }
             (CreateTopic(topic), _) => self.topics[topic].creation = None,
             (Lookup(topic), LinkAnswer::Reply(Reply::Topic(info))) => {
@@ -453,6 +452,14 @@ impl UpstreamSession {
         Ok(AnswerEffect::None)
     }
 
+    fn handle_refused_creation(&mut self, now: Millis, topic: usize, error: ServerError) {
+        let why = format!("upstream topic {} could not be created: {error}", self.name(topic));
+        let topic = &mut self.topics[topic];
+        topic.creation = None;
+        topic.absence = Some(why);
+        topic.lookup_at = now + self.plan.discovery_interval;
+    }
+
     /// Records that a partition has had no message since its start time.
     fn await_start_time(&mut self, now: Millis, (topic, id): (usize, u32), asked_at: Millis) {
         let partition = self.partition(topic, id);
@@ -475,7 +482,8 @@ impl UpstreamSession {
         if !is_other || has_failed {
             return None;
         }
-        let (follow, now) = (Follow::new(saved, info.created_at), cx.now.mono);
+        let follow = Follow::new(saved, info.created_at);
+        let now = cx.now.mono;
         let is_open = |topic: &UpstreamTopic| topic.follow.is_some() || !topic.is_looked_up;
         // Without a message to look for, the source's other topics decide.
         let (follow, due) = match follow.poll() {
@@ -489,7 +497,9 @@ impl UpstreamSession {
             self.name(index)
         );
         let topic = &mut self.topics[index];
-        (topic.follow, topic.lookup_at, topic.absence) = (follow, due, Some(why));
+        topic.follow = follow;
+        topic.lookup_at = due;
+        topic.absence = Some(why);
         topic.partitions.clear();
         Some(AnswerEffect::None)
     }
@@ -539,7 +549,9 @@ impl UpstreamSession {
             self.name(index),
             UnixMicros(created_at)
         ));
-        (saved.created_at, saved.partitions, self.has_followed) = (Some(created_at), found, true);
+        saved.created_at = Some(created_at);
+        saved.partitions = found;
+        self.has_followed = true;
         self.topics[index].partitions.clear();
         self.topics[index].lookup_at = cx.now.mono;
         AnswerEffect::Moved
@@ -552,7 +564,8 @@ impl UpstreamSession {
         index: usize,
         info: Option<&TopicInfo>,
     ) -> Result<AnswerEffect, SourceError> {
-        let (name, place) = (self.name(index).clone(), self.place(index));
+        let name = self.name(index).clone();
+        let place = self.place(index);
         self.topics[index].record_lookup(info, cx.now.mono + self.plan.discovery_interval);
         let saved = &mut position.topics[place];
         if let Some(effect) = info.and_then(|info| self.follow(cx, saved, index, info)) {
@@ -577,8 +590,8 @@ impl UpstreamSession {
         let is_new = info.is_none() && saved.created_at.is_none();
         if is_new && self.plan.on_missing_upstream == OnMissingUpstream::Create {
             let topic = &mut self.topics[index];
-            (topic.creation, topic.lookup_at) =
-                (Some(UpstreamRequest::CreateStream(index)), cx.now.mono);
+            topic.creation = Some(UpstreamRequest::CreateStream(index));
+            topic.lookup_at = cx.now.mono;
         }
         let mut effect = AnswerEffect::None;
         if !saved.is_started {
@@ -596,7 +609,8 @@ impl UpstreamSession {
                 saved.partitions.clear();
                 self.topics[index].partitions.clear();
             }
-            (saved.created_at, effect) = (Some(info.created_at), AnswerEffect::Moved);
+            saved.created_at = Some(info.created_at);
+            effect = AnswerEffect::Moved;
         }
         self.adopt_partitions(cx, index, info).map(|()| effect)
     }
@@ -639,7 +653,8 @@ impl UpstreamSession {
         polled: &Polled,
         connection: Option<u64>,
     ) -> Result<AnswerEffect, SourceError> {
-        let (place, has_retention) = (self.place(topic), self.topics[topic].has_retention);
+        let place = self.place(topic);
+        let has_retention = self.topics[topic].has_retention;
         let cursor = position.cursor(place, id);
         if self.waits_for_removal(cx, (topic, id), cursor, polled) {
             return Ok(AnswerEffect::None);
@@ -669,7 +684,8 @@ impl UpstreamSession {
             self.schedule_poll(cx.now.mono, topic, id, shown);
         }
         if let PollOutcome::Records(records) = outcome {
-            let (records, bytes) = (records.into(), polled.body_len());
+            let records = records.into();
+            let bytes = polled.body_len();
             return Ok(AnswerEffect::Page(PolledPage { topic, partition: id, records, bytes }));
         }
         let is_gap = matches!(outcome, PollOutcome::Expired(_));
@@ -846,7 +862,9 @@ impl UpstreamSession {
         let lacks = self.topics[topic].no_copy.map(|(_, id)| {
             format!("; partition {id} does not hold the last message that was read")
         });
-        let (name, seen, known) = (self.name(topic), UnixMicros(seen), UnixMicros(known));
+        let name = self.name(topic);
+        let seen = UnixMicros(seen);
+        let known = UnixMicros(known);
         let lacks = lacks.unwrap_or_default();
         format!("{name} was created at {seen}, the one that was read at {known}{lacks}")
     }

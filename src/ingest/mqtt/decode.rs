@@ -52,7 +52,8 @@ impl Header {
 
     /// A PUBLISH with the flags of this header.
     fn publish(self, topic: Bytes, id: u16, payload: Bytes) -> Publish {
-        let (is_duplicate, is_retained) = (self.first & 8 != 0, self.first & 1 != 0);
+        let is_duplicate = self.first & 8 != 0;
+        let is_retained = self.first & 1 != 0;
         let qos = (self.first >> 1) & 3;
         let digest = XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot(&topic), &payload);
         Publish { topic, payload, id, qos, is_duplicate, is_retained, digest, ..Publish::default() }
@@ -115,7 +116,8 @@ impl Decoder {
         self.buffer.advance(skipped);
         self.skipping -= skipped;
         let Some(header) = Header::parse(&self.buffer)? else { return Ok(None) };
-        let (size, is_publish) = (header.size(), header.first >> 4 == PUBLISH);
+        let size = header.size();
+        let is_publish = header.first >> 4 == PUBLISH;
         if is_publish && size > self.max_packet_bytes {
             let head = header.defective(&self.buffer, Defect::TooLarge(size))?;
             self.skipping = if head.is_some() { size } else { 0 };
@@ -148,7 +150,8 @@ impl Decoder {
     /// Decodes any packet but PUBLISH. The code of a refusal is read from the bytes, because a
     /// broker that does not speak the client's version of MQTT refuses it in its own version.
     fn control(&self, header: Header, packet: &mut BytesMut) -> Result<Incoming, String> {
-        let (kind, body) = (header.first >> 4, &packet[header.len..]);
+        let kind = header.first >> 4;
+        let body = &packet[header.len..];
         match (kind, body, self.protocol) {
             (CONNACK, &[_, code @ 1..=u8::MAX, ..], protocol) => {
                 Ok(reason_v5(code, packet).refuses_connection(protocol))
@@ -303,8 +306,8 @@ fn envelope(publish: &v5::Publish) -> serde_json::Result<Bytes> {
         subscription_identifiers: &it.subscription_identifiers,
         content_type: it.content_type.as_deref(),
     });
-    let (topic, payload_base64) =
-        (String::from_utf8_lossy(&publish.topic), STANDARD.encode(&publish.payload));
+    let topic = String::from_utf8_lossy(&publish.topic);
+    let payload_base64 = STANDARD.encode(&publish.payload);
     let envelope = Envelope { version: 1, topic: &topic, properties, payload_base64 };
     serde_json::to_vec(&envelope).map(Bytes::from)
 }

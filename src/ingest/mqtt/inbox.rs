@@ -129,7 +129,8 @@ impl Inbox {
             }
             Some(Defect::Malformed(why)) => format!("malformed: {} is skipped: {why}", name()),
             Some(Defect::TooLarge(size)) => {
-                let (name, limit) = (name(), plan.max_packet_bytes);
+                let name = name();
+                let limit = plan.max_packet_bytes;
                 let seen =
                     format!("too_large: {name} has {size} bytes, and max_packet_bytes is {limit}");
                 if cx.batch.refuse_oversized_unrouted(route, message, *size) == Disposition::Keep {

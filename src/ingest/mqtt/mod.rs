@@ -299,7 +299,8 @@ impl Mqtt {
         if !matches!(self.phase, Phase::Closed | Phase::Closing { .. }) {
             ask(cx, MqttRequest::Close);
         }
-        (self.phase, self.is_reading) = (Phase::Closed, false);
+        self.phase = Phase::Closed;
+        self.is_reading = false;
         self.inbox.forget_acks();
         self.in_flight = InFlight::default();
     }
@@ -317,7 +318,8 @@ impl Source for Mqtt {
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
         self.inbox.start(cx);
-        (self.connection, self.phase) = (self.connection + 1, Phase::Dialing);
+        self.connection += 1;
+        self.phase = Phase::Dialing;
         ask(cx, MqttRequest::Dial(self.connection));
         Ok(())
     }
@@ -444,7 +446,8 @@ impl Source for Mqtt {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, gaps) = (self.session.position(), Some(self.session.gaps()));
+        let position = self.session.position();
+        let gaps = Some(self.session.gaps());
         let durable_position = position.clone();
         let is_behind = !self.is_open() || self.inbox.owes_acks() || self.inbox.has_waiting();
         let loss_meanwhile = is_behind.then(|| self.plan.loss_of_unread());

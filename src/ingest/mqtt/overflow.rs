@@ -73,7 +73,8 @@ impl OverflowRisk {
         let is_due = self.is_unrecorded
             && self.recorded_at.is_none_or(|at| now.since(at) >= RECORD_INTERVAL);
         if is_due {
-            (self.is_unrecorded, self.recorded_at) = (false, Some(now));
+            self.is_unrecorded = false;
+            self.recorded_at = Some(now);
         }
         is_due
     }

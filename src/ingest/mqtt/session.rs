@@ -120,11 +120,13 @@ impl Session {
         accepted: &Accepted,
         out: &mut Vec<Outgoing>,
     ) -> Option<String> {
-        let (plan, state) = (&*self.plan, &mut self.state);
+        let plan = &*self.plan;
+        let state = &mut self.state;
         let is_resumed = accepted.has_session && state.client_id == plan.client_id;
         state.client_id.clone_from(&plan.client_id);
         let before = std::mem::take(&mut self.before);
-        (state.is_unanswered, self.is_in_doubt) = (false, self.is_in_doubt && is_resumed);
+        state.is_unanswered = false;
+        self.is_in_doubt = self.is_in_doubt && is_resumed;
         let has_gap = !is_resumed || self.is_in_doubt;
         match has_gap {
             true => state.filters.values_mut().for_each(|saved| *saved = None),
@@ -132,7 +134,8 @@ impl Session {
         }
         let since = state.delivered_at.take_if(|_| has_gap).filter(|_| !plan.clean_start);
         if let Some(since) = since {
-            (state.gaps, state.last_gap) = (state.gaps + 1, Some((since, now.0)));
+            state.gaps += 1;
+            state.last_gap = Some((since, now.0));
         }
         self.is_lost = since.is_some();
         self.is_transient = !plan.clean_start && accepted.session_expiry == Some(0);

@@ -29,13 +29,16 @@ struct Rig {
 impl Rig {
     fn new(keys: &str, saved: Option<&Checkpoint>) -> Rig {
         let (plan, delivery) = parse_mqtt(&format!("{KEYS}{keys}")).unwrap();
-        let (source, producer) = (Mqtt::new(plan, saved).unwrap(), Producer::with_plan(delivery));
+        let source = Mqtt::new(plan, saved).unwrap();
+        let producer = Producer::with_plan(delivery);
         Rig { source, producer, now: Now::default(), actions: Vec::new() }
     }
 
     fn call<T>(&mut self, call: impl FnOnce(&mut Mqtt, &mut SourceCtx<'_>) -> T) -> T {
         let batch = BatchWriter::new(&mut self.producer, usize::MAX, false);
-        let (now, rng, actions) = (self.now, &mut fastrand::Rng::with_seed(1), &mut self.actions);
+        let now = self.now;
+        let rng = &mut fastrand::Rng::with_seed(1);
+        let actions = &mut self.actions;
         call(&mut self.source, &mut SourceCtx { now, rng, batch, is_idle: false, actions })
     }
 
@@ -84,7 +87,8 @@ impl Rig {
 
     /// Receives one message, and seals its batch.
     fn publish(&mut self, batch: BatchId, (id, qos): (u16, u8), payload: &'static [u8]) {
-        let (topic, payload) = (Bytes::from_static(b"a/b"), Bytes::from_static(payload));
+        let topic = Bytes::from_static(b"a/b");
+        let payload = Bytes::from_static(payload);
         let publish = Publish { topic, payload, id, qos, is_duplicate: true, ..Publish::default() };
         self.receive(Incoming::Publish(publish));
         assert_eq!(self.call(|source, cx| source.poll(cx)).unwrap(), Polled::Seal);
@@ -95,7 +99,8 @@ impl Rig {
     /// Receives a message on the topic `a/b`, seals its batch, and returns whether it is delivered.
     fn offer(&mut self, batch: BatchId, publish: Publish) -> bool {
         let before = self.producer.open_messages();
-        let (topic, payload) = (Bytes::from_static(b"a/b"), Bytes::from_static(b"x"));
+        let topic = Bytes::from_static(b"a/b");
+        let payload = Bytes::from_static(b"x");
         self.receive(Incoming::Publish(Publish { topic, payload, ..publish }));
         self.call(|source, cx| source.poll(cx)).unwrap();
         self.source.sealed(batch, 1);
@@ -113,7 +118,9 @@ impl Rig {
 }
 
 fn golden() -> Checkpoint {
-    let (kind, bytes, display) = ("mqtt".into(), GOLDEN.into(), String::new());
+    let kind = "mqtt".into();
+    let bytes = GOLDEN.into();
+    let display = String::new();
     Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display })
 }
 
@@ -209,7 +216,9 @@ fn less_than_was_asked_for_degrades_the_source_and_a_refusal_is_retried() {
     rig.receive(Incoming::SubAck(1, Ok(0)));
     assert_eq!(rig.reason(), reason::DELIVERY_DOWNGRADED);
     rig.dial();
-    let (has_session, session_expiry, keep_alive) = (true, Some(0), Some(2));
+    let has_session = true;
+    let session_expiry = Some(0);
+    let keep_alive = Some(2);
     rig.receive(Incoming::Accepted(Accepted { has_session, session_expiry, keep_alive }));
     rig.receive(Incoming::SubAck(1, Ok(1)));
     rig.now.mono = Millis(16_000);
@@ -363,7 +372,8 @@ fn a_refusal_is_put_into_words_in_either_version() {
 
 #[test]
 fn properties_become_headers_within_the_limits_of_iggy() {
-    let (long, huge) = ("x".repeat(300), "x".repeat(20_000));
+    let long = "x".repeat(300);
+    let huge = "x".repeat(20_000);
     let pairs = [("a", "1"), ("b", &long), ("a", "2"), ("b.0", "c"), ("empty", ""), ("d", &huge)];
     let properties = rumqttc_v5::PublishProperties {
         content_type: Some("text/plain".to_owned()),
@@ -385,7 +395,8 @@ fn properties_become_headers_within_the_limits_of_iggy() {
 /// The packets in `bytes`, which arrive in pieces of `step`, and whether an error follows them.
 fn decode(keys: &str, bytes: &[u8], step: usize) -> (Vec<Incoming>, bool) {
     let plan = parse_mqtt(&format!("{KEYS}max_packet_bytes = 1024\n{keys}")).unwrap().0;
-    let (mut decoder, mut packets) = (Decoder::new(&plan), Vec::new());
+    let mut decoder = Decoder::new(&plan);
+    let mut packets = Vec::new();
     for piece in bytes.chunks(step) {
         decoder.buffer().extend_from_slice(piece);
         while let Some(packet) = decoder.decode().transpose() {

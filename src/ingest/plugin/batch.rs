@@ -50,7 +50,8 @@ impl Batch {
             messages: start.messages + messages.len() as u64,
             state: state.or_else(|| start.state.clone()),
         };
-        let (held, messages) = (messages.iter().map(size).sum(), messages.into());
+        let held = messages.iter().map(size).sum();
+        let messages = messages.into();
         Batch { messages, held, end, last: None, is_acked: false, is_abandoned: false }
     }
 
@@ -60,12 +61,15 @@ impl Batch {
     }
 
     pub fn abandon(&mut self) {
-        (self.messages, self.held, self.is_abandoned) = (VecDeque::new(), 0, true);
+        self.messages = VecDeque::new();
+        self.held = 0;
+        self.is_abandoned = true;
     }
 
     /// Appends messages until the feed says to yield.
     pub fn append(&mut self, cx: &mut SourceCtx<'_>) {
-        let (usual, at) = (cx.batch.bind_tableless_route(), cx.now.wall.0);
+        let usual = cx.batch.bind_tableless_route();
+        let at = cx.now.wall.0;
         for _ in 0..MAX_STEP {
             let Some(message) = self.messages.pop_front() else { return };
             self.held -= size(&message);
@@ -133,7 +137,8 @@ impl writer::SourceMessage for Outgoing {
 
     /// The plug-in's own id may name a row, or repeat.
     fn position(&mut self) -> stamp::MessagePosition {
-        let ((seed, number), id) = (self.place, self.message.id.unwrap_or(0));
+        let (seed, number) = self.place;
+        let id = self.message.id.unwrap_or(0);
         let seed = XxHash3_64::oneshot_with_seed(seed, &id.to_le_bytes());
         stamp::MessagePosition::stable(derive_id(seed, number, &self.message.payload))
     }
@@ -168,7 +173,8 @@ mod tests {
     #[test]
     fn own_ids_and_keys_are_kept_and_equal_messages_get_different_ids() {
         let mut messages = vec![Message::new("x"); 3];
-        (messages[0].id, messages[1].id) = (Some(9), Some(0));
+        messages[0].id = Some(9);
+        messages[1].id = Some(0);
         let batch = Batch::new(&Position::default(), messages, None);
         let ids: Vec<_> = batch.messages.iter().filter_map(|it| it.id).collect();
         assert!(ids[0] == 9 && ids[1] != 0 && ids[1] != ids[2], "{ids:?}");

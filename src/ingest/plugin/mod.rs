@@ -66,7 +66,8 @@ impl Position {
         let is_iggy = abi == Abi::Iggy;
         if was_iggy != is_iggy && position.state.is_some() {
             let kind = |is_iggy| if is_iggy { "plugin, abi iggy" } else { "plugin, abi tidegate" };
-            let (seen, expected) = (kind(was_iggy).to_owned(), kind(is_iggy));
+            let seen = kind(was_iggy).to_owned();
+            let expected = kind(is_iggy);
             return Err(CheckpointError::Kind { seen, expected });
         }
         Ok(position)
@@ -152,7 +153,8 @@ impl Plugin {
             cx.request(Action::Abandoned(Err("the source has stopped meanwhile".into())));
         }
         self.call(cx, Phase::Closed, PluginCall::Close);
-        (self.session, self.is_commit_due) = (self.session + 1, false);
+        self.session += 1;
+        self.is_commit_due = false;
     }
 
     fn save(&mut self, cx: &mut SourceCtx<'_>) {
@@ -208,7 +210,8 @@ impl Plugin {
                 self.handle_batch(messages, state)?
             }
             (Phase::Committing, Reply::Done) => {
-                (self.phase, self.batch) = (Phase::Ready, None);
+                self.phase = Phase::Ready;
+                self.batch = None;
                 cx.request(Action::Committed(Ok(())));
             }
             (Phase::Committing, Reply::Failed(text)) => {
@@ -279,7 +282,8 @@ impl Plugin {
                     .into(),
             ));
         }
-        (self.phase, self.batch) = (Phase::Ready, Some(Batch::new(&self.acked, messages, state)));
+        self.phase = Phase::Ready;
+        self.batch = Some(Batch::new(&self.acked, messages, state));
         Ok(())
     }
 
@@ -390,7 +394,8 @@ impl Source for Plugin {
         if let Some(batch) = self.batch.as_mut().filter(|batch| !batch.is_acked)
             && batch.last.is_some_and(|last| last < below)
         {
-            (self.acked, batch.is_acked) = (batch.end.clone(), true);
+            self.acked = batch.end.clone();
+            batch.is_acked = true;
             self.covered = below;
         }
     }
@@ -448,7 +453,8 @@ impl Source for Plugin {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (self.show(self.acked.batches), self.show(self.durable));
+        let position = self.show(self.acked.batches);
+        let durable_position = self.show(self.durable);
         let can_abandon = self.mode == SourceMode::Cdc;
         SourceStatus { position, durable_position, can_abandon, ..SourceStatus::default() }
     }
@@ -461,7 +467,8 @@ mod tests {
 
     #[test]
     fn a_checkpoint_of_version_1_opens_under_its_own_abi_only() {
-        let (kind, bytes) = ("plugin".into(), vec![0, 1, 7, 3, 0xac, 2, 1, 2, 1, 9]);
+        let kind = "plugin".into();
+        let bytes = vec![0, 1, 7, 3, 0xac, 2, 1, 2, 1, 9];
         let saved = OpaqueCheckpoint { kind, version: 1, bytes, display: "3".into() };
         let saved = Checkpoint::Opaque(saved);
         let it = Position::decode(&saved, Abi::Tidegate).unwrap();

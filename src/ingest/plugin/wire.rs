@@ -139,7 +139,8 @@ mod tests {
     fn sample() -> Message {
         let mut message = Message::new("hi");
         let header = Header { key: (2, "k".into()), value: (2, "v".into()) };
-        (message.id, message.headers) = (Some(1), vec![header]);
+        message.id = Some(1);
+        message.headers = vec![header];
         message
     }
 

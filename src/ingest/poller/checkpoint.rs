@@ -63,7 +63,8 @@ impl Saved {
             PollerUpstream::Influx(_) => INFLUX_V1.decode::<InfluxV1>(saved)?.convert(&scope),
         };
         if saved.newest.is_some() && scope.iter().any(|it| !saved.scope.contains(it)) {
-            let (seen, expected) = (saved.scope.join(", "), scope.join(", "));
+            let seen = saved.scope.join(", ");
+            let expected = scope.join(", ");
             return Err(CheckpointError::Scope { seen, expected });
         }
         Ok(Saved { scope, ..saved })

@@ -131,7 +131,8 @@ impl Page {
         let has_room = self.new_bytes < span.bytes && !matches!(row.payload, Some(Err(_)));
         self.rows.push_back(row);
         if !has_room {
-            (self.has_more, self.window_end) = (true, None);
+            self.has_more = true;
+            self.window_end = None;
         }
         has_room
     }

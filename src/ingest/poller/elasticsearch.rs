@@ -151,8 +151,8 @@ impl Dialect for Search {
         }
         let (first, after) = self.start(span);
         let after = after.map(|values| format!(r#","search_after":{values}"#)).unwrap_or_default();
-        let (size, versions) =
-            (span.limit.min(MAX_HITS), r#""version":true,"seq_no_primary_term""#);
+        let size = span.limit.min(MAX_HITS);
+        let versions = r#""version":true,"seq_no_primary_term""#;
         // The range also leaves out documents without a timestamp.
         let range = Some((first, span.until));
         self.search(&format!(r#""size":{size},{versions}:true,{options}{after}"#), range)

@@ -13,7 +13,8 @@ const UNTIL: Timestamp = Timestamp(60_000_000_000);
 pub(crate) fn reply(plan: &PollerPlan, body: &[u8]) -> bool {
     let is_json = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_ok();
     let is_search = matches!(plan.upstream, PollerUpstream::Elasticsearch(_));
-    let (mut pager, mut after) = (pager_of(plan, None), None);
+    let mut pager = pager_of(plan, None);
+    let mut after = None;
     let mut is_accepted = pager.dialect.count(body).is_some();
     for _ in 0..2 {
         let span = pager.span(after.take(), UNTIL, 3);

@@ -59,7 +59,8 @@ fn flux_cursor(state: &Field) -> Result<InfluxV1, String> {
         }
         rest
     };
-    let (time, ties) = (time(&cursor)?, ties.number()?.min(MAX_TIES as u64) as u32);
+    let time = time(&cursor)?;
+    let ties = ties.number()?.min(MAX_TIES as u64) as u32;
     Ok(InfluxV1 { time, imported: time.map_or(0, |_| ties), ..Default::default() })
 }
 

@@ -123,7 +123,8 @@ impl Influx {
         points: &[Point<R>],
     ) -> Result<(Page, Timestamp, Option<Timestamp>), SourceError> {
         let limit = if self.plan.query.is_limited { span.limit } else { usize::MAX };
-        let (after, end) = (span.after_time(), self.window_end(span).unwrap_or(span.until));
+        let after = span.after_time();
+        let end = self.window_end(span).unwrap_or(span.until);
         let horizon = Influx::horizon(points, limit)?.filter(|horizon| *horizon <= end);
         // The limit may apply to each table, so the one that repeats most counts.
         let is_repeated = |it: &&Point<R>| Some(it.time) <= after || Some(it.time) == horizon;

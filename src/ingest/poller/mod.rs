@@ -66,7 +66,8 @@ pub(crate) fn probe(
     plan: &PollerPlan,
     mut fetch: impl FnMut(&Query) -> Answer,
 ) -> Result<bool, SourceError> {
-    let (mut pager, mut after) = (pager_of(plan, None), None);
+    let mut pager = pager_of(plan, None);
+    let mut after = None;
     for _ in 0..MAX_PROBES {
         let span = pager.span(after.clone(), Timestamp(i64::MAX / 2), 1);
         let answer = fetch(&pager.dialect.query(&span));

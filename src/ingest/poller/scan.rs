@@ -84,7 +84,8 @@ impl Scan {
     /// Takes note of a page that was requested up to `until`, before its rows are taken.
     pub fn begin(&mut self, page: &Page, until: Timestamp) {
         if self.is_at_settled() {
-            (self.is_settling, self.first_open) = (true, None);
+            self.is_settling = true;
+            self.first_open = None;
         }
         self.group.clear();
         self.tally = (0, 0);

@@ -211,8 +211,10 @@ impl Poller {
 
     /// Drops what is read and not appended. The next pass begins at the settled place.
     fn drop_input(&mut self) {
-        (self.pass, self.audit.query) = (None, None);
-        (self.reread_at, self.is_behind) = (Millis(0), true);
+        self.pass = None;
+        self.audit.query = None;
+        self.reread_at = Millis(0);
+        self.is_behind = true;
         self.stage = match self.stage {
             Stage::Requested(..) | Stage::Counting | Stage::Cancelled => Stage::Cancelled,
             _ => Stage::Due(Millis(0)),
@@ -263,7 +265,8 @@ impl Source for Poller {
             let payload = payload.transpose();
             let payload = payload.map_err(|(reason, why)| SourceError::BadMessage(reason, why))?;
             if let Some(payload) = &payload {
-                let (id, time) = ((id ^ self.salt).max(1), Timestamp(entry.value));
+                let id = (id ^ self.salt).max(1);
+                let time = Timestamp(entry.value);
                 let message = Found { id, read_at: cx.now.wall.0, time, payload };
                 if payload.is_empty() {
                     let text = format!("{} has an empty payload: skipped", message.describe());
@@ -299,7 +302,8 @@ impl Source for Poller {
 
     /// A reply counts as oversized, so that it can use the shard's slot if the pool has no room.
     fn input(&self) -> Input {
-        let (bytes, input) = (self.plan.max_reply_bytes, Input::default());
+        let bytes = self.plan.max_reply_bytes;
+        let input = Input::default();
         let announced = |since| Oversized::Announced { size: bytes as u32, since };
         let input = match &self.stage {
             Stage::Due(_) => input,
@@ -332,7 +336,8 @@ impl Source for Poller {
     }
 
     fn checkpoint(&mut self) -> Checkpoint {
-        let (scope, cursor) = (self.acked.scope.clone(), self.scan.cursor.save());
+        let scope = self.acked.scope.clone();
+        let cursor = self.scan.cursor.save();
         Saved { scope, cursor, ..self.acked }.encode(&self.plan)
     }
 
@@ -357,7 +362,8 @@ impl Source for Poller {
     }
 
     fn status(&self, _: Millis) -> SourceStatus {
-        let (position, durable_position) = (shown(self.acked.newest), shown(self.durable));
+        let position = shown(self.acked.newest);
+        let durable_position = shown(self.durable);
         SourceStatus { position, durable_position, ..SourceStatus::default() }
     }
 }

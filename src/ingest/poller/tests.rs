@@ -112,7 +112,8 @@ impl Reader {
     fn checkpoint(&mut self, keys: &str) -> Checkpoint {
         self.scan.cursor.seal(0);
         self.scan.cursor.ack(1);
-        let (plan, cursor) = (plan(keys), self.scan.cursor.save());
+        let plan = plan(keys);
+        let cursor = self.scan.cursor.save();
         Saved { cursor, newest: Some(UNTIL), ..Saved::open(&plan, None).unwrap() }.encode(&plan)
     }
 }
@@ -130,7 +131,8 @@ fn flux(query: &str) -> String {
 }
 
 fn version_1(kind: &str, bytes: &[u8]) -> Checkpoint {
-    let (kind, bytes) = (kind.into(), bytes.into());
+    let kind = kind.into();
+    let bytes = bytes.into();
     Checkpoint::Opaque(OpaqueCheckpoint { kind, version: 1, bytes, display: String::new() })
 }
 
@@ -155,7 +157,8 @@ fn names_and_cursors_stay_data_in_a_request() {
 
 #[test]
 fn a_search_in_another_order_starts_again_at_the_settled_time() {
-    let (keys, mut later) = (format!("{SEARCH}look_back = '0s'\n"), hit("b"));
+    let keys = format!("{SEARCH}look_back = '0s'\n");
+    let mut later = hit("b");
     let mut search = Reader::new(&keys);
     later["sort"][0] = 8_000.into();
     search.read(search_reply(&[hit("a"), later])).unwrap();
@@ -178,7 +181,8 @@ fn a_search_leaves_out_sequence_numbers_once_an_index_refuses_to_sort_by_them() 
     assert_eq!(reader.take(refusal()), Ok(Vec::new()));
     assert!(!sorts_by_number(&reader) && reader.request()["search_after"].is_null());
     let tied = |id: &str| {
-        let (source, sort) = (json!({ id: 1 }), json!([8_000, "i"]));
+        let source = json!({ id: 1 });
+        let sort = json!([8_000, "i"]);
         json!({ "_index": "i", "_id": id, "_seq_no": -2, "_source": source, "sort": sort })
     };
     let payloads = reader.read(search_reply(&[tied("b"), tied("c")])).unwrap();
@@ -215,7 +219,8 @@ fn a_document_is_sent_again_only_in_a_later_version() {
     let mut search = Reader::new(SEARCH);
     let mut is_sent = |millis: u64, sequence: u64| {
         let mut hit = hit("a");
-        (hit["sort"][0], hit["_seq_no"]) = (millis.into(), sequence.into());
+        hit["sort"][0] = millis.into();
+        hit["_seq_no"] = sequence.into();
         search.reread(search_reply(&[hit])) == 1
     };
     assert!(is_sent(7_000, 5) && !is_sent(7_000, 5) && is_sent(7_000, 6));
@@ -302,7 +307,8 @@ fn a_coarse_time_stays_open_until_the_next_one_is_older_than_the_look_back() {
 
 #[test]
 fn influxdb_counts_the_rows_of_the_query_and_takes_no_other_reply_for_a_count() {
-    let (after, last) = (Some(Timestamp(0)), Timestamp(1));
+    let after = Some(Timestamp(0));
+    let last = Timestamp(1);
     let dialect = Reader::new(&sql("SELECT * FROM t WHERE time > '$cursor';")).pager.dialect;
     let body = dialect.count_query(after, last).body.replace("1970-01-01T00:00:00.00000000", "");
     let rows = r"(SELECT * FROM t WHERE time > '0Z' AND time < '2Z'\n)";
@@ -324,7 +330,8 @@ fn flux_rows_have_the_payload_of_iggy_with_the_annotated_types() {
     let payloads = |keys: &str| -> Vec<Value> {
         points(keys, CSV).unwrap().iter().map(|it| serde_json::from_str(it).unwrap()).collect()
     };
-    let (time, value) = ("1970-01-01T00:00:02Z", "{\"a\":\n1}");
+    let time = "1970-01-01T00:00:02Z";
+    let value = "{\"a\":\n1}";
     let mut expected = json!({
         "measurement": "m", "field": "note", "timestamp": time, "value": value,
         "row": {
@@ -443,8 +450,10 @@ fn checkpoints_of_version_1_continue_without_a_gap() {
 #[test]
 fn the_golden_file_is_a_checkpoint_of_version_2() {
     let keys = format!("{SEARCH}look_back = '0s'");
-    let (mut search, mut later) = (Reader::new(&keys), hit("b"));
-    (later["sort"][0], later["_seq_no"]) = (8_000.into(), 3.into());
+    let mut search = Reader::new(&keys);
+    let mut later = hit("b");
+    later["sort"][0] = 8_000.into();
+    later["_seq_no"] = 3.into();
     let reply = search_reply(&[hit("a"), later.clone()]);
     assert_eq!(search.reread(reply), 2);
     let saved = search.checkpoint(&keys);
@@ -455,7 +464,9 @@ fn the_golden_file_is_a_checkpoint_of_version_2() {
 
 /// Damages `sample` in many ways. The reply is refused, or its rows lead to a well-formed request.
 fn survives_damage(keys: &str, sample: &str) {
-    let (mut rng, mut refused, plan) = (fastrand::Rng::with_seed(19), 0, plan(keys));
+    let mut rng = fastrand::Rng::with_seed(19);
+    let mut refused = 0;
+    let plan = plan(keys);
     for _ in 0..1_000 {
         let mut body = sample.as_bytes().to_vec();
         for _ in 0..rng.u8(1..4) {

@@ -460,7 +460,8 @@ impl Envelope {
         image: RowImage,
         strip: &[usize],
     ) -> WrittenRowSummary {
-        let (start, mut values) = (out.len(), tuple.iter());
+        let start = out.len();
+        let mut values = tuple.iter();
         let columns = &*row.relation.columns;
         let next = self.write_columns_fast_path(
             out,
@@ -489,7 +490,8 @@ impl Envelope {
         image: RowImage,
         mut strip: &[usize],
     ) -> WrittenRowSummary {
-        let (columns, mut written) = (&*row.relation.columns, WrittenRowSummary::default());
+        let columns = &*row.relation.columns;
+        let mut written = WrittenRowSummary::default();
         while let (index, Some(column)) = (next, columns.get(next)) {
             let value = match (values.next(), strip) {
                 (_, [stripped, behind @ ..]) if *stripped == index => {
@@ -651,8 +653,10 @@ fn replace_comma_with_bracket(out: &mut Vec<u8>, start: usize, bracket: u8) {
 fn write_rfc3339_timestamp(out: &mut Vec<u8>, micros: i64) {
     const LAST: u64 = 253_402_300_799_999_999;
     let micros = u64::try_from(micros).unwrap_or(0).min(LAST);
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
-    let (days, of_day) = (seconds / 86_400, seconds % 86_400);
+    let seconds = micros / 1_000_000;
+    let fraction = micros % 1_000_000;
+    let days = seconds / 86_400;
+    let of_day = seconds % 86_400;
     let (year, month, day) = civil_from_days(days.cast_signed());
     let mut text = *b"0000-00-00T00:00:00.000000Z";
     write_padded_decimal(&mut text[0..4], year.cast_unsigned());

@@ -63,7 +63,9 @@ impl Finding {
         wanted: impl Into<String>,
         fix: impl Into<Fix>,
     ) -> Finding {
-        let (found, wanted, fix) = (found.into(), wanted.into(), fix.into());
+        let found = found.into();
+        let wanted = wanted.into();
+        let fix = fix.into();
         Finding { code, level, found, wanted, fix }
     }
 

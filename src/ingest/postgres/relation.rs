@@ -403,7 +403,8 @@ impl Relation {
         match self.claim.as_ref().filter(|claim| lsn >= claim.since) {
             Some(claim) if lsn <= claim.as_of => Ok(true),
             Some(claim) if claim.holds => {
-                let (was, table) = (claim.table.to_string(), self.table.clone());
+                let was = claim.table.to_string();
+                let table = self.table.clone();
                 Err(StreamError::Renamed { oid: self.oid, was, table, lsn })
             }
             _ => Ok(false),
@@ -439,7 +440,8 @@ impl RelationColumn {
     /// otherwise nothing.
     #[inline(always)]
     pub fn put_short(&self, out: &mut Vec<u8>, block: &[u8; SHORT], length: usize) -> bool {
-        let (start, key) = (out.len(), self.json_key.len());
+        let start = out.len();
+        let key = self.json_key.len();
         if key > KEY_START - SHORT_JSON {
             return false;
         }

@@ -59,7 +59,8 @@ impl Backlog {
     /// the old one during which the server was not blocked.
     #[cold]
     fn silent_until(&mut self, at: i64) {
-        let (earned, silence) = (self.earned(), at.saturating_sub(self.last).saturating_abs());
+        let earned = self.earned();
+        let silence = at.saturating_sub(self.last).saturating_abs();
         if silence > earned / BREAK {
             self.since = at.saturating_sub((earned - silence).max(0) / 2 * OF_STREAK);
         }
@@ -95,7 +96,9 @@ mod tests {
     #[test]
     fn a_server_whose_socket_is_full_soon_waits_little() {
         for room in (4_000..120_000).step_by(1_000) {
-            let (mut backlog, mut now, mut waited) = (Backlog::default(), START, 0);
+            let mut backlog = Backlog::default();
+            let mut now = START;
+            let mut waited = 0;
             for _ in 0..1_000 {
                 let pause = (backlog.patience(0).as_micros() as i64).max(SHORTEST_US);
                 send_for(&mut backlog, now, pause.min(room));

@@ -76,15 +76,18 @@ impl Coalescer {
         let brought = std::mem::take(&mut self.brought);
         if let Some(pause) = self.pause {
             let passed = now.saturating_sub(self.began);
-            (self.began, self.reads) = (now, 0);
+            self.began = now;
+            self.reads = 0;
             self.pause = self.next(pause, passed.max(pause), brought);
         } else if bytes < SMALL {
             if self.reads == 0 || now.saturating_sub(self.began) > WINDOW {
-                (self.began, self.reads) = (now, 0);
+                self.began = now;
+                self.reads = 0;
             }
             self.reads += 1;
             if self.reads >= STREAK {
-                (self.began, self.pause) = (now, Some(PAUSE));
+                self.began = now;
+                self.pause = Some(PAUSE);
             }
         }
         self.pause
@@ -166,7 +169,8 @@ mod tests {
             [(true, 40 << 10, 32), (true, 256 << 10, 8), (true, 1 << 20, 4), (false, 40 << 10, 1)]
         {
             let mut coalescer = Coalescer::new(on_host);
-            let (mut now, mut pause) = (at(streak(&mut coalescer, 20).1), PAUSE);
+            let mut now = at(streak(&mut coalescer, 20).1);
+            let mut pause = PAUSE;
             let mut round = |patience| {
                 coalescer.set_patience(Duration::from_millis(patience));
                 now += pause;

@@ -510,7 +510,8 @@ mod tests {
 
     /// Requests replies as a stopping server does, with a new request after every reply.
     fn shut_down(confirm: &mut Confirm, from: u64, until: u64, at: Lsn) -> (u32, Option<u64>) {
-        let (mut asked, mut answers) = (true, 0);
+        let mut asked = true;
+        let mut answers = 0;
         for ms in from..until {
             let verdict = match std::mem::take(&mut asked) {
                 true => confirm.keepalive(Millis(ms), at, true, true),

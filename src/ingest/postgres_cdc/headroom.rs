@@ -82,9 +82,11 @@ impl Headroom {
             let samples = self.samples.iter().filter(move |it| ages.contains(&now.since(it.at)));
             samples.map(|it| it.retained)
         };
-        let (earlier, recent) = (WINDOW.saturating_sub(TOOTH), Duration::ZERO);
-        let (old_peak, trough, peak) =
-            (aged(earlier).max()?, aged(recent).min()?, aged(recent).max()?);
+        let earlier = WINDOW.saturating_sub(TOOTH);
+        let recent = Duration::ZERO;
+        let old_peak = aged(earlier).max()?;
+        let trough = aged(recent).min()?;
+        let peak = aged(recent).max()?;
         (self.is_full && trough > old_peak).then(|| (peak - old_peak, earlier))
     }
 }

@@ -58,7 +58,8 @@ impl Claims {
         let mut claims = Claims::default();
         for table in known {
             let name = TableName { schema: table.schema.clone(), name: table.name.clone() };
-            let (since, holds) = (Lsn(table.since), table.custody != CaptureStatus::Released);
+            let since = Lsn(table.since);
+            let holds = table.custody != CaptureStatus::Released;
             let mut claim = Claim { since, holds, ..Claim::lost(name.clone()) };
             if let Some(TableFact { schema, name, as_of, .. }) = facts.get(&table.oid) {
                 claim.table = TableName { schema: schema.clone(), name: name.clone() };
@@ -147,7 +148,9 @@ pub(crate) fn reconcile(
         if known.len() >= capacity && tables.by_pattern(schema, name) {
             continue;
         }
-        let (schema, name, custody) = (schema.clone(), name.clone(), CaptureStatus::Captured);
+        let schema = schema.clone();
+        let name = name.clone();
+        let custody = CaptureStatus::Captured;
         record_name(known, tables, KnownTable { oid: *oid, schema, name, since: as_of.0, custody });
     }
     let facts = by_oid(facts);

@@ -209,7 +209,9 @@ impl PublicationMembers {
         let present: HashSet<u32> = catalog.members.iter().map(|it| it.0).collect();
         let before = std::mem::take(&mut self.members);
         let oids_before: Vec<u32> = before.iter().map(|it| it.oid).collect();
-        let (mut absent, mut returned, mut renamed) = (Vec::new(), Vec::new(), Vec::new());
+        let mut absent = Vec::new();
+        let mut returned = Vec::new();
+        let mut renamed = Vec::new();
         for member in before.into_iter().filter(|it| !present.contains(&it.oid)) {
             let now = catalog.unconfigured.get(&member.oid);
             match catalog.members.iter().find(|(_, scope, _)| scope.overlaps(&member.scope)) {

@@ -271,7 +271,8 @@ impl Migrations {
     fn request_small_repairs(&mut self, answer: &[Rows]) -> Result<(), Finding> {
         let rows = result_set(answer, "stale_schema").unwrap_or_default();
         for row in read_all("the sizes of the tables", rows, Ok)? {
-            let (name, bytes) = (row.table("stale_schema", "name")?, row.optional("bytes")?);
+            let name = row.table("stale_schema", "name")?;
+            let bytes = row.optional("bytes")?;
             let is_small = bytes.is_some() && bytes <= self.max_repair_bytes;
             if let Some(table) = self.tables.get_mut(&name).filter(|it| it.staleness.is_some()) {
                 table.is_requested |= is_small;
@@ -288,7 +289,8 @@ impl Migrations {
         let SentRows::Described { oid, xid, key, columns } = sent else {
             if sent == SentRows::Incomplete {
                 table.mark(Staleness::Values);
-                (table.has_incomplete_rows, table.needs_operator) = (true, true);
+                table.has_incomplete_rows = true;
+                table.needs_operator = true;
             }
             return None;
         };

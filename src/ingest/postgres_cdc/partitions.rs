@@ -510,7 +510,8 @@ pub(super) fn scanned_sql(root: u32) -> String {
 pub(super) fn read_scanned(answer: &[Rows]) -> Result<Vec<(TableName, SentRows)>, Finding> {
     let rows = result_set(answer, "scanned_root").unwrap_or_default();
     read_all("the partitions of a snapshot", rows, |row| {
-        let (oid, root) = (row.parsed("oid")?, row.parsed("scanned_root")?);
+        let oid = row.parsed("oid")?;
+        let root = row.parsed("scanned_root")?;
         Ok((
             row.table("schema", "name")?,
             SentRows::Scanned { oid, root, file: row.parsed("file")? },

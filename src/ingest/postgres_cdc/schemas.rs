@@ -153,8 +153,8 @@ pub(super) fn may_select(tables: &TableSelection) -> String {
     let Some(entries) = tables.entries() else { return format!("NOT {is_excluded}") };
     let (patterns, named): (Vec<&TableName>, Vec<&TableName>) =
         entries.iter().partition(|it| it.is_pattern() || it.is_in_any_schema());
-    let (is_named, matches) =
-        (is_named(named.into_iter()), any_of(patterns.into_iter().map(covers)));
+    let is_named = is_named(named.into_iter());
+    let matches = any_of(patterns.into_iter().map(covers));
     format!("({is_named} OR {matches}) AND NOT {is_excluded}")
 }
 
@@ -199,7 +199,8 @@ impl SchemaSelection<'_> {
         let named = self.tables.schemas().filter(|schema| !schema.contains('*'));
         let schemas = named.map(quote_literal).collect::<Vec<_>>().join(", ");
         let is_matched = matches_schemas("m", self.tables.schemas());
-        let (is_filtered, is_own) = (self.tables.is_filtered(), is_own_sql("p", self.slot));
+        let is_filtered = self.tables.is_filtered();
+        let is_own = is_own_sql("p", self.slot);
         let oids = oids.map(|oid| oid.to_string()).collect::<Vec<_>>().join(", ");
         let publication = match self.decoder {
             Decoder::PgOutput => quote_literal(self.publication),

@@ -569,7 +569,8 @@ impl Setup {
         };
         let mut gap = self.gap.take();
         if let (Some(gap), Some(point)) = (&mut gap, consistent_point) {
-            (gap.last, gap.resume) = (gap.last.max(point), point);
+            gap.last = gap.last.max(point);
+            gap.resume = point;
         }
         let start_options = step::start_options(&self.options, server.version);
         let pairs: Vec<(&str, &str)> =

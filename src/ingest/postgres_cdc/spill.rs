@@ -256,7 +256,8 @@ impl Replay {
 
     /// Forgets the file once it is completely read.
     pub fn forget_file(&mut self) {
-        (self.chunks, self.next) = (0, 0);
+        self.chunks = 0;
+        self.next = 0;
     }
 
     /// Whether a sub-transaction was aborted.
@@ -341,7 +342,8 @@ impl Replay {
         let Some(body) = rest.get(..length as usize) else {
             return damaged("length of the body", length, BODY as u64);
         };
-        let (seen, expected) = (checksum(header, body), u64::from_le_bytes(field(header, 24)));
+        let seen = checksum(header, body);
+        let expected = u64::from_le_bytes(field(header, 24));
         if seen != expected {
             return damaged("checksum", seen, expected);
         }

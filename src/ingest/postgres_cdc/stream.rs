@@ -533,7 +533,8 @@ impl Stream {
             return Err(self.out_of_order_error("the end of a transaction", "its begin"));
         };
         if tx.header.final_lsn != commit_lsn {
-            let (begun, ended) = (tx.header.final_lsn, commit_lsn);
+            let begun = tx.header.final_lsn;
+            let ended = commit_lsn;
             return Err(StreamError::OtherCommit { begun, ended });
         }
         tx.commit_end_lsn = end_lsn;

@@ -99,7 +99,8 @@ impl Lines {
             return Ok(table.oid);
         }
         let oid = u32::try_from(self.tables.len()).unwrap_or(u32::MAX).saturating_add(1);
-        let (schema, name) = (schema.name(), name.name());
+        let schema = schema.name();
+        let name = name.name();
         let fact = self.facts.get(&self.name).or_else(|| {
             let current = relations.claim(oid, &schema, &name)?.table;
             self.facts.get(&table_key(&current.schema, &current.name))
@@ -274,10 +275,13 @@ pub fn commit_time(line: &[u8]) -> Option<i64> {
     let (_, time) = text.strip_suffix(')')?.split_once(" (at ")?;
     let (date, time) = time.split_once(' ')?;
     let mut date = date.splitn(3, '-').map(|part| part.parse::<i64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
+    let year = date.next()??;
+    let month = date.next()??;
+    let day = date.next()??;
     let (clock, zone) = time.split_at(time.find(['+', '-'])?);
     let mut clock = clock.splitn(3, ':');
-    let (hour, minute) = (number(clock.next()?)?, number(clock.next()?)?);
+    let hour = number(clock.next()?)?;
+    let minute = number(clock.next()?)?;
     let (second, fraction) = split_fraction(clock.next()?)?;
     let of_day = (hour * 3_600 + minute * 60 + second) * 1_000_000 + fraction;
     let is_valid =

@@ -100,7 +100,8 @@ impl RowCountAudit {
         let missed = cursor.handle_count(rows);
         if missed > 0 {
             self.is_random = cursor.settled().is_some_and(CursorKey::is_random_uuid);
-            (self.missed, self.missed_at) = (self.missed + missed, Some(cx.now.mono));
+            self.missed += missed;
+            self.missed_at = Some(cx.now.mono);
             cx.warn(format!("rows_missed: {}", describe(table, missed)));
             let cause = describe(table, missed);
             cx.record((MessageOutcome::Lost, reason::ROWS_MISSED.code), missed, &cause);
@@ -127,7 +128,8 @@ pub(super) fn wait(
     scan: &HorizonScan,
     waited: Duration,
 ) -> (Reason, String) {
-    let (table, column) = (&layout.table, layout.tracking().name());
+    let table = &layout.table;
+    let column = layout.tracking().name();
     let (reason, patience, detail) = match scan.blocker() {
         Some(who) => (
             reason::TRANSACTION_OPEN,

@@ -280,7 +280,8 @@ impl PolledLayout {
     }
 
     fn refusal(&self, plan: &PollPlan) -> Option<Finding> {
-        let (table, facts) = (&self.table, self.tracking());
+        let table = &self.table;
+        let facts = self.tracking();
         let denied = |right: &str| {
             let found = format!("the role has no {right} privilege on {table}");
             let fix = format!("`GRANT {right} ON {} TO <role>`", quoted(table));
@@ -317,7 +318,8 @@ impl PolledLayout {
 
     /// The guarantee that is active, and what may lose rows or time.
     pub fn findings(&self, plan: &PollPlan) -> Vec<Finding> {
-        let (table, tracking) = (&self.table, self.tracking());
+        let table = &self.table;
+        let tracking = self.tracking();
         let mut findings = vec![match self.late_commit_hole(plan) {
             None => {
                 let mut found = format!("{table}: a row that commits late is delivered");
@@ -387,7 +389,8 @@ impl PolledLayout {
     /// Why a tracking value can fall below the floor, and the fix that keeps the cursor.
     fn late_commit_hole(&self, plan: &PollPlan) -> Option<(String, &'static str)> {
         let tracking = self.tracking();
-        let (name, is_clock) = (tracking.name(), tracking.defaults_to_clock());
+        let name = tracking.name();
+        let is_clock = tracking.defaults_to_clock();
         Some(match self.sequence() {
             _ if plan.is_destructive() => return None,
             _ if tracking.is("is_standby") => {
@@ -451,7 +454,8 @@ pub(super) fn null_keys(layout: &PolledLayout) -> Finding {
 
 /// Describes rows that the source cannot tell apart.
 pub(super) fn repeated_key(layout: &PolledLayout, key: &CursorKey) -> Finding {
-    let (table, columns) = (&layout.table, &layout.identity.key_columns);
+    let table = &layout.table;
+    let columns = &layout.identity.key_columns;
     let found = format!("several rows of {table} have {columns:?} = {:?}", key.texts());
     let fix = "name a unique primary_key_column, and make a custom_query return each row once";
     refusal("key_not_unique", found, "one row for each key", fix)

@@ -34,7 +34,8 @@ pub(super) fn renamed(
         Some((old, now.columns.iter().find(|it| it.number("attnum") == Some(*number))?))
     });
     let (old, new) = pairs.find(|(_, new)| now.filter.sends(new.name()))?;
-    let (new, table) = (new.name(), &now.table);
+    let new = new.name();
+    let table = &now.table;
     let found =
         format!("the excluded column {old:?} of {former_name} was renamed to {new:?} of {table}");
     let fix = format!("exclude {new:?} of {table} too in [sources.<source>], and <reload>");

@@ -94,7 +94,8 @@ impl Committer {
         if let Some(new) = failure.as_ref().filter(|_| failure != self.failure) {
             cx.warn(format!("the commit failed and is retried: {new}"));
         }
-        (self.round, self.failure) = (None, failure.clone());
+        self.round = None;
+        self.failure = failure.clone();
         cx.request(Action::Committed(failure.map_or(Ok(()), Err)));
     }
 

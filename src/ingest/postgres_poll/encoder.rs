@@ -136,7 +136,9 @@ impl PolledRowEncoder {
             Some(_) => self.build_key_tuple(key)?,
         }
         let row = Row { new: Some(self.tuple.tuple()), ..row(&self.relation, self.read_at) };
-        let (envelope, ids, is_ambiguous) = (&mut self.envelope, self.ids, self.is_ambiguous);
+        let envelope = &mut self.envelope;
+        let ids = self.ids;
+        let is_ambiguous = self.is_ambiguous;
         let message =
             PolledRowMessage { row: &row, envelope, id, key, ids, versioned, is_ambiguous };
         let appended = match &self.labels {
@@ -259,13 +261,16 @@ fn relation(
     fields: &[Field<'_>],
 ) -> Result<(Relation, Vec<bool>), SourceError> {
     let mut relations = Relations::of(TableSelection::all(), plan.snake_case_columns);
-    let (oid, mut drafts, mut is_kept) = (layout.identity.oid, Vec::new(), Vec::new());
+    let oid = layout.identity.oid;
+    let mut drafts = Vec::new();
+    let mut is_kept = Vec::new();
     for Field { name, origin: (table, number), type_oid } in fields.iter().copied() {
         let mut columns = layout.columns.iter().filter(|_| table == oid);
         let known = columns.find(|column| column.number("attnum") == Some(number.into()));
         let type_oid = known.and_then(|column| column.number("atttypid")).unwrap_or(type_oid);
         if let Some(column) = known {
-            let (schema, name) = (column.text("type_schema"), column.text("typname"));
+            let schema = column.text("type_schema");
+            let name = column.text("typname");
             relations.learn_type(type_oid, schema, name).map_err(protocol)?;
         }
         let key = layout.primary_key.iter().any(|column| column == name);
@@ -367,12 +372,14 @@ mod tests {
         let drafts = [ColumnDraft { name: "a", type_oid: 25, key: false }];
         relations.define(7, "public", "t", 0, drafts.into_iter()).unwrap();
         let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us: 3 };
-        let (row, ids) = (row(relations.get(7).unwrap(), tx), PolledRowIds::new("public", "t", 0));
+        let row = row(relations.get(7).unwrap(), tx);
+        let ids = PolledRowIds::new("public", "t", 0);
         let form = crate::config::EnvelopePlan::Record;
         let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
         let mut envelope = Envelope::new(options);
         let [first, replayed, updated] = [(1, "k1"), (2, "k1"), (1, "k2")].map(|(id, text)| {
-            let (envelope, versioned) = (&mut envelope, text.as_bytes());
+            let envelope = &mut envelope;
+            let versioned = text.as_bytes();
             PolledRowMessage {
                 row: &row,
                 envelope,

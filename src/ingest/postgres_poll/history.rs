@@ -55,11 +55,13 @@ impl TableHistory {
     }
 
     pub fn set_start(&mut self, initial_offset: &str, value: CursorKey) {
-        (self.resolved, self.start) = (Some(hash(initial_offset)), Some(value));
+        self.resolved = Some(hash(initial_offset));
+        self.start = Some(value);
     }
 
     pub fn forget_start(&mut self) {
-        (self.resolved, self.start) = (None, None);
+        self.resolved = None;
+        self.start = None;
     }
 
     /// Rows up to this value are not read.
@@ -74,7 +76,8 @@ impl TableHistory {
 
     /// The table is started over.
     pub fn reset(&mut self) {
-        (self.resets, self.sequence) = (self.resets + 1, None);
+        self.resets += 1;
+        self.sequence = None;
     }
 
     /// The hash of the `initial_offset` that was applied.

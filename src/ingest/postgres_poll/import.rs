@@ -14,7 +14,8 @@ use crate::statefile::routed::Checkpoint;
 
 pub(crate) fn import(plan: &PollPlan, bytes: &[u8]) -> Result<Checkpoint, String> {
     let mut offsets = postgres_offsets(bytes)?;
-    let (mut saved, mut parts) = (Vec::new(), Vec::new());
+    let mut saved = Vec::new();
+    let mut parts = Vec::new();
     if plan.is_destructive() {
         return Ok(FORMAT.encode(&saved, "the rows that are not deleted or marked".into()));
     }

@@ -156,7 +156,8 @@ impl PostgresPoll {
         {
             return;
         }
-        let (count, first) = (self.tables.len(), self.next_table);
+        let count = self.tables.len();
+        let first = self.next_table;
         let used: usize = self.tables.iter().map(|table| table.progress.journal_len()).sum();
         for index in (0..count).map(|n| (first + n) % count) {
             let table = &mut self.tables[index];
@@ -387,7 +388,9 @@ impl Source for PostgresPoll {
     }
 
     fn start(&mut self, cx: &mut SourceCtx<'_>) -> Result<(), SourceError> {
-        (self.is_started, self.is_closed, self.reported) = (true, false, None);
+        self.is_started = true;
+        self.is_closed = false;
+        self.reported = None;
         self.tables.iter_mut().for_each(PolledTableState::restart);
         // The commit that follows this save repeats the deletes of the saved checkpoint.
         if self.tables.iter().any(|table| table.progress.committable().is_some()) {
@@ -407,7 +410,8 @@ impl Source for PostgresPoll {
             self.tables[index].handle_large_row(&mut cx.batch, chunk)?;
             return Ok(Polled::More);
         }
-        let (table, mut messages) = (&mut self.tables[index], Messages::new(&chunk));
+        let table = &mut self.tables[index];
+        let mut messages = Messages::new(&chunk);
         for (tag, body) in messages.by_ref() {
             match tag {
                 data_row::ROW => table.handle_row(&mut cx.batch, body, None)?,
@@ -435,7 +439,8 @@ impl Source for PostgresPoll {
                 self.committer.handle_event(cx, &mut self.tables, event);
             }
             SourceEvent::Credit { .. } if self.stall.awaits_credit => {
-                (self.buffer, self.stall.awaits_credit) = (ReadBuffer::default(), false);
+                self.buffer = ReadBuffer::default();
+                self.stall.awaits_credit = false;
             }
             SourceEvent::Credit { linger } => {
                 self.session.command(cx, self.buffer.handle_credit(linger));
@@ -465,7 +470,8 @@ impl Source for PostgresPoll {
     }
 
     fn stop(&mut self, cx: &mut SourceCtx<'_>, why: Stop) {
-        (self.is_started, self.is_closed) = (false, why == Stop::Close);
+        self.is_started = false;
+        self.is_closed = why == Stop::Close;
         (self.buffer, self.stall) = Default::default();
         self.session.close(cx);
         match why {

@@ -25,7 +25,8 @@ struct Definition {
 
 impl Definition {
     fn of(column: &CatalogColumn) -> Definition {
-        let (name, modifier) = (column.text("typname"), column.number("atttypmod"));
+        let name = column.text("typname");
+        let modifier = column.number("atttypmod");
         let digits = match name {
             "date" => -1,
             "timestamp" | "timestamptz" => modifier.map_or(6, u32::cast_signed),

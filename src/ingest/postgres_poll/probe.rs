@@ -86,7 +86,9 @@ impl TableProbe {
         let number = |index| text(4, index)?.parse::<i64>().ok();
         let is_standby = layout.tracking().is("is_standby");
         let wal = || {
-            let (started, timeline, end) = (number(7)?, number(8)?, number(9)?);
+            let started = number(7)?;
+            let timeline = number(8)?;
+            let end = number(9)?;
             let has_streamed = text(4, 11) == Some("t");
             Some(ProbedWal {
                 started,
@@ -135,7 +137,8 @@ pub(super) fn statements(
     limits: HorizonLimits<'_>,
     backlog: Option<Option<&CursorKey>>,
 ) -> Vec<Statement> {
-    let (rule, facts) = (&layout.rule, Statement::plain(facts(layout)));
+    let rule = &layout.rule;
+    let facts = Statement::plain(facts(layout));
     if plan.is_destructive() {
         return vec![facts, greatest_key(layout, low, |_| "true".into())];
     }
@@ -160,9 +163,11 @@ fn greatest_key(
     low: Option<&CursorKey>,
     condition: impl FnOnce(&mut Statement) -> String,
 ) -> Statement {
-    let (mut query, table) = (Statement::default(), table_name(&layout.table));
+    let mut query = Statement::default();
+    let table = table_name(&layout.table);
     let filter = format!("{} AND {}", unread(&mut query, layout, low), condition(&mut query));
-    let (key, descending) = (order(layout).join(", "), order(layout).join(" DESC, "));
+    let key = order(layout).join(", ");
+    let descending = order(layout).join(" DESC, ");
     query.sql = format!("SELECT {key} FROM {table} t {filter} ORDER BY {descending} DESC LIMIT 1");
     query
 }
@@ -176,7 +181,8 @@ fn facts(layout: &PolledLayout) -> String {
         format!(" OR EXISTS (SELECT FROM {table} t WHERE {} IS NULL AND {pending})", column(it))
     };
     let has_nulls: String = nullable.map(exists).collect();
-    let (name, sequence) = (quote_literal(&table), sequence_state(layout).unwrap_or_default());
+    let name = quote_literal(&table);
+    let sequence = sequence_state(layout).unwrap_or_default();
     // Locks the table before its sequence, in the order of DROP TABLE and TRUNCATE.
     let lock = format!("EXISTS (SELECT FROM {table} WHERE false)");
     let oid = if_unchanged(layout, &format!("to_regclass({name})::oid"));
@@ -186,7 +192,8 @@ fn facts(layout: &PolledLayout) -> String {
 /// Further columns with the state of an increasing sequence. `pg_sequence_last_value` would take
 /// the lock by which a probe recognizes a writer.
 fn sequence_state(layout: &PolledLayout) -> Option<String> {
-    let (tracking, oid) = (layout.tracking(), layout.identity.oid);
+    let tracking = layout.tracking();
+    let oid = layout.identity.oid;
     let sequence = layout.sequence().filter(|_| tracking.is("is_increasing"))?;
     let select = |name| format!("(SELECT last_value::numeric - (NOT is_called)::int FROM {name})");
     let last = tracking.get("readable_sequence").map_or_else(|| "NULL".into(), select);
@@ -266,7 +273,8 @@ fn halt(layout: &PolledLayout) -> String {
 
 /// The fields of a [`TableProbe`] from `xids` on.
 fn server_state(layout: &PolledLayout, limits: HorizonLimits<'_>) -> String {
-    let (rule, facts) = (&layout.rule, layout.tracking());
+    let rule = &layout.rule;
+    let facts = layout.tracking();
     let is_aged = !rule.look_back.is_zero() || matches!(rule.scale, Scale::Local | Scale::Date);
     let newest =
         is_aged.then(|| rule.newest(layout, HorizonLimits { recent_rows: None, ..limits }));

@@ -153,8 +153,10 @@ impl TableProgress {
         self.saving = self.acked();
         let mut cursor = self.cursor.save();
         cursor.shorten(|key| key.wire_len() > MAX_COUNTED_KEY_BYTES);
-        let (identity, versions) = (self.identity.clone(), self.versions.clone());
-        let (history, origin) = (self.history.clone(), self.origin.clone());
+        let identity = self.identity.clone();
+        let versions = self.versions.clone();
+        let history = self.history.clone();
+        let origin = self.origin.clone();
         SavedTable {
             name,
             identity,

@@ -27,7 +27,8 @@ pub(crate) fn forgotten_tables(saved: &Checkpoint) -> Option<Vec<ForgottenTable>
         let progress = TableProgress::restore(table);
         let floor = progress.low().and_then(CursorKey::number);
         let initial_offset = progress.history.resolved();
-        let (identity, excluded) = (progress.identity, progress.excluded);
+        let identity = progress.identity;
+        let excluded = progress.excluded;
         ForgottenTable { name, identity, excluded, floor, initial_offset }
     };
     Some(progress::decode(saved).ok()?.into_iter().map(forget).collect())

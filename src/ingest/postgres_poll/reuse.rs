@@ -118,8 +118,10 @@ impl ReuseWatch {
     /// The last statement of a probe, for [`ReuseWatch::handle_probe`].
     pub fn probe(&self, layout: &PolledLayout) -> Option<Statement> {
         let is_rewritten = self.mark.as_ref().map_or("false".to_owned(), |mark| {
-            let (table, id) = (sql::table_name(&layout.table), sql::column(layout.tracking()));
-            let (is_new, floor) = (mark.activity.precedes_row(), mark.floor);
+            let table = sql::table_name(&layout.table);
+            let id = sql::column(layout.tracking());
+            let is_new = mark.activity.precedes_row();
+            let floor = mark.floor;
             format!(
                 "(SELECT {is_new} FROM {table} t WHERE {id} <= {floor} ORDER BY {id} DESC LIMIT 1)"
             )
@@ -160,8 +162,10 @@ impl ReuseWatch {
         if now.since(*since) < STATISTICS_DELAY {
             return None;
         }
-        let (table, id) = (sql::table_name(&layout.table), sql::column(layout.tracking()));
-        let (is_new, is_later) = (activity.precedes_row(), suspected.precedes_row());
+        let table = sql::table_name(&layout.table);
+        let id = sql::column(layout.tracking());
+        let is_new = activity.precedes_row();
+        let is_later = suspected.precedes_row();
         let last_kept = format!(
             "(SELECT {id} FROM {table} t WHERE {id} <= {floor} AND NOT {is_new} \
              ORDER BY 1 DESC LIMIT 1)"
@@ -181,8 +185,9 @@ impl ReuseWatch {
         self.suspicion = None;
         let before = std::mem::replace(&mut self.mark, self.next_mark.take())?.activity.counts;
         let row = answer.first()?.rows.first()?;
-        let (counts, behind, ahead) =
-            (WriteCounts::parse(row)?, value::<u64>(row, 3)?, value::<u64>(row, 4)?);
+        let counts = WriteCounts::parse(row)?;
+        let behind = value::<u64>(row, 3)?;
+        let ahead = value::<u64>(row, 4)?;
         let inserted = counts.inserted.checked_sub(before.inserted)?;
         let updated = counts.updated.checked_sub(before.updated)?;
         let is_replaced = behind > updated && inserted >= (behind - updated).saturating_add(ahead);

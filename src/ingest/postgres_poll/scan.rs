@@ -132,7 +132,8 @@ impl HorizonScan {
 
     /// Takes a probe, whose horizon is above all others.
     pub fn handle_probe(&mut self, now: Now, layout: &PolledLayout, probe: TableProbe) {
-        let (rule, facts) = (&layout.rule, layout.tracking());
+        let rule = &layout.rule;
+        let facts = layout.tracking();
         let unmet = self.reread.map_or(i64::MIN, |it| it.began.wall.0.cast_signed() - 1);
         let bare = |key: CursorKey| Horizon {
             value: rule.rank(key.wire()).unwrap_or(unmet),
@@ -216,7 +217,8 @@ impl HorizonScan {
             next.open.extend(open);
         }
         self.horizons.insert(0, settled);
-        (self.reading, self.cursor) = (0, None);
+        self.reading = 0;
+        self.cursor = None;
     }
 
     /// A horizon without transactions of its own settles with the one before it.
@@ -235,7 +237,8 @@ impl HorizonScan {
         self.top = None;
         if let Some(reading) = self.rereading.take() {
             let rest = (now.since(reading.began.mono) * REST_FACTOR).min(LONGEST_REST);
-            (self.reread, self.reread_at) = (Some(reading), Some(now + rest));
+            self.reread = Some(reading);
+            self.reread_at = Some(now + rest);
         }
     }
 

@@ -141,7 +141,8 @@ pub(super) fn unprocessed(processed: &CatalogColumn) -> String {
 
 /// The value of `text` in the type of the tracking column.
 pub(super) fn resolve(layout: &PolledLayout, text: &str) -> Statement {
-    let (table, tracking) = (table_name(&layout.table), &order(layout)[0]);
+    let table = table_name(&layout.table);
+    let tracking = &order(layout)[0];
     let sql = format!("SELECT coalesce($1, (SELECT {tracking} FROM {table} t LIMIT 0))");
     Statement { sql, parameters: vec![text.to_owned()], kind: StatementKind::Resolve }
 }
@@ -195,8 +196,8 @@ pub(super) fn page(
 ) -> Statement {
     let mut page = Statement::default();
     let (rows, row) = range(&mut page, (plan, layout), bounds, now);
-    let (key, xmin) =
-        (order(layout).join(", "), if layout.rule.has_xmin { ", t.xmin" } else { "" });
+    let key = order(layout).join(", ");
+    let xmin = if layout.rule.has_xmin { ", t.xmin" } else { "" };
     let repeats =
         layout.may_repeat_keys.then(|| format!(", count(*) OVER (PARTITION BY {key}) > 1"));
     let head = format!("{key}{xmin}{}", repeats.unwrap_or_default());
@@ -225,7 +226,8 @@ fn custom(
     low: Option<&CursorKey>,
     UnixMicros(now): UnixMicros,
 ) -> String {
-    let (table, tracking) = (table_name(&layout.table), &order(layout)[0]);
+    let table = table_name(&layout.table);
+    let tracking = &order(layout)[0];
     let offset = low.and_then(|key| key.texts().into_iter().next());
     let render = |token: &QueryToken| match (token, &offset) {
         (QueryToken::Sql(sql), _) => sql.clone(),

@@ -160,8 +160,11 @@ impl PolledTableState {
 
     /// Continues at the floor. The journal keeps rows above it from being sent again.
     pub fn restart(&mut self) {
-        (self.scan, self.pass, self.blocked_since) = (HorizonScan::default(), None, None);
-        (self.is_described, self.due_at) = (false, Millis(0));
+        self.scan = HorizonScan::default();
+        self.pass = None;
+        self.blocked_since = None;
+        self.is_described = false;
+        self.due_at = Millis(0);
         self.upgrade = UpgradeCheck::NotNeeded;
     }
 
@@ -180,7 +183,8 @@ impl PolledTableState {
         let Some(layout) = self.layout.as_ref().filter(|_| self.is_described) else {
             return Some(TableRequest::Describe(catalog::query(&self.plan, &self.name)));
         };
-        let (plan, is_destructive) = (&*self.plan, self.plan.is_destructive());
+        let plan = &*self.plan;
+        let is_destructive = self.plan.is_destructive();
         if !self.is_prepared {
             let offset = plan.initial_offset.as_deref().map(|text| sql::resolve(layout, text));
             let page = sql::page(plan, layout, (None, None), (0, now.wall));
@@ -220,7 +224,8 @@ impl PolledTableState {
         journal_len: usize,
         journal_limit: usize,
     ) -> Option<TableRequest> {
-        let (plan, layout) = (&*self.plan, self.layout.as_ref()?);
+        let plan = &*self.plan;
+        let layout = self.layout.as_ref()?;
         if let Some(query) = self.progress.reuse.poll_verdict(now.mono, layout) {
             return Some(TableRequest::Reuse(sql::encode(layout, &[query])));
         }
@@ -229,7 +234,8 @@ impl PolledTableState {
             return Some(TableRequest::Count(sql::encode(layout, &[count])));
         }
         self.unacked.begin_pass();
-        (self.pass_began_at, self.is_full) = (now.mono, journal_len >= journal_limit);
+        self.pass_began_at = now.mono;
+        self.is_full = journal_len >= journal_limit;
         self.probed_at = now.mono.0.checked_sub(layout.rule.delay_ms()).map(Millis);
         let is_first =
             self.scan.is_new() && journal_len == 0 && self.progress.cursor.settled().is_none();
@@ -269,7 +275,8 @@ impl PolledTableState {
         let error: Problem = error.into();
         cx.request(Action::CountError(error.detail.clone()));
         self.restart();
-        (self.error, self.due_at) = (Some(error), cx.now.mono + self.plan.retry_interval);
+        self.error = Some(error);
+        self.due_at = cx.now.mono + self.plan.retry_interval;
     }
 
     /// Where the table is, as far as that is known.
@@ -324,8 +331,11 @@ impl PolledTableState {
         if is_plain {
             self.columns = Some(layout.message_columns(&self.plan, None));
         }
-        (self.findings, self.layout, self.encoder) = (findings, Some(layout), None);
-        (self.is_described, self.is_prepared) = (true, is_plain && !needs_start);
+        self.findings = findings;
+        self.layout = Some(layout);
+        self.encoder = None;
+        self.is_described = true;
+        self.is_prepared = is_plain && !needs_start;
     }
 
     /// Takes the answer to [`TableRequest::Upgrade`]. The table is then described again.
@@ -350,7 +360,8 @@ impl PolledTableState {
     /// Reads the rows above `value` again.
     fn go_back(&mut self, cx: &mut SourceCtx<'_>, value: Option<i64>, cause: &str) {
         self.progress.go_back(value);
-        let (name, [position, _]) = (&self.name, self.progress.describe());
+        let name = &self.name;
+        let [position, _] = self.progress.describe();
         cx.warn(format!("position_reset: {name} is read from {position}, because {cause}"));
         if let Some(rule) = self.layout.as_ref().map(|layout| layout.rule.clone()) {
             self.follow_setback(cx, &rule);
@@ -380,7 +391,8 @@ impl PolledTableState {
 
     /// Forgets the position. The rows that follow get new ids.
     fn start_over(&mut self, cx: &mut SourceCtx<'_>, layout: &PolledLayout, cause: &str) {
-        let (name, history) = (&self.name, &mut self.progress.history);
+        let name = &self.name;
+        let history = &mut self.progress.history;
         let is_unresolved = history.needs_start(self.plan.initial_offset.as_deref());
         let has_start = is_unresolved || history.start().is_some();
         let start = if has_start { "initial_offset" } else { "its start" };
@@ -393,14 +405,16 @@ impl PolledTableState {
     /// The position has moved back.
     fn follow_setback(&mut self, cx: &mut SourceCtx<'_>, rule: &TrackingRule) {
         self.restart();
-        (self.watermark, self.ignores_sequence) = (Watermark::new(rule), false);
+        self.watermark = Watermark::new(rule);
+        self.ignores_sequence = false;
         self.unacked.clear();
         cx.request(Action::NewEpoch);
         cx.request(Action::SaveNow);
     }
 
     pub fn handle_prepared(&mut self, cx: &mut SourceCtx<'_>, answer: &[Rows]) {
-        let (plan, history) = (&*self.plan, &mut self.progress.history);
+        let plan = &*self.plan;
+        let history = &mut self.progress.history;
         let offset = plan.initial_offset.as_deref();
         if let Some(text) = offset.filter(|_| history.needs_start(offset)) {
             let value = answer.first().and_then(|it| it.rows.first()?.first()?.as_deref());
@@ -480,11 +494,13 @@ impl PolledTableState {
             Some(encoder) if encoder.description == body => encoder,
             // The schema has changed, so the catalog is read again first.
             known if known.is_some() || is_unchecked => {
-                (self.is_described, self.page.is_cut) = (false, true);
+                self.is_described = false;
+                self.page.is_cut = true;
                 return Ok(());
             }
             _ => {
-                let (name, fields) = (&self.name, (body, layout.hidden_columns()));
+                let name = &self.name;
+                let fields = (body, layout.hidden_columns());
                 let ids = PolledRowIds::new(&name.schema, &name.name, self.progress.history.resets);
                 self.encoder.insert(PolledRowEncoder::new(
                     &self.plan,
@@ -517,8 +533,8 @@ impl PolledTableState {
             return Ok(());
         }
         let encoder = self.encoder.as_mut().ok_or_else(|| protocol("a row without columns"))?;
-        let (wire, is_destructive) =
-            (body.get(2..).unwrap_or_default(), self.plan.is_destructive());
+        let wire = body.get(2..).unwrap_or_default();
+        let is_destructive = self.plan.is_destructive();
         let mut values = Values::new(wire);
         let key = values.split_off(progress.identity.key_columns.len());
         let key = key.filter(|key| key.len() <= MAX_KEY_BYTES);
@@ -534,7 +550,8 @@ impl PolledTableState {
         }
         let versioned = &wire[..key.len() + xmin.len()];
         let version = if is_destructive { versioned } else { key };
-        let (id, cursor) = (encoder.ids.id(version), &mut progress.cursor);
+        let id = encoder.ids.id(version);
+        let cursor = &mut progress.cursor;
         let (id, is_sent, entry) = if is_destructive {
             (id, unacked.is_sent(id), None)
         } else if page.moves_floor && cursor.journal_len() == 0 {
@@ -553,7 +570,8 @@ impl PolledTableState {
         let before = batch.producer().open_messages();
         let is_appended = !is_sent && encoder.append(batch, row, unacked.deferred())?;
         if is_appended {
-            (self.pass, self.has_sent) = (Some(self.pass.unwrap_or(0) + 1), true);
+            self.pass = Some(self.pass.unwrap_or(0) + 1);
+            self.has_sent = true;
             if is_destructive {
                 let dest = batch.last_destination_if_appended(before);
                 unacked.has_split_row |= batch.producer().open_messages() > before + 1;
@@ -616,7 +634,8 @@ impl PolledTableState {
     /// The table is caught up if the pass has brought less than a page.
     fn end_pass_if_done(&mut self, now: Millis) {
         let Some(rows) = self.pass.take_if(|_| self.scan.target().is_none()) else { return };
-        (self.error, self.blocked_since) = (None, None);
+        self.error = None;
+        self.blocked_since = None;
         let floor = self.progress.cursor.settled().and_then(CursorKey::number);
         self.progress.reuse.handle_pass_end(floor);
         let is_acked = self.progress.cursor.is_acked() && self.unacked.is_empty();

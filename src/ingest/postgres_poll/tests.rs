@@ -13,7 +13,9 @@ const VERSION_1: &[u8] =
 const VERSION_2: &[u8] = include_bytes!("../../../tests/golden/state/postgres_poll.v2");
 
 fn checkpoint(version: u16, bytes: &[u8]) -> Checkpoint {
-    let (kind, bytes, display) = ("postgres_poll".into(), bytes.to_vec(), String::new());
+    let kind = "postgres_poll".into();
+    let bytes = bytes.to_vec();
+    let display = String::new();
     Checkpoint::Opaque(OpaqueCheckpoint { kind, version, bytes, display })
 }
 

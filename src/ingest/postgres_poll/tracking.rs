@@ -135,7 +135,8 @@ impl TrackingRule {
 
     /// A subquery for the newest value that does not lie ahead.
     pub fn newest(&self, layout: &PolledLayout, limits: HorizonLimits<'_>) -> String {
-        let (value, table) = (&sql::order(layout)[0], sql::table_name(&layout.table));
+        let value = &sql::order(layout)[0];
+        let table = sql::table_name(&layout.table);
         let (filter, held) = match self.reached(layout, limits) {
             Some(filter) => (filter, 0),
             None if self.is_time() => {
@@ -175,8 +176,8 @@ impl TrackingRule {
         let value = &sql::order(layout)[0];
         let aged = limits.aged.and_then(|key| key.texts().into_iter().next());
         if self.is_time() {
-            let (newest, margin) =
-                (self.newest(layout, HorizonLimits { recent_rows: None, ..limits }), self.margin());
+            let newest = self.newest(layout, HorizonLimits { recent_rows: None, ..limits });
+            let margin = self.margin();
             let aged = aged.filter(|_| limits.is_full).map(|text| query.bind(text));
             let aged = aged.map_or("NULL".into(), |aged| match self.scale {
                 Scale::Instant => format!("{aged}::timestamptz"),
@@ -262,7 +263,8 @@ impl TrackingRule {
         if !self.has_versions {
             return 0;
         }
-        let (tracking, hash) = (Values::new(wire).next(), XxHash3_64::oneshot_with_seed);
+        let tracking = Values::new(wire).next();
+        let hash = XxHash3_64::oneshot_with_seed;
         // The tracking value has another text after a widening.
         let values = Values::new(wire).skip(hidden).enumerate();
         let values = values.filter(|(_, value)| Some(*value) != tracking);

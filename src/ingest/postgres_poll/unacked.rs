@@ -120,7 +120,8 @@ impl Unacked {
 
     /// Stops waiting for the destinations that fail, and waits again for those that have recovered.
     pub fn defer_failing(&mut self, is_failing: impl Fn(DestId) -> bool) {
-        (self.bytes, self.is_failing) = (0, false);
+        self.bytes = 0;
+        self.is_failing = false;
         for (dest, queue) in &self.queues {
             let failing = dest.filter(|dest| is_failing(*dest));
             self.is_failing |= failing.is_some();

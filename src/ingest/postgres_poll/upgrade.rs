@@ -26,7 +26,8 @@ pub(super) fn is_possible(saved: &TableIdentity, layout: &PolledLayout) -> bool 
 
 /// The query for [`is_proven`].
 pub(super) fn query(layout: &PolledLayout, floor: Option<&CursorKey>) -> Statement {
-    let (table, tracking) = (sql::table_name(&layout.table), &sql::order(layout)[0]);
+    let table = sql::table_name(&layout.table);
+    let tracking = &sql::order(layout)[0];
     let mut query = Statement::default();
     let bound = match floor.and_then(|floor| floor.texts().into_iter().next()) {
         Some(value) => format!("WHERE {tracking} <= {}", query.bind(value)),

@@ -154,7 +154,8 @@ impl WatchedStream {
         let is_full = self.is_full_round_requested || now >= self.full_round_at;
         let is_due = |topic: &WatchedTopic| is_full || topic.is_active(now);
         let due = || self.topics.values().filter(|topic| is_due(topic));
-        let (topic_count, listable) = (due().count(), due().filter(|it| !it.is_hot()).count());
+        let topic_count = due().count();
+        let listable = due().filter(|it| !it.is_hot()).count();
         let lists = now >= self.no_listing_until && self.is_listing_cheaper(listable as u64);
         let mut awaited_replies = usize::from(lists);
         if lists {
@@ -239,7 +240,8 @@ impl WatchedStream {
     ) {
         let Some(topic) = self.topics.get_mut(&name.topic) else { return };
         let Some(lookup) = topic.end_lookup() else { return };
-        let (has_failed, mut has_changed) = (found.is_err(), false);
+        let has_failed = found.is_err();
+        let mut has_changed = false;
         match found {
             Ok(info) => {
                 // The estimate creeps upwards, so that it follows a route that has become longer.

@@ -47,7 +47,8 @@ impl Rig {
     }
 
     fn forget(&mut self) {
-        (self.listings, self.lookups) = (0, 0);
+        self.listings = 0;
+        self.lookups = 0;
         self.changes.clear();
     }
 
@@ -93,7 +94,8 @@ impl Rig {
             }
             if self.has_summaries && self.now.is_multiple_of(200) && self.watcher.wants_summary() {
                 let messages = self.counts.iter().flatten().sum();
-                let (topics, bytes) = (self.counts.len() as u32, 100 * messages);
+                let topics = self.counts.len() as u32;
+                let bytes = 100 * messages;
                 let totals = StreamTotals { created_at: 1, topics, messages, bytes };
                 self.watcher.handle_summary(now, Some([("s".into(), totals)].into()));
             }
@@ -185,9 +187,12 @@ fn a_partition_that_has_changed_without_growing_is_named_without_an_end() {
 fn every_message_before_the_time_that_counts_as_seen_has_been_reported() {
     for seed in 0..40 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (topics, partitions) = (rng.usize(1..12), rng.usize(1..7));
-        let (mut rig, mean_gap) = (Rig::new(topics, partitions, rng.bool()), rng.u32(5..2_000));
-        let (mut unreported, mut oldest_seen) = (vec![VecDeque::new(); topics], 0);
+        let topics = rng.usize(1..12);
+        let partitions = rng.usize(1..7);
+        let mut rig = Rig::new(topics, partitions, rng.bool());
+        let mean_gap = rng.u32(5..2_000);
+        let mut unreported = vec![VecDeque::new(); topics];
+        let mut oldest_seen = 0;
         for _ in 0..8_000 {
             let write =
                 (rng.u32(..mean_gap) == 0).then(|| (rng.usize(..topics), rng.usize(..partitions)));

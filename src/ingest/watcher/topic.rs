@@ -242,7 +242,8 @@ impl WatchedTopic {
         let since =
             if has_changed || is_new_total { now } else { self.inconsistent_since.unwrap_or(now) };
         self.inconsistent_since = Some(since).filter(|_| !adds_up);
-        (self.partitions, self.seen_at) = (partitions, Some(lookup.asked_at));
+        self.partitions = partitions;
+        self.seen_at = Some(lookup.asked_at);
         has_changed
     }
 

@@ -55,7 +55,8 @@ fn every_slice_holds_exactly_the_messages_asked_for() {
 #[test]
 fn whole_records_go_out_by_reference() {
     let log = log(&[2, 2]);
-    let (one, two) = (log.read(0, 4), log.read(0, 4));
+    let one = log.read(0, 4);
+    let two = log.read(0, 4);
     assert_eq!(one.pieces.len(), 2);
     let same = one.pieces.iter().zip(&two.pieces).all(|(a, b)| a.as_ptr() == b.as_ptr());
     assert!(same);
@@ -64,7 +65,8 @@ fn whole_records_go_out_by_reference() {
 #[test]
 fn copies_that_share_their_frames_are_records_like_others() {
     let large = batch(1, 400);
-    let (mut shared, mut apart) = (Log::default(), Log::default());
+    let mut shared = Log::default();
+    let mut apart = Log::default();
     shared.append_copies(&large, 3, 1_000, 1 << 20, 4);
     (0..4).for_each(|_| {
         apart.append(large.clone(), 3, 1_000, 1 << 20);

@@ -31,7 +31,8 @@ impl Core {
     /// What is answered before any fault or lookup; `None` lets the request through.
     pub(in crate::loopback) fn gate_0_10(&mut self, call: &Call) -> Option<Answer> {
         self.expire_leases(call.now);
-        let (head, bound) = (&call.head, self.bound(call.connection));
+        let head = &call.head;
+        let bound = self.bound(call.connection);
         let open = bound.filter(|bound| self.v0_10.sessions.renew(bound.client, call.now));
         if let Some(answer) = check_header(head) {
             return Some(answer);
@@ -172,7 +173,8 @@ impl Core {
 
 /// Refuses a header that no session would make valid.
 fn check_header(head: &RequestHead) -> Option<Answer> {
-    let (operation, local) = (head.operation, head.operation == NON_REPLICATED);
+    let operation = head.operation;
+    let local = head.operation == NON_REPLICATED;
     let internal = matches!(operation, 64..=75 | 166..=169);
     let known = Operation::is_known_code(operation) || operation == OP_UPDATE_RESOURCE;
     if head.client == 0 || (head.request == 0 && operation != REGISTER && !local) {

@@ -108,7 +108,8 @@ impl Core {
 }
 
 pub(super) fn roster(nodes: &Nodes) -> Bytes {
-    let (roster, mut out) = (nodes.roster(), BytesMut::new());
+    let roster = nodes.roster();
+    let mut out = BytesMut::new();
     put_sized(&mut out, roster.name.as_bytes());
     out.put_u32_le(length(roster.nodes.len()));
     for (node, row) in roster.nodes.iter().enumerate() {

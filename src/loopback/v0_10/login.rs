@@ -29,7 +29,8 @@ impl Core {
             return Err(EvictionReason::MalformedLogin);
         }
         let user = self.authenticate(&[prefix, credentials].concat(), call.now)?;
-        let (client, sessions) = (call.head.client, &mut self.v0_10.sessions);
+        let client = call.head.client;
+        let sessions = &mut self.v0_10.sessions;
         let known = sessions.find(client).map(|session| (session.identity, session.secret));
         let identity = match known {
             Some((identity, known)) if identity.user == user && known == *secret => identity,
@@ -55,8 +56,9 @@ impl Core {
         if rest.len() != 32 + size_of::<Secret>() {
             return Err(EvictionReason::MalformedLogin);
         }
-        let (client, number, watermark) =
-            (rest.get_u128_le(), rest.get_u64_le(), rest.get_u64_le());
+        let client = rest.get_u128_le();
+        let number = rest.get_u64_le();
+        let watermark = rest.get_u64_le();
         let sessions = &mut self.v0_10.sessions;
         let known = sessions.find(client).map(|session| (session.identity, session.secret));
         let status = match known {

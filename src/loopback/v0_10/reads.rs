@@ -93,7 +93,8 @@ impl Core {
         if call.now < self.starting_until {
             deadline = deadline.min(self.starting_until);
         }
-        let (client, session) = (identity.client, identity.session);
+        let client = identity.client;
+        let session = identity.session;
         let has_quota =
             self.v0_10.parked.count_of(session) < self.v0_10.behaviour.parked_per_session;
         if read.max_bytes.is_some() && !has_quota {
@@ -160,11 +161,13 @@ impl Core {
 
     /// The sections of the reply; `None` while the read should wait.
     fn evaluate(&self, reading: &Reading, now: u64) -> Option<Vec<Section>> {
-        let (read, fetch) = (&reading.read, reading.call.head.code == FETCH);
+        let read = &reading.read;
+        let fetch = reading.call.head.code == FETCH;
         let limit = read.max_bytes.map(|bytes| bytes.min(self.v0_10.behaviour.largest_reply));
         let head = if fetch { 0 } else { POLL_HEAD as u64 };
         let bytes = limit.unwrap_or(u64::MAX).saturating_sub(head);
-        let (mut left, mut sections) = (Budget { count: read.count, bytes }, Vec::new());
+        let mut left = Budget { count: read.count, bytes };
+        let mut sections = Vec::new();
         for part in &read.parts {
             let section = self.section(reading, part, left, now).unwrap_or_else(|status| {
                 let head = SectionHead { partition: part.partition, status, ..Default::default() };
@@ -222,7 +225,8 @@ impl Core {
         // A fetch judges by offsets, and so ends its wait for messages that are gone.
         let is_gone = call.head.code == FETCH && from < log.end() && log.read(from, 1).count == 0;
         let is_broken = is_gone || log.end() < part.end;
-        let (records, consumer) = (found.pieces, Some(consumer));
+        let records = found.pieces;
+        let consumer = Some(consumer);
         Ok(Section { head, records, consumer, is_cut, is_oversized, is_broken })
     }
 

@@ -118,9 +118,13 @@ impl Read {
     /// Code 109; `None` if it is malformed or breaks a limit.
     pub(in crate::loopback) fn fetch(mut body: &[u8]) -> Option<Read> {
         let body = &mut body;
-        let (consumer, stream, topic) = (take(body)?, take(body)?, take(body)?);
-        let (wait, timeout) = (body.try_get_u64_le().ok()?, body.try_get_u64_le().ok()?);
-        let (min_count, count) = (body.try_get_u32_le().ok()?, body.try_get_u32_le().ok()?);
+        let consumer = take(body)?;
+        let stream = take(body)?;
+        let topic = take(body)?;
+        let wait = body.try_get_u64_le().ok()?;
+        let timeout = body.try_get_u64_le().ok()?;
+        let min_count = body.try_get_u32_le().ok()?;
+        let count = body.try_get_u32_le().ok()?;
         let limit = u64::from(body.try_get_u32_le().ok()?);
         let auto_commit = body.try_get_u8().ok()? != 0;
         let parts = body.try_get_u32_le().ok().filter(|parts| (1..=MAX_PARTS).contains(parts))?;
@@ -165,7 +169,8 @@ pub(super) fn take<T: WireDecode>(body: &mut &[u8]) -> Option<T> {
 /// The fields that begin every request about a consumer offset, and the bytes after them.
 pub(super) fn offset_request(body: &[u8]) -> Option<(GetConsumerOffsetRequest, &[u8])> {
     // The decoder of 0.9 knows no external groups.
-    let (kind, mut known) = (*body.first()?, body.to_vec());
+    let kind = *body.first()?;
+    let mut known = body.to_vec();
     if kind == KIND_EXTERNAL_GROUP {
         known[0] = KIND_CONSUMER_GROUP;
     }

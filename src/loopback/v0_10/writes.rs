@@ -161,7 +161,8 @@ impl Core {
 
     fn defer(&mut self, call: &Call, batch: VerifiedBatch, target: Target) -> Option<LateSend> {
         let (stream, topic, partition) = self.place(target)?;
-        let (id, producer) = (write_id(call), batch.producer().map(|it| (it, batch.count())));
+        let id = write_id(call);
+        let producer = batch.producer().map(|it| (it, batch.count()));
         let in_flight = self.partition_mut(target)?.log.writers.begin(id, producer);
         let admitted = Some(Admitted { id, incarnation: call.context.incarnation, in_flight });
         Some(LateSend { stream, topic, partition, batch, admitted })

@@ -86,7 +86,8 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
         if has_patterns(plan, listed) && (is_reached || selected.failure.is_none()) {
             findings.extend(selected.findings(listed));
         }
-        let (unused, options) = (selected.unused(), plan.mirror_options(&listed.key));
+        let unused = selected.unused();
+        let options = plan.mirror_options(&listed.key);
         let is_known = |it: &FeedState| {
             let is_listed = || listed.topics.iter().any(|of| of.upstream == it.upstream);
             !options.selection.cut_over.contains(&it.upstream)
@@ -120,7 +121,8 @@ pub(crate) fn check(plan: &Config, files: &StateFiles, running: bool) -> Vec<Fin
 /// The destinations that a source has used without naming them, such as those of a `topic_column`.
 fn used_destinations(source: &RoutedPlan, files: &StateFiles) -> Vec<TopicName> {
     let entry = routed_start(source, files).ok().and_then(|saved| saved.entry);
-    let (plan, named) = (&source.delivery, source.delivery.literals());
+    let plan = &source.delivery;
+    let named = source.delivery.literals();
     let may_use_again = plan.routing.bound.is_none() && plan.route().is_none();
     let used = entry.into_iter().flat_map(|entry| entry.delivery.destinations.into_keys());
     let usable = used.filter(|topic| may_use_again || plan.can_name_after_value(topic));

@@ -28,7 +28,8 @@ pub(super) fn without_updates(source: &RoutedPlan) -> Option<Finding> {
 }
 
 fn unordered(source: &RoutedPlan, topics: &str, partitions: u32) -> Option<Finding> {
-    let (plan, capture) = (&source.delivery, source.capture().filter(|_| partitions > 1)?);
+    let plan = &source.delivery;
+    let capture = source.capture().filter(|_| partitions > 1)?;
     let has_key = plan.has_partition_key();
     let sends_truncate =
         capture.operations.truncate && !matches!(capture.envelope, EnvelopePlan::Column { .. });

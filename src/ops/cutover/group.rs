@@ -43,7 +43,8 @@ impl<'a> GroupMirror<'a> {
 
     /// The source as the members report it. Their clocks date the lag.
     fn reported(&self) -> Option<Value> {
-        let (view, key) = (&self.source.view, &self.source.key);
+        let view = &self.source.view;
+        let key = &self.source.key;
         let reports = view.reports.iter();
         let group = GroupStatus {
             members: members_of(view, None),
@@ -74,7 +75,8 @@ impl Mirror for GroupMirror<'_> {
 
     /// Only the member that has the cutover marker can undo the cutover.
     fn check_access(&self) -> Result<(), CommandFailure> {
-        let (dir, key) = (self.dir, &self.source.key);
+        let dir = self.dir;
+        let key = &self.source.key;
         if !marker::exists(dir, key).is_ok_and(|exists| exists) {
             let seen = format!("source {key:?} has not run in state_dir {dir:?}");
             return Err((Exit::Usage, format!("{seen}; run the command on a member")));

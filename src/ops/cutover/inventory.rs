@@ -49,7 +49,8 @@ impl UpstreamInventory {
         saved: &SavedEntries,
     ) -> Result<UpstreamInventory, AdminError> {
         let found = topics::discover(config, source, clusters).await?;
-        let (up, options) = (&clusters.up, config.mirror_options(&source.key));
+        let up = &clusters.up;
+        let options = config.mirror_options(&source.key);
         let patterns = mistyped::patterns(up, &options.selection, &found).await;
         let deleted = found.routinely_deleted().to_vec();
         let topics = found.plan.topics;

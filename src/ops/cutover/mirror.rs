@@ -74,7 +74,8 @@ impl<'a> LocalMirror<'a> {
         config: &'a Config,
         args: &'a CutoverRequest<'_>,
     ) -> Result<LocalMirror<'a>, CommandFailure> {
-        let (dir, key) = (&config.daemon.state_dir, args.source.as_str());
+        let dir = &config.daemon.state_dir;
+        let key = args.source.as_str();
         let state = |error: StateDirError| (Exit::State, error.to_string());
         let connect = || {
             let daemon = (args.connect)()?;

@@ -501,7 +501,8 @@ impl Stops {
             let stop = |partition| self.0.get(&(topic.clone(), partition));
             let mut stops = stop(Some(*partition)).into_iter().chain(stop(None));
             if stops.any(|(code, _)| code == reason::HISTORY_CHANGED.code) {
-                let (topic, partition) = (topic.clone(), *partition);
+                let topic = topic.clone();
+                let partition = *partition;
                 missing.retain(|it| (&it.topic, it.partition) != (&topic, partition));
                 missing.push(Missing { topic, partition, from: None, to: None });
             }
@@ -547,7 +548,8 @@ mod tests {
         assert!(text.contains("apart from gaps, west has everything else that"), "{text}");
         summary.missing.push(missing(Some(3), None));
         assert!(summary.text("dr").contains("dr: at least 7 messages exist only on east"));
-        let (failover_loss_seconds, failover_loss_messages) = (Some(0.4), Some(3));
+        let failover_loss_seconds = Some(0.4);
+        let failover_loss_messages = Some(3);
         summary.failover_loss = Some(LossReport { failover_loss_seconds, failover_loss_messages });
         assert!(summary.text("dr").contains("the last 0.4s, about 7 messages"));
     }

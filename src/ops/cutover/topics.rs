@@ -34,7 +34,8 @@ pub(super) fn select<'a>(
     args: &CutoverRequest<'_>,
     mut mirror: Box<dyn Mirror + 'a>,
 ) -> Result<CutoverScope<'a>, CommandFailure> {
-    let (held, mut chosen) = (mirror.held_topics()?, find(config, source, &args.topic)?);
+    let held = mirror.held_topics()?;
+    let mut chosen = find(config, source, &args.topic)?;
     let is_chosen = |name: &TopicName| {
         args.topic.is_empty() || chosen.iter().any(|topic| topic.upstream == *name)
     };
@@ -62,7 +63,8 @@ pub(super) fn select<'a>(
         mirror = Box::new(TopicsMirror { source: mirror, topics });
     }
     topics::edit(&mut config, &source.key, |plan, selection| {
-        (plan.topics, *selection) = (chosen, Selection::default());
+        plan.topics = chosen;
+        *selection = Selection::default();
     });
     Ok(CutoverScope { config, mirror, warning })
 }
@@ -110,7 +112,8 @@ pub(super) fn undo(
     args: &CutoverRequest<'_>,
     mirror: &mut dyn Mirror,
 ) -> Result<(), CommandFailure> {
-    let (source, mut held) = (&args.source, mirror.held_topics()?);
+    let source = &args.source;
+    let mut held = mirror.held_topics()?;
     if mirror.is_cut_over()? {
         let why = format!("source {source:?} was cut over as a whole; `tidegate status` tells how");
         return Err((Exit::Findings, format!("{why} to copy it again")));

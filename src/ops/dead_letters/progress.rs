@@ -125,7 +125,8 @@ impl Progress {
     /// Replaces the file atomically and durably.
     pub fn save(&mut self, target: &DeadLetterTopic) -> Result<(), CommandFailure> {
         self.version = VERSION;
-        let (new, path) = (path(target, ".new"), path(target, ""));
+        let new = path(target, ".new");
+        let path = path(target, "");
         let write = || {
             let mut file = create(&new)?;
             file.write_all(&serde_json::to_vec(self)?)?;

@@ -41,7 +41,8 @@ impl StoredLetter {
 
     pub fn message(&self) -> MessageView<'_> {
         let StoredLetter { offset, id, origin_timestamp, .. } = *self;
-        let (payload, user_headers) = (&self.payload[..], &self.user_headers[..]);
+        let payload = &self.payload[..];
+        let user_headers = &self.user_headers[..];
         MessageView { offset, id, origin_timestamp, payload, user_headers }
     }
 }

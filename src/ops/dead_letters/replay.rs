@@ -52,7 +52,8 @@ struct LetterPlace {
 impl OutgoingMessage {
     fn view(&self) -> MessageView<'_> {
         let OutgoingMessage { id, origin_timestamp, .. } = *self;
-        let (payload, user_headers) = (&self.payload[..], &self.user_headers[..]);
+        let payload = &self.payload[..];
+        let user_headers = &self.user_headers[..];
         MessageView { offset: 0, id, origin_timestamp, payload, user_headers }
     }
 }
@@ -147,15 +148,16 @@ impl LetterReplay<'_> {
 
     /// Whether the destination has the batch of a replay that was interrupted.
     async fn has_arrived(&mut self, sending: &Sending) -> Result<bool, CommandFailure> {
-        let (topic, partition) =
-            (TopicName::new(&sending.stream, &sending.topic), sending.partition);
+        let topic = TopicName::new(&sending.stream, &sending.topic);
+        let partition = sending.partition;
         let info = self.cluster.topic(&topic).await.map_err(peer)?;
         let Some(info) = info.filter(|it| partition < it.partitions_count) else {
             return Ok(false);
         };
         let log = self.cluster.partition_to_continue(&topic, partition, info.created_at);
         let log = log.await.map_err(peer)?.with_sizes_of(&info);
-        let (mut from, end) = (sending.end, log.log_end().await.map_err(peer)?);
+        let mut from = sending.end;
+        let end = log.log_end().await.map_err(peer)?;
         // The source may have sent one of the messages again, so each of them must be there.
         let others = sending.others.iter().flat_map(|other| &other.letters);
         let mut missing: BTreeSet<u64> =
@@ -240,7 +242,8 @@ impl LetterReplay<'_> {
         letter: &DeadLetterMessage<'_>,
         message: &RestoredMessage<'_>,
     ) -> Result<Result<(TopicName, u32), String>, CommandFailure> {
-        let (to, request) = (message.to.clone(), message.partition);
+        let to = message.to.clone();
+        let request = message.partition;
         if !self.topics.contains_key(&to) {
             let is_full =
                 self.topics.len() >= self.plan.routing.admission.max_destinations as usize;
@@ -265,7 +268,8 @@ impl LetterReplay<'_> {
         &mut self,
         topic: &TopicName,
     ) -> Result<Result<TopicFacts, String>, CommandFailure> {
-        let (plan, defaults) = (self.plan, &self.plan.routing.topic_defaults);
+        let plan = self.plan;
+        let defaults = &self.plan.routing.topic_defaults;
         let facts = match self.cluster.topic(topic).await.map_err(peer)? {
             Some(info) => TopicFacts {
                 partitions: info.partitions_count,
@@ -279,7 +283,8 @@ impl LetterReplay<'_> {
                 not_durable: None,
             },
             None => {
-                let (mut ensure, mut catalogue) = (Ensure::default(), None);
+                let mut ensure = Ensure::default();
+                let mut catalogue = None;
                 loop {
                     let recipe = TopicSpec {
                         topic,
@@ -344,8 +349,10 @@ impl LetterReplay<'_> {
     }
 
     fn output(&self) -> DeadLetterOutput {
-        let (DeadLetterTopic { source, topic, .. }, is_dry) = (self.target, self.is_dry);
-        let (sent, kept) = (self.replayed_letters, self.kept.values().sum::<u64>());
+        let DeadLetterTopic { source, topic, .. } = self.target;
+        let is_dry = self.is_dry;
+        let sent = self.replayed_letters;
+        let kept = self.kept.values().sum::<u64>();
         let (verb, stay) = if is_dry { ("would be", "would stay") } else { ("were", "stay") };
         // A destination's name has a slash, so it is never taken for a reason code.
         let row = |(name, count): (&String, &u64)| vec![count.to_string(), reason_text(name)];
@@ -381,10 +388,13 @@ fn completed_letters(batch: &[OutgoingMessage]) -> Vec<SentLetters> {
 
 /// How many of these letters, at least one, fit into one batch by their size and origin times.
 fn batch_len(letters: &[OutgoingMessage], max_bytes: u32) -> usize {
-    let (mut bytes, mut earliest, mut latest) = (0, u64::MAX, 0);
+    let mut bytes = 0;
+    let mut earliest = u64::MAX;
+    let mut latest = 0;
     let fitting = letters.iter().take_while(|it| {
         bytes += it.payload.len() + it.user_headers.len();
-        (earliest, latest) = (it.origin_timestamp.min(earliest), it.origin_timestamp.max(latest));
+        earliest = it.origin_timestamp.min(earliest);
+        latest = it.origin_timestamp.max(latest);
         bytes <= max_bytes as usize && latest - earliest <= u64::from(u32::MAX)
     });
     fitting.count().max(1)

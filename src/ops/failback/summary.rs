@@ -103,7 +103,8 @@ impl FailbackSummary {
             let why = format!("the source is not cut over; {advice}");
             return self.obstacles.push((FailbackObstacle::NotCutOver, why));
         }
-        (self.direction, self.progress) = (saved, FailbackStage::Done);
+        self.direction = saved;
+        self.progress = FailbackStage::Done;
         self.warnings.push(format!("it has failed back before, and nothing was changed; {advice}"));
         self.warnings.push("the copy was not checked; `tidegate status` shows any stop".into());
     }
@@ -112,7 +113,8 @@ impl FailbackSummary {
         self.table = outcome::text(outcomes);
         self.partitions = outcomes.iter().map(RebuildOutcome::json).collect();
         self.uncopied.extend(outcomes.iter().filter_map(|it| {
-            let (topic, partition) = (it.downstream.clone(), it.partition?);
+            let topic = it.downstream.clone();
+            let partition = it.partition?;
             Some(Uncopied { topic, partition, offsets: it.unshared.clone()? })
         }));
         self.copies = Some(outcomes.iter().map(|it| it.entry.clone()).collect());
@@ -287,7 +289,9 @@ impl FailbackSummary {
         let obstacles = obstacles.map(|(it, why)| json!({"kind": it.as_str(), "detail": why}));
         let uncopied = self.uncopied.iter().map(|Uncopied { topic, partition, offsets }| {
             let command = self.export.line(topic, *partition, offsets.start, Some(offsets.end));
-            let (topic, first, last) = (topic_json(topic), offsets.start, offsets.end - 1);
+            let topic = topic_json(topic);
+            let first = offsets.start;
+            let last = offsets.end - 1;
             json!({
                 "topic": topic, "partition": partition, "first": first, "last": last,
                 "export_command": command,

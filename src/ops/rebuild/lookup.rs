@@ -245,7 +245,8 @@ fn examinations<'a>(
     up: Option<&'a TopicInfo>,
     down: Option<&'a TopicInfo>,
 ) -> Vec<Examination<'a>> {
-    let (source, topic) = (wanted.source, &wanted.source.topics[index]);
+    let source = wanted.source;
+    let topic = &wanted.source.topics[index];
     let only = wanted.selection.and_then(|selection| selection.partition);
     let whole_topic =
         |answer| Examination::Done(PartitionLookup { topic: index, partition: only, answer });
@@ -291,7 +292,8 @@ fn examinations<'a>(
     let is_there = |id: &u32| absent.iter().all(|old| old.partition != *id);
     for partition in partitions.into_iter().filter(is_there) {
         all.push(if partition >= up.partitions_count {
-            let (name, has) = (&topic.upstream, up.partitions_count);
+            let name = &topic.upstream;
+            let has = up.partitions_count;
             let why =
                 format!("{name} on {} has {has} partitions, numbered from 0", source.from.key);
             let answer = LookupAnswer::Missing(why, "name one of those");
@@ -312,20 +314,16 @@ async fn search_partition(
 ) -> Result<LookupAnswer, AdminError> {
     let PartitionPair { partition, up, down, .. } = pair;
     let topic: &TopicPlan = &wanted.source.topics[pair.topic];
-    let identity = Identity {
-        upstream: topic.upstream.clone(),
-        downstream: topic.downstream.clone(),
-        partition,
-        upstream_created_at: up.created_at,
-        downstream_created_at: down.created_at,
-    };
+    let identity = identity_of(topic, &pair);
     let accept = wanted.accept.get(&partition).copied();
     if partition >= down.partitions_count && accept.is_some() {
-        let (name, to) = (&topic.downstream, &wanted.source.to.key);
+        let name = &topic.downstream;
+        let to = &wanted.source.to.key;
         let why = format!("{name} on {to} has {} partitions", down.partitions_count);
         return Ok(LookupAnswer::Missing(why, "add the partition there first"));
     }
-    let (verdict, evidence) = (Verdict::Empty, PartitionEvidence::default());
+    let verdict = Verdict::Empty;
+    let evidence = PartitionEvidence::default();
     let mut it =
         Searched { identity, verdict, evidence, reversed: None, agreement: None, before: None };
     if partition >= down.partitions_count {
@@ -367,12 +365,23 @@ async fn search_partition(
         }
     }
     it.evidence.is_reversed = turned.is_some();
-    (it.evidence.unmapped, it.evidence.common_end) = (search.unmapped(), search.common_end());
+    it.evidence.unmapped = search.unmapped();
+    it.evidence.common_end = search.common_end();
     if !matches!(it.verdict, Verdict::Found { .. }) {
         logs.gather(&mut it, saved.or(former), down).await?;
     }
     it.reversed = old.cloned().zip(turned);
     Ok(LookupAnswer::Searched(Box::new(it)))
+}
+
+fn identity_of(topic: &TopicPlan, pair: &PartitionPair<'_>) -> Identity {
+    Identity {
+        upstream: topic.upstream.clone(),
+        downstream: topic.downstream.clone(),
+        partition: pair.partition,
+        upstream_created_at: pair.up.created_at,
+        downstream_created_at: pair.down.created_at,
+    }
 }
 
 impl PartitionLogs<'_> {

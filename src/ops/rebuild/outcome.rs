@@ -132,14 +132,16 @@ impl RebuildOutcome {
             }
             LookupAnswer::NoUpstreamTopic(partitions) => outcome.refuse_topic(partitions),
             LookupAnswer::Absent(old) => {
-                (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
+                outcome.kind = RebuildResult::Empty;
+                outcome.replaced = Some(*old);
                 outcome.detail = format!(
                     "{} no longer has it: the next start creates it, and copies all that {} has",
                     clusters.to, clusters.from
                 );
             }
             LookupAnswer::Deleted(old) => {
-                (outcome.kind, outcome.replaced) = (RebuildResult::Empty, Some(*old));
+                outcome.kind = RebuildResult::Empty;
+                outcome.replaced = Some(*old);
                 outcome.detail =
                     format!("{} no longer has it: its position is forgotten", clusters.from);
             }
@@ -249,7 +251,8 @@ impl RebuildOutcome {
             Verdict::Refused(Refusal::Nowhere { end, tail: 0, upstream_end, .. })
                 if trimmed_position(own, (end, upstream_end), evidence).is_some() =>
             {
-                (self.end, self.kind) = (Some(end), RebuildResult::Unchanged);
+                self.end = Some(end);
+                self.kind = RebuildResult::Unchanged;
                 self.detail = format!("retention has emptied it on {to}; its end is the saved one");
             }
             Verdict::Refused(ref refusal @ Refusal::Nowhere { first, nearest: None, .. })
@@ -286,8 +289,11 @@ impl RebuildOutcome {
             self.unshared = (common_end < end).then_some(common_end..end);
         }
         entry.last = *before;
-        (self.end, self.kind) = (Some(end), RebuildResult::Accepted);
-        (self.gap, self.repeats, self.entry) = (gap, repeats, Some(entry));
+        self.end = Some(end);
+        self.kind = RebuildResult::Accepted;
+        self.gap = gap;
+        self.repeats = repeats;
+        self.entry = Some(entry);
         let lost = lost(identity, saved, end, agreed)
             .map(|lost| describe_lost(&self.clusters, &lost, position));
         let from = &self.clusters.from;
@@ -311,8 +317,8 @@ impl RebuildOutcome {
     }
 
     fn refuse(&mut self, refusal: &Refusal) {
-        (self.detail, self.advice) =
-            (refusal.describe(&self.clusters), refusal.advise(&self.clusters));
+        self.detail = refusal.describe(&self.clusters);
+        self.advice = refusal.advise(&self.clusters);
         let (end, candidates) = match *refusal {
             Refusal::Nowhere { end, nearest, .. } => {
                 (end, nearest.iter().map(|nearest| nearest.offset + 1).collect())
@@ -327,7 +333,8 @@ impl RebuildOutcome {
             Refusal::TooFew { end, place } => (end, vec![place.offset + 1]),
             Refusal::BehindEnd { .. } | Refusal::NoAnswer { .. } => return,
         };
-        (self.end, self.candidates) = (Some(end), candidates);
+        self.end = Some(end);
+        self.candidates = candidates;
     }
 
     fn empty(&mut self, saved: Option<&FeedState>) {
@@ -491,7 +498,9 @@ fn thin(ClusterNames { from, to }: &ClusterNames, place: Place, tail: u64) -> St
 }
 
 fn describe_lost(clusters: &ClusterNames, lost: &Range<u64>, position: u64) -> String {
-    let (ClusterNames { from, to }, first, last) = (clusters, lost.start, lost.end - 1);
+    let ClusterNames { from, to } = clusters;
+    let first = lost.start;
+    let last = lost.end - 1;
     let text =
         format!("{to} no longer has the messages that {from} has at offsets {first} to {last}");
     if position > last {

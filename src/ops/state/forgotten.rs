@@ -79,7 +79,8 @@ pub(super) fn write_shared(
     source: &mut EtcdSource<'_>,
     selection: Option<EntrySelection<'_>>,
 ) -> Result<Vec<Unit>, CommandFailure> {
-    let (key, files) = (source.key.clone(), source.files());
+    let key = source.key.clone();
+    let files = source.files();
     let state = with_positions(ControlState::default(), config, &files, &key, selection);
     let starts =
         state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));

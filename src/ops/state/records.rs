@@ -102,7 +102,8 @@ pub(crate) fn keep_copy(
     let (readable, broken): (Vec<_>, Vec<_>) =
         records.partition(|(unit, bytes)| Record::read(unit, bytes).is_ok());
     let all = record::join(key, readable.into_iter()).map_err(|why| (Exit::State, why))?;
-    let (prefix, stamp) = (source.name(&Key::State(Unit::of_source(key))), wall().0);
+    let prefix = source.name(&Key::State(Unit::of_source(key)));
+    let stamp = wall().0;
     let starts = (!all.control.is_empty()).then(|| all.control.encode());
     let files = [
         (file_name(key, 0), all.file.as_ref().map(StateFile::encode)),

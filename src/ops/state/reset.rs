@@ -71,7 +71,8 @@ pub(crate) fn reset<'a>(args: &ResetRequest<'a>) -> Result<ResetOutcome<'a>, Com
     obsolete.retain(|file| record.is_none() || file.shard != RESET_SHARD);
     if !obsolete.is_empty() || has_control {
         let mut lines: Vec<String> = obsolete.iter().map(|file| file.file.clone()).collect();
-        let (source, count) = (&args.source, obsolete.len());
+        let source = &args.source;
+        let count = obsolete.len();
         lines.push(next_start(&plan, &files, source).to_owned());
         let question = format!("Forget the positions of {source:?}, {count} file(s)?");
         args.operator.confirm(&question, &lines)?;
@@ -108,7 +109,8 @@ fn write_control(
 
 /// Keeps the next start from taking the position in `import_state` for the one that is reset.
 pub(super) fn end_import(args: &ResetRequest<'_>, plan: &Config) -> Result<(), CommandError> {
-    let (source, dir) = (args.source.as_str(), &plan.daemon.state_dir);
+    let source = args.source.as_str();
+    let dir = &plan.daemon.state_dir;
     let Some(path) = plan.imports.get(source) else { return Ok(()) };
     let marker = crate::control::import::mark(dir, source).map_err(|error| {
         CommandError::Other(

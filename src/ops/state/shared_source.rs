@@ -49,8 +49,10 @@ impl<'a> EtcdSource<'a> {
         };
         let unreachable = |why: String| saved::unreachable(source, &why);
         let client = EtcdClient::connect(plan).map_err(unreachable)?;
-        let (key, view) = (source.into(), client.read().map_err(unreachable)?);
-        let (lock, is_header_provisional) = (None, false);
+        let key = source.into();
+        let view = client.read().map_err(unreachable)?;
+        let lock = None;
+        let is_header_provisional = false;
         Ok(Some(EtcdSource { config, plan, client, key, view, lock, is_header_provisional }))
     }
 
@@ -117,7 +119,8 @@ impl<'a> EtcdSource<'a> {
     }
 
     fn new_header(&self, command: &str) -> Result<Header, CommandFailure> {
-        let (dir, faults) = (&self.config.daemon.state_dir, FileFaults::default());
+        let dir = &self.config.daemon.state_dir;
+        let faults = FileFaults::default();
         let markers = Pauses::new(dir, &faults);
         let failed = |error| (Exit::State, format!("a marker in {}: {error}", dir.display()));
         let hold = if markers.is_cut_over(&self.key).map_err(failed)? {
@@ -190,7 +193,8 @@ impl<'a> EtcdSource<'a> {
         limit: Duration,
         awaited: impl Fn(&Self) -> Option<String>,
     ) -> Result<(), CommandFailure> {
-        let (started, mut is_reported) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut is_reported = false;
         loop {
             self.refresh()?;
             let Some(what) = awaited(self) else { return Ok(()) };
@@ -282,7 +286,8 @@ const LOCK_LOST: &str = "the command has lost the source's lock";
 
 /// Divides writes into transactions within the limits of etcd.
 fn batches(writes: Vec<Write>) -> Vec<Vec<Write>> {
-    let (mut all, mut size) = (Vec::<Vec<Write>>::new(), 0);
+    let mut all = Vec::<Vec<Write>>::new();
+    let mut size = 0;
     for write in writes {
         let bytes = if let Write::Put(_, value, _) = &write { value.len() } else { 0 };
         size += bytes;

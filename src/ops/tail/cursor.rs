@@ -132,10 +132,12 @@ impl<'a> PartitionCursor<'a> {
             // This node may trail the previous one. A purge shows with the next message instead.
             end = end.max(self.end);
         }
-        let (has_restarted, mut start) = (is_refilled || end < self.end, self.unread.start);
+        let has_restarted = is_refilled || end < self.end;
+        let mut start = self.unread.start;
         if has_restarted {
             start = start.min(first.unwrap_or(end));
-            (self.seen_end, self.anchor) = (self.seen_end.min(start), None);
+            self.seen_end = self.seen_end.min(start);
+            self.anchor = None;
             let cause = "it was purged or has lost messages";
             self.warn(&format!("{cause}; following from offset {start}"));
         }
@@ -185,7 +187,9 @@ impl<'a> PartitionCursor<'a> {
     }
 
     pub fn warn(&self, text: &str) {
-        let (cluster, topic, partition) = (self.log.cluster(), &self.topic, self.partition);
+        let cluster = self.log.cluster();
+        let topic = &self.topic;
+        let partition = self.partition;
         complain(&format!("warning: {topic} partition {partition} on {cluster}: {text}"));
     }
 
@@ -194,7 +198,8 @@ impl<'a> PartitionCursor<'a> {
         let count = self.poll_count.min(u32::try_from(end - start).unwrap_or(u32::MAX));
         let Some(records) = self.read_tied(start, count).await? else {
             self.warn(&format!("it was purged or replaced before offset {start} was read"));
-            (self.unread.start, self.has_missed_messages) = (end, true);
+            self.unread.start = end;
+            self.has_missed_messages = true;
             return Ok(());
         };
         let first = records.first().map(Record::first_offset);

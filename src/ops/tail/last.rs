@@ -43,7 +43,8 @@ async fn add_newest(
     cursor_index: usize,
     cursor: &PartitionCursor<'_>,
 ) -> Result<(), AdminError> {
-    let (mut end, mut wanted) = (cursor.unread().end, count as u64);
+    let mut end = cursor.unread().end;
+    let mut wanted = count as u64;
     let mut appended_at = UnixMicros(u64::MAX);
     while end > 0 && wanted > 0 {
         let start = end.saturating_sub(wanted.min(STEP_OFFSETS));
@@ -87,7 +88,9 @@ async fn append_times(
 /// The offset after the last message below `limit`, or 0 if there is none. It bisects the offsets,
 /// because a poll can only find the first message at or above an offset.
 async fn end_before(log: &PartitionClient<'_>, limit: u64) -> Result<u64, AdminError> {
-    let (mut low, mut high, mut probe) = (0, limit, 0);
+    let mut low = 0;
+    let mut high = limit;
+    let mut probe = 0;
     while low < high {
         let found = log.message_at(PollFrom::Offset(probe)).await?;
         match found.map(|record| record.first_offset()).filter(|offset| *offset < high) {

@@ -243,7 +243,8 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
         let mut depth = 1;
         loop {
             while polls.len() < depth && requested < self.block_end {
-                let (poll_bytes, message_bytes) = (logs.poll_bytes(), self.message_bytes);
+                let poll_bytes = logs.poll_bytes();
+                let message_bytes = self.message_bytes;
                 let fitting = poll_bytes.checked_div(message_bytes).unwrap_or(1);
                 let count = self.record_grid.round(requested, fitting.max(1));
                 let count = count.min(COUNT_MOST.into()).min(self.block_end - requested);
@@ -318,7 +319,8 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
     /// Reads where the logs begin, and passes over the messages that retention has removed.
     async fn explain(&mut self, lacking: Lacking) -> Result<(), ComparisonEnd> {
         let CompareOptions { upstream_expires, destination_expires, .. } = self.options;
-        let (span, cursor) = (self.span, self.cursor);
+        let span = self.span;
+        let cursor = self.cursor;
         let ReplyPair { originals, copies } =
             self.read_one(PollFrom::First, PollFrom::First).await?;
         // A log whose only message has expired cannot be told from an unused one.
@@ -382,7 +384,8 @@ impl<'a, L: LogReader> PartitionComparison<'a, L> {
     /// The first offset after the span that no gap record covers, or else the next span's first. A
     /// message that the mirror has skipped may be unreadable.
     fn after_gaps(&self) -> u64 {
-        let (mut at, next) = (self.span.to, self.later.last().map_or(0, |span| span.from));
+        let mut at = self.span.to;
+        let next = self.later.last().map_or(0, |span| span.from);
         while let Some(gap) = self.entry.gaps.iter().find(|it| (it.first..=it.last).contains(&at))
             && at < next
         {

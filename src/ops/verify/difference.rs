@@ -42,7 +42,8 @@ impl MessageDifference {
         field: DifferingField,
         detail: String,
     ) -> MessageDifference {
-        let (upstream_offset, destination_offset) = (Some(upstream), Some(destination));
+        let upstream_offset = Some(upstream);
+        let destination_offset = Some(destination);
         MessageDifference { upstream_offset, destination_offset, field, detail }
     }
 

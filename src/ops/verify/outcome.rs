@@ -89,7 +89,8 @@ pub(crate) struct VerifyOutcome {
 
 impl VerifyOutcome {
     pub fn new(topic: &TopicPlan, partition: Option<u32>, verdict: VerifyVerdict) -> VerifyOutcome {
-        let (topic, (tally, gaps, repeats)) = (topic.clone(), Default::default());
+        let topic = topic.clone();
+        let (tally, gaps, repeats) = Default::default();
         VerifyOutcome { topic, partition, position: None, verdict, tally, gaps, repeats }
     }
 
@@ -115,7 +116,8 @@ impl VerifyOutcome {
         let gaps = self.gaps.iter().map(|it| ("gap", it.first, it.last, it.found_at));
         let repeats = self.repeats.iter().map(|it| ("repeat", it.first, it.last, it.found_at));
         let lines = gaps.chain(repeats).map(|(kind, first, last, at)| {
-            let (name, time) = (self.name(), utc(at));
+            let name = self.name();
+            let time = utc(at);
             format!("{name}: {kind}: offsets {first} to {last} on {from}, recorded {time}")
         });
         lines.collect()
@@ -236,7 +238,8 @@ impl Verified {
     }
 
     pub fn summary(&self) -> String {
-        let (tally, result) = (self.tally(), self.result().replace('_', " "));
+        let tally = self.tally();
+        let result = self.result().replace('_', " ");
         let from = &self.clusters.from;
         if let intact @ 1.. = self.intact() {
             return format!(

@@ -114,8 +114,8 @@ pub(crate) struct SourceVerifier<'a> {
 impl SourceVerifier<'_> {
     pub async fn run(&self, jobs: &[VerifyJob<'_>]) -> Vec<VerifyOutcome> {
         self.bar.inc_length(jobs.iter().map(VerifyJob::offsets).fold(0, u64::saturating_add));
-        let (memory, kept_bytes) =
-            (ReplyMemory::new(), Semaphore::new(KEPT_MESSAGE_BYTES as usize));
+        let memory = ReplyMemory::new();
+        let kept_bytes = Semaphore::new(KEPT_MESSAGE_BYTES as usize);
         // The first job of a topic looks it up for all of them.
         let lookups: BTreeMap<_, _> =
             jobs.iter().map(|job| (job.topics(), OnceCell::new())).collect();
@@ -247,7 +247,8 @@ fn identify<'a>(
     infos: &'a TopicInfos,
     source: &MirrorPlan,
 ) -> Result<(&'a TopicInfo, &'a TopicInfo), VerifyVerdict> {
-    let (original, copy) = (infos.original.as_ref(), infos.copy.as_ref());
+    let original = infos.original.as_ref();
+    let copy = infos.copy.as_ref();
     let check = |cluster: &str, info: Option<&'a TopicInfo>, created_at: u64| {
         let why = match info {
             None => "does not exist".to_owned(),

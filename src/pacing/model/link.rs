@@ -64,7 +64,8 @@ impl Link {
     fn cross(&mut self, way: usize, now: f64) -> f64 {
         let way = &mut self.ways[way];
         if now > way.jitter_until {
-            (way.jitter, way.jitter_until) = (self.rng.f64() * self.settings.jitter, now + 0.01);
+            way.jitter = self.rng.f64() * self.settings.jitter;
+            way.jitter_until = now + 0.01;
         }
         let arrival = now + self.settings.round_trip / 2.0 + way.jitter;
         way.latest_arrival = way.latest_arrival.max(arrival);

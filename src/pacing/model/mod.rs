@@ -118,7 +118,8 @@ impl Model {
     }
 
     fn change(&mut self, path: ModelPath) {
-        (self.path, self.link.settings) = (path, path.link);
+        self.path = path;
+        self.link.settings = path.link;
     }
 
     fn clock(&self) -> Now {
@@ -152,7 +153,8 @@ impl Model {
     /// A feed has one send in flight, on a connection of its own. It has several polls if its
     /// shard's connections can carry them.
     fn take_turn(&mut self, feed: FeedId) {
-        let (path, shard) = (self.path, feed.0 as usize % self.windows.len());
+        let path = self.path;
+        let shard = feed.0 as usize % self.windows.len();
         let feeds = (path.partitions as usize - shard).div_ceil(self.windows.len());
         let connections = match path.direction {
             Direction::Read => {
@@ -203,7 +205,8 @@ impl Model {
             packed = (packed / 5.0).ceil();
         }
         self.schedule(written_at, index, Event::Written(packed));
-        let (now, connection) = (self.clock(), &mut self.connections[index]);
+        let now = self.clock();
+        let connection = &mut self.connections[index];
         connection.arriving.push_back((self.last_number, feed, packed));
         connection.unanswered_requests += 1;
         self.windows[connection.shard.unwrap()].begin_request(now, self.last_number, transfer);
@@ -255,7 +258,8 @@ impl Model {
     }
 
     fn handle_answer(&mut self, index: usize, number: u64, feed: FeedId) {
-        let (now, connection) = (self.clock(), &mut self.connections[index]);
+        let now = self.clock();
+        let connection = &mut self.connections[index];
         connection.unanswered_requests -= 1;
         let tcp_round_trip = Some(connection.sender.round_trip());
         let delivery = Delivery { reply_bytes: None, tcp_round_trip };

@@ -56,12 +56,14 @@ impl Bbr {
     fn handle_ack(&mut self, packet: Packet, delivered: f64, round_trip: f64) {
         let rate = (delivered - packet.delivered_before) / round_trip;
         if packet.delivered_before >= self.delivered_before_round {
-            (self.round, self.delivered_before_round) = (self.round + 1, delivered);
+            self.round += 1;
+            self.delivered_before_round = delivered;
             if !packet.is_application_limited {
                 self.rounds_without_growth += 1;
                 if self.rounds_without_growth <= 3 && self.rate() > 1.25 * self.rate_at_last_growth
                 {
-                    (self.rate_at_last_growth, self.rounds_without_growth) = (self.rate(), 0);
+                    self.rate_at_last_growth = self.rate();
+                    self.rounds_without_growth = 0;
                 }
                 self.rates.truncate(9);
                 self.rates.push_front(0.0);
@@ -157,7 +159,8 @@ impl TcpSender {
         self.smoothed_round_trip += (round_trip - self.smoothed_round_trip) / 8.0;
         self.kernel_min_round_trip = self.kernel_min_round_trip.min(round_trip);
         if round_trip <= self.least_round_trip || now > self.least_round_trip_expires_at {
-            (self.least_round_trip, self.least_round_trip_expires_at) = (round_trip, now + 10.0);
+            self.least_round_trip = round_trip;
+            self.least_round_trip_expires_at = now + 10.0;
         }
         match &mut self.control {
             Control::Bbr(bbr) => bbr.handle_ack(packet, self.delivered, round_trip),
@@ -181,7 +184,8 @@ impl TcpSender {
             && lost_at.is_none_or(|at| packet.sent_at > at)
         {
             *before_loss = window.min(2.0 * used);
-            (*window, *lost_at) = ((0.7 * *before_loss).max(2.0 * SEGMENT), Some(now));
+            *window = (0.7 * *before_loss).max(2.0 * SEGMENT);
+            *lost_at = Some(now);
         }
     }
 }

@@ -8,7 +8,8 @@ const MBIT: f64 = 125_000.0;
 
 /// A link with a queue of one round trip, on which four partitions have a backlog.
 fn path(direction: Direction, mbit: f64, millis: f64) -> ModelPath {
-    let (bytes_per_second, round_trip) = (mbit * MBIT, millis / 1e3);
+    let bytes_per_second = mbit * MBIT;
+    let round_trip = millis / 1e3;
     let max_queue = round_trip.max(0.02);
     ModelPath {
         link: LinkSettings { bytes_per_second, round_trip, max_queue, ..LinkSettings::default() },
@@ -42,7 +43,8 @@ fn settled(path: ModelPath, after: f64) -> Figures {
 /// the budget keeps it short.
 fn random_path(rng: &mut fastrand::Rng) -> ModelPath {
     let direction = if rng.bool() { Read } else { Write };
-    let (mbit, millis) = (0.256 * 800_f64.powf(rng.f64()), 10.0 * 20_f64.powf(rng.f64()));
+    let mbit = 0.256 * 800_f64.powf(rng.f64());
+    let millis = 10.0 * 20_f64.powf(rng.f64());
     let mut path = path(direction, mbit, millis);
     path.link.max_queue = 100.0;
     path.partitions = [1, 2, 4, 16, 100, 1000][rng.usize(..6)];
@@ -52,7 +54,8 @@ fn random_path(rng: &mut fastrand::Rng) -> ModelPath {
 
 /// Describes what is wrong with the next minute, on a link that the mirror has to itself.
 fn fault_of(model: &mut Model) -> Option<String> {
-    let (figures, path) = (model.run(60.0), model.path);
+    let figures = model.run(60.0);
+    let path = model.path;
     let request = MIN_REQUEST_BYTES as f64 / path.link.bytes_per_second;
     // One or two partitions fill the link only with large sends, whose queue is left to TCP.
     let is_flooded = figures.queue > 1.25 * path.link.round_trip + 6.0 * request
@@ -81,7 +84,8 @@ fn the_budget_follows_a_rate_or_a_route_that_changes() {
     for_every_seed(|rng, seed| {
         let mut model = Model::new(random_path(rng), seed);
         model.run(20.0);
-        let (mut path, rate) = (model.path, model.path.link.bytes_per_second);
+        let mut path = model.path;
+        let rate = model.path.link.bytes_per_second;
         match rng.u8(..3) {
             0 => path.link.bytes_per_second = (rate / 20.0).max(0.256 * MBIT),
             1 => path.link.bytes_per_second = (rate * 20.0).min(200.0 * MBIT),
@@ -168,14 +172,16 @@ fn the_link_is_full_again_soon_after_a_dip_or_a_longer_route() {
 #[test]
 fn a_long_fast_link_is_filled_quickly() {
     let mut model = Model::new(ModelPath { partitions: 1, ..path(Read, 3000.0, 80.0) }, 1);
-    let (first, later) = (model.run(4.0), model.run(10.0));
+    let first = model.run(4.0);
+    let later = model.run(10.0);
     assert!(first.ours > 0.55 && later.ours > 0.95, "{first:?} {later:?}");
 }
 
 #[test]
 fn random_losses_lead_to_more_connections_and_the_link_is_not_blamed() {
     let mut path = ModelPath { partitions: 1, ..path(Read, 3000.0, 80.0) };
-    (path.link.loss, path.link.jitter) = (1e-3, 0.015);
+    path.link.loss = 1e-3;
+    path.link.jitter = 0.015;
     let figures = settled(path, 15.0);
     // This is the rate of one connection, at about 100 ms, by the formula of Mathis and others.
     let one_connection = 1.22 * tcp::SEGMENT / 0.1 / 1e-3_f64.sqrt() / (3000.0 * MBIT);
@@ -203,7 +209,8 @@ fn a_slow_disk_or_a_quiet_topic_is_not_taken_for_a_slow_link() {
             model.run(10.0);
             model.change(interlude);
             model.run(30.0);
-            let (figures, budget) = (model.run(30.0), model.grant().max_bytes_in_flight);
+            let figures = model.run(30.0);
+            let budget = model.grant().max_bytes_in_flight;
             assert!(interlude.trickle.is_some() || figures.ours > 0.6, "{figures:?}");
             assert!(interlude.trickle.is_none() || figures.link_saturated == 0.0, "{figures:?}");
             assert!(budget > 800_000, "{budget} bytes during {interlude:?}");

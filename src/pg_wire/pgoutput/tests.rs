@@ -16,7 +16,8 @@ fn problem(data: &[u8]) -> (usize, PgWireError) {
 
 #[test]
 fn a_transaction_number_is_there_in_a_stream_only() {
-    let (alone, inside) = (b"I\0\0\0\x07N\0\0", b"I\0\0\0\x09\0\0\0\x07N\0\0");
+    let alone = b"I\0\0\0\x07N\0\0";
+    let inside = b"I\0\0\0\x09\0\0\0\x07N\0\0";
     let Message::Insert { xid, relation, new } = decode(alone, false).unwrap() else { panic!() };
     assert_eq!((xid, relation, new.len()), (None, 7, 0));
     let Message::Insert { xid, relation, .. } = decode(inside, true).unwrap() else { panic!() };
@@ -116,7 +117,8 @@ fn an_origin_and_the_steps_no_recording_has() {
     let stream = [b"p", &steps[..]].concat();
     assert_eq!(decode(&stream, false), Ok(Message::StreamPrepare(prepared)));
     let named = decode(b"Y\0\0\0\x09\0\x01\0\x01\0mood\0", true).unwrap();
-    let (xid, id) = (Some(9), 65_537);
+    let xid = Some(9);
+    let id = 65_537;
     assert_eq!(named, Message::Type { xid, id, namespace: "", name: "mood" });
 }
 

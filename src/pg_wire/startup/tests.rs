@@ -499,7 +499,8 @@ impl ScramServer {
         let text = String::from_utf8_lossy(first).into_owned();
         let bare = text.rfind("n=,").map_or("", |at| &text[at..]).to_owned();
         let nonce = bare.split_once(",r=").map_or("", |(_, nonce)| nonce);
-        let (salt, count) = (STANDARD.encode(&self.salt), self.iterations);
+        let salt = STANDARD.encode(&self.salt);
+        let count = self.iterations;
         let body = format!("r={nonce}3rfcNHYJY1ZVvWVs7j,s={salt},i={count}");
         (bare, [b"\0\0\0\x0b", body.as_bytes()].concat())
     }

@@ -107,7 +107,8 @@ impl<'a> Cursor<'a> {
     fn quoted(&mut self, quote: u8) -> Result<Quoted<'a>, Expected> {
         const OPEN: Expected = "a closing quote";
         let text = self.rest;
-        let (mut end, mut doubled) = (0usize, None);
+        let mut end = 0usize;
+        let mut doubled = None;
         loop {
             let ahead = text.get(end..).ok_or(OPEN)?;
             let step = place_of(quote, ahead).ok_or(OPEN)?;

@@ -191,7 +191,8 @@ fn a_damaged_line_says_where_it_breaks() {
 fn a_row_of_a_line_is_a_row_of_pgoutput() {
     let line = "table s.t: INSERT: a[boolean]:true b[boolean]:false c[text]:'true' d[text]:'it''s' \
         e[text]:null f[text]:unchanged-toast-datum g[double precision]:-Infinity h[bit]:B'01'";
-    let (mut from_line, mut expected) = (TupleBuilder::new(), TupleBuilder::new());
+    let mut from_line = TupleBuilder::new();
+    let mut expected = TupleBuilder::new();
     for field in change(line).new.unwrap().iter() {
         field.value.add_to(&mut from_line).unwrap();
     }

@@ -148,7 +148,8 @@ impl Items {
 
 /// Returns the text before the closing quote, whether it contains a backslash, and the rest.
 fn quotation(text: &[u8]) -> Option<(&[u8], bool, &[u8])> {
-    let (mut end, mut escaped) = (0usize, false);
+    let mut end = 0usize;
+    let mut escaped = false;
     loop {
         let rest = text.get(end..)?;
         let step = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
@@ -209,7 +210,9 @@ pub(super) fn from_binary(
 ) -> Result<(), Malformed> {
     let mut reader = Reader::new(bytes);
     let mut field = || reader.u32("array").map_err(|_| BINARY);
-    let (dimensions, _nulls, of_type) = (field()?, field()?, field()?);
+    let dimensions = field()?;
+    let _nulls = field()?;
+    let of_type = field()?;
     let dimensions = wide(dimensions);
     if dimensions > DEEPEST || of_type != element {
         return Err(BINARY);
@@ -218,7 +221,8 @@ pub(super) fn from_binary(
     let mut below = [1usize; DEEPEST];
     let mut lengths = [1usize; DEEPEST];
     for length in lengths.iter_mut().take(dimensions) {
-        let (size, _lower) = (field()?, field()?);
+        let size = field()?;
+        let _lower = field()?;
         *length = wide(size);
     }
     let mut total = usize::from(dimensions > 0);

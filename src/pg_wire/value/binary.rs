@@ -42,7 +42,8 @@ pub(super) fn from_binary(
         Codec::Interval => {
             let (time, rest) = bytes.split_first_chunk().ok_or(Malformed("16 bytes"))?;
             let (days, months) = rest.split_first_chunk().ok_or(Malformed("16 bytes"))?;
-            let (days, months) = (i32::from_be_bytes(*days), i32::from_be_bytes(fixed(months)?));
+            let days = i32::from_be_bytes(*days);
+            let months = i32::from_be_bytes(fixed(months)?);
             datetime::interval(out, i64::from_be_bytes(*time), days, months);
         }
         Codec::Lsn => lsn(out, u64::from_be_bytes(fixed(bytes)?)),

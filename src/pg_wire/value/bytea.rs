@@ -98,7 +98,8 @@ fn encode(out: &mut Vec<u8>, bytes: &[u8]) {
 fn nibble(digit: u8) -> u8 {
     const VALUES: [u8; 256] = {
         let mut values = [255; 256];
-        let (mut place, mut digit) = (0, 0u8);
+        let mut place = 0;
+        let mut digit = 0u8;
         while place < values.len() {
             values[place] = match digit {
                 b'0'..=b'9' => digit - b'0',

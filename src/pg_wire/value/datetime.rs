@@ -103,7 +103,8 @@ pub(super) fn timestamp(out: &mut Vec<u8>, since_2000: i64, zoned: bool) {
         json_string(out, if since_2000 > 0 { b"infinity" } else { b"-infinity" });
         return;
     }
-    let (day, micros) = (since_2000.div_euclid(DAY), since_2000.rem_euclid(DAY));
+    let day = since_2000.div_euclid(DAY);
+    let micros = since_2000.rem_euclid(DAY);
     out.push(b'"');
     let year = year_month_day(out, day);
     let plain = (1..=9999).contains(&year);
@@ -188,7 +189,8 @@ fn clock(out: &mut Vec<u8>, micros: i64) {
 }
 
 fn clock_of(out: &mut Vec<u8>, micros: u64) {
-    let (seconds, fraction) = (micros / 1_000_000, micros % 1_000_000);
+    let seconds = micros / 1_000_000;
+    let fraction = micros % 1_000_000;
     padded(out, seconds / 3600, 2);
     out.push(b':');
     two(out, seconds / 60 % 60);

@@ -15,7 +15,8 @@ const FLOAT8_WHOLE: i32 = 15;
 
 pub(super) fn float4(out: &mut Vec<u8>, value: f32) {
     let bits = value.to_bits();
-    let (fraction, power) = (bits & 0x7f_ffff, bits >> 23 & 0xff);
+    let fraction = bits & 0x7f_ffff;
+    let power = bits >> 23 & 0xff;
     let parts = Parts::new(u64::from(fraction), power, 1 << 23, 150);
     let reads = |text: &str| text.parse::<f32>().is_ok_and(|read| read == value.abs());
     if let Some(mut digits) = begin(out, f64::from(value)) {
@@ -72,7 +73,9 @@ struct Digits {
 impl Digits {
     /// Parses any decimal notation.
     fn read(&mut self, text: &str) {
-        let (mut behind_point, mut length, mut power) = (false, 0usize, 0i32);
+        let mut behind_point = false;
+        let mut length = 0usize;
+        let mut power = 0i32;
         let mut rest = text.as_bytes();
         while let Some((byte, after)) = rest.split_first() {
             rest = after;

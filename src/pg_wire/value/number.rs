@@ -166,7 +166,10 @@ pub(super) fn numeric_binary(
     const EXPECTED: Malformed = Malformed("a numeric");
     let mut reader = Reader::new(bytes);
     let mut field = || reader.u16("numeric").map_err(|_| EXPECTED);
-    let (count, weight, sign, scale) = (field()?, field()?, field()?, field()?);
+    let count = field()?;
+    let weight = field()?;
+    let sign = field()?;
+    let scale = field()?;
     let (groups, odd) = reader.rest().as_chunks::<2>();
     if !odd.is_empty() || groups.len() != usize::from(count) || scale > LARGEST_SCALE {
         return Err(EXPECTED);

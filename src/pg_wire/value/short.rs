@@ -26,7 +26,8 @@ pub fn json_short(
     let ends_before = |marks: u32| length <= wide((marks | 1 << SHORT).trailing_zeros());
     if form.codec == Codec::Text {
         let [quote, inside @ ..] = room;
-        (*quote, *inside.first_chunk_mut()?) = (b'"', *block);
+        *quote = b'"';
+        *inside.first_chunk_mut()? = *block;
         *inside.get_mut(length)? = b'"';
         return length.checked_add(2).filter(|_| ends_before(odd(block)));
     }
@@ -70,7 +71,8 @@ mod tests {
                 let least = usize::from(type_oid != oid::TEXT);
                 assert_eq!(short(type_oid, plain).is_some(), (least..=SHORT).contains(&length));
                 for (at, byte) in (0..length).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
-                    let (mut text, mut long) = (plain.to_vec(), Vec::new());
+                    let mut text = plain.to_vec();
+                    let mut long = Vec::new();
                     text[at] = byte;
                     let Some(short) = short(type_oid, &text) else { continue };
                     json_from_text(&mut long, type_oid, &text, ValueOptions::default()).unwrap();

@@ -47,7 +47,8 @@ fn the_least_length_of_a_value_is_never_above_its_own() {
         assert!(least <= long && least * 3 + 12 > long, "{type_oid}: {least} of {long}");
     }
     assert_eq!(json_least(oid::TEXT.into(), Column::Null), 0);
-    let (least, long) = (json_least(oid::BYTEA.into(), Column::Binary(&[7; 99])), 134);
+    let least = json_least(oid::BYTEA.into(), Column::Binary(&[7; 99]));
+    let long = 134;
     assert!(least <= long && least > 90);
 }
 
@@ -389,7 +390,8 @@ fn both() -> impl Strategy<Value = (u32, String, Vec<u8>)> {
 /// Day by day from 2000-01-01, by the rule of leap years alone.
 fn iso(us: i64) -> String {
     const DAY: i64 = 86_400_000_000;
-    let (mut day, us) = (us.div_euclid(DAY), us.rem_euclid(DAY));
+    let mut day = us.div_euclid(DAY);
+    let us = us.rem_euclid(DAY);
     // 400 years have the same number of days wherever they begin.
     let mut year = 2000 + day.div_euclid(146_097) * 400;
     day = day.rem_euclid(146_097);
@@ -412,7 +414,9 @@ fn iso(us: i64) -> String {
     let fraction = format!(".{:06}", us % 1_000_000);
     let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
     let (shown, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
-    let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     format!(
         "{shown:04}-{month:02}-{:02} {hours:02}:{minutes:02}:{seconds:02}{fraction}+00{era}",
         day + 1

@@ -314,7 +314,8 @@ impl OpenSocket {
         let is_wait = matches!(pending.recipient, ReplyRecipient::Wait(_));
         if reply.size > pending.reply_limit && !is_wait {
             let recipient = pending.recipient.clone();
-            let (limit, is_send) = (pending.reply_limit, pending.is_send());
+            let limit = pending.reply_limit;
+            let is_send = pending.is_send();
             self.pending_requests.remove(&reply.request);
             return IncomingReply::TooLarge { recipient, limit, is_send };
         }

@@ -343,8 +343,10 @@ fn a_close_logs_out_past_a_send_in_flight_and_never_waits_long() {
 fn a_close_cancels_its_waits_before_it_logs_out() {
     let mut rig = Rig::new().ready();
     assert_eq!(rig.send(0), Ok(0));
-    let (topic, now) = (TopicName::new("s", "t"), rig.now);
-    let (targets, limit) = (vec![(0, 1)], WaitLimit::Discard(0));
+    let topic = TopicName::new("s", "t");
+    let now = rig.now;
+    let targets = vec![(0, 1)];
+    let limit = WaitLimit::Discard(0);
     let wait =
         Wait { id: WaitId(1), topic, primary: REPLICA_IDS[0], targets, limit, duration: TIMEOUT };
     rig.client().handle_long_poll_command(now, WaitCommand::Start(wait));
@@ -371,7 +373,8 @@ fn damaged_replies_end_every_request_exactly_once() {
         poll(1),
     ];
     for seed in 0..300 {
-        let (mut rig, mut rng) = (Rig::new().ready(), fastrand::Rng::with_seed(seed));
+        let mut rig = Rig::new().ready();
+        let mut rng = fastrand::Rng::with_seed(seed);
         rig.tamper = Box::new(move |frame| match (rng.u8(..12), rng.usize(128..frame.len())) {
             (0, at) => frame.truncate(at.max(256)),
             (1 | 2, at) => frame[at] = rng.u8(..),

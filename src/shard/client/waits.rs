@@ -72,8 +72,10 @@ impl LongPolls {
             WaitLimit::Discard(bytes) => (MAX_DISCARDED_BYTES, bytes, 0),
         };
         let mut partition = TopicPartition { id: 0, topic: wait.topic };
-        let (mut targets, mut misrouted) = (Vec::new(), Vec::new());
-        let (mut node, mut context) = (None, Context::default());
+        let mut targets = Vec::new();
+        let mut misrouted = Vec::new();
+        let mut node = None;
+        let mut context = Context::default();
         for &(id, offset) in &wait.targets {
             partition.id = id;
             match routes.locate_primary(now, &partition, pool)? {

@@ -31,7 +31,8 @@ impl Dialer {
     /// Like [`Dialer::assign`], for a connection that no other feed uses. Returns `None` if the
     /// source has all the connections that it may have.
     pub fn assign_unshared(&self, ctx: &mut Ctx<'_>, node: Option<&Arc<str>>) -> Option<ConnId> {
-        let (options, backoff) = (self.options(node), self.backoff.clone());
+        let options = self.options(node);
+        let backoff = self.backoff.clone();
         ctx.conns.assign_unshared(options, ctx.now.mono, backoff, DOWNSTREAM_CONNECTIONS)
     }
 

@@ -96,7 +96,8 @@ impl Loaded {
         let mut changed = false;
         match self.plan.login.as_ref().map(|login| (&login.first, login.read(&SystemSecrets))) {
             Some((first, Ok(read))) if !self.credentials.as_ref().unwrap_or(first).is(&read) => {
-                (self.credentials, changed) = (Some(read), true);
+                self.credentials = Some(read);
+                changed = true;
             }
             Some((_, Err(why))) => unusable(&why),
             _ => {}

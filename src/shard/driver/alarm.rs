@@ -108,7 +108,8 @@ mod tests {
         for wanted in [IoDriver::Uring, IoDriver::Epoll] {
             let (mut runtime, _) = Runtimes::new(wanted).build().expect("a runtime");
             runtime.block_on(async {
-                let (events, clock) = (Rc::new(EventQueue::default()), Clock::start());
+                let events = Rc::new(EventQueue::default());
+                let clock = Clock::start();
                 let alarm = Alarm::start(events.clone()).expect("a timer");
                 for at in [10_000, 5, 10, 0] {
                     alarm.set(&clock, Millis(at));

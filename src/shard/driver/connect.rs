@@ -166,7 +166,9 @@ impl Connector<'_> {
         let gateways =
             self.resolver.timed_out.borrow().in_dial_order(Instant::now(), &access.gateways);
         let mut gateways = gateways.iter().map(String::as_str);
-        let (mut gateway, mut causes, mut refusal) = (gateways.next(), Vec::new(), None);
+        let mut gateway = gateways.next();
+        let mut causes = Vec::new();
+        let mut refusal = None;
         loop {
             let route = DialRoute { address, gateway, access };
             let dial = self.try_name(route, log_in);
@@ -201,7 +203,8 @@ impl Connector<'_> {
         route: DialRoute<'_>,
         log_in: &impl AsyncFn(&mut Stream, &Credentials) -> Result<T, ConnFailure>,
     ) -> Result<Opened<T>, ConnFailure> {
-        let (limit, mut started) = (self.cluster.connect_timeout, Instant::now());
+        let limit = self.cluster.connect_timeout;
+        let mut started = Instant::now();
         let lookup = Attempt::new(self.task);
         let found = lookup.resolve(self.resolver, route.first_hop(), limit).await;
         let found = found.map_err(|why| match (lookup.timeout(), route.gateway) {

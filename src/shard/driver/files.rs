@@ -445,7 +445,8 @@ mod tests {
     #[test]
     fn the_log_shows_the_order_of_one_save_and_of_a_failed_sync() {
         let tmp = tempfile::tempdir().unwrap();
-        let (dir, log) = (tmp.path().join("state"), tmp.path().join("log"));
+        let dir = tmp.path().join("state");
+        let log = tmp.path().join("log");
         fs::create_dir(&dir).unwrap();
         let rules = format!("log={}; sync:eio:skip=1:times=1", log.display());
         let faults = FileFaults::parse(&rules).unwrap();
@@ -580,7 +581,8 @@ mod tests {
         for length in [0, 1, BLOCK - 1, BLOCK, 3 * BLOCK + 1] {
             let bytes: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
             let image = *Box::new(AlignedFileBytes::copy_of(&bytes));
-            let (at, length) = (image.read_ptr(), image.bytes_init());
+            let at = image.read_ptr();
+            let length = image.bytes_init();
             // SAFETY: as the runtime reads it; `image` lives on.
             assert_eq!(unsafe { std::slice::from_raw_parts(at, length) }, bytes);
             assert!(length == 0 || at.addr().is_multiple_of(BLOCK), "aligned for O_DIRECT");

@@ -111,7 +111,8 @@ mod tests {
     use super::*;
 
     fn frame(number: u64, head: &'static [u8], tail: Option<&'static [u8]>) -> Frame {
-        let (head, tail) = (Bytes::from_static(head), tail.map(Bytes::from_static));
+        let head = Bytes::from_static(head);
+        let tail = tail.map(Bytes::from_static);
         Frame { number, bytes: Outgoing { head, tail, more: Vec::new() } }
     }
 
@@ -133,7 +134,8 @@ mod tests {
             queue.push_back(merged);
             let mut batch = WriteBatch::default();
             batch.fill_from(&mut queue);
-            let (mut out, mut done) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut done = Vec::new();
             while !batch.is_empty() {
                 let bytes = pointed(&mut batch);
                 let written = step.min(bytes.len());

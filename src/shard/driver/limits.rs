@@ -54,7 +54,8 @@ pub fn keep_free_memory() {
 /// Disables transparent huge pages. A capture reuses a few megabytes, and huge pages would triple
 /// that. A refusal by the kernel is ignored.
 pub fn forgo_huge_pages() {
-    let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    let yes: libc::c_ulong = 1;
+    let unused: libc::c_ulong = 0;
     // SAFETY: this option takes four integers and touches no memory of ours.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
 }

@@ -475,7 +475,8 @@ impl SharedLink {
     /// Begins to dial `node`, or else the link's own node.
     fn open(&self, node: Option<Arc<str>>) -> Rc<Session> {
         let node = node.or_else(|| self.state.borrow().node.clone());
-        let (cluster, resolver) = (self.cluster.clone(), self.resolver.clone());
+        let cluster = self.cluster.clone();
+        let resolver = self.resolver.clone();
         let session = Session::open(cluster, node, resolver, self.session_cache.clone());
         session.set_idle_ping(self.idle_ping.get());
         session.skip_oversize_replies(self.max_skipped_bytes.get());

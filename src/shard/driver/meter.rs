@@ -124,8 +124,10 @@ mod tests {
 
     #[test]
     fn traffic_is_counted_once_and_survives_a_full_queue() {
-        let (mut meter, queue) = (SocketMeter::default(), TrafficQueue::default());
-        let (cluster, mut totals) = (Arc::from("east"), TrafficByCluster::new());
+        let mut meter = SocketMeter::default();
+        let queue = TrafficQueue::default();
+        let cluster = Arc::from("east");
+        let mut totals = TrafficByCluster::new();
         for step in 1..=2000 {
             meter.count_frame(10);
             let counters = TcpProgress { sent: step, received: 2 * step, ..Default::default() };

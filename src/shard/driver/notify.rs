@@ -83,7 +83,8 @@ impl Latch {
             }
             monoio::time::sleep(grace).await;
         };
-        let (mut work, mut overdue) = (pin!(work), pin!(overdue));
+        let mut work = pin!(work);
+        let mut overdue = pin!(overdue);
         poll_fn(|cx| match work.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => overdue.as_mut().poll(cx).map(|()| None),
@@ -106,7 +107,8 @@ mod tests {
     fn work_is_given_up_after_the_grace_and_its_output_is_withheld_once_the_flag_is_set() {
         let (mut runtime, _) = Runtimes::new(IoDriver::Epoll).build().unwrap();
         runtime.block_on(async {
-            let (latch, long) = (Latch::default(), Duration::from_secs(3600));
+            let latch = Latch::default();
+            let long = Duration::from_secs(3600);
             let pause = || monoio::time::sleep(Duration::from_millis(5));
             assert_eq!(latch.unless(Duration::ZERO, pause()).await, Some(()));
             let sets = async {

@@ -56,7 +56,8 @@ pub(super) struct BlockReader {
 
 impl BlockReader {
     pub fn new() -> BlockReader {
-        let (unpacker, arrived) = (Unpacker::new(), Vec::new());
+        let unpacker = Unpacker::new();
+        let arrived = Vec::new();
         BlockReader { unpacker, arrived, last_packed_len: 0, on_arrival: None }
     }
 
@@ -82,7 +83,8 @@ impl BlockReader {
         loop {
             let mut wanted = AHEAD;
             if let Some(header) = BlockHeader::parse(&self.arrived).map_err(damaged)? {
-                let (len, limit) = (header.original_len(), max_len());
+                let len = header.original_len();
+                let limit = max_len();
                 if len > limit {
                     let why = format!("a block announces {len} bytes, expected at most {limit}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why));
@@ -137,7 +139,8 @@ pub(super) struct BlockWriter {
 
 impl BlockWriter {
     pub fn new(direction: Direction, format: Format, fd: RawFd) -> BlockWriter {
-        let (packer, governor) = (Packer::new(direction, format), EffortGovernor::default());
+        let packer = Packer::new(direction, format);
+        let governor = EffortGovernor::default();
         BlockWriter {
             packer,
             governor,
@@ -168,7 +171,8 @@ impl BlockWriter {
     }
 
     fn pack_parts(&mut self, parts: &[&[u8]]) -> usize {
-        let (began, mut room) = (Instant::now(), MAX_BLOCK_LEN);
+        let began = Instant::now();
+        let mut room = MAX_BLOCK_LEN;
         for part in parts {
             let len = part.len().min(room);
             self.packer.pack(&part[..len], self.governor.effort(), &mut self.blocks);

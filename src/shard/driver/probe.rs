@@ -64,7 +64,8 @@ impl<E: Clone> Probe<'_, E> {
 
     async fn ask(&self, exchange: impl AsyncFnOnce(&mut TcpStream) -> io::Result<bool>) -> bool {
         let attempt = Attempt::new(self.task);
-        let (to, options) = (Target::Tcp(self.to), SocketOptions::default());
+        let to = Target::Tcp(self.to);
+        let options = SocketOptions::default();
         let connected = async {
             let mut socket = attempt.connect(&to, &options).await?;
             let answer = exchange(&mut socket).await;

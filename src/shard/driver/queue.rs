@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_step_takes_a_limited_number_of_inputs_in_the_order_of_arrival() {
-        let (queue, mut step) = (EventQueue::default(), Vec::new());
+        let queue = EventQueue::default();
+        let mut step = Vec::new();
         queue.push_input(Input::Drain);
         (0..STEP_INPUTS).for_each(|_| queue.push_input(Input::Release(FeedId(0))));
         queue.take_inputs(&mut step);

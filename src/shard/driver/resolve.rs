@@ -134,7 +134,8 @@ impl Resolver {
     pub fn new(thread: ResolverThread) -> io::Result<Rc<Resolver>> {
         let thread = thread.0.map_err(io::Error::other)?;
         let (sender, inbox, heard) = mailbox(1)?;
-        let (signal, waiting) = (Signal(sender), RefCell::default());
+        let signal = Signal(sender);
+        let waiting = RefCell::default();
         let resolver = Rc::new(Resolver {
             thread,
             signal,
@@ -257,7 +258,8 @@ mod tests {
     fn scripted() -> (ResolverThread, Sender<()>, Receiver<String>) {
         let (release, held) = channel::<()>();
         let (asked, names) = channel();
-        let (held, asked) = (Mutex::new(held), Mutex::new(asked));
+        let held = Mutex::new(held);
+        let asked = Mutex::new(asked);
         let thread = ResolverThread::with(move |name| {
             asked.lock().unwrap().send(name.to_owned()).unwrap();
             if name.starts_with("slow") {
@@ -276,7 +278,9 @@ mod tests {
     /// Starts a lookup as a task, and returns the cell that receives its result.
     fn ask(resolver: &Rc<Resolver>, name: &str) -> Rc<RefCell<Option<Answer>>> {
         let found = Rc::new(RefCell::new(None));
-        let (resolver, name, put) = (resolver.clone(), name.to_owned(), found.clone());
+        let resolver = resolver.clone();
+        let name = name.to_owned();
+        let put = found.clone();
         monoio::spawn(async move {
             let answer = resolver.look_up(&name, || false).await;
             put.replace(Some(answer));

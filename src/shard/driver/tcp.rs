@@ -51,7 +51,8 @@ pub(super) async fn await_room_in_send_buffer(fd: RawFd) {
 
 fn is_send_buffer_full(fd: RawFd) -> bool {
     let mut info = [0_u32; 9];
-    let (at, mut len) = (info.as_mut_ptr().cast(), size_of_val(&info) as libc::socklen_t);
+    let at = info.as_mut_ptr().cast();
+    let mut len = size_of_val(&info) as libc::socklen_t;
     // SAFETY: `info` has `len` writable bytes, and both live through the call.
     let code =
         unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_MEMINFO, at, &raw mut len) };
@@ -70,7 +71,8 @@ struct TcpInfo([u8; 232]);
 impl TcpInfo {
     fn of(fd: RawFd) -> Option<TcpInfo> {
         let mut info = [0_u8; 232];
-        let (at, mut len) = (info.as_mut_ptr().cast(), info.len() as libc::socklen_t);
+        let at = info.as_mut_ptr().cast();
+        let mut len = info.len() as libc::socklen_t;
         // SAFETY: `info` has `len` writable bytes, and both live through the call.
         let code =
             unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, at, &raw mut len) };
@@ -86,7 +88,8 @@ impl TcpInfo {
     }
 
     fn round_trip(&self) -> TcpRoundTrip {
-        let (as_sender, as_receiver) = (self.u32_at(68), self.u32_at(92));
+        let as_sender = self.u32_at(68);
+        let as_receiver = self.u32_at(92);
         // A connection that polls sends only small requests, whose acks a busy server delays by up
         // to 40 ms. That would look like a queue, so the estimate from the replies counts too.
         let mostly_receives = as_receiver > 0 && self.u64_at(128) > self.u64_at(120);
@@ -113,8 +116,9 @@ pub(super) struct TcpProgress {
 
 pub(super) fn progress(fd: RawFd) -> Option<TcpProgress> {
     let info = TcpInfo::of(fd)?;
-    let (segment_size, unacked_segments, unsent) =
-        (info.u32_at(16), info.u32_at(24), info.u32_at(144));
+    let segment_size = info.u32_at(16);
+    let unacked_segments = info.u32_at(24);
+    let unsent = info.u32_at(144);
     let acked = info.u64_at(120);
     Some(TcpProgress {
         // A kernel before 4.19 counts only the acknowledged bytes.
@@ -182,7 +186,8 @@ mod tests {
     fn a_socket_shows_a_full_window_and_takes_only_a_known_algorithm() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (fd, (mut peer, _)) = (stream.as_raw_fd(), listener.accept().unwrap());
+        let fd = stream.as_raw_fd();
+        let (mut peer, _) = listener.accept().unwrap();
         let [known, unknown] = ["reno", "none_such"].map(|it| CongestionControl::Named(it.into()));
         assert!(check_congestion_control(&unknown).unwrap_err().contains("none_such"));
         check_congestion_control(&known).unwrap();

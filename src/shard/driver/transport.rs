@@ -156,7 +156,9 @@ impl Encrypted {
         socket: &mut impl AsyncReadRent,
         buffer: &mut impl IoBufMut,
     ) -> io::Result<usize> {
-        let (room, mut len, mut goes_on) = (buffer.bytes_total(), 0, true);
+        let room = buffer.bytes_total();
+        let mut len = 0;
+        let mut goes_on = true;
         loop {
             self.session.borrow_mut().take_plain(room - len, |chunk| {
                 // SAFETY: `buffer` has `room` writable bytes, and the chunks add up to no more.
@@ -239,7 +241,8 @@ pub(super) fn bytes_of(buffer: &impl IoBuf) -> &[u8] {
 
 /// The content of a list of the runtime's buffers.
 pub(super) fn parts_of(buffers: &impl IoVecBuf) -> impl Iterator<Item = &[u8]> {
-    let (list, count) = (buffers.read_iovec_ptr(), buffers.read_iovec_len());
+    let list = buffers.read_iovec_ptr();
+    let count = buffers.read_iovec_len();
     // SAFETY: an `IoVecBuf` lists `count` parts, which are initialized and live as long as it.
     (0..count).map(move |index| unsafe {
         let part = *list.add(index);

@@ -335,7 +335,8 @@ impl MirrorCheckpoint {
         stray_messages: u64,
         created_at: u64,
     ) {
-        let (position, found_at) = (self.state_entry.position, ctx.now.wall.0);
+        let position = self.state_entry.position;
+        let found_at = ctx.now.wall.0;
         let is_same_topic = created_at == self.state_entry.downstream_created_at;
         let lacks_sole = is_same_topic
             && self.maps_offsets
@@ -395,7 +396,8 @@ impl MirrorCheckpoint {
         if !self.maps_offsets {
             return self.balanced_acks.newest_below(partition, offset);
         }
-        let (id, last) = (self.state_entry.partition, self.state_entry.last?);
+        let id = self.state_entry.partition;
+        let last = self.state_entry.last?;
         let span = AckedSpan {
             first_upstream_offset: last.offset,
             last_offset: self.map.downstream(last.offset)?,
@@ -426,7 +428,8 @@ impl MirrorCheckpoint {
     /// Moves the position back to upstream offset `first`, because the destination has lost the
     /// copies from there on. Upstream has deleted them too, so they join the deleted backlog.
     pub fn record_lost_copies(&mut self, ctx: &mut Ctx<'_>, first: u64, cause: &str) {
-        let (position, has_backlog) = (self.position(), self.deleted_backlog().is_some());
+        let position = self.position();
+        let has_backlog = self.deleted_backlog().is_some();
         let ends = self.map.downstream(first).zip(self.expected_destination_end());
         if first >= position {
             return;
@@ -606,7 +609,8 @@ impl MirrorCheckpoint {
     fn count_offsets_outside_gaps(&self, offsets: Range<u64>) -> u64 {
         let mut gaps: Vec<_> = self.current_gaps().map(|gap| (gap.first, gap.last + 1)).collect();
         gaps.sort_unstable();
-        let (mut next, mut count) = (offsets.start, 0);
+        let mut next = offsets.start;
+        let mut count = 0;
         for (first, end) in gaps.into_iter().chain([(offsets.end, offsets.end)]) {
             count += first.min(offsets.end).saturating_sub(next);
             next = next.max(end);
@@ -624,8 +628,8 @@ impl MirrorCheckpoint {
     /// Leaves out the message at the position and requests the save. A gap record that ends right
     /// before it grows by one.
     pub fn skip_message(&mut self, ctx: &mut Ctx<'_>) {
-        let (offset, end) =
-            (self.state_entry.position, self.expected_destination_end().unwrap_or(0));
+        let offset = self.state_entry.position;
+        let end = self.expected_destination_end().unwrap_or(0);
         // The same message is skipped again when the feed copies a lost tail again. It is counted
         // only once.
         let is_recorded = self.has_current_gap_at(offset);
@@ -648,14 +652,15 @@ impl MirrorCheckpoint {
     /// Undoes the latest calls of [`MirrorCheckpoint::skip_message`], so that copying continues at
     /// upstream offset `first`. Nothing may have been copied since those calls.
     pub fn undo_skips(&mut self, ctx: &mut Ctx<'_>, first: u64) {
-        let (end, skipped) =
-            (self.expected_destination_end().unwrap_or(0), first..self.state_entry.position);
+        let end = self.expected_destination_end().unwrap_or(0);
+        let skipped = first..self.state_entry.position;
         let FeedState { gaps, counters, .. } = &mut self.state_entry;
         gaps.retain_mut(|gap| {
             if !skipped.contains(&gap.last) {
                 return true;
             }
-            let (stays, taken) = (gap.first < first, gap.last + 1 - gap.first.max(first));
+            let stays = gap.first < first;
+            let taken = gap.last + 1 - gap.first.max(first);
             counters.gap_messages = counters.gap_messages.saturating_sub(taken);
             counters.gaps = counters.gaps.saturating_sub(u64::from(!stays));
             gap.last = first.saturating_sub(1);

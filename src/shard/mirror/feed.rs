@@ -353,7 +353,8 @@ impl Feed {
     /// Carries out the transition in `flow`, if there is one.
     fn apply_transition(&mut self, ctx: &mut Ctx<'_>, flow: Flow) {
         let Break(transition) = flow else { return };
-        let (parts, now) = (&mut self.parts, ctx.now.mono);
+        let parts = &mut self.parts;
+        let now = ctx.now.mono;
         let mut next = FeedStage::Waiting;
         match transition {
             FeedTransition::Resumed(end) => return self.start_copying(ctx, end),
@@ -666,7 +667,8 @@ impl Feed {
         if self.is_ended() {
             return;
         }
-        let (is_up, is_fault) = (conn == self.parts.upstream.conn(), cause.is_unintended_close());
+        let is_up = conn == self.parts.upstream.conn();
+        let is_fault = cause.is_unintended_close();
         if is_fault {
             self.parts.checkpoint.record_error(cause.to_string());
             self.restart_grace_periods(conn);
@@ -719,7 +721,8 @@ impl Feed {
     }
 
     pub fn handle_event(&mut self, event: MirrorEvent) {
-        let (history, findings) = (&mut self.parts.upstream.history, &mut self.control_findings);
+        let history = &mut self.parts.upstream.history;
+        let findings = &mut self.control_findings;
         match event {
             MirrorEvent::Recalled { start, stop } => {
                 let has_position = self.parts.checkpoint.entry_with_position().is_some();
@@ -831,8 +834,8 @@ impl Feed {
     /// in the new one, so the feed abandons it and identifies the topic before the next send.
     pub fn release_destination(&mut self, ctx: &mut Ctx<'_>) {
         self.recheck_destination_topic(ctx);
-        let (feed, began_in) =
-            (self.parts.config.id, self.entry().map(|entry| entry.downstream_created_at));
+        let feed = self.parts.config.id;
+        let began_in = self.entry().map(|entry| entry.downstream_created_at);
         ctx.outputs.push(Output::ToControl(ShardMessage::DestinationReleased { feed, began_in }));
     }
 

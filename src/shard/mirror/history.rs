@@ -395,7 +395,8 @@ impl UpstreamHistory {
         if !std::mem::take(&mut self.known_end.is_position_in_other_log) {
             return Continue(());
         }
-        let (name, offset) = (&self.topic, first.offset);
+        let name = &self.topic;
+        let offset = first.offset;
         let detail = format!("upstream {name} was purged: it has another message at {offset} now");
         self.apply_loss_policy(checkpoint, detail)?;
         Break(FeedTransition::ResumeAgain)
@@ -643,7 +644,8 @@ impl UpstreamHistory {
         if !UnitSabotage::MinorityConfirmsPurge.is_on() {
             self.require_supported_node(ctx, &detail)?;
         }
-        let (name, known) = (&self.topic, checkpoint.state_entry().upstream_created_at);
+        let name = &self.topic;
+        let known = checkpoint.state_entry().upstream_created_at;
         let detail = format!(
             "{detail}; upstream topic {name} is still the one created at {}: it lost \
              messages that were copied, in a crash or a purge",

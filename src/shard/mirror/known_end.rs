@@ -48,7 +48,8 @@ pub(crate) struct KnownEnd {
 impl KnownEnd {
     /// Continues with a backlog that was saved.
     pub fn restored(backlog @ Backlog { end, head }: Backlog) -> KnownEnd {
-        let (backlog_head, saved) = (head.map(|head| (head, end)), Some(backlog));
+        let backlog_head = head.map(|head| (head, end));
+        let saved = Some(backlog);
         KnownEnd { confirmed: end, earlier: end, backlog_head, saved, ..KnownEnd::default() }
     }
 
@@ -123,8 +124,11 @@ impl KnownEnd {
 
     /// Takes the end that came with a message of the copied log.
     pub fn confirm_by_read(&mut self, end: u64) {
-        (self.confirmed, self.read, self.before_shrinking) = (end, end, 0);
-        (self.earlier, self.has_log_ended) = (0, false);
+        self.confirmed = end;
+        self.read = end;
+        self.before_shrinking = 0;
+        self.earlier = 0;
+        self.has_log_ended = false;
     }
 
     /// Takes the end from a lookup for a feed that does not poll. Returns whether it has risen.
@@ -169,7 +173,8 @@ impl KnownEnd {
     /// Chooses the current end for the state file if the feed does not keep up, or if it stops with
     /// a backlog. Returns whether that has changed the backlog to save.
     pub fn update_saved(&mut self, now: Millis, position: u64, is_stopping: bool) -> bool {
-        let (end, is_from_lookup) = (self.end_to_save(), std::mem::take(&mut self.is_from_lookup));
+        let end = self.end_to_save();
+        let is_from_lookup = std::mem::take(&mut self.is_from_lookup);
         self.awaited.take_if(|(awaited, _)| end.min(*awaited) <= position);
         if end <= position {
             return false;

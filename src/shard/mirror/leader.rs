@@ -165,7 +165,9 @@ impl DestinationLeader {
     /// window of its own. If another feed has claimed it, this one moves to an unclaimed connection
     /// to the same server or to a new one, and has to resume there.
     pub fn claim_conn_for_backlog(&mut self, ctx: &mut Ctx<'_>) -> Flow {
-        let (feed, conns, now) = (self.dialer.feed, &*ctx.conns, ctx.now.mono);
+        let feed = self.dialer.feed;
+        let conns = &*ctx.conns;
+        let now = ctx.now.mono;
         let own = conns.slot(self.conn);
         let others = conns.slots_of_source(&self.dialer.source, Side::Downstream).filter(|conn| {
             let slot = conns.slot(*conn);

@@ -92,7 +92,8 @@ impl<'a> FeedReport<'a> {
         watched_at: impl Fn(&SourceKey) -> Option<Millis>,
         clusters: &KnownClusters,
     ) -> Option<(FeedId, Millis)> {
-        let (config, reader) = (&self.parts.config, &self.parts.upstream.reader);
+        let config = &self.parts.config;
+        let reader = &self.parts.upstream.reader;
         let is_following = self.is_copying
             && reader.not_ready_since().is_none()
             && !self.parts.health.has_reason(reason::WAITING_UPSTREAM);
@@ -125,7 +126,8 @@ impl<'a> FeedReport<'a> {
         let MirrorFeedComponents { upstream, checkpoint, health, rtt, .. } = &self.parts;
         let FeedConfig { plan, topic, .. } = &self.parts.config;
         let node = |conn| conns.is_up(conn).then(|| conns.slot(conn).address().into());
-        let (entry, position) = (checkpoint.state_entry(), checkpoint.position());
+        let entry = checkpoint.state_entry();
+        let position = checkpoint.position();
         let known_end = self.known_end(&conns.clusters);
         let end = known_end.unwrap_or(0);
         let lag_messages = end.saturating_sub(position);

@@ -67,7 +67,8 @@ impl UnresolvedStop {
     /// The stop for a destination partition that ends at offset 0, although the copy ended at
     /// `expected_end`.
     pub fn for_purged_destination(config: &FeedConfig, expected_end: u64) -> UnresolvedStop {
-        let (name, partition) = (&config.topic.downstream, config.partition);
+        let name = &config.topic.downstream;
+        let partition = config.partition;
         let or_expired = if expected_end == 1 {
             ", or retention removed the partition's only message"
         } else {
@@ -87,7 +88,8 @@ impl UnresolvedStop {
         expected_end: u64,
         first: u64,
     ) -> UnresolvedStop {
-        let (name, partition) = (&config.topic.downstream, config.partition);
+        let name = &config.topic.downstream;
+        let partition = config.partition;
         let detail = format!("destination {name} crashed and may have lost everything");
         let extent = format!(
             "the copy of partition {partition} ended at offset {expected_end}, and no message is \

@@ -117,7 +117,8 @@ impl Upstream {
         match *finding {
             Finding::Messages { bytes, ref kept } => {
                 // If the feed cannot take the messages, the hint makes it poll with room for them.
-                let (end, bytes) = (reader.cursor().saturating_add(1), bytes.into());
+                let end = reader.cursor().saturating_add(1);
+                let bytes = bytes.into();
                 reader.saw_end(end);
                 let hint = ChangeHint { end: Some(end), messages: 1, bytes, unseen_since: None };
                 reader.handle_hint(hint);

@@ -400,7 +400,8 @@ mod tests {
     #[test]
     fn what_passes_the_limit_takes_no_share_of_another() {
         let mut budget = Budget::new(16 * MIB);
-        let (mut large, mut other) = (Reservation::default(), Reservation::default());
+        let mut large = Reservation::default();
+        let mut other = Reservation::default();
         budget.add_feed();
         budget.add_feed();
         budget.keep(&mut large, 0, 30 * MIB, 0);
@@ -412,7 +413,8 @@ mod tests {
     #[test]
     fn a_share_is_booked_also_where_others_hold_more_than_the_pool_has_become() {
         let mut budget = Budget::new(16 * MIB);
-        let (mut stuck, mut capture) = (Reservation::default(), Reservation::default());
+        let mut stuck = Reservation::default();
+        let mut capture = Reservation::default();
         budget.add_feed();
         budget.add_feed();
         assert!(budget.reserve(&mut stuck, budget.ceiling(), true));
@@ -424,7 +426,8 @@ mod tests {
     #[test]
     fn a_stalled_feed_keeps_only_its_share() {
         let mut budget = Budget::new(64 * MIB);
-        let (mut one, two) = (Reservation::default(), Reservation::default());
+        let mut one = Reservation::default();
+        let two = Reservation::default();
         budget.add_feed();
         budget.add_feed();
         assert!(budget.reserve(&mut one, 8 * MIB, true));
@@ -493,7 +496,8 @@ mod tests {
     fn a_feed_that_came_late_waits_for_a_share_that_is_drawn() {
         let mut budget = Budget::new(SHARD_RESERVE + 4 * FEED_SHARE);
         budget.add_feed();
-        let (mut early, mut late) = (Reservation::default(), Reservation::default());
+        let mut early = Reservation::default();
+        let mut late = Reservation::default();
         assert!(budget.reserve(&mut early, 4 * FEED_SHARE, true));
         budget.add_feed();
         assert_eq!(budget.available(&late, true), 0);
@@ -507,7 +511,8 @@ mod tests {
     #[test]
     fn more_feeds_than_shares_take_turns_within_the_limit() {
         let mut budget = Budget::new(SHARD_RESERVE + FEED_SHARE);
-        let (mut one, mut two) = (Reservation::default(), Reservation::default());
+        let mut one = Reservation::default();
+        let mut two = Reservation::default();
         budget.add_feed();
         budget.add_feed();
         assert!(budget.reserve(&mut one, FEED_SHARE, false));
@@ -519,7 +524,8 @@ mod tests {
     #[test]
     fn freed_memory_is_kept_for_the_feed_that_waits_and_shares_stay_usable() {
         let mut budget = Budget::new(16 * MIB);
-        let (mut busy, mut large) = (Reservation::default(), Reservation::default());
+        let mut busy = Reservation::default();
+        let mut large = Reservation::default();
         budget.add_feed();
         budget.add_feed();
         let all = budget.ceiling();
@@ -542,7 +548,8 @@ mod tests {
         let mut budget = Budget::new(16 * MIB);
         budget.add_feed();
         budget.add_feed();
-        let (mut large, other) = (Reservation::default(), Reservation::default());
+        let mut large = Reservation::default();
+        let other = Reservation::default();
         let all = budget.available(&other, true);
         budget.hold_slot(&mut large, Some(u64::MAX));
         assert_eq!(budget.held(), OVERSIZE_PERMIT_BYTES);

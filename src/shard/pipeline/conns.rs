@@ -90,7 +90,8 @@ pub struct ConnOptions<'a> {
 impl<'a> ConnOptions<'a> {
     /// The options of a mirror feed's connection to upstream.
     pub(crate) fn upstream(feed: FeedId, plan: &'a MirrorPlan) -> ConnOptions<'a> {
-        let (source, cluster) = (&plan.key, &plan.from);
+        let source = &plan.key;
+        let cluster = &plan.from;
         ConnOptions { feed, source, side: Side::Upstream, cluster, node: None }
     }
 }

@@ -184,7 +184,9 @@ impl Feeds {
             AnyFeed::Mirror(feed) => feed.entry().map(GapReporter::new).unwrap_or_default(),
             AnyFeed::Routed(_) => GapReporter::default(),
         };
-        let (next_turn_at, draining, paused) = (None, false, false);
+        let next_turn_at = None;
+        let draining = false;
+        let paused = false;
         let scheduled =
             ScheduledFeed { feed, source, next_turn_at, draining, paused, gap_reporter };
         self.by_id.insert(id, scheduled);

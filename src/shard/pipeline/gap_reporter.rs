@@ -55,7 +55,9 @@ mod tests {
     fn only_new_gaps_are_reported_and_an_undone_skip_is_retracted() {
         let mut entry = FeedState::fresh(TopicName::new("s", "t"), TopicName::new("copy", "t"), 3);
         entry.record_gap(Gap { first: 0, last: 9, found_at: 1 }, 10);
-        let (mut reporter, old, now) = (GapReporter::new(&entry), entry.clone(), UnixMicros(2));
+        let mut reporter = GapReporter::new(&entry);
+        let old = entry.clone();
+        let now = UnixMicros(2);
         assert_eq!(reporter.poll_change(&entry, now), None);
 
         let mut ledger = LossLedger::default();

@@ -191,7 +191,8 @@ impl FeedDelivery {
         let batches = self.producer.batches();
         let Some(exactly_once) = &mut self.producer.exactly_once else { return };
         exactly_once.handle_timeout(ctx.now.mono, self.barrier.acked_below(), batches);
-        let (skipped, mut doubts) = (exactly_once.take_skipped(), exactly_once.take_doubts());
+        let skipped = exactly_once.take_skipped();
+        let mut doubts = exactly_once.take_doubts();
         if exactly_once.take_save_request() && (self.has_state_file_entry || batches > 0) {
             self.request_immediate_save(ctx);
         }

@@ -75,8 +75,8 @@ impl RoutedHealth<'_> {
     }
 
     fn detect_delivery_stall(&self, now: Millis) -> Option<(Millis, Reason, String)> {
-        let (since, failures) =
-            (self.barrier.last_progress_at(), self.barrier.failures_since_progress());
+        let since = self.barrier.last_progress_at();
+        let failures = self.barrier.failures_since_progress();
         let is_waiting = !self.producer.is_empty();
         let topic = self.producer.pinned_by().map(ToString::to_string).unwrap_or_default();
         if let Some(detail) = self.producer.describe_refused_message() {

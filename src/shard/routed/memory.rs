@@ -118,7 +118,8 @@ impl MemoryAccount {
             }
             _ => None,
         };
-        let (reading, held) = (input.reading.unwrap_or(0), producer.bytes() as u64 + input.held);
+        let reading = input.reading.unwrap_or(0);
+        let held = producer.bytes() as u64 + input.held;
         ctx.budget.keep(&mut self.reservation, reading, held, bytes_under_permit.unwrap_or(0));
         // Return the permit even if another oversized message follows, because other feeds may have
         // waited longer for it.

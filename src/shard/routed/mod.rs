@@ -140,7 +140,8 @@ impl RoutedFeed {
         } = spec;
         let backoff = Backoff::new(plan.retry_interval, plan.max_retry_interval);
         let policy = CommitPolicy::new(source.mode(), &plan);
-        let (key, cluster) = (plan.key.clone(), plan.to.clone());
+        let key = plan.key.clone();
+        let cluster = plan.to.clone();
         let dialer = Dialer { feed: id, source: key, cluster, backoff: backoff.clone() };
         let mut delivery = FeedDelivery::new(ctx, plan, dialer, saved);
         delivery.restore_exactly_once(ctx, offsets.as_ref());
@@ -374,8 +375,10 @@ impl RoutedFeed {
     pub fn status_report(&self, now: Now) -> RoutedSnapshot {
         let SourceRunner { source, delivery, .. } = &self.runner;
         let FeedDelivery { plan, producer, barrier, state, .. } = delivery;
-        let (unreachable, last_error) = (delivery.connection_error(), delivery.last_error());
-        let (policy, input) = (&self.commit_policy, source.input());
+        let unreachable = delivery.connection_error();
+        let last_error = delivery.last_error();
+        let policy = &self.commit_policy;
+        let input = source.input();
         let starved_since = self.runner.memory.waiting_for_memory_since;
         let health = RoutedHealth {
             plan,

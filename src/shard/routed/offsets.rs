@@ -72,7 +72,9 @@ mod tests {
 
     #[test]
     fn the_offsets_travel_in_the_record_of_a_group() {
-        let (source, feeds, captures) = ("shop".into(), Vec::new(), Vec::new());
+        let source = "shop".into();
+        let feeds = Vec::new();
+        let captures = Vec::new();
         let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
         let unit = Unit::of_source(&state.source);
         let file = Some(StateFile::new(state, [encode_offsets_entry(1, &offsets(), &owner(0, 1))]));

@@ -180,7 +180,8 @@ impl SourceRunner {
         // Put an oversized message into batches of its own, so that the oversize permit can be
         // returned as soon as those are acked.
         self.seal_batch(ctx);
-        let (first, before) = (self.delivery.producer.batches(), self.delivery.producer.bytes());
+        let first = self.delivery.producer.batches();
+        let before = self.delivery.producer.bytes();
         self.poll_until_idle_or_full(ctx)?;
         self.seal_batch(ctx);
         let producer = &self.delivery.producer;
@@ -270,7 +271,8 @@ impl SourceRunner {
 
     fn seal_batch(&mut self, ctx: &Ctx<'_>) {
         let FeedDelivery { producer, barrier, state, .. } = &mut self.delivery;
-        let (messages, unsealed) = (producer.open_messages(), self.source.unsealed());
+        let messages = producer.open_messages();
+        let unsealed = self.source.unsealed();
         if messages == 0 && !unsealed.moves_position {
             return;
         }

@@ -161,7 +161,8 @@ impl Shard {
                     connection = \"postgresql://u:p@db/d\"\nstream = \"s\"\ntopic = \"t\"\n\
                     commit_failure_threshold = 3\n";
         let plan = config::parse(text, "t.toml", &SystemSecrets).expect("a plan");
-        let (id, plan) = (FeedId(0), DeliveryPlan::of(&plan.captures[0]));
+        let id = FeedId(0);
+        let plan = DeliveryPlan::of(&plan.captures[0]);
         let (commits, cancelled) = Default::default();
         let source = Box::new(Scripted { mode, fails, is_slow: false, commits, cancelled });
         let spec = RoutedFeedSpec {

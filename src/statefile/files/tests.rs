@@ -211,7 +211,8 @@ fn version_7_files_stay_readable_and_writable() {
 
 #[test]
 fn a_slot_is_read_and_rewritten_with_its_snapshots() {
-    let (file, mut files) = (file_with_snapshots(), StateFiles::default());
+    let file = file_with_snapshots();
+    let mut files = StateFiles::default();
     files.add("orders", 5, NAME.into(), Ok(&file.encode()));
     let state = SourceState { captures: Vec::new(), ..full_state() };
     assert_eq!(StateFile::new(state, files.newest_slots("orders")).snapshots, file.snapshots);

@@ -69,7 +69,8 @@ fn a_retraction_removes_only_the_messages_that_are_sent_after_all() {
 #[test]
 fn a_ledger_stays_small_and_forgets_no_unacknowledged_message() {
     for seed in 0..20 {
-        let (mut rng, mut ledger) = (fastrand::Rng::with_seed(seed), LossLedger::default());
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut ledger = LossLedger::default();
         let mut counts = Vec::new();
         for at in 0..300 {
             counts.push(rng.u64(1..100));

@@ -47,7 +47,8 @@ impl EtcdClient {
         if let Some(id) = self.lease.get() {
             return Ok(*id);
         }
-        let (ttl, endpoints) = (self.plan.lease, self.endpoints.clone());
+        let ttl = self.plan.lease;
+        let endpoints = self.endpoints.clone();
         let id = self.anywhere(|link| async move { requests::grant(&link, ttl).await })?;
         self.thread.runtime.spawn(async move {
             loop {

@@ -52,7 +52,8 @@ impl EtcdEndpoints {
 
 impl EndpointUse {
     fn new(plan: &Arc<CoordinationPlan>, index: usize, timeout: Duration) -> Arc<EndpointUse> {
-        let (client, failure) = (OnceCell::new(), watch::Sender::new(None));
+        let client = OnceCell::new();
+        let failure = watch::Sender::new(None);
         Arc::new(EndpointUse { plan: plan.clone(), index, timeout, client, failure })
     }
 

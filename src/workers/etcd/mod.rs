@@ -48,7 +48,8 @@ impl Etcd {
 
     /// Never blocks.
     pub fn send(&self, request: Request) {
-        let (endpoints, replies) = (self.endpoints.clone(), self.replies.clone());
+        let endpoints = self.endpoints.clone();
+        let replies = self.replies.clone();
         self.thread.runtime.spawn(async move {
             let link = endpoints.current();
             let reply = match request {

@@ -48,7 +48,8 @@ pub(super) async fn revoke(link: &EndpointUse, id: LeaseId) -> Result<(), String
 
 /// `None` if a condition did not hold.
 pub(super) async fn commit(link: &EndpointUse, txn: Txn) -> Result<Option<Revision>, String> {
-    let (client, prefix) = (link.client().await?, link.prefix());
+    let client = link.client().await?;
+    let prefix = link.prefix();
     let checks: Vec<_> = txn.conditions.iter().map(|(key, at)| check(&prefix, key, *at)).collect();
     let writes: Vec<_> = txn.writes.into_iter().map(|write| operation(&prefix, write)).collect();
     let request = client.transaction().when(checks).and_then(writes).commit();

@@ -33,7 +33,8 @@ pub(super) async fn run(endpoints: Arc<EtcdEndpoints>, replies: ChannelSender<Re
 }
 
 async fn follow(link: &EndpointUse, replies: &ChannelSender<Reply>) -> Result<Infallible, String> {
-    let (mut update, prefix) = (read(link).await?, link.prefix());
+    let mut update = read(link).await?;
+    let prefix = link.prefix();
     let next = etcdrs::Revision::new(update.revision + 1);
     let next = next.ok_or_else(|| link.fail("the revision is negative"))?;
     let watch = Watch::new(Prefix(prefix.clone())).start_revision(next);
@@ -49,12 +50,14 @@ async fn follow(link: &EndpointUse, replies: &ChannelSender<Reply>) -> Result<In
 
 /// All keys of the group at one revision.
 pub(super) async fn read(link: &EndpointUse) -> Result<Update, String> {
-    let (client, prefix) = (link.client().await?, link.prefix());
+    let client = link.client().await?;
+    let prefix = link.prefix();
     let timeout = link.timeout.max(SLOW_TIMEOUT);
     let pages = async {
         let request = client.list_prefix(prefix.clone()).limit(PAGE);
         let first = within(timeout, async { request.await.map_err(|it| cause(&it)) }).await?;
-        let (revision, mut records) = (first.revision().get(), first.into_stream());
+        let revision = first.revision().get();
+        let mut records = first.into_stream();
         let mut entries = Vec::new();
         loop {
             let next = async { records.next().await.transpose().map_err(|it| cause(&it)) };

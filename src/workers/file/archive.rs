@@ -157,7 +157,8 @@ mod tests {
     }
 
     fn archives(text: &[u8]) -> [Vec<u8>; 3] {
-        let (mut gzip, mut bzip2) = (Vec::new(), Vec::new());
+        let mut gzip = Vec::new();
+        let mut bzip2 = Vec::new();
         let fast = flate2::Compression::fast();
         flate2::read::GzEncoder::new(text, fast).read_to_end(&mut gzip).unwrap();
         let fast = bzip2::Compression::fast();
@@ -171,7 +172,8 @@ mod tests {
         let text: Vec<u8> = (0..150_000).map(|_| rng.u8(b'a'..b'e')).collect();
         let twice = text.repeat(2);
         for archive in archives(&text) {
-            let (mut whole, mut offset) = (stream(&archive.repeat(2)), 0);
+            let mut whole = stream(&archive.repeat(2));
+            let mut offset = 0;
             while offset < twice.len() {
                 let end = twice.len().min(offset + 9_000);
                 assert!(whole.read(offset as u64, 9_000, 1_000) == &twice[offset..end]);

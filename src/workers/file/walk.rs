@@ -25,7 +25,8 @@ pub(super) fn expand(pattern: &Path, visit: &mut Visit<'_>) {
     };
     let head: PathBuf = pattern.iter().take(at).collect();
     let tail: PathBuf = pattern.iter().skip(at + 1).collect();
-    let (mut queue, mut seen) = (VecDeque::new(), HashSet::new());
+    let mut queue = VecDeque::new();
+    let mut seen = HashSet::new();
     if at == 0 {
         queue.push_back(head);
     } else {

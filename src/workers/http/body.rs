@@ -61,7 +61,8 @@ impl BodyFormat {
         let declared = body.size_hint().exact();
         let most = declared.unwrap_or(self.max_sent_bytes());
         // The declared length counts from the start: hyper sends `100 Continue` on the first read.
-        let (mut needed, mut data) = (declared.unwrap_or(0), bytes::Bytes::new());
+        let mut needed = declared.unwrap_or(0);
+        let mut data = bytes::Bytes::new();
         let mut buffer = Vec::new();
         loop {
             if needed > self.max_sent_bytes() {
@@ -171,7 +172,8 @@ mod tests {
     #[test]
     fn damaged_gzip_never_gives_another_payload() {
         let payload = b"{\"event\":\"created\"}\n".repeat(50);
-        let (whole, mut random) = (gzip(&payload), fastrand::Rng::with_seed(2));
+        let whole = gzip(&payload);
+        let mut random = fastrand::Rng::with_seed(2);
         for length in 1..whole.len() {
             assert!(inflate(&whole[..length], 4096).is_err(), "cut at {length}");
         }

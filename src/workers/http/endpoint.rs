@@ -91,7 +91,8 @@ impl WebhookEndpoint {
         connection: &WebhookConnection,
         (pending, paths): (&PendingRequests, &RefCell<EndpointPaths>),
     ) -> Result<Response, Rejection> {
-        let (plan, headers) = (&*self.plan, &head.headers);
+        let plan = &*self.plan;
+        let headers = &head.headers;
         if head.method != Method::POST {
             return Err(Rejection::Method);
         }

@@ -220,8 +220,8 @@ mod tests {
         let runtime =
             Builder::new_current_thread().enable_time().build_local(LocalOptions::default());
         runtime.unwrap().block_on(async {
-            let (pending, connection) =
-                (PendingRequests::default(), WebhookConnection::new(&plan.listener));
+            let pending = PendingRequests::default();
+            let connection = WebhookConnection::new(&plan.listener);
             // The first request fills the mailbox, and the second never gets in.
             for _ in 0..2 {
                 let reserved =

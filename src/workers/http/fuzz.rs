@@ -49,7 +49,8 @@ pub(crate) fn request(data: &[u8]) -> bool {
             is_accepted = true;
         }
     }
-    let (header, replay_window) = (HeaderName::from_static(PROOFS[1]), Duration::from_secs(300));
+    let header = HeaderName::from_static(PROOFS[1]);
+    let replay_window = Duration::from_secs(300);
     // With one key, what one scheme signs would be a valid body in another.
     for (key, scheme) in [
         ("0", Scheme::Body { header, prefix: None, encoding: SignatureEncoding::Hex }),

@@ -121,7 +121,8 @@ impl Listeners {
     pub fn connect(&self, source: &SourceKey, port: Port) -> WorkerHandle {
         let (cell, inbox) = self.find(source).expect("only a source with a listener is started");
         assert!(cell.set(port).is_ok(), "a source is connected once");
-        let (inbox, source) = (inbox.clone(), source.clone());
+        let inbox = inbox.clone();
+        let source = source.clone();
         // A request gets at most two replies, which bounds the channel.
         Box::new(move |request| {
             let message = match request {
@@ -233,7 +234,8 @@ impl WebhookListener {
     }
 
     fn register(&mut self, source: &Arc<HttpPlan>, counts: &RequestCounts) -> WebhookEndpoint {
-        let (port, counts) = (PortCell::default(), counts.get(&source.key).cloned());
+        let port = PortCell::default();
+        let counts = counts.get(&source.key).cloned();
         self.sources.insert(source.key.clone(), port.clone());
         WebhookEndpoint::new(source.clone(), port, counts.unwrap_or_default())
     }

@@ -95,7 +95,8 @@ impl EndpointPaths {
             let mut endpoint = Arc::new(state.endpoint.for_secret_path(&plan));
             // The choice must not depend on which source starts first.
             if let Some(other) = self.secret.get(plan.id.expose()) {
-                let (one, two) = (endpoint.plan.key.clone(), &other.plan.key);
+                let one = endpoint.plan.key.clone();
+                let two = &other.plan.key;
                 tracing::warn!(%one, %two, "two sources have one endpoint; the first by name wins");
                 if *two < one {
                     endpoint = other.clone();

@@ -41,7 +41,8 @@ impl ConnectionPool {
 
     /// Runs `serve` as the task of `connection`.
     pub fn spawn(self: &Rc<Self>, connection: Rc<WebhookConnection>, serve: impl Future + 'static) {
-        let (pool, id) = (self.clone(), self.next_id.replace(self.next_id.get() + 1));
+        let pool = self.clone();
+        let id = self.next_id.replace(self.next_id.get() + 1);
         let task = tokio::task::spawn_local(async move {
             serve.await;
             pool.open.borrow_mut().remove(&id);

@@ -90,7 +90,8 @@ impl WebhookServer {
         tls: Option<TlsAcceptor>,
         paths: EndpointPaths,
     ) -> Rc<WebhookServer> {
-        let (paths, pending) = (RefCell::new(paths), PendingRequests::default());
+        let paths = RefCell::new(paths);
+        let pending = PendingRequests::default();
         let connections = ConnectionPool::new(plan.max_connections);
         Rc::new(WebhookServer { plan, tls: RefCell::new(tls), paths, pending, connections })
     }
@@ -271,7 +272,8 @@ impl WebhookServer {
     /// Makes a refusal visible. The path is left out, because it may be a secret.
     #[cold]
     fn record(&self, endpoint: Option<&WebhookEndpoint>, rejection: &Rejection, peer: IpAddr) {
-        let (address, peer) = (&self.plan.address, peer.to_canonical());
+        let address = &self.plan.address;
+        let peer = peer.to_canonical();
         match endpoint {
             Some(endpoint) => endpoint.counts.refuse(wall(), rejection.reason(), || {
                 format!("a request from {peer}: {rejection}")

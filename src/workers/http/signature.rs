@@ -91,7 +91,8 @@ impl SignatureVerifier {
                 let is_svix = !headers.contains_key(STANDARD_HEADERS[2])
                     && headers.contains_key(SVIX_HEADERS[2]);
                 let [id, time, name] = if is_svix { SVIX_HEADERS } else { STANDARD_HEADERS };
-                let (id, time) = (text(headers, id)?, text(headers, time)?);
+                let id = text(headers, id)?;
+                let time = text(headers, time)?;
                 check_timestamp(time, *replay_window, now)?;
                 sign(&[id, ".", time, "."]);
                 let tags = text(headers, name)?.split(' ');
@@ -100,8 +101,8 @@ impl SignatureVerifier {
                 (name, tags.collect())
             }
             Scheme::Slack { replay_window } => {
-                let (name, time) =
-                    ("x-slack-signature", text(headers, "x-slack-request-timestamp")?);
+                let name = "x-slack-signature";
+                let time = text(headers, "x-slack-request-timestamp")?;
                 check_timestamp(time, *replay_window, now)?;
                 sign(&["v0:", time, ":"]);
                 let tag = text(headers, name)?.strip_prefix("v0=");
@@ -195,7 +196,8 @@ mod tests {
         value: &str,
         body: &str,
     ) -> bool {
-        let (header, prefix) = (HeaderName::from_static("x-s"), prefix.map(str::to_owned));
+        let header = HeaderName::from_static("x-s");
+        let prefix = prefix.map(str::to_owned);
         let scheme = Scheme::Body { header, prefix, encoding };
         let plan = SignaturePlan { scheme, key: "It's a Secret to Everybody".into() };
         accepts(&plan, &[("x-s", value)], body, 0)
@@ -222,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_signature_of_the_body_needs_its_prefix_and_encoding() {
-        let (prefixed, body) = (format!("sha256={GITHUB}"), "Hello, World!");
+        let prefixed = format!("sha256={GITHUB}");
+        let body = "Hello, World!";
         let github =
             |value: &str, body| body_accepts(Some("sha256="), SignatureEncoding::Hex, value, body);
         assert!(github(&prefixed, body));
@@ -242,7 +245,8 @@ mod tests {
 
     #[test]
     fn stripe_needs_one_matching_v1_within_the_window() {
-        let (time, signed) = (1_700_000_000, format!("t=1700000000,v1={STRIPE}"));
+        let time = 1_700_000_000;
+        let signed = format!("t=1700000000,v1={STRIPE}");
         for (at, is_accepted) in [(-301, false), (-300, true), (300, true), (301, false)] {
             assert_eq!(stripe_accepts(&signed, u64::strict_add_signed(time, at)), is_accepted);
         }
@@ -258,7 +262,8 @@ mod tests {
 
     #[test]
     fn standard_webhooks_signs_the_id_the_time_and_the_body() {
-        let (id, time) = ("msg_p5jXN8AQM9LWM0D4loKWxJek", STANDARD_TIME);
+        let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
+        let time = STANDARD_TIME;
         assert!(standard_accepts(id, STANDARD, time));
         assert!(standard_accepts(id, &format!("v1a,AAAA v1,{} {STANDARD}", "A".repeat(43)), time));
         assert!(!standard_accepts(id, &STANDARD.replace("v1,", "v2,"), time));

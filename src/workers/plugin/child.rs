@@ -80,9 +80,11 @@ impl Child {
         out: &[u8],
         is_cancelled: IsCancelled<'_>,
     ) -> Result<Vec<u8>, PluginError> {
-        let (started, timeout) = (Instant::now(), self.plan.call_timeout);
+        let started = Instant::now();
+        let timeout = self.plan.call_timeout;
         let is_over = || started.elapsed() >= timeout || is_cancelled();
-        let (mut socket, most) = (&self.socket, self.plan.max_poll_bytes);
+        let mut socket = &self.socket;
+        let most = self.plan.max_poll_bytes;
         let mut attempt = || -> io::Result<Vec<u8>> {
             transfer(out.len(), &is_over, |at| socket.write(&out[at..]))?;
             let mut len = [0; 4];

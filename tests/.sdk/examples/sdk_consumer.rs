@@ -15,7 +15,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Err("usage: sdk_consumer ADDRESS GROUP STREAM TOPIC MOST".into());
     };
     let (stream, topic) = (Identifier::named(stream)?, Identifier::named(topic)?);
-    let (group, mut left) = (Identifier::named(name)?, most.parse::<u64>()?);
+    let group = Identifier::named(name)?;
+    let mut left = most.parse::<u64>()?;
 
     let client = IggyClient::builder().with_tcp().with_server_address(address.clone()).build()?;
     client.connect().await?;
@@ -26,7 +27,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     client.join_consumer_group(&stream, &topic, &group).await?;
 
-    let (member, next) = (Consumer::group(group.clone()), PollingStrategy::next());
+    let member = Consumer::group(group.clone());
+    let next = PollingStrategy::next();
     // A member's polls take its partitions in turn.
     let mut empty_polls = 0;
     while left > 0 && empty_polls < partitions {
@@ -35,10 +37,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
             empty_polls += 1;
             continue;
         };
-        let (partition, offset) = (polled.partition_id, message.header.offset);
+        let partition = polled.partition_id;
+        let offset = message.header.offset;
         println!("{partition} {offset} {}", message.header.id);
         client.store_consumer_offset(&member, &stream, &topic, Some(partition), offset).await?;
-        (left, empty_polls) = (left - 1, 0);
+        left -= 1;
+        empty_polls = 0;
     }
     client.leave_consumer_group(&stream, &topic, &group).await?;
     client.logout_user().await?;

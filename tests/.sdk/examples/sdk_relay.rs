@@ -80,7 +80,10 @@ async fn copy(arguments: Arguments, partition: u32) -> Result<(), Failure> {
     let count = BATCH.min(BATCH_BYTES / (arguments.size + 48)).max(1);
     let poll = |offset: u64| {
         let strategy = PollingStrategy::offset(offset);
-        let (up, stream, from, consumer) = (&up, &stream, &from, &consumer);
+        let up = &up;
+        let stream = &stream;
+        let from = &from;
+        let consumer = &consumer;
         async move {
             up.poll_messages(stream, from, Some(partition), consumer, &strategy, count, false).await
         }

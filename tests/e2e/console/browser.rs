@@ -47,7 +47,8 @@ pub struct Browser {
 impl Browser {
     /// Starts the driver and the browser, with an empty profile.
     pub fn start() -> Browser {
-        let (port, profile) = (Port::hold(), tempfile::tempdir().expect("a directory"));
+        let port = Port::hold();
+        let profile = tempfile::tempdir().expect("a directory");
         let program = std::env::var_os("TIDEGATE_TEST_CHROMEDRIVER");
         let mut command =
             Command::new(program.unwrap_or_else(|| require_program("chromedriver").into()));
@@ -132,7 +133,8 @@ impl Browser {
     /// Waits until the element is visible and shows these words.
     #[track_caller]
     pub fn shows(&self, css: &str, words: &str) {
-        let (element, words) = (format!("$({})", json!(css)), json!(words));
+        let element = format!("$({})", json!(css));
+        let words = json!(words);
         self.until(&format!(
             "{element}?.checkVisibility() && {element}.innerText.includes({words})"
         ));

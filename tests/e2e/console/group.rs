@@ -20,7 +20,9 @@ const ROUTED: &str = "[sources.load]\nkind = \"random\"\nto = \"down\"\ntopic = 
 
 #[test]
 fn members_show_their_group_and_catch_up_only_together() {
-    let (etcd, pair, topic) = (Etcd::start(), Pair::start(), unique_topic("group"));
+    let etcd = Etcd::start();
+    let pair = Pair::start();
+    let topic = unique_topic("group");
     pair.up.create_topic(&topic, PARTITIONS);
     let workload = Workload::new(1);
     for partition in 0..PARTITIONS {
@@ -52,7 +54,9 @@ fn members_show_their_group_and_catch_up_only_together() {
     assert_eq!(violations(&schema, &schema, &statuses[0], "$"), Vec::<String>::new());
     let standby = statuses.iter().position(|it| it["sources"][1]["reason"] == "standby");
     let standby = standby.expect("a member without the routed source");
-    let (home, other, daemon) = (&homes[standby], &homes[1 - standby], [&a, &b][standby]);
+    let home = &homes[standby];
+    let other = &homes[1 - standby];
+    let daemon = [&a, &b][standby];
 
     let (_, metrics) = daemon.get("/metrics").expect("metrics");
     for line in [
@@ -87,7 +91,8 @@ fn status(home: &Home, more: &[&str]) -> (i32, String, String) {
 }
 
 fn waits_for_both(home: &Home, other: &Home) {
-    let (wait, other) = (["--wait-caught-up", "--timeout", "3m"], other.admin().to_string());
+    let wait = ["--wait-caught-up", "--timeout", "3m"];
+    let other = other.admin().to_string();
     for source in ["mirror", "load"] {
         let (code, _, said) = status(home, &[&[source][..], &wait[..]].concat());
         assert_eq!(code, 0, "{said}");

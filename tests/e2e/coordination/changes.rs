@@ -14,7 +14,8 @@ fn local_state_is_adopted_and_a_rolling_restart_never_waits_for_settle() {
     let mut rig = Rig::new(LONG_LEASE, 6);
     rig.create_topic();
     // Without its state, the mirror would refuse a destination that is not empty.
-    let (config, writer) = (patient(&rig).topic(&rig.topic), rig.write(6));
+    let config = patient(&rig).topic(&rig.topic);
+    let writer = rig.write(6);
     let alone = Daemon::start(&rig.fleet.homes[1], &config);
     eventually(limit(), "a copy of each partition", || {
         when((0..6).all(|partition| rig.pair.down.end(&rig.topic, partition) > 0))

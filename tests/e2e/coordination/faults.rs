@@ -42,7 +42,8 @@ fn assert_webhooks_arrive(rig: &mut Rig, ports: &[Port; 3], when: &str) {
 
 #[test]
 fn a_mirror_pauses_without_etcd_and_stays_exact_while_webhooks_go_on() {
-    let (mut rig, ports) = (Rig::new(SHORT_LEASE, 6), ALL.map(|_| Port::hold()));
+    let mut rig = Rig::new(SHORT_LEASE, 6);
+    let ports = ALL.map(|_| Port::hold());
     rig.create_topic();
     for member in ALL {
         let hooks = format!(
@@ -104,13 +105,14 @@ fn a_mirror_stays_exact_through_kills_and_a_pause_survives_a_takeover() {
 
 #[test]
 fn members_behind_the_grpc_proxy_of_etcd_copy_their_shares_and_take_over() {
-    let (mut rig, port) = (Rig::new(SHORT_LEASE, 6), Port::hold());
+    let mut rig = Rig::new(SHORT_LEASE, 6);
+    let port = Port::hold();
     let _proxy = rig.fleet.etcd.grpc_proxy(&port);
     rig.create_topic();
     rig.configure(&ALL, &Config::new(&rig.pair).topic(&rig.topic));
     for member in [0, 1] {
-        let (file, direct) =
-            (rig.fleet.homes[member].config_file(), rig.fleet.proxies[member].address());
+        let file = rig.fleet.homes[member].config_file();
+        let direct = rig.fleet.proxies[member].address();
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(file, text.replace(&direct.to_string(), &port.address().to_string()))
             .unwrap();

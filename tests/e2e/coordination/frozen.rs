@@ -49,7 +49,8 @@ fn a_late_append_of_a_former_owner_stops_a_busy_and_an_idle_partition() {
     rig.create_topic();
     rig.configure(&ALL, &config.down("request_timeout", "2m"));
     let append = |rig: &Rig, size: usize| {
-        let (payload, user_headers) = (Bytes::from(vec![7; size]), Bytes::new());
+        let payload = Bytes::from(vec![7; size]);
+        let user_headers = Bytes::new();
         let message = [Message { id: size as u128, origin_timestamp: 1, payload, user_headers }];
         (0..2).for_each(|partition| _ = rig.pair.up.append(&rig.topic, partition, &message));
     };

@@ -22,7 +22,8 @@ fn until_lost(rig: &mut Rig, members: &[usize], expected: u64) {
 
 /// Appends 10 messages, and lets retention remove them if they `expire`.
 fn append(rig: &Rig, expire: bool) {
-    let (workload, end) = (Workload::new(1), rig.pair.up.end(&rig.topic, 0));
+    let workload = Workload::new(1);
+    let end = rig.pair.up.end(&rig.topic, 0);
     let mut messages = Vec::from_iter((end..end + 10).map(|it| workload.message(0, it, 1)));
     if expire {
         // This message fills the segment.

@@ -11,7 +11,8 @@ use crate::support::{
 const WAIT: [&str; 4] = ["status", "--wait-caught-up", "--timeout", "1m"];
 
 fn run(fleet: &Fleet, member: usize, words: &[&str]) -> (i32, String) {
-    let (home, config) = (&fleet.homes[member], fleet.homes[member].config_file());
+    let home = &fleet.homes[member];
+    let config = fleet.homes[member].config_file();
     let (code, out, err) = home.run(&[words, &["--config", &config.to_string_lossy()]].concat());
     (code, out + &err)
 }
@@ -167,7 +168,8 @@ fn a_member_of_a_mistyped_group_is_warned_of_becoming_a_second_writer() {
 
 #[test]
 fn a_command_asks_a_failing_endpoint_of_etcd_only_once() {
-    let (rig, home) = (pair(LONG_LEASE, |rig| Config::new(&rig.pair)), Home::new());
+    let rig = pair(LONG_LEASE, |rig| Config::new(&rig.pair));
+    let home = Home::new();
     // It accepts connections, and is no etcd.
     let broken = Proxy::start(&rig.pair.up.address());
     let endpoints = format!("[\"http://{}\", {:?}]", broken.address(), rig.fleet.etcd.url());

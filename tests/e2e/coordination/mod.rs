@@ -32,7 +32,8 @@ struct Rig {
 impl Rig {
     /// The topic does not exist yet.
     fn new(lease: &'static str, partitions: u32) -> Rig {
-        let (pair, topic) = (Pair::start(), unique_topic("group"));
+        let pair = Pair::start();
+        let topic = unique_topic("group");
         Rig { fleet: Fleet::new(lease), pair, topic, partitions }
     }
 
@@ -59,7 +60,8 @@ impl Rig {
     #[track_caller]
     fn spread(&mut self, members: &[usize], reason: &str) {
         let what = format!("equal shares on {members:?} with the reason {reason:?}");
-        let (partitions, share) = (self.partitions, self.partitions as usize / members.len());
+        let partitions = self.partitions;
+        let share = self.partitions as usize / members.len();
         self.fleet.until(&what, |fleet| {
             let shares: Vec<_> = members.iter().map(|member| feeds(fleet, *member)).collect();
             let feeds = shares.iter().flatten().filter(|feed| feed["reason"] == reason);

@@ -61,7 +61,8 @@ pub fn undone(count: u64) -> String {
 /// Commits and rolls back random transactions until it is stopped. One large transaction is retried
 /// if a server restart aborts it.
 fn insert(pg: &Postgres, large: u64, rng: &mut Rng, done: &AtomicBool) {
-    let (mut turn, mut is_there) = (0, false);
+    let mut turn = 0;
+    let mut is_there = false;
     while !done.load(Ordering::Relaxed) {
         turn += 1;
         let sql = match rng.u8(..12) {
@@ -104,7 +105,9 @@ pub fn updates(rng: &mut Rng) -> String {
         match rng.u8(..5) {
             0 => sql += &format!("begin;\n{}rollback;\n", one(rng, UNDONE)),
             1 => {
-                let (first, lost, last) = (one(rng, "a"), one(rng, UNDONE), one(rng, "b"));
+                let first = one(rng, "a");
+                let lost = one(rng, UNDONE);
+                let last = one(rng, "b");
                 sql +=
                     &format!("begin;\n{first}savepoint s;\n{lost}rollback to s;\n{last}commit;\n");
             }
@@ -167,7 +170,8 @@ fn blows(kills: usize, rng: &mut Rng) -> Vec<Blow> {
 /// next start then refuses a position that was confirmed too early.
 fn slow_saves(rng: &mut Rng) -> String {
     let step = ["open", "write", "sync", "close", "rename", "sync_dir"][rng.usize(..6)];
-    let (pause, skip) = (rng.u64(300..1_200), rng.u64(2..10));
+    let pause = rng.u64(300..1_200);
+    let skip = rng.u64(2..10);
     format!("{step}:pause={pause}:skip={skip}:times=6")
 }
 
@@ -254,7 +258,8 @@ fn kill_with_rows_in_flight(stage: &Stage, down: &Control) {
 fn committed_rows_survive_kills_restarts_and_cuts() {
     let test = "committed_rows_survive_kills_restarts_and_cuts";
     let mut rng = Rng::with_seed(seed(test));
-    let (kills, large) = (if soak() { 200 } else { 12 }, 200_000);
+    let kills = if soak() { 200 } else { 12 };
+    let large = 200_000;
     let stage = both_sources();
     let Some(down) = stage.pair.down.control() else {
         return skipped(test, "real servers have no fault switches");
@@ -263,11 +268,15 @@ fn committed_rows_survive_kills_restarts_and_cuts() {
     // Acks take a while, so that there is something in flight at every moment.
     down.fault(Fault::Slow(Duration::from_millis(5)), Scope::sends(), Times::UntilCleared);
     let daemon = start(&stage, &mut rng);
-    let (stop, mut count, begun) = (AtomicBool::new(false), 1, Instant::now());
+    let stop = AtomicBool::new(false);
+    let mut count = 1;
+    let begun = Instant::now();
     let mut daemon = std::thread::scope(|scope| {
-        let (done, mut daemon) = (Done(&stop), daemon);
+        let done = Done(&stop);
+        let mut daemon = daemon;
         let (mut first, mut second) = (rng.fork(), rng.fork());
-        let (pg, stop) = (&stage.pg, &stop);
+        let pg = &stage.pg;
+        let stop = &stop;
         scope.spawn(move || insert(pg, large, &mut first, stop));
         scope.spawn(move || update(pg, &mut second, stop));
         for blow in blows(kills, &mut rng) {

@@ -57,7 +57,8 @@ impl Sample {
 
 /// About 360 samples, or one a second, until it is over.
 pub fn samples(pid: u32, span: Duration, stop: &AtomicBool) -> Vec<Sample> {
-    let (begun, every) = (Instant::now(), span.as_secs().div_ceil(360).max(1));
+    let begun = Instant::now();
+    let every = span.as_secs().div_ceil(360).max(1);
     let mut samples = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let second = begun.elapsed().as_secs();

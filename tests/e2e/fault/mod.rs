@@ -49,7 +49,8 @@ enum Moment {
 /// `kills` moments in random order: two in five at an unacked send, and one in five at a step of a
 /// save.
 fn moments(kills: usize, rng: &mut Rng) -> Vec<Moment> {
-    let (unacked, steps) = (kills * 2 / 5, kills / 5);
+    let unacked = kills * 2 / 5;
+    let steps = kills / 5;
     let mut moments = vec![Moment::UnackedSend; unacked];
     moments.extend((0..steps).map(|nth| Moment::SaveStep(STEPS[nth % STEPS.len()])));
     moments.resize(kills, Moment::Any);
@@ -88,7 +89,8 @@ fn kills_at_any_moment_lose_duplicate_and_reorder_nothing() {
         arena.kill_at(nth, *moment);
     }
     // A send may end between the check and the kill, so a few extra kills replace the misses.
-    let (unacked, mut kills) = (moments.len() * 2 / 5, moments.len());
+    let unacked = moments.len() * 2 / 5;
+    let mut kills = moments.len();
     while arena.kills_with_unacked_sends < unacked && kills < moments.len() * 11 / 10 {
         arena.kill_at(kills, Moment::UnackedSend);
         kills += 1;

@@ -67,7 +67,8 @@ struct World {
 fn an_endless_run_of_faults_loses_nothing_and_leaves_memory_and_descriptors_flat() {
     let test = "an_endless_run_of_faults_loses_nothing_and_leaves_memory_and_descriptors_flat";
     let Some(brokers) = Loopbacks::start(test) else { return };
-    let (seed, span) = (seed(test), span());
+    let seed = seed(test);
+    let span = span();
     let mut world = World::new(brokers, Rng::with_seed(seed));
     // Rows committed before the slot existed are not captured.
     world.at_rest();
@@ -174,7 +175,9 @@ impl World {
     /// the long-lived daemon.
     fn endure(&mut self, span: Duration) -> Vec<Sample> {
         let stop = AtomicBool::new(false);
-        let (pid, mut rng, pg) = (self.lasting.daemon.id(), self.rng.fork(), Arc::clone(&self.pg));
+        let pid = self.lasting.daemon.id();
+        let mut rng = self.rng.fork();
+        let pg = Arc::clone(&self.pg);
         // A fault every few seconds for an hour, several a second for moments.
         let longest_pause = (span.as_millis() as u64 / 20).clamp(300, 5_000);
         std::thread::scope(|scope| {
@@ -244,7 +247,8 @@ impl World {
 
     /// For long enough to be noticed, or not quite.
     fn half_open(&mut self) -> &'static str {
-        let (time, direction) = (self.millis(500..7_000), self.rng.u8(..3));
+        let time = self.millis(500..7_000);
+        let direction = self.rng.u8(..3);
         let way = self.way();
         let kind = match direction {
             0 => {
@@ -269,7 +273,8 @@ impl World {
     }
 
     fn slow_down(&mut self) -> &'static str {
-        let (delay, time) = (self.millis(5..150), self.millis(200..3_000));
+        let delay = self.millis(5..150);
+        let time = self.millis(200..3_000);
         let way = self.way();
         way.delay(delay);
         std::thread::sleep(time);
@@ -280,14 +285,16 @@ impl World {
     fn misbehave(&mut self) -> &'static str {
         let scopes = [Scope::sends(), Scope::polls(), Scope::others(), Scope::logins()];
         let scope = scopes[self.rng.usize(..scopes.len())].clone();
-        let (fault, times) = (any_fault(&mut self.rng), Times::Next(self.rng.u32(1..4)));
+        let fault = any_fault(&mut self.rng);
+        let times = Times::Next(self.rng.u32(1..4));
         let broker = if self.rng.bool() { &self.brokers.up } else { &self.brokers.down };
         broker.fault(fault, scope, times);
         "requests and replies lost, refused or late"
     }
 
     fn restart_broker(&mut self) -> &'static str {
-        let (starting_for, downtime) = (self.millis(0..300), self.millis(0..3_000));
+        let starting_for = self.millis(0..300);
+        let downtime = self.millis(0..3_000);
         let restart = Restart { lose_tail: 0, starting_for, downtime };
         let broker = if self.rng.bool() { &self.brokers.up } else { &self.brokers.down };
         broker.restart(restart).expect("the broker's port");

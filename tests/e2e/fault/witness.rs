@@ -128,7 +128,8 @@ impl Truth {
 #[track_caller]
 fn steps_back(wanted: &[usize], log: &[usize], partition: usize) -> usize {
     let rank: HashMap<usize, usize> = wanted.iter().enumerate().map(|(n, at)| (*at, n)).collect();
-    let (mut next, mut steps) = (0, 0);
+    let mut next = 0;
+    let mut steps = 0;
     for place in log {
         let at = rank[place];
         assert!(at <= next, "partition {partition}: change {at} of it follows {next} too early");
@@ -145,7 +146,9 @@ fn change(line: &str) -> Option<Change> {
     let (op, columns) = rest.split_once(": ").expect("an operation");
     let mut values = columns.split(' ').map(|column| column.split_once("]:").expect("a value").1);
     let mut number = || values.next().and_then(|text| text.parse().ok()).expect("a number");
-    let (id, group, v) = (number(), number(), number());
+    let id = number();
+    let group = number();
+    let v = number();
     let filler = values.next().expect("a filler").trim_matches('\'').to_owned();
     Some(Change { op: op.chars().next().expect("a letter"), id, group, v, filler })
 }

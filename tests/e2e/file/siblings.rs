@@ -158,7 +158,8 @@ fn a_copy_that_is_made_after_the_rename_is_not_sent() {
 fn an_archive_is_read_while_it_is_written_and_its_damage_is_counted() {
     for is_completed in [true, false] {
         let wait = if is_completed { "1m" } else { "50ms" };
-        let (rig, away) = (Rig::new("app.log", &format!("rotate_wait = {wait:?}")), Port::hold());
+        let rig = Rig::new("app.log", &format!("rotate_wait = {wait:?}"));
+        let away = Port::hold();
         let text = lines(0..20_000);
         rig.append("app.log", &text);
         rig.start_without_destination(&away).kill();

@@ -67,12 +67,14 @@ fn a_gateway_streams_a_large_frame_in_bounded_memory() {
         let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("a line");
         line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") << 10
     };
-    let (mut ends, before) = (bench.logged_in(), resident());
+    let mut ends = bench.logged_in();
+    let before = resident();
     let mut frame = send(SIZE);
     // Each block arrives before the next one is written.
     frame.chunks(BLOCK).for_each(|part| ends.pass_request(part));
 
-    (frame[60], frame[208]) = (8, 2);
+    frame[60] = 8;
+    frame[208] = 2;
     let mut packed = 0;
     std::thread::scope(|scope| {
         scope.spawn(|| ends.node.write_all(&frame).expect("a write"));

@@ -140,7 +140,8 @@ fn greet(socket: &mut TcpStream, version: u16, node: &str) -> (u8, String) {
 }
 
 fn plain_block(bytes: &[u8]) -> Vec<u8> {
-    let (len, hash) = (bytes.len() as u32, XxHash3_64::oneshot(bytes));
+    let len = bytes.len() as u32;
+    let hash = XxHash3_64::oneshot(bytes);
     [&(len << 8).to_le_bytes()[..], &len.to_le_bytes(), &hash.to_le_bytes(), bytes].concat()
 }
 
@@ -232,7 +233,8 @@ fn a_gateway_passes_on_the_start_of_a_reply_whose_rest_is_late() {
 #[test]
 fn a_daemon_does_not_compress_its_login_and_never_dials_the_node_itself() {
     let [gateway, node] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    let (home, password) = (Home::new(), "secret".repeat(20));
+    let home = Home::new();
+    let password = "secret".repeat(20);
     let config = format!(
         "[daemon]\nstate_dir = {:?}\n[clusters.far]\naddress = {:?}\ngateway = {:?}\n\
          username = 'iggy'\npassword = {password:?}\n\
@@ -266,7 +268,8 @@ fn a_daemon_does_not_compress_its_login_and_never_dials_the_node_itself() {
 #[test]
 fn wrong_options_of_a_gateway_are_refused_with_a_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let (home, taken) = (Home::new(), address_of(&taken));
+    let home = Home::new();
+    let taken = address_of(&taken);
     for (options, said) in [
         (format!("--listen {taken}"), "address of --listen"),
         (format!("--listen 127.0.0.1:0 --admin {taken}"), "address of --admin"),

@@ -25,7 +25,8 @@ fn freeze(gateway: &Gateway) {
 #[test]
 fn a_send_that_the_daemon_has_given_up_does_not_pass_the_gateway() {
     let bench = Bench::start(&[]);
-    let (whole, mut begun) = (bench.logged_in(), bench.logged_in());
+    let whole = bench.logged_in();
+    let mut begun = bench.logged_in();
     let frame = send(5000);
     begun.pass_request(&frame[..4000]);
     freeze(&bench.gateway);
@@ -143,7 +144,8 @@ fn a_killed_gateway_resets_both_sides() {
 #[test]
 fn a_gateway_that_stops_lets_a_request_be_answered_and_begins_no_other() {
     let mut bench = Bench::start(&[]);
-    let (mut busy, mut idle) = (bench.logged_in(), bench.logged_in());
+    let mut busy = bench.logged_in();
+    let mut idle = bench.logged_in();
     busy.pass_request(&send(5000));
     bench.gateway.signal(Signal::Term);
     assert_eq!(idle.daemon.read(&mut [0]).expect("an orderly end"), 0);

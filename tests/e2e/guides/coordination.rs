@@ -10,7 +10,8 @@ use crate::support::Etcd;
 #[test]
 fn run_a_group() {
     let Some(mut reader) = Reader::new("run_a_group", None) else { return };
-    let (mut page, etcd) = (Page::open("guides/coordination"), Etcd::start());
+    let mut page = Page::open("guides/coordination");
+    let etcd = Etcd::start();
     for address in ["10.2.0.1:2379", "10.2.0.2:2379", "10.2.0.3:2379"] {
         reader.replace_address(address, etcd.address());
     }

@@ -95,7 +95,8 @@ fn reference(name: &str, heading: &str) -> Page {
 
 /// A reader who has set up the mirror, and the rest of that guide.
 fn with_mirror(test: &str) -> Option<(Reader, Page)> {
-    let (mut reader, mut page) = (Reader::new(test, None)?, Page::open("guides/mirror"));
+    let mut reader = Reader::new(test, None)?;
+    let mut page = Page::open("guides/mirror");
     fill_upstream(&reader);
     reader.follow(&mut page, "Set up a mirror", 4);
     Some((reader, page))
@@ -103,7 +104,8 @@ fn with_mirror(test: &str) -> Option<(Reader, Page)> {
 
 /// A reader who has set up the capture, and the rest of that guide.
 fn with_capture(test: &str) -> Option<(Reader, Page)> {
-    let (mut reader, mut page) = (with_postgres(test)?, Page::open("guides/capture"));
+    let mut reader = with_postgres(test)?;
+    let mut page = Page::open("guides/capture");
     let explained = reader.follow(&mut page, "Set up a capture", 4);
     assert!(explained.contains("signup"), "{explained}");
     reader.follow(&mut page, "Set up a capture", 4);

@@ -126,8 +126,11 @@ fn fail_over_and_fail_back() {
 fn upgrade_iggy() {
     let versions = Versions { up: ServerVersion::V0_9, down: ServerVersion::V0_10 };
     let Some(brokers) = Loopbacks::of("upgrade_iggy", versions, 1) else { return };
-    let (pair, mut page) = (brokers.pair.clone(), Page::open("guides/upgrade-iggy"));
-    let (old, new, mut reader) = (&*pair.up, &*pair.down, Reader::at(brokers, None));
+    let pair = brokers.pair.clone();
+    let mut page = Page::open("guides/upgrade-iggy");
+    let old = &*pair.up;
+    let new = &*pair.down;
+    let mut reader = Reader::at(brokers, None);
     fill_upstream(&reader);
     let verified = reader.follow(&mut page, "Copy", 3);
     assert!(verified.contains("upgrade: equal"), "{verified}");

@@ -23,14 +23,17 @@ impl Page {
     }
 
     fn parse(markdown: &str) -> Page {
-        let (mut blocks, mut heading, mut previous) = (VecDeque::new(), "", "");
+        let mut blocks = VecDeque::new();
+        let mut heading = "";
+        let mut previous = "";
         let mut lines = markdown.lines().map(str::trim_end);
         while let Some(line) = lines.next() {
             if let Some(language) = line.trim_start().strip_prefix("```") {
                 let body = lines.by_ref().take_while(|line| line.trim_start() != "```");
                 let text = body.flat_map(|line| [line, "\n"]).collect();
                 if !previous.starts_with(NOT_RUN) {
-                    let (heading, language) = (heading.to_owned(), language.to_owned());
+                    let heading = heading.to_owned();
+                    let language = language.to_owned();
                     blocks.push_back(Block { heading, language, text });
                 }
             } else if line.starts_with('#') {

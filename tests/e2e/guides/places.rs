@@ -80,8 +80,8 @@ impl Places {
         if let Some(refused) = foreign.or(unknown.map(|call| call[0].to_owned())) {
             return Err(refused);
         }
-        let (path, inside) =
-            (regex(SYSTEM_PATH), format!("${{lead}}{}${{path}}", self.root.display()));
+        let path = regex(SYSTEM_PATH);
+        let inside = format!("${{lead}}{}${{path}}", self.root.display());
         // In a configuration `path` is that of a URL.
         let rooted = |line: &str| match line.starts_with("path = ") {
             true => line.to_owned(),

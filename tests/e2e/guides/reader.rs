@@ -63,7 +63,8 @@ impl Reader {
 
     pub fn at(brokers: Loopbacks, postgres: Option<Postgres>) -> Reader {
         let home = Home::new();
-        let (webhooks, closed) = (Port::hold(), Port::hold());
+        let webhooks = Port::hold();
+        let closed = Port::hold();
         let mut addresses = vec![
             ("10.0.0.1:8090", brokers.pair.up.address()),
             ("10.1.0.1:8090", brokers.pair.down.address()),
@@ -83,7 +84,8 @@ impl Reader {
         for name in PROGRAMS {
             symlink(require_program(name), root.join("bin").join(name)).expect("a link");
         }
-        let (database, config) = ("postgres".to_owned(), home.config_file());
+        let database = "postgres".to_owned();
+        let config = home.config_file();
         let _ports = [webhooks, closed];
         Reader {
             daemon: None,
@@ -237,7 +239,8 @@ impl Reader {
 
     /// Inherits no variable, so no proxy and no `PGHOST` either.
     fn program(&self, name: &str) -> Command {
-        let (root, bin) = (self.home.path(), self.home.path().join("bin"));
+        let root = self.home.path();
+        let bin = self.home.path().join("bin");
         let mut command = Command::new(bin.join(name));
         command.env_clear().env("HOME", root).env("SHELL", bin.join("bash")).env("PATH", bin);
         command.current_dir(root);

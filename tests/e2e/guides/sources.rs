@@ -102,7 +102,8 @@ fn events(reader: &mut Reader, _: &mut Page) -> Box<dyn Any> {
         payload: format!(r#"{{"event":{{"type":"{name}"}}}}"#).into(),
         user_headers: Default::default(),
     });
-    let (up, topic) = (&reader.brokers.pair.up, TopicName::new("shop", "events"));
+    let up = &reader.brokers.pair.up;
+    let topic = TopicName::new("shop", "events");
     up.create_topic(&topic, 1);
     up.append(&topic, 0, &messages.collect::<Vec<_>>());
     Box::new(())
@@ -146,7 +147,8 @@ fn exactly_once_across_a_kill() {
     let Some(mut reader) = Reader::new("exactly_once_across_a_kill", None) else { return };
     let mut page = Page::open("guides/exactly-once");
     reader.follow(&mut page, "Try it", 2);
-    let (down, orders) = (&reader.brokers.pair.down, TopicName::new("shop", "orders"));
+    let down = &reader.brokers.pair.down;
+    let orders = TopicName::new("shop", "orders");
     eventually(limit(), "a send", || {
         when(down.topic(&orders).is_some() && down.end(&orders, 0) > 0)
     });

@@ -23,7 +23,8 @@ struct Sites {
 impl Sites {
     /// `east` has the messages 0 to 49 in `orders/events`.
     fn for_section(heading: &str) -> Option<Sites> {
-        let (mut reader, north) = (Reader::new(heading, None)?, Loopbacks::start(heading)?);
+        let mut reader = Reader::new(heading, None)?;
+        let north = Loopbacks::start(heading)?;
         reader.replace_address("10.2.0.1:8090", north.up.address());
         let (mut common, rest) = Page::open("guides/topologies").split(TOPOLOGIES[0]);
         reader.follow(&mut common, COMMON, 2);

@@ -62,7 +62,8 @@ fn a_replay_sends_each_admitted_letter_once_and_keeps_the_others() {
     replay(&rig, "replay", [2, 1]);
     replay(&rig, "replay", [0, 1]);
     assert_eq!(rig.payloads("new"), [r#"{"data":0}"#, r#"{"data":2}"#]);
-    let (letter, copy) = (&rig.messages("hooks", "dead")[2], &rig.messages("hooks", "new")[1]);
+    let letter = &rig.messages("hooks", "dead")[2];
+    let copy = &rig.messages("hooks", "new")[1];
     let headers = String::from_utf8_lossy(&copy.user_headers).to_lowercase();
     assert!(copy.id == letter.id && headers.contains("x-trace") && !headers.contains("tidegate"));
     assert_eq!([&ask(&rig, "list", 0)["count"], &ask(&rig, "list --all", 0)["count"]], [1, 3]);

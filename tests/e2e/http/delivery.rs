@@ -17,7 +17,8 @@ fn every_webhook_that_was_answered_200_survives_kills_and_stops() {
     let is_over = AtomicBool::new(false);
     let begun = std::time::Instant::now();
     let send = |sender: usize| {
-        let (mut acked, mut numbers) = (Vec::new(), 0..);
+        let mut acked = Vec::new();
+        let mut numbers = 0..;
         while !is_over.load(Ordering::Relaxed) && begun.elapsed() < limit() {
             let Ok(mut connection) = rig.try_connect() else {
                 std::thread::sleep(Duration::from_millis(5));
@@ -36,7 +37,8 @@ fn every_webhook_that_was_answered_200_survives_kills_and_stops() {
     let acked: Vec<String> = std::thread::scope(|scope| {
         let senders: Vec<_> = (0..4).map(|sender| scope.spawn(move || send(sender))).collect();
         for end in [Daemon::kill, Daemon::stop, Daemon::kill, Daemon::stop] {
-            let (before, daemon) = (rig.broker.acked().messages, rig.start());
+            let before = rig.broker.acked().messages;
+            let daemon = rig.start();
             eventually(limit(), "traffic", || when(rig.broker.acked().messages > before + 200));
             end(daemon);
         }
@@ -97,7 +99,8 @@ fn a_stop_refuses_new_requests_and_answers_those_in_flight() {
     let rig = Rig::new(&format!("{BOUND}ack_timeout = \"1h\""));
     let mut daemon = rig.start();
     let held = rig.broker.fault(Fault::HoldReply, Scope::sends(), Times::UntilCleared);
-    let (mut waiting, _idle) = (rig.connect(), rig.connect());
+    let mut waiting = rig.connect();
+    let _idle = rig.connect();
     waiting.send(head("/events", "", 1) + "x").unwrap();
     eventually(limit(), "a held ack", || when(rig.broker.held() > 0));
     daemon.signal(Signal::Term);

@@ -48,7 +48,8 @@ fn each_endpoint_has_its_own_authentication() {
     ));
     let daemon = rig.start();
     let named = "Authorization: Bearer named\r\n";
-    let (long, zipped) = ("x".repeat(300), gzip(b"a\nb\n"));
+    let long = "x".repeat(300);
+    let zipped = gzip(b"a\nb\n");
     let headers = format!(
         "{named}X-Long: {long}\r\nContent-Type: application/x-ndjson\r\nContent-Encoding: gzip\r\n"
     );

@@ -16,7 +16,8 @@ fn headers_bodies_and_idle_connections_have_their_limits() {
         sender.post("/events", "", b"x").unwrap().assert(200, "");
         sender
     });
-    let (mut silent, mut slow_body) = (rig.connect(), rig.connect());
+    let mut silent = rig.connect();
+    let mut slow_body = rig.connect();
     second_head.send("POST /eve").unwrap();
     slow_body.send(head("/events", "", 10) + "123").unwrap();
     assert_eq!(rig.post(&format!("X-Pad: {}\r\n", "x".repeat(2_048)), "x").status, 431);

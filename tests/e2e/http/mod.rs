@@ -33,7 +33,9 @@ impl Rig {
     /// The source `hooks` at `/events`, with these keys.
     fn new(keys: &str) -> Rig {
         let server = Server::start(ServerOptions::default()).expect("a broker");
-        let (home, port, broker) = (Home::new(), Port::hold(), server.control());
+        let home = Home::new();
+        let port = Port::hold();
+        let broker = server.control();
         let rig = Rig { home, port, broker, _server: server };
         rig.configure(&[("hooks", "/events", keys)]);
         rig

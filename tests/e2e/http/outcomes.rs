@@ -24,7 +24,8 @@ const TOKEN: &str = "Authorization: Bearer hunter2\r\n";
 fn every_refusal_is_counted_and_shown_as_text_without_a_secret() {
     let rig = Rig::new(KEYS);
     let daemon = rig.start();
-    let (bad, lines) = (r#"{"type":"bad"}"#, "Content-Type: application/x-ndjson\r\n");
+    let bad = r#"{"type":"bad"}"#;
+    let lines = "Content-Type: application/x-ndjson\r\n";
     (0..3).for_each(|_| rig.post(TOKEN, bad).assert(200, ""));
     // A refused request drops none of its lines.
     rig.post(&format!("{TOKEN}{lines}"), format!("{bad}\n{{}}")).assert(422, "");

@@ -31,7 +31,8 @@ fn a_body_arrives_byte_for_byte_however_it_is_sent() {
     let daemon = rig.start();
     let mut random = fastrand::Rng::with_seed(1);
     let large: Vec<u8> = (0..1 << 20).map(|_| random.u8(..)).collect();
-    let (mut sender, mut expected) = (rig.connect(), Vec::new());
+    let mut sender = rig.connect();
+    let mut expected = Vec::new();
     for body in [&b" \0\xff\r\n"[..], &large[..20_000], &large] {
         sender.post("/events?attempt=1", "", body).unwrap().assert(200, "{\"messages\":1}");
         let (first, second) = body.split_at(3);
@@ -197,7 +198,8 @@ fn headers_are_forwarded_and_a_delivery_id_survives_a_restart() {
     rig.post("X-Delivery: 2\r\n", "x").assert(200, "");
 
     let [first, again, raw, other] = &rig.messages("hooks", "all")[..] else { panic!("four") };
-    let (mut text, mut bytes) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut bytes = Vec::new();
     assert!(encode_header(&mut text, "X-Event", "a, é"));
     assert!(encode_typed(&mut bytes, "X-Raw", 1, b"\xff"));
     assert_eq!(
@@ -210,11 +212,13 @@ fn headers_are_forwarded_and_a_delivery_id_survives_a_restart() {
 #[test]
 fn a_listener_with_tls_serves_only_tls_and_bad_files_refuse_the_start() {
     let rig = Rig::new(BOUND);
-    let (cert, key) = (rig.home.path().join("cert.pem"), rig.home.path().join("key.pem"));
+    let cert = rig.home.path().join("cert.pem");
+    let key = rig.home.path().join("key.pem");
     let tls = format!("tls = {{ cert_file = {cert:?}, key_file = {key:?} }}");
     rig.configure(&[("hooks", "/events", &format!("{BOUND}{tls}\nheader_timeout = \"1s\""))]);
     let authority = Authority::new("test");
-    let (leaf, other) = (authority.issue(&["localhost"]), authority.issue(&["localhost"]));
+    let leaf = authority.issue(&["localhost"]);
+    let other = authority.issue(&["localhost"]);
     let refused = |words: &str| {
         for command in [&["check", "--offline"][..], &["run"]] {
             let (code, output) = rig.run(command);

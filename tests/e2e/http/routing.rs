@@ -33,7 +33,8 @@ fn each_event_type_reaches_its_topic() {
     let keys = format!("token = \"${{file:{}}}\"{ROUTE}", token.display());
     rig.configure(&[("hooks", "/events", &keys)]);
     let _daemon = rig.start();
-    let (token, other) = ("Authorization: Bearer secret\r\n", r#"{"event":{"type":"x"}}"#);
+    let token = "Authorization: Bearer secret\r\n";
+    let other = r#"{"event":{"type":"x"}}"#;
     for body in [USER, ORDER, other, "not JSON"] {
         rig.post(token, body).assert(200, "");
     }

@@ -95,7 +95,8 @@ fn a_token_in_a_header_and_basic_authentication_are_both_checked() {
          basic_auth = {{ username = \"u\", password = \"p:w\" }}"
     ));
     let _daemon = rig.start();
-    let (token, basic) = ("x-gitlab-token: t\r\n", "Authorization: basic dTpwOnc=\r\n");
+    let token = "x-gitlab-token: t\r\n";
+    let basic = "Authorization: basic dTpwOnc=\r\n";
     rig.post(&format!("{token}{basic}"), "x").assert(200, "");
     for wrong in [basic, "Authorization: Bearer t\r\n", "X-Gitlab-Token: tt\r\n"] {
         rig.post(wrong, "y").assert(401, "in the header x-gitlab-token");

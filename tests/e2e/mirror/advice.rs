@@ -235,7 +235,8 @@ fn remove_and_add_a_partition(words: &str) {
     let rig = rig(&pair, 2);
     let mut daemon = copy(&rig, 20);
     let named = |name| WireIdentifier::named(name).expect("a name");
-    let (stream_id, topic_id) = (named(&*rig.topic.stream), named(&*rig.topic.topic));
+    let stream_id = named(&*rig.topic.stream);
+    let topic_id = named(&*rig.topic.topic);
     let request = DeletePartitionsRequest { stream_id, topic_id, partitions_count: 1 };
     let client = Client::connect(&rig.pair.up.address()).expect("a login");
     client.operate(DELETE_PARTITIONS, &request).expect("an answer").expect("a removal");

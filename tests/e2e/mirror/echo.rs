@@ -90,10 +90,13 @@ fn a_ring_of_three_is_refused_where_it_closes() {
 #[test]
 fn opposite_patterns_skip_each_others_copies_with_and_without_prefixes() {
     for prefixes in [["", ""], ["east.", "west."]] {
-        let (pair, stream, workload) = (Pair::start(), unique("rounds"), Workload::new(1));
+        let pair = Pair::start();
+        let stream = unique("rounds");
+        let workload = Workload::new(1);
         let pairs = [pair.clone(), Pair { up: pair.down.clone(), down: pair.up.clone() }];
         let name = |topic: &str| TopicName::new(&stream, topic);
-        let (homes, originals) = ([Home::new(), Home::new()], ["x", "y"]);
+        let homes = [Home::new(), Home::new()];
+        let originals = ["x", "y"];
         for (pair, topic) in pairs.iter().zip(originals) {
             pair.up.create_topic(&name(topic), 1);
             write(&*pair.up, &name(topic), &workload, 0, 0..1);

@@ -97,7 +97,10 @@ fn a_state_dir_on_overlayfs_works() {
             fs::create_dir(&path).map_err(|error| error.to_string())?;
             Ok(path)
         };
-        let (lower, upper, work, merged) = (at("lower")?, at("upper")?, at("work")?, at("merged")?);
+        let lower = at("lower")?;
+        let upper = at("upper")?;
+        let work = at("work")?;
+        let merged = at("merged")?;
         let options = format!(
             "lowerdir={},upperdir={},workdir={}",
             lower.display(),
@@ -113,11 +116,13 @@ fn a_state_dir_on_overlayfs_works() {
 #[test]
 fn a_state_dir_on_ext4_with_blocks_of_1_kib_works() {
     in_own_mounts("a state directory on ext4 with blocks of 1 KiB", |place| {
-        let (image, mounted) = (place.join("image"), place.join("mounted"));
+        let image = place.join("image");
+        let mounted = place.join("mounted");
         let file = fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(4 << 20).map_err(|error| error.to_string())?;
         fs::create_dir(&mounted).map_err(|error| error.to_string())?;
-        let (image, at) = (image.display().to_string(), mounted.display().to_string());
+        let image = image.display().to_string();
+        let at = mounted.display().to_string();
         run("mkfs.ext4", &["-q", "-F", "-b", "1024", &image])?;
         run("mount", &["-t", "ext4", "-o", "loop", &image, &at])?;
         copies_with_state_in(&mounted);
@@ -194,8 +199,10 @@ fn in_own_mounts(what: &str, test: impl FnOnce(&Path) -> Result<(), String> + Se
 
 fn mount(device: &str, at: &Path, kind: &str, options: &str) -> Result<(), String> {
     let text = |bytes: &[u8]| CString::new(bytes).map_err(|error| error.to_string());
-    let (device, kind) = (text(device.as_bytes())?, text(kind.as_bytes())?);
-    let (at, options) = (text(at.as_os_str().as_bytes())?, text(options.as_bytes())?);
+    let device = text(device.as_bytes())?;
+    let kind = text(kind.as_bytes())?;
+    let at = text(at.as_os_str().as_bytes())?;
+    let options = text(options.as_bytes())?;
     // SAFETY: every string ends in NUL and outlives the call.
     let result = unsafe {
         libc::mount(device.as_ptr(), at.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast())

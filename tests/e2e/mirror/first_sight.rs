@@ -37,7 +37,8 @@ fn latest_is_fixed_before_the_destination_takes_anything() {
     each(&reasons, |&reason| {
         let brokers = Switches::start();
         let mut rig = latest(&brokers.pair, 2);
-        let (healthy, marker) = (rig.config.clone(), rig.home.state_dir().join("mirror.paused"));
+        let healthy = rig.config.clone();
+        let marker = rig.home.state_dir().join("mirror.paused");
         let foreign = if reason == "nonempty_destination" { 7 } else { 0 };
         match reason {
             "destination_unreachable" => brokers.down.stop(),
@@ -83,7 +84,8 @@ fn latest_is_fixed_before_the_destination_takes_anything() {
 #[test]
 fn topics_and_partitions_that_appear_during_an_outage_are_copied_whole() {
     let brokers = Switches::start();
-    let (second, late) = (unique_topic("second"), unique_topic("late"));
+    let second = unique_topic("second");
+    let late = unique_topic("late");
     let mut rig =
         latest(&brokers.pair, 1).with(|it| it.topic(&second).topic(&late).daemon("shards", 1));
     let fill = |rig: &Rig, topic, numbers| write(&*rig.pair.up, topic, &rig.workload, 0, numbers);

@@ -59,7 +59,8 @@ fn both_releases_are_mirrored_through_a_gateway_in_fewer_bytes() {
             gateway.metric(&format!("{kind}_bytes_total{{direction=\"{direction}\"}}"))
         };
         for direction in ["requests", "replies"] {
-            let (original, packed) = (bytes("original", direction), bytes("packed", direction));
+            let original = bytes("original", direction);
+            let packed = bytes("packed", direction);
             assert!(original > 1 << 20 && packed < original / 4, "{original} as {packed}");
         }
         let before = bytes("original", "replies");
@@ -122,7 +123,8 @@ fn a_send_in_a_frozen_gateway_is_not_appended_after_its_repeat() {
 #[test]
 fn nodes_that_are_down_behind_a_gateway_do_not_count_in_a_quorum() {
     // Only a cluster of 0.9 needs a quorum to find a partition's leader.
-    let (test, versions) = ("nodes_that_are_down_behind_a_gateway", Versions::default());
+    let test = "nodes_that_are_down_behind_a_gateway";
+    let versions = Versions::default();
     let Some(brokers) = Loopbacks::of(test, versions, 3) else { return };
     let nodes = Vec::from_iter(brokers.nodes.iter().map(|node| node.address().to_string()));
     let gateway = Gateway::to(&nodes);
@@ -150,7 +152,9 @@ fn nodes_that_are_down_behind_a_gateway_do_not_count_in_a_quorum() {
 fn check_tests_every_gateway_with_every_node() {
     let Some(brokers) = Loopbacks::with_nodes("check_tests_every_gateway", 3) else { return };
     let nodes = Vec::from_iter(brokers.nodes.iter().map(|node| node.address().to_string()));
-    let (complete, partial, closed) = (Gateway::to(&nodes), Gateway::to(&nodes[..2]), Port::hold());
+    let complete = Gateway::to(&nodes);
+    let partial = Gateway::to(&nodes[..2]);
+    let closed = Port::hold();
     let closed = closed.address().to_string();
     let all = vec![complete.address(), partial.address(), closed.clone()];
     let mut rig = Rig::new(&brokers.pair, 1).with(|config| config.down("gateway", all));
@@ -180,8 +184,10 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
         std::fs::write(&path, content).expect("a file");
         path.display().to_string()
     };
-    let (of_gateway, of_node) = (Authority::new("gateways"), Authority::new("nodes"));
-    let (leaf, node_leaf) = (of_gateway.issue(&["127.0.0.1"]), of_node.issue(&["node.test"]));
+    let of_gateway = Authority::new("gateways");
+    let of_node = Authority::new("nodes");
+    let leaf = of_gateway.issue(&["127.0.0.1"]);
+    let node_leaf = of_node.issue(&["node.test"]);
     let gateway_ca = file("gateway-ca.pem", &of_gateway.certificate_pem());
     let serving = [
         format!("--tls-cert={}", file("cert.pem", &leaf.certificate_pem)),
@@ -194,7 +200,8 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
     let nodes = [brokers.pair.up.address(), brokers.pair.down.address()];
     let options = [&*serving[0], &*serving[1], &*serving[2], "--node-tls"];
     let good = Gateway::with(&nodes, &[&options[..], &["--node-domain=node.test"]].concat());
-    let (wrong_name, plain) = (Gateway::with(&nodes, &options), Gateway::to(&nodes));
+    let wrong_name = Gateway::with(&nodes, &options);
+    let plain = Gateway::to(&nodes);
     let tls = toml::Table::from_iter([("ca_file".to_owned(), gateway_ca.into())]);
     rig.set(|config| config.up("gateway", good.address()).up("tls", tls.clone()));
 
@@ -224,12 +231,14 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
 #[test]
 fn a_node_that_differs_from_its_gateway_in_tls_is_not_taken_for_one_that_is_down() {
     let Some(brokers) = loopbacks("a_node_that_differs_from_its_gateway") else { return };
-    let (mut rig, authority) = (Rig::new(&brokers.pair, 1), Authority::new("nodes"));
+    let mut rig = Rig::new(&brokers.pair, 1);
+    let authority = Authority::new("nodes");
     let ca_file = rig.home.path().join("ca.pem");
     std::fs::write(&ca_file, authority.certificate_pem()).expect("a file");
-    let (nodes, ca_file) =
-        ([rig.pair.down.address()], format!("--node-ca-file={}", ca_file.display()));
-    let (with_tls, plain) = (Gateway::with(&nodes, &["--node-tls", &ca_file]), Gateway::to(&nodes));
+    let nodes = [rig.pair.down.address()];
+    let ca_file = format!("--node-ca-file={}", ca_file.display());
+    let with_tls = Gateway::with(&nodes, &["--node-tls", &ca_file]);
+    let plain = Gateway::to(&nodes);
     let mut expect = |gateway: &Gateway, remedy: &str| {
         rig.set(|config| config.down("gateway", gateway.address()).down("connect_timeout", "2s"));
         let (code, said) = run(&rig, &["check"]);

@@ -216,7 +216,8 @@ fn what_retention_took_becomes_one_gap_that_everybody_sees() {
     assert!(report.is_exact() && report.messages == 200, "{report}");
 
     // The state has it once, and a restart finds nothing new.
-    let (mut daemon, file) = (rig.start(), rig.home.config_file().display().to_string());
+    let mut daemon = rig.start();
+    let file = rig.home.config_file().display().to_string();
     ready(&mut daemon);
     rig.write(0, 500..510);
     rig.ends_at(&mut daemon, 0, 310);
@@ -288,8 +289,8 @@ fn partitions_added_while_running_are_copied_from_their_first_message() {
     rig.ends_at(&mut daemon, 3, 50);
     daemon.stop();
     for partition in 1..4 {
-        let (up, down) =
-            (pair.up.seen(&rig.topic, partition, 0), pair.down.seen(&rig.topic, partition, 0));
+        let up = pair.up.seen(&rig.topic, partition, 0);
+        let down = pair.down.seen(&rig.topic, partition, 0);
         assert!(compare_logs(&up, &down).is_exact());
     }
     let down = pair.down.seen(&rig.topic, 0, 0);

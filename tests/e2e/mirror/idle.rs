@@ -33,7 +33,8 @@ fn idle_mirror(brokers: &Loopbacks, idle_interval: &str) -> (Rig, Daemon) {
 fn until_only_summaries(up: &Control) {
     eventually(limit(), "nothing but summaries", || {
         let reads = || [POLL, TOPIC_LOOKUP, TOPIC_LIST].map(|code| up.requests(code));
-        let (before, summaries) = (reads(), up.requests(STREAM_LIST));
+        let before = reads();
+        let summaries = up.requests(STREAM_LIST);
         eventually(limit(), "summaries", || when(up.requests(STREAM_LIST) >= summaries + 10));
         when(reads() == before)
     });
@@ -61,7 +62,8 @@ fn the_idle_feeds_of_a_distant_upstream_spread_over_connections_up_to_the_cap() 
         rig.write_all(0..2);
         let delay = Fault::Slow(Duration::from_millis(10));
         brokers.up.fault(delay, Scope::any(), Times::UntilCleared);
-        let (others, mut daemon) = (brokers.up.connections(), rig.start());
+        let others = brokers.up.connections();
+        let mut daemon = rig.start();
         eventually(limit(), "connections", || when(brokers.up.connections() == others + expected));
         brokers.up.clear_all();
         rig.write_all(2..4);
@@ -179,8 +181,8 @@ fn topics_are_looked_up_if_the_user_may_not_list_streams() {
     brokers.up.set_user("iggy", "iggy", &["read_topics", "send_messages"]).expect("known grants");
     let mut daemon = rig.start();
     eventually(limit(), "a summary", || when(brokers.up.requests(STREAM_LIST) > 0));
-    let (summaries, lookups) =
-        (brokers.up.requests(STREAM_LIST), brokers.up.requests(TOPIC_LOOKUP));
+    let summaries = brokers.up.requests(STREAM_LIST);
+    let lookups = brokers.up.requests(TOPIC_LOOKUP);
     eventually(limit(), "lookups", || when(brokers.up.requests(TOPIC_LOOKUP) > lookups + 8));
     rig.write(0, 0..3);
     rig.copied(&mut daemon);

@@ -168,7 +168,8 @@ fn a_topic_that_is_born_while_the_destination_is_down_counts() {
     rig.copied(&mut daemon);
     totals(&daemon, "no lag", |it| it["lag_messages"] == 0 && age(it) == Some(0.0));
     both.down.stop();
-    let (born, options) = (TopicName::new(&rig.topic.stream, "born"), [("message_expiry", "1h")]);
+    let born = TopicName::new(&rig.topic.stream, "born");
+    let options = [("message_expiry", "1h")];
     both.pair.up.create_topic_with(&born, 2, &options);
     write(&*both.pair.up, &born, &rig.workload, 0, 0..200);
     write(&*both.pair.up, &born, &rig.workload, 1, 0..30);

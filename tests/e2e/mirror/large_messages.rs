@@ -15,7 +15,8 @@ const READS: [u32; 4] = [100, 201, 300, 301];
 const EMPTY_REPLY_BYTES: u64 = 1024;
 
 fn append(rig: &Rig, id: u64, size: u64) {
-    let (payload, user_headers) = (vec![b'x'; size as usize].into(), Vec::new().into());
+    let payload = vec![b'x'; size as usize].into();
+    let user_headers = Vec::new().into();
     let message = Message { id: id.into(), origin_timestamp: THEN, payload, user_headers };
     rig.pair.up.append(&rig.topic, 0, &[message]);
 }

@@ -249,7 +249,8 @@ fn dials_that_nobody_answers_leave_no_descriptor() {
     }
     rig.write_all(20_000..20_010);
     rig.copied(&mut daemon);
-    let ((before, memory), after) = (before.expect("a first round"), at_rest(&mut daemon));
+    let (before, memory) = before.expect("a first round");
+    let after = at_rest(&mut daemon);
     assert!(before.abs_diff(after) <= DESCRIPTORS, "{before} descriptors became {after}");
     assert_no_growth(&daemon, memory);
     daemon.stop();
@@ -268,7 +269,9 @@ fn callers_without_end_and_no_free_descriptor_spoil_nothing() {
     let call = |_| TcpStream::connect(rig.home.admin()).expect("a place in the queue");
     let callers: Vec<TcpStream> = (0..100).map(call).collect();
     let held = Duration::from_secs(if soak() { 60 } else { 3 });
-    let (begun, cpu, lines) = (Instant::now(), daemon.cpu_so_far(), daemon.lines().len());
+    let begun = Instant::now();
+    let cpu = daemon.cpu_so_far();
+    let lines = daemon.lines().len();
     let mut next = 100;
     while begun.elapsed() < held {
         rig.write_all(next..next + 10);
@@ -285,7 +288,8 @@ fn callers_without_end_and_no_free_descriptor_spoil_nothing() {
         when(daemon.lines().iter().any(|line| line.contains("Too many open files")))
     });
     std::thread::sleep(held);
-    let (took, spent) = (begun.elapsed(), daemon.cpu_so_far().saturating_sub(cpu));
+    let took = begun.elapsed();
+    let spent = daemon.cpu_so_far().saturating_sub(cpu);
     assert!(spent < took / 4, "{spent:?} of processor time in {took:?}");
     let said = daemon.lines().len() - lines;
     assert!(said < 60 + took.as_secs() as usize, "{said} lines in {took:?}");

@@ -223,7 +223,8 @@ fn write(
     partition: u32,
     numbers: Range<u64>,
 ) {
-    let (mut next, end) = (numbers.start, numbers.end);
+    let mut next = numbers.start;
+    let end = numbers.end;
     while next < end {
         let last = end.min(next + 10);
         let batch: Vec<_> =

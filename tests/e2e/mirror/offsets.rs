@@ -11,9 +11,11 @@ use crate::support::{
 };
 
 fn syncing(pair: &Pair, partitions: u32) -> Rig {
-    let (mut rig, topic) = (Rig::without_topic(pair, partitions), unique_topic("offsets"));
+    let mut rig = Rig::without_topic(pair, partitions);
+    let topic = unique_topic("offsets");
     pair.up.create_topic(&topic, partitions);
-    (rig.config, rig.topic) = (Config::new(pair).topic(&topic), topic);
+    rig.config = Config::new(pair).topic(&topic);
+    rig.topic = topic;
     rig.with(|config| {
         config.source("sync_consumer_offsets", true).source("consumer_offsets_interval", "100ms")
     })
@@ -44,7 +46,8 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
     let rig = syncing(&pair, 2).with(|config| {
         config.source("on_nonempty_destination", "append").source("initial_offset", 10)
     });
-    let ((mut up, mut down), topic) = (sessions(&pair), &rig.topic);
+    let (mut up, mut down) = sessions(&pair);
+    let topic = &rig.topic;
     rig.write_all(0..50);
     // Upstream offset 10 becomes 30 in partition 0, and 0 in partition 1.
     pair.down.create_topic(topic, 2);
@@ -84,7 +87,8 @@ fn offsets_are_translated_never_rewound_and_kept_from_active_groups() {
 #[test]
 fn a_paused_source_moves_no_offset() {
     let pair = Pair::start();
-    let (rig, (mut up, mut down)) = (syncing(&pair, 1), sessions(&pair));
+    let rig = syncing(&pair, 1);
+    let (mut up, mut down) = sessions(&pair);
     rig.write(0, 0..20);
     up.commit(&rig.topic, "g", 0, 4);
     let mut daemon = rig.start();
@@ -104,7 +108,8 @@ fn a_paused_source_moves_no_offset() {
 #[test]
 fn an_offset_in_a_gap_continues_with_the_first_message_after_it() {
     let Some(both) = loopbacks("offsets in a gap") else { return };
-    let (rig, (mut up, mut down)) = (syncing(&both.pair, 1), sessions(&both.pair));
+    let rig = syncing(&both.pair, 1);
+    let (mut up, mut down) = sessions(&both.pair);
     rig.write(0, 0..10);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
@@ -147,7 +152,8 @@ fn a_missing_grant_is_named_and_the_sync_continues_once_it_is_given() {
 #[test]
 fn on_0_9_an_offset_reaches_a_primary_that_is_not_the_metadata_leader() {
     let Some(both) = Loopbacks::of("offsets on 0.9 nodes", Versions::default(), 3) else { return };
-    let (rig, (mut up, mut down)) = (syncing(&both.pair, 2), sessions(&both.pair));
+    let rig = syncing(&both.pair, 2);
+    let (mut up, mut down) = sessions(&both.pair);
     rig.write_all(0..20);
     let daemon = rig.start();
     for (primary, offset) in [(1, 5), (2, 8)] {

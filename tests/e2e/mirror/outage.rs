@@ -71,7 +71,8 @@ fn half_open_connections_are_noticed_and_replaced() {
     let test = "half_open_connections_are_noticed_and_replaced";
     let pair = Pair::start();
     let (up, down) = (&pair.up, &pair.down);
-    let (up_way, down_way) = (Proxy::start(&up.address()), Proxy::start(&down.address()));
+    let up_way = Proxy::start(&up.address());
+    let down_way = Proxy::start(&down.address());
     let rig = Rig::new(&pair, 2);
     let rig = rig.with(|_| Config::between(up_way.address(), down_way.address()));
     let topic = rig.topic.clone();

@@ -32,7 +32,8 @@ fn reject(code: u32) -> Fault {
 }
 
 fn sized(size: usize) -> Message {
-    let (payload, user_headers) = (vec![7; size].into(), Default::default());
+    let payload = vec![7; size].into();
+    let user_headers = Default::default();
     Message { id: size as u128, origin_timestamp: THEN, payload, user_headers }
 }
 
@@ -94,7 +95,8 @@ fn corrupt_messages_are_left_out_alone_across_kills_and_a_rebuild() {
     stored.dedup_by_key(|letter| letter.id);
     assert_eq!(stored.len(), bad.len());
     for (letter, offset) in stored.iter().zip(bad) {
-        let (offset, name) = (offset.to_string(), &rig.topic);
+        let offset = offset.to_string();
+        let name = &rig.topic;
         let place = [("stream", &*name.stream), ("topic", &*name.topic), ("offset", &*offset)];
         let rest = [("source", "mirror"), ("partition", "0"), ("reason", "corrupt")];
         for (key, value) in place.into_iter().chain(rest) {
@@ -159,8 +161,8 @@ fn a_refused_message_waits_for_the_dead_letter_topic_and_holds_its_partition_alo
     rig.pair.down.create_topic(&letters, 1);
     copied_without(&rig, &mut daemon, &[(0, 0)]);
     daemon.stop();
-    let (original, stored) =
-        (&rig.pair.up.dump(&rig.topic, 0, 0)[0], rig.pair.down.dump(&letters, 0, 0));
+    let original = &rig.pair.up.dump(&rig.topic, 0, 0)[0];
+    let stored = rig.pair.down.dump(&letters, 0, 0);
     assert!(stored.len() >= 2);
     for letter in &stored {
         assert_eq!((letter.id, &letter.payload), (stored[0].id, &original.payload));
@@ -195,7 +197,8 @@ fn a_partition_that_answers_no_send_gets_its_skipped_message_back() {
     });
     brokers.down.fault(Fault::DropRequest, sends_to(&rig.topic).partition(0), Times::UntilCleared);
     rig.write(0, 0..1);
-    let (mut daemon, mut written) = (rig.start(), 0);
+    let mut daemon = rig.start();
+    let mut written = 0;
     eventually(limit(), "the verdict while others are taken", || {
         rig.write(1, written..written + 1);
         written += 1;

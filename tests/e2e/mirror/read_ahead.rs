@@ -20,7 +20,8 @@ fn only_a_distant_backlog_gets_further_connections_and_only_up_to_the_cap() {
             let delay = Fault::Slow(Duration::from_millis(10));
             brokers.up.fault(delay, Scope::any(), Times::UntilCleared);
         }
-        let (mut daemon, mut most) = (rig.start(), 0);
+        let mut daemon = rig.start();
+        let mut most = 0;
         eventually(limit(), "the copy", || {
             most = most.max(brokers.up.connections());
             when(rig.down_end(0) == rig.up_end(0))

@@ -20,7 +20,8 @@ fn balanced_copies_and_large_messages_are_read_back_too() {
             Scope::polls(),
             Times::UntilCleared,
         );
-        let (payload, user_headers) = (vec![b'x'; size].into(), Vec::new().into());
+        let payload = vec![b'x'; size].into();
+        let user_headers = Vec::new().into();
         let message = Message { id: 1, origin_timestamp: THEN, payload, user_headers };
         rig.pair.up.append(&rig.topic, 0, &[message.clone(), message]);
         let feed = rig.reason(&mut daemon, 0, "diverged");

@@ -241,7 +241,8 @@ fn a_higher_frame_limit_lets_the_large_message_pass() {
 fn the_right_address_ends_a_copy_onto_itself() {
     let mut rig = Rig::new(&Pair::start(), 1);
     rig.write(0, 0..10);
-    let (proxy, right) = (Proxy::start(&rig.pair.up.address()), rig.config.clone());
+    let proxy = Proxy::start(&rig.pair.up.address());
+    let right = rig.config.clone();
     rig.config = Config::between(rig.pair.up.address(), proxy.address()).topic(&rig.topic);
     let mut daemon = rig.start();
     let remedy = first_remedy(&mut daemon, "onto_itself", "correct the addresses");
@@ -378,7 +379,8 @@ fn two_sites_share_a_topic_as_routed_mirrors() {
     copy(&first, 10).stop();
     let pair = Pair { up: other.pair.up.clone(), down: one.pair.down.clone() };
     let mut second = Rig::without_topic(&pair, 1);
-    (second.topic, second.config) = (first.topic.clone(), Config::new(&pair).topic(&first.topic));
+    second.topic = first.topic.clone();
+    second.config = Config::new(&pair).topic(&first.topic);
     pair.up.create_topic(&second.topic, 1);
     second.write(0, 100..105);
     let mut daemon = second.start();
@@ -418,7 +420,8 @@ fn status_names_the_clusters_and_systemd_and_a_stop_is_no_recovery() {
     let shown = rig.source_reason(&mut daemon, "waiting_upstream");
     let advice = text(&shown["advice"]);
     assert!(advice.contains("`systemctl ") && !advice.contains("tidegate run"), "{advice}");
-    let (detail, seen) = (text(&shown["detail"]), text(&shown["seen"]));
+    let detail = text(&shown["detail"]);
+    let seen = text(&shown["seen"]);
     assert!(detail.contains("upstream") && !seen.contains("upstream"), "{shown:#}");
     let config = rig.home.config_file().display().to_string();
     let (_, out, _) = rig.home.run(&["status", "--config", &config]);

@@ -68,7 +68,8 @@ impl Drop for Background {
 #[test]
 fn an_operator_sees_pauses_and_resumes_a_source() {
     let rig = Rig::new(&Pair::start(), 2);
-    let (home, mut daemon) = (&rig.home, rig.start());
+    let home = &rig.home;
+    let mut daemon = rig.start();
     rig.write_all(0..30);
     rig.copied(&mut daemon);
     ready(&mut daemon);
@@ -106,7 +107,8 @@ fn an_operator_sees_pauses_and_resumes_a_source() {
 #[test]
 fn a_unix_socket_is_reached_without_the_secrets_of_the_sources() {
     let rig = Rig::new(&Pair::start(), 1);
-    let (home, socket) = (&rig.home, rig.home.path().join("admin.sock"));
+    let home = &rig.home;
+    let socket = rig.home.path().join("admin.sock");
     let text = rig.config.text(home).replace("password = \"iggy\"", "password = \"${env:PW}\"");
     let text = text.replace(&home.admin().to_string(), &format!("unix:{}", socket.display()));
     fs::write(home.config_file(), text.replace(ADMIN_TOKEN, "${env:TOKEN}")).expect("a file");
@@ -123,10 +125,12 @@ fn a_unix_socket_is_reached_without_the_secrets_of_the_sources() {
 #[test]
 fn a_silent_upstream_is_not_caught_up_and_the_wait_outlasts_a_restart() {
     let pair = Pair::start();
-    let (mut rig, proxy) = (Rig::new(&pair, 2), Proxy::start(&pair.up.address()));
+    let mut rig = Rig::new(&pair, 2);
+    let proxy = Proxy::start(&pair.up.address());
     let config = Config::between(proxy.address(), pair.down.address());
     rig.config = config.topic(&rig.topic).up("request_timeout", "20s");
-    let (home, mut daemon) = (&rig.home, rig.start());
+    let home = &rig.home;
+    let mut daemon = rig.start();
     ready(&mut daemon);
     eventually(limit(), "a lag of zero", || {
         let totals = daemon.status()?["sources"][0]["totals"].clone();
@@ -149,7 +153,8 @@ fn a_silent_upstream_is_not_caught_up_and_the_wait_outlasts_a_restart() {
 
 #[test]
 fn another_server_is_named_as_such_and_gets_neither_token_nor_command() {
-    let (home, elsewhere) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let elsewhere = Port::hold();
     let redirect = format!("302 Found\r\nlocation: http://{}/", elsewhere.address());
     let http = |status: &str| format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n{{}}");
     for (reply, words) in [
@@ -190,7 +195,8 @@ fn top(dir: &Path, name: &str) -> Background {
 #[test]
 fn top_shows_the_daemon_and_restores_the_terminal_after_a_key_or_a_signal() {
     let rig = Rig::new(&Pair::start(), 1);
-    let (dir, mut daemon) = (rig.home.path(), rig.start());
+    let dir = rig.home.path();
+    let mut daemon = rig.start();
     ready(&mut daemon);
     let tops = ["q", "control-c", "signal"].map(|name| (name, top(dir, name)));
     daemon.stop();

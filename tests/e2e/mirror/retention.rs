@@ -155,8 +155,8 @@ fn an_idle_feed_stops_when_its_only_message_is_gone_until_the_operator_decides()
         daemon.stop();
         let repeats = feed["recent_repeats"].as_array().map_or(0, Vec::len) as u64;
         assert_eq!((number(&feed["gaps"]), repeats), (1 - repeated, repeated), "{feed:#}");
-        let (up, down) =
-            (pair.up.seen(&rig.topic, 0, 1 - repeated), pair.down.seen(&rig.topic, 0, 0));
+        let up = pair.up.seen(&rig.topic, 0, 1 - repeated);
+        let down = pair.down.seen(&rig.topic, 0, 0);
         assert!(compare_logs(&up, &down).is_exact());
     });
 }

@@ -165,7 +165,8 @@ fn a_node_without_a_copy_does_not_interrupt_idle_feeds() {
     rig.copied(&mut daemon);
     let running =
         |daemon: &mut Daemon| [0, 1].map(|it| rig.reason(daemon, it, "")["since"].clone());
-    let (since, lookups) = (running(&mut daemon), brokers.down.requests(GET_TOPIC_CODE));
+    let since = running(&mut daemon);
+    let lookups = brokers.down.requests(GET_TOPIC_CODE);
     eventually(limit(), "more lookups", || {
         when(brokers.down.requests(GET_TOPIC_CODE) > lookups + 5)
     });

@@ -39,7 +39,8 @@ fn occurrences(pid: u32, bytes: &[u8]) -> io::Result<usize> {
     const PIECE: u64 = 1 << 20;
     let memory = fs::File::open(format!("/proc/{pid}/mem"))?;
     let zeros = vec![0; PIECE as usize + bytes.len() - 1];
-    let (mut found, mut piece) = (0, zeros.clone());
+    let mut found = 0;
+    let mut piece = zeros.clone();
     for line in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines() {
         let (range, rest) = line.split_once(' ').expect("a range");
         let (from, to) = range.split_once('-').expect("two addresses");

@@ -31,7 +31,8 @@ fn sigterm_drains_saves_and_prints_the_final_positions() {
     let feeds = shown["sources"][0]["feeds"].as_array().expect("feeds");
     assert_eq!(feeds.len(), 2, "{shown:#}");
     for feed in feeds {
-        let (partition, position) = (number(&feed["partition"]), number(&feed["position"]));
+        let partition = number(&feed["partition"]);
+        let position = number(&feed["position"]);
         assert_eq!(feed["clean_stop"], true, "{feed:#}");
         // All that was acked is saved: the destination ends exactly there.
         let end = rig.down_end(u32::try_from(partition).expect("a partition"));

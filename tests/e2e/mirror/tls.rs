@@ -20,7 +20,8 @@ fn serve(broker: &Control, name: &str) -> String {
 
 /// Replaces a file in one step, as a secret manager does.
 fn put(rig: &Rig, name: &str, content: &str) -> PathBuf {
-    let (new, path) = (rig.home.path().join("new"), rig.home.path().join(name));
+    let new = rig.home.path().join("new");
+    let path = rig.home.path().join(name);
     fs::write(&new, content).and_then(|()| fs::rename(&new, &path)).expect("a file");
     path
 }

@@ -8,7 +8,8 @@ const HOUR: u64 = 3_600_000_000;
 #[test]
 fn a_longer_expiry_is_reported_until_it_is_synced() {
     let mut rig = Rig::new(&Pair::start(), 1);
-    let (pair, topic) = (rig.pair.clone(), rig.topic.clone());
+    let pair = rig.pair.clone();
+    let topic = rig.topic.clone();
     let set = |key, value: u64| Groups::at(&pair.up.address()).set_option(&topic, key, value);
     let copy = || pair.down.topic(&topic).map(|info| (info.message_expiry / HOUR, info.max_size));
     set("message_expiry", HOUR);

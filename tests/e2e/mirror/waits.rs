@@ -69,12 +69,14 @@ fn assert_no_errors(rig: &Rig, daemon: &Daemon) {
 #[test]
 fn idle_partitions_on_every_primary_are_caught_up_without_a_poll() {
     let Some(brokers) = three_nodes("idle_partitions_on_every_primary") else { return };
-    let (up, rig) = (&brokers.nodes[0], one_shard(&brokers, 12));
+    let up = &brokers.nodes[0];
+    let rig = one_shard(&brokers, 12);
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
     until_parked(up, 12);
-    let (polls, idle_since) = (up.requests(POLL), now_at(&daemon));
+    let polls = up.requests(POLL);
+    let idle_since = now_at(&daemon);
     eventually(limit(), "a later lag", || lag_as_of(&daemon).filter(|time| *time > idle_since));
     assert_eq!(up.requests(POLL), polls);
 }
@@ -83,7 +85,8 @@ fn idle_partitions_on_every_primary_are_caught_up_without_a_poll() {
 fn the_lag_is_renewed_although_no_wait_lasts() {
     each(&["the server cuts waits", "a neighbour has messages"], |&case| {
         let Some(brokers) = brokers("the_lag_is_renewed") else { return };
-        let (up, rig) = (&brokers.up, one_shard(&brokers, 8));
+        let up = &brokers.up;
+        let rig = one_shard(&brokers, 8);
         let is_cut = case == "the server cuts waits";
         if is_cut {
             up.behaviour(|it| it.longest_wait = Duration::from_secs(1));
@@ -104,7 +107,8 @@ fn the_lag_is_renewed_although_no_wait_lasts() {
 #[test]
 fn one_large_message_in_each_of_many_partitions_takes_few_waits() {
     let Some(brokers) = brokers("one_large_message_in_each") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 200));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 200);
     let mut daemon = rig.start();
     until_parked(up, 4);
     // The daemon hears of the first message when all are written.
@@ -199,7 +203,8 @@ fn the_shards_together_leave_half_of_a_servers_long_polls_to_applications() {
 #[test]
 fn a_poll_that_the_server_has_no_room_for_keeps_its_route_and_is_no_error() {
     let Some(brokers) = brokers("a_poll_that_the_server_has_no_room_for") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 1);
     // A connection for reading ahead would ask for a route of its own.
     let rig = rig.with(|it| it.up("request_timeout", "20s").source("max_upstream_connections", 4));
     let mut daemon = rig.start();
@@ -216,7 +221,8 @@ fn a_poll_that_the_server_has_no_room_for_keeps_its_route_and_is_no_error() {
 #[test]
 fn waits_that_take_the_whole_quota_give_way_to_polls() {
     let Some(brokers) = brokers("waits_that_take_the_whole_quota") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 8));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 8);
     let rig = rig.with(|config| config.up("request_timeout", "20s"));
     let mut daemon = rig.start();
     until_parked(up, 4);
@@ -233,7 +239,8 @@ fn waits_that_take_the_whole_quota_give_way_to_polls() {
 #[test]
 fn idle_partitions_are_not_polled_and_wake_for_a_message_of_any_size() {
     let Some(brokers) = brokers("idle_partitions_are_not_polled") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 12));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 12);
     up.behaviour(|it| it.answer_cancelled = true);
     rig.write_all(0..3);
     let mut daemon = rig.start();
@@ -260,7 +267,8 @@ fn idle_partitions_are_not_polled_and_wake_for_a_message_of_any_size() {
 #[test]
 fn partitions_that_the_server_has_no_room_for_are_looked_up() {
     let Some(brokers) = brokers("partitions_that_the_server_has_no_room_for") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 4));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 4);
     up.behaviour(|it| it.parked = 1);
     rig.write_all(0..3);
     let mut daemon = rig.start();
@@ -276,7 +284,8 @@ fn partitions_that_the_server_has_no_room_for_are_looked_up() {
 #[test]
 fn a_waiting_partition_notices_that_its_topic_was_replaced() {
     let Some(brokers) = brokers("a_waiting_partition_notices") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 1);
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
@@ -288,7 +297,8 @@ fn a_waiting_partition_notices_that_its_topic_was_replaced() {
 #[test]
 fn partitions_wait_at_their_primaries_and_follow_them() {
     let Some(brokers) = three_nodes("partitions_wait_at_their_primaries") else { return };
-    let (up, rig) = (&brokers.nodes[0], one_shard(&brokers, 12));
+    let up = &brokers.nodes[0];
+    let rig = one_shard(&brokers, 12);
     rig.write_all(0..3);
     let mut daemon = rig.start();
     rig.copied(&mut daemon);
@@ -304,7 +314,8 @@ fn partitions_wait_at_their_primaries_and_follow_them() {
 #[test]
 fn messages_that_grow_a_thousandfold_overflow_no_reply() {
     let Some(brokers) = brokers("messages_that_grow_a_thousandfold") else { return };
-    let (up, rig) = (&brokers.up, one_shard(&brokers, 1));
+    let up = &brokers.up;
+    let rig = one_shard(&brokers, 1);
     // On a busy machine the daemon would otherwise log in to read ahead.
     let rig = rig.with(|config| config.source("max_upstream_connections", 4));
     let mut daemon = rig.start();

@@ -127,7 +127,8 @@ impl Exported {
     fn missing(&self, query: &Query) -> Vec<String> {
         let names = self.scanner.scan(&query.expression);
         assert!(!names.selectors.is_empty(), "no metric in {}", query.expression);
-        let (mut missing, mut available) = (Vec::new(), names.added);
+        let mut missing = Vec::new();
+        let mut available = names.added;
         available.extend(TARGET_LABELS.map(str::to_owned));
         for Selector { metric, labels } in names.selectors {
             let Some(known) = self.metrics.get(&metric) else {
@@ -160,7 +161,8 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
     stage.pair.up.create_topic(&topic, 1);
     let expiring = unique_topic("expiring");
     let up = stage.pair.up.clone();
-    let (control, options) = (up.control().expect("a built-in broker"), [("message_expiry", "1h")]);
+    let control = up.control().expect("a built-in broker");
+    let options = [("message_expiry", "1h")];
     control.create_topic_with(&expiring.stream, &expiring.topic, 1, &options).expect("a topic");
     stage.source += &format!(
         "[sources.behind]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\ntopic_lag_metrics = 1\n\
@@ -208,7 +210,8 @@ fn start_every_kind(webhooks: &Port) -> (Stage, Daemon) {
 
 /// Starts a member that reaches no server. It exports the metrics of its group all the same.
 fn start_member(home: &Home, closed: &Port) -> Daemon {
-    let (closed, topic) = (closed.address(), unique_topic("shared"));
+    let closed = closed.address();
+    let topic = unique_topic("shared");
     let mirror = Config::between(closed, closed).topic_to(&topic, &unique_topic("copy"));
     let group = format!("[coordination]\netcd = [\"http://{closed}\"]\ngroup = \"test\"\n");
     std::fs::write(home.config_file(), group + &mirror.text(home)).expect("a file");
@@ -221,7 +224,8 @@ fn the_alerts_pass_their_unit_tests_and_each_has_a_firing_and_a_quiet_case() {
         let (passed, text) = promtool(arguments, Some(&packaged(file)), "");
         assert!(passed && !text.contains("lint error"), "{text}");
     }
-    let (tests, names) = (read(RULE_TESTS), BTreeSet::from_iter(alerts().into_keys()));
+    let tests = read(RULE_TESTS);
+    let names = BTreeSet::from_iter(alerts().into_keys());
     let firing = r#"alertname="(\w+)", alertstate="firing".*\n.*\n +exp_samples:\n +- "#;
     assert_eq!(BTreeSet::from_iter(find_all(firing, &tests)), names, "firing");
     let quiet = r"alertname: (\w+), exp_alerts: \[\]";
@@ -257,14 +261,16 @@ fn a_daemon_exports_every_name_in_the_alerts_and_the_dashboard() {
     let queries: Vec<_> = alerts().into_values().chain(dashboard_queries()).chain(series).collect();
     let webhooks = Port::hold();
     let (_stage, daemon) = start_every_kind(&webhooks);
-    let (home, closed) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let closed = Port::hold();
     let member = start_member(&home, &closed);
     let gateway = Gateway::to(&[closed.address().to_string()]);
     let Some(brokers) = Loopbacks::with_nodes("the metrics of nodes", 3) else { return };
     let reader_home = Home::new();
     let config = Config::between(brokers.down.address(), brokers.up.address()).pattern("*", "*");
     let cluster_reader = Daemon::start(&reader_home, &config);
-    let (mut exported, begun) = (Exported::new(), Instant::now());
+    let mut exported = Exported::new();
+    let begun = Instant::now();
     exported.add(&gateway.get("/metrics").1);
     let scrape = eventually(limit() * 2, "every name", || {
         let (_, scrape) = daemon.get("/metrics").ok()?;

@@ -40,7 +40,8 @@ impl Scanner {
             | "(?<added>\w+)", \s* "\$1", \s* "(?<copied>\w+)"
             | "[^"]*" | \[[^\]]*\] | [0-9][\w.]* | \w+ \s* \(
             | (?<metric>[\w:]+) (?: \{ (?<labels>[^}]*) \} )?"#;
-        let (token, matcher) = (Regex::new(token), Regex::new(r#"(\w+)\s*[=!]~?=?\s*"([^"]*)""#));
+        let token = Regex::new(token);
+        let matcher = Regex::new(r#"(\w+)\s*[=!]~?=?\s*"([^"]*)""#);
         Scanner { token: token.expect("a pattern"), matcher: matcher.expect("a pattern") }
     }
 

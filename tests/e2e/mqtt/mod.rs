@@ -34,7 +34,9 @@ struct Rig {
 
 impl Rig {
     fn without_broker(protocol: &'static str) -> Rig {
-        let (home, pair, broker) = (Home::new(), Pair::start(), Broker::new());
+        let home = Home::new();
+        let pair = Pair::start();
+        let broker = Broker::new();
         let proxy = Proxy::start(&pair.down.address());
         Rig { home, pair, proxy, broker, stream: unique("mqtt"), scheme: "mqtt", protocol }
     }
@@ -108,7 +110,8 @@ impl Rig {
     fn expect_numbers(&self, count: u32) {
         self.broker.publish("a/end", "end");
         eventually(limit(), "every number", || when(self.count("t") > u64::from(count)));
-        let (all, mut seen) = (self.payloads_until("t", "end"), BTreeSet::new());
+        let all = self.payloads_until("t", "end");
+        let mut seen = BTreeSet::new();
         let numbers = all.iter().filter_map(|it| it.parse::<u32>().ok());
         assert!(numbers.filter(|it| seen.insert(*it)).eq(0..count), "{} numbers", seen.len());
     }
@@ -142,7 +145,8 @@ fn filters_choose_destinations_and_an_orderly_restart_repeats_nothing() {
     let keys = "stream = '<stream>'\ntopic = 't'\nsubscriptions = [{ filter = 'a/#', qos = 2 },\n\
                 { filter = 's/+/temperature', stream = '<stream>', topic = 'warm' }]";
     for protocol in PROTOCOLS {
-        let (rig, long) = (Rig::new(protocol), format!("a/{}", "x".repeat(300)));
+        let rig = Rig::new(protocol);
+        let long = format!("a/{}", "x".repeat(300));
         rig.broker.publish_with("s/0/temperature", &["-r", "-s"], "kept");
         let daemon = rig.start(keys);
         rig.broker.publish("s/1/humidity", "other");
@@ -158,7 +162,8 @@ fn filters_choose_destinations_and_an_orderly_restart_repeats_nothing() {
         rig.broker.publish("s/2/temperature", "23");
         assert_eq!(rig.payloads_until("warm", "23"), ["kept", "21", "22", "23"]);
         assert_eq!(rig.payloads_until("t", "away"), ["zero", "two", "away"]);
-        let (warm, others) = (rig.got("warm"), rig.got("t"));
+        let warm = rig.got("warm");
+        let others = rig.got("t");
         let config = rig.home.config_file().display().to_string();
         let explain = ["route", "explain", "--source", "m", "--payload", "1", "--config", &config];
         assert!(rig.home.run(&explain).1.contains("where its subscription says"));
@@ -195,7 +200,8 @@ fn changed_filters_apply_to_the_session_and_retained_messages_can_be_skipped() {
 
 #[test]
 fn a_shared_subscription_divides_the_messages() {
-    let (rig, keys) = (Rig::new("mqtt5"), ALL.replace("a/#", "$share/g/a/+"));
+    let rig = Rig::new("mqtt5");
+    let keys = ALL.replace("a/#", "$share/g/a/+");
     let daemon = rig.start(&(keys.clone() + &rig.source("n", &keys.replace("'t'", "'u'"))));
     eventually(limit(), "both", || when(daemon.status()?["sources"][1]["status"] == "Running"));
     rig.broker.publish_numbers("a/1", 0..100, 1);
@@ -207,7 +213,8 @@ fn a_shared_subscription_divides_the_messages() {
 
 #[test]
 fn a_shared_filter_is_subscribed_again_after_a_restart_of_the_broker() {
-    let (mut rig, keys) = (Rig::new("mqtt311"), ALL.replace("a/#", "$share/g/a/+"));
+    let mut rig = Rig::new("mqtt311");
+    let keys = ALL.replace("a/#", "$share/g/a/+");
     rig.start(&keys).stop();
     rig.broker.stop();
     rig.broker.start(OPEN);
@@ -221,7 +228,8 @@ fn a_shared_filter_is_subscribed_again_after_a_restart_of_the_broker() {
 #[test]
 fn a_check_keeps_the_session_at_a_broker_that_names_it_after_the_user() {
     for protocol in PROTOCOLS {
-        let (mut rig, keys) = (Rig::without_broker(protocol), format!("{ALL}username = 'u'"));
+        let mut rig = Rig::without_broker(protocol);
+        let keys = format!("{ALL}username = 'u'");
         rig.broker.start(&format!("{OPEN}\nuse_username_as_clientid true"));
         rig.start(&keys).stop();
         rig.broker.publish_with("a/1", &["-u", "publisher", "-s"], "queued");
@@ -356,7 +364,8 @@ fn oversized_and_empty_messages_are_named_and_block_nothing() {
         // With a window of one, a message without its acknowledgement would block the next.
         let mut rig = Rig::without_broker(protocol);
         rig.broker.start(&format!("{OPEN}\nmax_inflight_messages 1"));
-        let (keys, large) = (format!("{ALL}receive_maximum = 1\n"), "x".repeat(3 << 20));
+        let keys = format!("{ALL}receive_maximum = 1\n");
+        let large = "x".repeat(3 << 20);
         let daemon = rig.start(&keys);
         rig.broker.publish("a/large", &large);
         rig.broker.publish_with("a/empty", &["-n"], "");
@@ -399,15 +408,17 @@ fn without_iggy_the_memory_is_bounded_and_the_connection_lasts() {
 
 #[test]
 fn tls_with_a_client_certificate_and_a_login() {
-    let (authority, other) = (Authority::new("mqtt"), Authority::new("other"));
-    let (server, client) = (authority.issue(&["127.0.0.1"]), authority.issue_client("u"));
+    let authority = Authority::new("mqtt");
+    let other = Authority::new("other");
+    let server = authority.issue(&["127.0.0.1"]);
+    let client = authority.issue_client("u");
     for protocol in PROTOCOLS {
         let mut rig = Rig { scheme: "mqtts", ..Rig::without_broker(protocol) };
         let write = |name, text: &str| rig.broker.write(name, text).display().to_string();
         let [ca, wrong] = [("ca", &authority), ("wrong", &other)]
             .map(|(name, it)| write(name, &it.certificate_pem()));
-        let (cert, key) =
-            (write("c.pem", &client.certificate_pem), write("c.key", &client.key_pem));
+        let cert = write("c.pem", &client.certificate_pem);
+        let key = write("c.key", &client.key_pem);
         let users = write("users", "u:right\n");
         assert!(
             Command::new(require_program("mosquitto_passwd"))
@@ -452,7 +463,8 @@ fn tls_with_a_client_certificate_and_a_login() {
 #[test]
 fn the_file_of_iggys_source_takes_its_session_over() {
     let rig = Rig::new("mqtt5");
-    let (port, dir) = (rig.broker.port.number(), rig.home.path().join("connectors"));
+    let port = rig.broker.port.number();
+    let dir = rig.home.path().join("connectors");
     let line = format!("-h 127.0.0.1 -p {port} -V 5 -i iggy-1 -c -x 600 -q 1 -t a/+ -E");
     assert!(
         Command::new(require_program("mosquitto_sub"))

@@ -31,9 +31,11 @@ impl Mock {
         handler: impl Fn(Request) -> (u16, String) + Send + Sync + 'static,
     ) -> Mock {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let (address, is_dropped) = (listener.local_addr().expect("an address"), Arc::default());
+        let address = listener.local_addr().expect("an address");
+        let is_dropped = Arc::default();
         let mock = Mock { address, is_dropped };
-        let (tls, is_dropped) = (tls.map(server_config), mock.is_dropped.clone());
+        let tls = tls.map(server_config);
+        let is_dropped = mock.is_dropped.clone();
         std::thread::spawn(move || {
             let streams = listener.incoming().flatten();
             for stream in streams.take_while(|_| !is_dropped.load(Ordering::Relaxed)) {
@@ -65,7 +67,8 @@ fn server_config(leaf: &Leaf) -> Arc<ServerConfig> {
 }
 
 fn serve(stream: impl Read + Write, handler: &Handler) -> io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head)? == 0 {
             return Ok(());

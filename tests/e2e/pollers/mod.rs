@@ -87,8 +87,8 @@ pub fn search(request: &Request, count: u64, failed: u8) -> (u16, String) {
     let after = request.body["search_after"][1].as_str();
     let first = after.map_or(0, |id| id.parse::<u64>().unwrap() + 1);
     let hit = |number: u64| {
-        let (id, text) =
-            (format!("{number:03}"), "x".repeat(if number == 20 { 5_000 } else { 500 }));
+        let id = format!("{number:03}");
+        let text = "x".repeat(if number == 20 { 5_000 } else { 500 });
         let source = json!({ "value": number, "text": text });
         json!({ "_index": "logs-1", "_id": id, "_source": source, "sort": [1_000, id, "logs-1"] })
     };
@@ -100,7 +100,8 @@ pub fn search(request: &Request, count: u64, failed: u8) -> (u16, String) {
 
 #[test]
 fn documents_pass_tls_partial_results_the_reply_limit_and_a_restart() {
-    let (rig, authority) = (Rig::new(), Authority::new("search"));
+    let rig = Rig::new();
+    let authority = Authority::new("search");
     let is_partial = Arc::new(AtomicBool::new(true));
     let partial = is_partial.clone();
     let mock = Mock::start(Some(&authority.issue(&["127.0.0.1"])), move |request| {
@@ -179,7 +180,8 @@ fn influx_keys(mock: &Mock, version: &str) -> String {
 #[test]
 fn ties_of_several_pages_are_delivered_once_across_a_restart() {
     for version in [FLUX, SQL] {
-        let (rig, count) = (Rig::new(), Arc::new(AtomicU64::new(13)));
+        let rig = Rig::new();
+        let count = Arc::new(AtomicU64::new(13));
         let served = count.clone();
         let mock = Mock::start(None, move |request| influx(&request, served.load(SeqCst)));
         rig.configure(&influx_keys(&mock, version));
@@ -196,9 +198,12 @@ fn ties_of_several_pages_are_delivered_once_across_a_restart() {
 
 #[test]
 fn refusals_show_no_secret_and_a_stop_does_not_wait_for_a_request() {
-    let (rig, status) = (Rig::new(), Arc::new(AtomicU64::new(401)));
-    let ((_release, released), (entered, has_entered)) = (mpsc::channel::<()>(), mpsc::channel());
-    let (served, released) = (status.clone(), Mutex::new(released));
+    let rig = Rig::new();
+    let status = Arc::new(AtomicU64::new(401));
+    let (_release, released) = mpsc::channel::<()>();
+    let (entered, has_entered) = mpsc::channel();
+    let served = status.clone();
+    let released = Mutex::new(released);
     let mock = Mock::start(None, move |request| {
         assert_eq!(request.path, "/api/v3/query_sql", "a redirect was followed");
         let status = served.load(SeqCst) as u16;
@@ -223,7 +228,8 @@ fn refusals_show_no_secret_and_a_stop_does_not_wait_for_a_request() {
 
 #[test]
 fn an_imported_state_continues_after_the_rows_that_it_covers() {
-    let (rig, mock) = (Rig::new(), Mock::start(None, |request| influx(&request, 9)));
+    let rig = Rig::new();
+    let mock = Mock::start(None, |request| influx(&request, 9));
     let state = rig.home.path().join("source_polled.state");
     fs::write(&state, b"\x94\xa2v2\xb42020-01-01T00:00:00Z\x09\x09").expect("written");
     rig.configure(&format!("import_state = {state:?}\n{}", influx_keys(&mock, FLUX)));

@@ -27,7 +27,8 @@ fn write(url: &str, documents: impl IntoIterator<Item = (String, u64, Value)>) {
 fn ties_across_shards_and_indices_are_delivered_once() {
     let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
     for kind in ["date", "date_nanos"] {
-        let (rig, name) = (Rig::new(), unique("events").to_lowercase());
+        let rig = Rig::new();
+        let name = unique("events").to_lowercase();
         let index = |number: u64| format!("{name}-{}", number % 2);
         let mappings = json!({ "properties": { "event.at": { "type": kind } } });
         let settings = json!({ "number_of_shards": 2, "number_of_replicas": 0 });
@@ -69,7 +70,8 @@ fn ties_across_shards_and_indices_are_delivered_once() {
 #[ignore = "needs a server: run scripts/opensearch"]
 fn a_late_document_is_read_within_the_look_back_and_reported_beyond_it() {
     let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
-    let (rig, name) = (Rig::new(), unique("late").to_lowercase());
+    let rig = Rig::new();
+    let name = unique("late").to_lowercase();
     let document = |n: u64, at: &str| {
         let at = format!("2020-01-01T00:{at}Z");
         (name.clone(), n, json!({ "@timestamp": at, "value": n, "rank": 1 }))
@@ -92,7 +94,8 @@ fn a_late_document_is_read_within_the_look_back_and_reported_beyond_it() {
 #[ignore = "needs a server: run scripts/opensearch"]
 fn indices_with_both_types_of_timestamp_skip_nothing() {
     let url = std::env::var("TIDEGATE_TEST_OPENSEARCH").expect("the server's URL");
-    let (rig, name) = (Rig::new(), unique("mixed").to_lowercase());
+    let rig = Rig::new();
+    let name = unique("mixed").to_lowercase();
     let index = |number: u64| format!("{name}-{}", number % 2);
     for (number, kind) in (0..).zip(["date_nanos", "date"]) {
         let body = json!({ "mappings": { "properties": { "@timestamp": { "type": kind } } } });

@@ -92,7 +92,8 @@ fn an_upstream_that_lost_its_tail_and_grew_again_is_gone_on_with_where_both_side
     daemon.stop();
     assert_eq!(rig.down_end(0), 350 + 70, "nothing twice, nothing left out");
     let (up, down) = (&rig.pair.up, &rig.pair.down);
-    let (new, copy) = (up.seen(&rig.topic, 0, 330), down.seen(&rig.topic, 0, 350));
+    let new = up.seen(&rig.topic, 0, 330);
+    let copy = down.seen(&rig.topic, 0, 350);
     assert!(compare_logs(&new, &copy).is_exact());
 }
 

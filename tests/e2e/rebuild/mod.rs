@@ -138,7 +138,8 @@ impl Rig {
 
     /// `rebuild --topic … --partition 0 --accept-tail …`
     fn accept(&self, offset: u64) -> Ran {
-        let (topic, offset) = (self.topic.to_string(), offset.to_string());
+        let topic = self.topic.to_string();
+        let offset = offset.to_string();
         let place = ["--topic", &topic, "--partition", "0", "--accept-tail", &offset];
         self.rebuild(&[&place[..], &["--yes", "--json"]].concat())
     }

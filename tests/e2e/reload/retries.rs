@@ -19,7 +19,8 @@ struct MappingServer {
 impl MappingServer {
     fn start(answer: (u16, &'static str)) -> MappingServer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, answer) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(answer)));
+        let address = listener.local_addr().unwrap();
+        let answer = Arc::new(Mutex::new(answer));
         let current = answer.clone();
         std::thread::spawn(move || {
             for mut socket in listener.incoming().flatten() {
@@ -72,16 +73,20 @@ fn waits(daemon: &Daemon, key: &str, cause: &str) -> Value {
 #[test]
 fn a_mirror_copies_while_two_sources_wait_for_a_mapping_and_a_port() {
     let Some(brokers) = Loopbacks::start("reload") else { return };
-    let (rig, server, port) =
-        (Rig::new(&brokers.pair), MappingServer::start(FAILING), Port::hold());
-    let (topic, taken) = (rig.topic(), TcpListener::bind(port.address()).unwrap());
-    let (load, hooks) = (server.source("20ms"), webhook("hooks", port.address(), "/in"));
+    let rig = Rig::new(&brokers.pair);
+    let server = MappingServer::start(FAILING);
+    let port = Port::hold();
+    let topic = rig.topic();
+    let taken = TcpListener::bind(port.address()).unwrap();
+    let load = server.source("20ms");
+    let hooks = webhook("hooks", port.address(), "/in");
     rig.write(&[&load, &hooks]);
     let (code, said) = rig.run(&["run"]);
     assert!(code == 4 && said.contains("answered 500"), "no source can start: {said}");
 
     rig.write(&[&load, &hooks, &mirror("copy", "down", &topic)]);
-    let (daemon, writer) = (Daemon::start_written(&rig.home, &[]), rig.load(&topic));
+    let daemon = Daemon::start_written(&rig.home, &[]);
+    let writer = rig.load(&topic);
     let since = waits(&daemon, "load", "answered 500");
     waits(&daemon, "hooks", "cannot listen on");
     eventually(limit(), "a copy", || when(rig.pair.down.end(&topic, 0) > 0));
@@ -107,9 +112,11 @@ fn a_mirror_copies_while_two_sources_wait_for_a_mapping_and_a_port() {
 #[test]
 fn a_failing_mapping_url_refuses_a_reload_only_if_that_would_stop_its_source() {
     let Some(brokers) = Loopbacks::start("reload") else { return };
-    let (rig, server) = (Rig::new(&brokers.pair), MappingServer::start(FAILING));
+    let rig = Rig::new(&brokers.pair);
+    let server = MappingServer::start(FAILING);
     let [one, two] = ["one", "two"].map(|key| routed(key, "random", "max_count = 1"));
-    let (daemon, load) = (rig.start(&[&one]), server.source("20ms"));
+    let daemon = rig.start(&[&one]);
+    let load = server.source("20ms");
     let reload = |sources: &[&str], added: &str| {
         rig.write(sources);
         let report = rig.reload(1);
@@ -136,7 +143,8 @@ fn a_failing_mapping_url_refuses_a_reload_only_if_that_would_stop_its_source() {
 #[test]
 fn a_member_without_the_mapping_leaves_the_source_to_others_and_offers_it_later() {
     let Some(brokers) = Loopbacks::start("reload") else { return };
-    let (etcd, server) = (Etcd::start(), MappingServer::start(WORKING));
+    let etcd = Etcd::start();
+    let server = MappingServer::start(WORKING);
     let [first, second] = [(); 2].map(|()| Rig::new(&brokers.pair));
     let sources = server.source("20ms") + &routed("one", "random", "max_count = 1");
     let group = |member| format!("{}member = '{member}'\n", etcd.table("5s"));

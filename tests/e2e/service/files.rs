@@ -66,7 +66,8 @@ fn the_example_passes_the_check_with_the_units_state_directory() {
 fn a_start_that_needs_an_operator_is_not_repeated() {
     let home = Home::new();
     let file = home.config_file();
-    let (absent, closed) = (home.path().join("absent"), Port::hold());
+    let absent = home.path().join("absent");
+    let closed = Port::hold();
     let config = Config::between(closed.address(), closed.address());
     let config = config.topic_to(&unique_topic("from"), &unique_topic("to"));
     let no_state_dir = config.text(&Home::with_state_dir(&absent));

@@ -68,7 +68,8 @@ fn start(home: &Home, closed: &Port, environment: &[(&str, &str)]) -> Daemon {
 
 #[test]
 fn a_daemon_is_ready_and_pings_without_its_clusters() {
-    let (home, closed) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let closed = Port::hold();
     let mut manager = Manager::at(&home.path().join("notify"));
     let daemon = start(&home, &closed, &[("NOTIFY_SOCKET", &manager.name), WATCHDOG]);
     manager.hears("READY=1");
@@ -82,7 +83,9 @@ fn a_daemon_is_ready_and_pings_without_its_clusters() {
 
 #[test]
 fn an_abstract_socket_works_and_gets_no_pings_without_a_watchdog() {
-    let (home, closed, name) = (Home::new(), Port::hold(), unique("tidegate-notify"));
+    let home = Home::new();
+    let closed = Port::hold();
+    let name = unique("tidegate-notify");
     let address = SocketAddr::from_abstract_name(&name).expect("a short name");
     let socket = UnixDatagram::bind_addr(&address).expect("a socket");
     let mut manager = Manager::of(socket, format!("@{name}"));
@@ -95,7 +98,8 @@ fn an_abstract_socket_works_and_gets_no_pings_without_a_watchdog() {
 #[test]
 fn pings_end_while_a_shard_is_stuck() {
     const STUCK: &str = "STATUS=shard 0 is stuck";
-    let (home, closed) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let closed = Port::hold();
     let Some(library) = preload(home.path(), "stall") else { return };
     let stall = home.path().join("stall");
     let mut manager = Manager::at(&home.path().join("notify"));
@@ -125,7 +129,8 @@ fn pings_end_while_a_shard_is_stuck() {
 #[test]
 fn pings_continue_during_a_slow_stop() {
     let Some(brokers) = Loopbacks::start("pings_continue_during_a_slow_stop") else { return };
-    let (home, topic) = (Home::new(), unique_topic("notify"));
+    let home = Home::new();
+    let topic = unique_topic("notify");
     let mut manager = Manager::at(&home.path().join("notify"));
     brokers.pair.up.create_topic(&topic, 1);
     brokers.pair.up.append(&topic, 0, &[Workload::new(1).message(0, 0, 9_000)]);
@@ -144,7 +149,8 @@ fn pings_continue_during_a_slow_stop() {
 
 #[test]
 fn a_manager_that_is_absent_or_does_not_read_holds_nothing_up() {
-    let (home, closed) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let closed = Port::hold();
     let path = home.path().join("notify");
     let environment = [("NOTIFY_SOCKET", path.to_str().expect("text")), WATCHDOG];
     let daemon = start(&home, &closed, &environment);
@@ -165,7 +171,8 @@ fn a_manager_that_is_absent_or_does_not_read_holds_nothing_up() {
 
 #[test]
 fn an_unusable_address_is_only_logged() {
-    let (home, closed) = (Home::new(), Port::hold());
+    let home = Home::new();
+    let closed = Port::hold();
     let daemon = start(&home, &closed, &[("NOTIFY_SOCKET", &"/long".repeat(100))]);
     daemon.says("cannot be notified");
     eventually(limit(), "a status", || daemon.status());

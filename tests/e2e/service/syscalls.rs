@@ -27,7 +27,9 @@ fn confined(file: &str) -> Command {
 /// Runs a mirror, a file source, a webhook source and a plug-in to an orderly stop, and returns the
 /// I/O driver that ran. `command` ends with the program.
 fn works(mut command: Command) -> String {
-    let (home, pair, hooks) = (Home::new(), Pair::start(), Port::hold());
+    let home = Home::new();
+    let pair = Pair::start();
+    let hooks = Port::hold();
     let [mirrored, lines, posted, plugged] = ["mirror", "lines", "post", "plug"].map(unique_topic);
     let library = crate::plugin::compile(&home, "SOUND");
     let workload = Workload::new(1);
@@ -110,9 +112,11 @@ fn the_daemon_makes_no_call_outside_the_containers_profile() {
 
 #[test]
 fn a_member_of_a_group_makes_no_call_outside_either_filter() {
-    let (etcd, pair) = (Etcd::start(), Pair::start());
+    let etcd = Etcd::start();
+    let pair = Pair::start();
     for file in [UNIT, PROFILE] {
-        let (home, topic) = (Home::new(), unique_topic("member"));
+        let home = Home::new();
+        let topic = unique_topic("member");
         pair.up.create_topic(&topic, 1);
         let table = etcd.table("4s").replace("127.0.0.1", "localhost");
         let table = table.replace("test", &topic.stream);

@@ -15,7 +15,8 @@ use crate::support::{
 
 /// Writes a state file as the runtime does: a struct is an array of its fields.
 fn write_state(home: &Home, fields: Vec<Value>) -> PathBuf {
-    let (path, mut bytes) = (home.path().join("source_old.state"), Vec::new());
+    let path = home.path().join("source_old.state");
+    let mut bytes = Vec::new();
     rmpv::encode::write_value(&mut bytes, &Value::Array(fields)).expect("encoded");
     fs::write(&path, bytes).expect("written");
     path
@@ -30,7 +31,9 @@ fn run(home: &Home, arguments: &[&str]) -> (i32, String) {
 
 #[test]
 fn a_count_is_imported_once_and_a_bad_file_stops_only_its_source() {
-    let (home, pair, topic) = (Home::new(), Pair::start(), unique_topic("takeover"));
+    let home = Home::new();
+    let pair = Pair::start();
+    let topic = unique_topic("takeover");
     let source = |key: &str, file: &str| {
         format!(
             "[sources.{key}]\nkind = \"random\"\nto = \"down\"\nstream = {:?}\ntopic = {key:?}\n\
@@ -80,7 +83,9 @@ fn a_count_is_imported_once_and_a_bad_file_stops_only_its_source() {
 
 #[test]
 fn a_mirror_continues_after_each_offset_into_the_existing_copy() {
-    let (home, pair, topic) = (Home::new(), Pair::start(), unique_topic("takeover"));
+    let home = Home::new();
+    let pair = Pair::start();
+    let topic = unique_topic("takeover");
     let workload = Workload::new(1);
     pair.up.create_topic(&topic, 3);
     pair.down.create_topic(&topic, 1);

@@ -114,7 +114,8 @@ fn a_group_that_a_member_keeps_from_its_offset_is_an_obstacle() {
 #[test]
 fn a_mistyped_name_or_pattern_in_include_is_refused_unless_forced() {
     let mut rig = Rig::copied(&Pair::start(), 1, 10);
-    let (real, correct) = (add_topic(&rig), rig.config.clone());
+    let real = add_topic(&rig);
+    let correct = rig.config.clone();
     let typo = TopicName::new(&real.stream, "othre");
     rig.config = correct.clone().topic(&typo);
     let phrases = ["refused: include names what up does not have", &format!("mean \"{real}\"?")];
@@ -395,7 +396,8 @@ pub fn assert_only_other_is_copied(rig: &Rig, other: &TopicName) {
 #[test]
 fn one_topic_is_cut_over_while_the_others_are_copied() {
     let mut rig = Rig::new(&Pair::start(), 2, 10);
-    let (other, name) = (add_topic(&rig), rig.topic.to_string());
+    let other = add_topic(&rig);
+    let name = rig.topic.to_string();
     let config = rig.config.clone().topic(&other).source("sync_consumer_offsets", true);
     rig.config = config.source("consumer_offsets_interval", "200ms");
     let daemon = rig.mirror();
@@ -442,8 +444,8 @@ fn one_topic_is_cut_over_while_the_others_are_copied() {
 #[test]
 fn an_interrupted_or_unreadable_cutover_of_a_topic_copies_nothing() {
     let rig = Rig::copied(&Pair::start(), 1, 10);
-    let (file, TopicName { stream, topic }) =
-        (rig.home.state_dir().join("mirror.topics"), &rig.topic);
+    let file = rig.home.state_dir().join("mirror.topics");
+    let TopicName { stream, topic } = &rig.topic;
     rig.write(&*rig.pair.up, 0, 10..20);
     std::fs::write(&file, "[{").unwrap();
     let daemon = rig.start();

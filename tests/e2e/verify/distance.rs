@@ -35,9 +35,11 @@ fn no_command_takes_a_round_trip_or_a_login_for_each_topic() {
     for words in
         [vec!["check"], vec!["plan"], vec!["verify"], switch("cutover"), switch("failback")]
     {
-        let (pieces, logins) = (proxy.pieces_sent(), proxy.accepted());
+        let pieces = proxy.pieces_sent();
+        let logins = proxy.accepted();
         rig.says(&words, 0, &[]);
-        let (pieces, logins) = (proxy.pieces_sent() - pieces, proxy.accepted() - logins);
+        let pieces = proxy.pieces_sent() - pieces;
+        let logins = proxy.accepted() - logins;
         assert!(pieces < 2 * TOPICS && logins <= 12, "{words:?}: {pieces} pieces, {logins} logins");
     }
     assert_eq!(Groups::at(&rig.pair.down.address()).offset(&names[7], "billing", 0), Some(0));

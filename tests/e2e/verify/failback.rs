@@ -146,11 +146,13 @@ fn the_manual_steps_follow_a_failback() {
 
 #[test]
 fn every_member_of_a_group_follows_a_failback() {
-    let (etcd, (mut rig, copy)) = (Etcd::start(), renaming());
+    let etcd = Etcd::start();
+    let (mut rig, copy) = renaming();
     rig.coordination = etcd.table("2s");
     let other = super::group::other_machine(&rig);
     let (east, west) = ((&*rig.pair.up, &rig.topic), (&*rig.pair.down, &copy));
-    let (first, _second) = (rig.start(), other.start());
+    let first = rig.start();
+    let _second = other.start();
     flows(east, west);
     rig.says(&CUTOVER, 0, &[]);
     other.says(&FAILBACK, 0, &["the mirror copies from down to up"]);
@@ -168,7 +170,8 @@ fn every_member_of_a_group_follows_a_failback() {
 
 #[test]
 fn one_source_is_reset_and_rebuilt_while_the_other_runs() {
-    let (mut rig, other) = (Rig::new(&Pair::start(), 2, 20), unique_topic("other"));
+    let mut rig = Rig::new(&Pair::start(), 2, 20);
+    let other = unique_topic("other");
     rig.pair.up.create_topic(&other, 2);
     rig.config = rig.config.clone().second_source("other", &other);
     let (up, down) = (&*rig.pair.up, &*rig.pair.down);
@@ -263,8 +266,8 @@ fn a_failback_forgets_a_deleted_topic_and_refuses_to_leave_one_out() {
 fn a_listed_topic_that_only_the_old_primary_has_is_created_or_left_behind() {
     for (was_copied, is_forced) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut rig = Rig::new(&Pair::start(), 1, 20);
-        let (late, Pair { up, down }) =
-            (TopicName::new(&rig.topic.stream, "late"), rig.pair.clone());
+        let late = TopicName::new(&rig.topic.stream, "late");
+        let Pair { up, down } = rig.pair.clone();
         rig.config = rig.config.clone().up("settle", "100ms").topic(&late);
         let create = || {
             up.create_topic(&late, 1);
@@ -303,7 +306,8 @@ fn a_topic_that_was_cut_over_singly_is_copied_in_the_opposite_direction() {
     let mut rig = Rig::new(&Pair::start(), 2, 20);
     rig.config = rig.config.clone().up("settle", "100ms");
     let (east, west) = ((&*rig.pair.up, &rig.topic), (&*rig.pair.down, &rig.topic));
-    let (name, list) = (rig.topic.to_string(), rig.home.state_dir().join("mirror.topics"));
+    let name = rig.topic.to_string();
+    let list = rig.home.state_dir().join("mirror.topics");
     let daemon = rig.mirror();
     rig.says(&with(&CUTOVER, &["--topic", &name]), 0, &[]);
     let held = std::fs::read(&list).unwrap();

@@ -74,16 +74,19 @@ fn assert_exact(Rig { pair, topic, partitions, .. }: &Rig) {
 
 #[test]
 fn the_state_is_reset_and_rebuilt_beside_a_running_member() {
-    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    let etcd = Etcd::start();
+    let mut rig = Rig::copied(&Pair::start(), 2, 10);
     rig.coordination = etcd.table("10s");
     rig.says(&SHOW, 0, &["the state is in state_dir", "mirror.0.state"]);
-    let (mut daemon, far) = (rig.start(), other_machine(&rig));
+    let mut daemon = rig.start();
+    let far = other_machine(&rig);
     grow(&rig);
     await_shared(&far, &[20, 20]);
     far.says(&["verify"], 0, &["40 messages"]);
     far.says(&["check"], 0, &[]);
 
-    let (topic, before) = (rig.topic.to_string(), header(&etcd));
+    let topic = rig.topic.to_string();
+    let before = header(&etcd);
     let reset = |more: &[&'static str]| with(&with(&RESET, &["--topic", &topic]), more);
     far.says(&reset(&["--partition", "9", "--yes"]), 2, &["no position of", "partition 9"]);
     far.says(&reset(&["--partition", "1"]), 2, &["--yes"]);
@@ -114,9 +117,11 @@ fn the_state_is_reset_and_rebuilt_beside_a_running_member() {
 
 #[test]
 fn an_interrupted_export_is_repeated_and_the_daemon_then_runs_alone() {
-    let (mut etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    let mut etcd = Etcd::start();
+    let mut rig = Rig::copied(&Pair::start(), 2, 10);
     rig.coordination = etcd.table("10s");
-    let (daemon, mut heir) = (rig.start(), other_machine(&rig));
+    let daemon = rig.start();
+    let mut heir = other_machine(&rig);
     grow(&rig);
     await_shared(&heir, &[20, 20]);
 
@@ -153,10 +158,12 @@ fn an_interrupted_export_is_repeated_and_the_daemon_then_runs_alone() {
 
 #[test]
 fn an_unreadable_record_is_reset_or_rebuilt() {
-    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 3, 10));
+    let etcd = Etcd::start();
+    let mut rig = Rig::copied(&Pair::start(), 3, 10);
     rig.coordination = etcd.table("10s");
     rig.mirror().stop();
-    let (topic, prefix) = (rig.topic.to_string(), "/tidegate/test/state/mirror");
+    let topic = rig.topic.to_string();
+    let prefix = "/tidegate/test/state/mirror";
     let damage = |partition: u32| {
         let key = format!("{prefix}/{topic}/{topic}/{partition}");
         etcd.ctl(&["put", &key, "\u{1}damaged"]);
@@ -181,10 +188,12 @@ fn an_unreadable_record_is_reset_or_rebuilt() {
 #[test]
 fn a_cutover_covers_every_member() {
     const CUTOVER: [&str; 5] = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];
-    let (etcd, mut rig) = (Etcd::start(), Rig::copied(&Pair::start(), 2, 10));
+    let etcd = Etcd::start();
+    let mut rig = Rig::copied(&Pair::start(), 2, 10);
     rig.coordination = etcd.table("10s");
     rig.has_pattern = true;
-    let (first, other) = (rig.mirror(), other_machine(&rig));
+    let first = rig.mirror();
+    let other = other_machine(&rig);
     other.says(&CUTOVER, 2, &["run the command on a member"]);
     let second = other.start();
     eventually(LIMIT, "a partition on the second member", || {
@@ -208,14 +217,17 @@ fn a_cutover_covers_every_member() {
 
 #[test]
 fn the_cutover_of_one_topic_is_adopted_holds_on_every_member_and_is_exported() {
-    let (etcd, mut rig) = (Etcd::start(), Rig::new(&Pair::start(), 4, 10));
-    let (other, name) = (add_topic(&rig), rig.topic.to_string());
+    let etcd = Etcd::start();
+    let mut rig = Rig::new(&Pair::start(), 4, 10);
+    let other = add_topic(&rig);
+    let name = rig.topic.to_string();
     let cutover = ["cutover", "--source", "mirror", "--quiet-period", "100ms", "--topic", &name];
     rig.has_pattern = true;
     rig.mirror().stop();
     rig.says(&cutover, 0, &["40 messages compared"]);
     rig.coordination = etcd.table("10s");
-    let (first, far) = (rig.start(), other_machine(&rig));
+    let first = rig.start();
+    let far = other_machine(&rig);
     await_reason(&first, "topic_cut_over");
     let second = far.start();
     eventually(LIMIT, "units on the second member", || {
@@ -238,7 +250,8 @@ fn the_cutover_of_one_topic_is_adopted_holds_on_every_member_and_is_exported() {
 
 #[test]
 fn a_dry_run_fails_if_etcd_would_refuse_the_writes_of_the_real_one() {
-    let (etcd, mut rig) = (Etcd::start(), Rig::new(&Pair::start(), 1, 10));
+    let etcd = Etcd::start();
+    let mut rig = Rig::new(&Pair::start(), 1, 10);
     rig.coordination = etcd.table("10s");
     rig.mirror().stop();
     let cutover = ["cutover", "--source", "mirror", "--quiet-period", "100ms"];

@@ -44,7 +44,8 @@ fn shown(daemon: &Daemon, list: &str, (count, kind): (usize, &str)) -> Value {
 #[test]
 fn a_group_that_is_ahead_is_refused_until_it_is_rewound_or_kept() {
     let rig = standby(&Pair::start(), 30);
-    let ([mut up, mut down], topic) = (sessions(&rig), &rig.topic);
+    let [mut up, mut down] = sessions(&rig);
+    let topic = &rig.topic;
     for (group, offset) in [("replay", 29), ("drill", 9), ("moved", 9), ("gone", 3)] {
         up.commit(topic, group, 0, offset);
     }
@@ -144,7 +145,8 @@ fn kafka_groups_and_named_consumers_continue_at_their_next_message() {
         let config = rig.config.clone().source("initial_offset", 4);
         rig.config = config.source("standalone_consumers", vec!["mailer", "idle"]);
         rig.mirror().stop();
-        let ([mut up, mut copy], topic) = (sessions(&rig), &rig.topic);
+        let [mut up, mut copy] = sessions(&rig);
+        let topic = &rig.topic;
         let consumers = [(EXTERNAL, "start", 4), (EXTERNAL, "end", 20), (STANDALONE, "mailer", 9)];
         for (kind, name, offset) in consumers {
             (kind == EXTERNAL).then(|| up.create(topic, name));
@@ -249,7 +251,8 @@ fn an_empty_stream_is_copied_and_the_last_report_outlasts_upstream() {
 fn a_grant_on_a_topic_that_moves_at_another_time_is_still_translated() {
     let Some(both) = Loopbacks::start("permissions of one topic") else { return };
     let mut rig = Rig::new(&both.pair, 1, 5);
-    let (other, name) = (super::cutover::add_topic(&rig), rig.topic.to_string());
+    let other = super::cutover::add_topic(&rig);
+    let name = rig.topic.to_string();
     rig.config = rig.config.clone().topic(&other);
     let _daemon = rig.mirror();
     rig.says(&["status", "--wait-caught-up"], 0, &[]);

@@ -153,7 +153,8 @@ fn a_start_at_the_end_is_compared_although_nothing_was_copied() {
 #[test]
 fn initial_offset_applies_to_every_reset_but_a_recovery() {
     for (command, is_shared) in [&RESET[..], &AUTO].map(|it| [(it, false), (it, true)]).concat() {
-        let (etcd, mut rig) = (is_shared.then(Etcd::start), Rig::new(&Pair::start(), 1, 20));
+        let etcd = is_shared.then(Etcd::start);
+        let mut rig = Rig::new(&Pair::start(), 1, 20);
         rig.coordination = etcd.as_ref().map_or(String::new(), |etcd| etcd.table("10s"));
         rig.mirror().stop();
         rig.has_pattern = true;

@@ -31,7 +31,9 @@ impl Rig {
         let topic = unique_topic("verify");
         pair.up.create_topic(&topic, partitions);
         let config = Config::new(pair).topic(&topic).daemon("shards", 1);
-        let (pair, home, has_pattern) = (pair.clone(), Home::new(), false);
+        let pair = pair.clone();
+        let home = Home::new();
+        let has_pattern = false;
         let coordination = String::new();
         let rig = Rig { pair, home, config, topic, partitions, has_pattern, coordination };
         (0..partitions).for_each(|partition| rig.write(&*rig.pair.up, partition, 0..messages));
@@ -59,7 +61,8 @@ impl Rig {
 
     /// Writes the configuration, and returns its path.
     pub fn config_file(&self) -> String {
-        let (mut text, TopicName { stream, topic }) = (self.config.text(&self.home), &self.topic);
+        let mut text = self.config.text(&self.home);
+        let TopicName { stream, topic } = &self.topic;
         if self.has_pattern {
             let listed = format!("{topic:?}, to_stream = {stream:?}, to_topic = {topic:?}");
             text = text.replace(&listed, "\"*\"");

@@ -120,7 +120,8 @@ fn the_documented_example_loads_with_every_default() {
     assert_eq!(east.addresses, ["10.0.0.1:8090"]);
     assert_eq!(east.connect_timeout, Duration::from_secs(5));
     assert_eq!(east.request_timeout, Duration::from_secs(10));
-    let (one, several) = (Duration::from_secs(2), Duration::from_secs(10));
+    let one = Duration::from_secs(2);
+    let several = Duration::from_secs(10);
     assert_eq!(east.settle, Settle { configured: one, several });
     assert!(!east.allow_untested_server);
     let [source] = plan.sources.as_slice() else { panic!("one source") };

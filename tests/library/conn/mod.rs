@@ -154,7 +154,8 @@ impl Client {
     }
     fn with(plan: ClusterPlan, events: Rc<EventQueue>, resolver: Rc<Resolver>) -> Client {
         let cluster = Arc::new(plan);
-        let (conn, events_here) = (ConnId(1), events.clone());
+        let conn = ConnId(1);
+        let events_here = events.clone();
         let dial = Dial { conn, cluster, node: None, events: events_here, resolver };
         let conn = Conn::open(dial);
         Client { conn, events }

@@ -72,7 +72,10 @@ fn records() -> Vec<Vec<u8>> {
     let plain = [built.stored(0, 0, 5), built.stored(0, 2, 6)].concat();
     // The same with a producer section of server 0.10. The target corrects the checksum.
     let mut produced = plain.clone();
-    (produced[52], produced[56], produced[64], produced[68]) = (1, 9, 3, 7);
+    produced[52] = 1;
+    produced[56] = 9;
+    produced[64] = 3;
+    produced[68] = 7;
     records.extend([plain, produced]);
     records
 }
@@ -109,7 +112,8 @@ fn values() -> Vec<Vec<u8>> {
     for (nth, line) in text.lines().enumerate().step_by(23) {
         let mut cells = line.split('\t').skip(1);
         let choice = u8::try_from(nth % 251).expect("small");
-        let (form, bytes) = (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
+        let form = cells.next().unwrap_or_default();
+        let bytes = cells.next().unwrap_or_default();
         values.push([&[choice], form.as_bytes()].concat());
         values.push([&[choice][..], &unhex(bytes).unwrap_or_default()].concat());
     }

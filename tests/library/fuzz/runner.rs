@@ -36,7 +36,8 @@ pub fn run((name, target): (&str, impl Fn(&[u8])), seeds: &[Vec<u8>], time: Dura
         call((name, &target), input, &format!("seed {nth}"));
     }
     let mut rng = fastrand::Rng::with_seed(seed);
-    let (begun, mut runs) = (Instant::now(), 0_u64);
+    let begun = Instant::now();
+    let mut runs = 0_u64;
     while begun.elapsed() < time {
         let mut input = seeds[rng.usize(..seeds.len())].clone();
         mutate::damage(&mut rng, &mut input, seeds);

@@ -117,7 +117,8 @@ fn plain(request: Request, body: &[u8]) -> Option<Both> {
 
 /// The recorded request made by Tidegate; `None` if it never makes such a request.
 fn both(frame: &[u8]) -> Option<Both> {
-    let (header, body) = (request_header(frame), &frame[HEADER_LEN..]);
+    let header = request_header(frame);
+    let body = &frame[HEADER_LEN..];
     match (header.operation, header.code) {
         (1, _) => login(body),
         (2, codes::PING_CODE) => plain(Request::Ping, body),
@@ -267,7 +268,9 @@ fn every_request_tidegate_makes_is_made_as_recorded() {
             continue;
         };
         let header = request_header(&frame);
-        let (client, session, number) = (header.client, header.session, header.request);
+        let client = header.client;
+        let session = header.session;
+        let number = header.request;
         let made = whole(&match &ours {
             Ours::Login(credentials) => encode_login(credentials, client).unwrap(),
             Ours::Request(request) => {

@@ -27,7 +27,8 @@ fn merged_and_single_batches_are_split_and_the_limit_is_reported() {
             (0..batches).for_each(|_| w.write_batch(true, partition, &vec![1000; messages]));
         }
         w.start(feeds);
-        let (begun, end) = (w.now, batches * messages as u64);
+        let begun = w.now;
+        let end = batches * messages as u64;
         w.until("copied", |w| w.feeds().iter().all(|feed| feed.position == end));
         assert!(w.now - begun < 30_000, "{} ms at {limit}", w.now - begun);
         w.assert_equal(feeds);
@@ -77,7 +78,8 @@ fn outages_set_no_limit() {
 #[test]
 fn a_message_above_the_limit_is_named_and_passes_once_the_limit_is_raised() {
     let mut w = world(2);
-    (w.frame_limit, w.grant_large_slot) = (2 * MIB, true);
+    w.frame_limit = 2 * MIB;
+    w.grant_large_slot = true;
     w.write_batch(true, 0, &[1000, 2 * MIB - 2000, 1000, 3 * MIB, 1000]);
     w.start(2);
     w.until("named", |w| w.feed(0).condition.reason == "message_too_large");

@@ -86,7 +86,8 @@ fn a_message_every_second_is_found_soon_and_costs_a_distant_partition_few_polls(
     let mut w = world(1);
     w.latency = 40;
     w.start(1);
-    let (mut longest, mut before) = (0, 0);
+    let mut longest = 0;
+    let mut before = 0;
     for n in 0..30 {
         if n == 10 {
             longest = 0;

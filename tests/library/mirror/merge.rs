@@ -71,7 +71,8 @@ fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_sho
     w.write_sized(true, 0, &sizes);
     w.start(1);
     w.until("the sends have grown", |w| w.feed(0).position > 1);
-    let (begun, from) = (w.now, w.feed(0).position);
+    let begun = w.now;
+    let from = w.feed(0).position;
     w.until("copied", |w| copied(w, 0, 40));
     let rate = (40 - from) * 1_000_000 / (w.now - begun);
     let bound = (8 << 20) / 80;
@@ -92,11 +93,13 @@ fn large_records_fill_a_batch_where_the_way_is_long_and_go_alone_where_it_is_sho
 fn largest_send(delay: Duration, scope: Scope, max_batch_bytes: u32) -> u64 {
     let mut w = world_with(MirrorPlan { max_batch_bytes, ..plan() }, 1);
     w.down.core.faults().set(Fault::Slow(delay), scope, Times::UntilCleared);
-    (w.limit, w.latency) = (128 << 20, 0);
+    w.limit = 128 << 20;
+    w.latency = 0;
     w.kill();
     w.write_sized(true, 0, &[1_000_000 - 304; 60]);
     w.start(1);
-    let (mut largest, mut position) = (0, 0);
+    let mut largest = 0;
+    let mut position = 0;
     while position < 60 {
         w.until("an ack", |w| w.feed(0).position > position);
         largest = largest.max(w.feed(0).position - position);

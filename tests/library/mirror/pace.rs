@@ -11,10 +11,12 @@ fn what_comes_at_a_steady_pace_is_found_soon_and_polled_about_once() {
     for gap in [4, 10, 40, 120] {
         let mut w = world(1);
         w.start(1);
-        let (mut longest, mut before) = (0, 0);
+        let mut longest = 0;
+        let mut before = 0;
         for n in 0..40 {
             if n == 20 {
-                (longest, before) = (0, w.polls(1));
+                longest = 0;
+                before = w.polls(1);
             }
             let begun = w.now;
             w.write(true, 0, n, 1);

@@ -234,7 +234,8 @@ fn short_pause(rng: &mut fastrand::Rng, w: &mut World, written: &mut [Written]) 
 
 /// Retention takes the beginning of a log, or all of it.
 fn retention(rng: &mut fastrand::Rng, w: &mut World, partitions: u32) -> String {
-    let (upstream, partition) = (rng.bool(), rng.u32(0..partitions));
+    let upstream = rng.bool();
+    let partition = rng.u32(0..partitions);
     let core = if upstream { &mut w.up.core } else { &mut w.down.core };
     let log = core.log("orders", "events", partition).unwrap();
     let end = log.next();
@@ -376,7 +377,8 @@ fn live(seed: u64, beside: Beside) -> usize {
     }
     w.up.core.faults().clear_all();
     w.down.core.faults().clear_all();
-    (w.up.up, w.down.up) = (true, true);
+    w.up.up = true;
+    w.down.up = true;
     w.tell(FromControl::Pause { source: "test".into(), paused: false });
     w.up.core.starting_until(0);
     w.down.core.starting_until(0);

@@ -52,7 +52,8 @@ fn slow(w: &mut World, time: Duration) {
 fn heal(w: &mut World) {
     w.up.core.faults().clear_all();
     w.down.core.faults().clear_all();
-    (w.up.up, w.down.up) = (true, true);
+    w.up.up = true;
+    w.down.up = true;
 }
 
 fn all(w: &World, is_so: impl Fn(&FeedSnapshot) -> bool) -> bool {
@@ -380,7 +381,8 @@ fn a_wish_for_the_slot_survives_a_lost_connection_and_is_granted_once() {
 fn no_poll_waits_for_more_room_than_there_is() {
     for size in (60_000..140_000).step_by(10_000) {
         let mut w = world(1);
-        (w.limit, w.grant_large_slot) = (SHARD_RESERVE + 2 * FEED_SHARE, true);
+        w.limit = SHARD_RESERVE + 2 * FEED_SHARE;
+        w.grant_large_slot = true;
         w.kill();
         w.write_sized(true, 0, &[size; 8]);
         w.start(1);

@@ -17,7 +17,8 @@ fn saves_keep_the_entries_of_feeds_that_do_not_run_here_yet_or_any_more() {
     let mut gone = before.feeds[0].clone();
     gone.upstream = TopicName::new("orders", "gone");
     let entries = [&before.feeds[..], &[gone.clone()]].concat();
-    let (plan, generation) = (w.plan.clone(), before.generation);
+    let plan = w.plan.clone();
+    let generation = before.generation;
     w.tell(FromControl::Carry { plan, generation, entries });
     w.write(true, 0, 20, 5);
     w.start(1);
@@ -46,7 +47,9 @@ fn a_carried_entry_of_an_older_epoch_does_not_replace_the_saved_one() {
     w.until("saved", |w| w.feed(0).durable_position == 20);
     w.kill();
     let file = w.saved().expect("a file");
-    let (plan, generation, older) = (w.plan.clone(), file.generation, file.feeds[0].clone());
+    let plan = w.plan.clone();
+    let generation = file.generation;
+    let older = file.feeds[0].clone();
     let newer = FeedState { epoch: older.epoch + 1, sequence: 0, ..older.clone() };
     let epoch = newer.epoch;
     w.tell(FromControl::Carry { plan: plan.clone(), generation, entries: vec![older] });

@@ -439,7 +439,8 @@ impl World {
 
     /// The process dies: connections are reset, nothing else happens.
     pub fn kill(&mut self) {
-        (self.large_wanted, self.large_held) = (Vec::new(), None);
+        self.large_wanted = Vec::new();
+        self.large_held = None;
         self.seed += 1;
         self.pipeline = pipeline(self.seed, self.limit);
         for (_, link) in std::mem::take(&mut self.links) {

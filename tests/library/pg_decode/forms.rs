@@ -42,7 +42,8 @@ fn text_and_binary_values_of_a_server_are_the_same_json() {
     for server in SERVERS {
         let text = recording(&format!("{server}_values_text.tsv"));
         let binary = recording(&format!("{server}_values_binary.tsv"));
-        let (mut compared, mut only_text) = (0, Vec::new());
+        let mut compared = 0;
+        let mut only_text = Vec::new();
         for row in values(&text, &binary) {
             for (((name, type_oid), text), binary) in
                 row.table.columns.iter().zip(&row.text).zip(&row.binary)

@@ -190,7 +190,8 @@ fn values<'a>(text: &'a [Vec<u8>], binary: &'a [Vec<u8>]) -> Vec<Recorded<'a>> {
     assert_eq!(text.len(), binary.len());
     let mut rows = Vec::new();
     for (text, binary) in text.iter().zip(binary) {
-        let (text, binary) = (decode(text, false).unwrap(), decode(binary, false).unwrap());
+        let text = decode(text, false).unwrap();
+        let binary = decode(binary, false).unwrap();
         learn(&mut tables, &text);
         if let (
             Message::Insert { relation, new: text, .. },
@@ -288,7 +289,8 @@ fn identities_decide_what_is_said_of_an_old_row() {
                 _ => {}
             }
         }
-        let (key, full) = (Some(OldKind::Key), Some(OldKind::Full));
+        let key = Some(OldKind::Key);
+        let full = Some(OldKind::Full);
         let expected = [
             ("big", 'U', None),
             ("big", 'U', key),
@@ -387,7 +389,8 @@ fn pieces_of_open_transactions_come_together_and_an_abort_takes_its_part() {
         let messages = recording(&format!("{server}_stream.tsv"));
         let mut open: BTreeMap<u32, Vec<(u32, String)>> = BTreeMap::new();
         let mut committed: Vec<String> = Vec::new();
-        let (mut top, mut aborts) = (None, Vec::new());
+        let mut top = None;
+        let mut aborts = Vec::new();
         for (message, streamed) in streamed(&messages) {
             match decode(message, streamed).unwrap() {
                 Message::StreamStart { xid, first } => {

@@ -62,7 +62,8 @@ fn a_full_table_of_destinations_holds_in_every_mode_unless_the_operator_wrote_ot
                 assert_eq!(stage.got_of(&key, refused), [], "{key}");
             }
         }
-        let (hold, drop) = (format!("{mode}-hold"), format!("{mode}-drop"));
+        let hold = format!("{mode}-hold");
+        let drop = format!("{mode}-drop");
         let letters = format!("{mode}-letters");
         arrived(&stage, &mut daemon, &letters, "dead", &[2, 4, 5]);
         for (letter, meant) in stage.got_of(&letters, "dead").iter().zip(["b", "b", "c"]) {

@@ -206,7 +206,8 @@ fn a_running_daemon_accepts_one_gap() {
 
 #[test]
 fn accept_gap_applies_to_a_start_that_is_retried_and_not_to_a_later_one() {
-    let (mut stage, port) = (Stage::new(ORDERS, BOUND).after_one(), Port::hold());
+    let mut stage = Stage::new(ORDERS, BOUND).after_one();
+    let port = Port::hold();
     let drop_slot = |stage: &Stage| {
         stage.released();
         stage.pg.sql(&format!("select pg_drop_replication_slot('{SLOT}')"));
@@ -320,7 +321,8 @@ fn an_unreadable_state_file() {
 #[test]
 fn a_polled_table_without_a_privilege() {
     let mut stage = Stage::new(&format!("{ORDERS}; create role app login"), BOUND);
-    (stage.kind, stage.connection) = ("postgres_poll", stage.pg.url_of("app", None, "postgres"));
+    stage.kind = "postgres_poll";
+    stage.connection = stage.pg.url_of("app", None, "postgres");
     stage.source.push_str("poll_interval = \"20ms\"");
     stage.delivers(&mut stage.recover(stage.start(), "table_unreadable", ""), &[9]);
 }

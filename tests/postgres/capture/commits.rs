@@ -27,7 +27,9 @@ fn steps(log: &std::path::Path) -> Vec<(String, String)> {
     let text = fs::read_to_string(log).unwrap_or_default();
     let split = |line: &str| {
         let mut parts = line.splitn(3, '\t').map(str::to_owned);
-        let (name, step, how) = (parts.next()?, parts.next()?, parts.next()?);
+        let name = parts.next()?;
+        let step = parts.next()?;
+        let how = parts.next()?;
         (name == "shop.0.state").then_some((step, how))
     };
     text.lines().filter_map(split).collect()
@@ -106,7 +108,8 @@ fn a_failed_fsync_confirms_nothing_and_is_followed_by_a_new_file() {
     let stage = one_shard(BOUND);
     let log = stage.home.path().join("steps");
     let flag = stage.home.path().join("flag");
-    let (shown, armed) = (log.display(), flag.display());
+    let shown = log.display();
+    let armed = flag.display();
     let fault = format!("log={shown};sync:eio:times=1:while={armed}");
     let mut daemon = stage.streaming_with(1, &rules(&fault));
     insert(&stage, 1..=3);
@@ -148,7 +151,8 @@ fn nothing_is_confirmed_before_the_directory_is_synced() {
     let stage = one_shard(BOUND);
     // So that the server asks for the position during the pause.
     stage.pg.set("wal_sender_timeout", "3s");
-    let (log, flag) = (stage.home.path().join("steps"), stage.home.path().join("flag"));
+    let log = stage.home.path().join("steps");
+    let flag = stage.home.path().join("flag");
     let fault = format!("log={};sync_dir:pause=2000:while={}", log.display(), flag.display());
     let mut daemon = stage.streaming_with(1, &rules(&fault));
     insert(&stage, 1..=1);
@@ -159,7 +163,8 @@ fn nothing_is_confirmed_before_the_directory_is_synced() {
     let held = stage.wal_end();
     eventually(limit(), "the end of the paused sync", || {
         // The slot first: what it shows happened before the steps are read.
-        let (confirmed, steps) = (stage.confirmed(), steps(&log));
+        let confirmed = stage.confirmed();
+        let steps = steps(&log);
         let mut since = steps.iter().skip_while(|(_, how)| !how.starts_with("pause"));
         let synced = since.any(|(step, how)| step == "sync_dir" && how == "ok");
         assert!(synced || confirmed < held, "confirmed after {:?}", steps.last());

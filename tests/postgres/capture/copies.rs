@@ -117,7 +117,8 @@ impl Application {
             self.serial,
             if is_partitioned { &partitions } else { "" }
         );
-        let (note, added_columns) = ("note".to_owned(), Vec::new());
+        let note = "note".to_owned();
+        let added_columns = Vec::new();
         (Table { name, note, added_columns, has_full_identity, has_wide_key: false }, sql)
     }
 
@@ -130,7 +131,8 @@ impl Application {
 
     /// Puts a new table under the name of the one at `at`, either directly or by a rename.
     fn replace(&mut self, at: usize) -> String {
-        let (name, rows) = (self.tables[at].name.clone(), self.rng.u32(..40));
+        let name = self.tables[at].name.clone();
+        let rows = self.rng.u32(..40);
         let first_name = if self.rng.bool() { self.fresh_name() } else { name.clone() };
         self.shrunk.extend([name.clone(), first_name.clone()]);
         let (table, create) = self.create(first_name.clone(), rows);
@@ -144,7 +146,8 @@ impl Application {
     }
 
     fn change_partitions(&mut self) -> String {
-        let (root, loaded) = (self.tables[0].name.clone(), self.fresh_name());
+        let root = self.tables[0].name.clone();
+        let loaded = self.fresh_name();
         // A detached partition is a table of its own until it is dropped.
         self.shrunk.extend([root.clone(), loaded.clone(), "far".to_owned()]);
         let first = FAR + self.serial * 100;
@@ -170,7 +173,8 @@ impl Application {
 
     fn write(&mut self) -> String {
         self.serial += 1;
-        let (serial, first) = (self.serial, self.serial * 10_000);
+        let serial = self.serial;
+        let first = self.serial * 10_000;
         let at = self.rng.usize(..self.tables.len());
         let Table { name, note, has_full_identity, .. } = &self.tables[at];
         let some = format!("id % 23 = {}", self.rng.u32(..23));
@@ -217,7 +221,8 @@ impl Application {
         if kind >= 7 {
             self.shrunk.insert(self.tables[at].name.clone());
         }
-        let (fresh, has_room) = (self.fresh_name(), self.tables.len() < MOST_TABLES);
+        let fresh = self.fresh_name();
+        let has_room = self.tables.len() < MOST_TABLES;
         let table = &mut self.tables[at];
         let alter = format!("alter table {}", table.name);
         match kind {
@@ -405,7 +410,8 @@ fn migrate_at_random(test: &str, publication: &str, setup: Setup) {
     let tables = [300, 200, 60, 1500, 0, 40].map(|rows| application.create_table(rows)).join("; ");
     let excluded = "create table _prisma_migrations (id int primary key)";
     let stage = Stage::new(&format!("{excluded}; {tables}; {publication}"), &setup.source());
-    let (mut session, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
+    let mut session = stage.pg.session("postgres");
+    let mut daemon = stage.streaming();
     for _ in 0..if soak() { 40 } else { 3 } {
         for _ in 0..40 {
             match application.rng.u32(..46) {

@@ -125,9 +125,11 @@ fn route_explain_shows_the_event_without_its_stripped_and_excluded_columns() {
     let (_, out, errors) = stage.home.run(&[&explain[..], &["--config", config.as_str()]].concat());
     let shown: Value = serde_json::from_str(&out).expect(&errors);
     for key in ["ts_ms", "ts_us", "ts_ns"] {
-        (sent[key], sent["source"][key]) = (json!(0), json!(0));
+        sent[key] = json!(0);
+        sent["source"][key] = json!(0);
     }
-    (sent["source"]["txId"], sent["source"]["lsn"]) = (json!(0), json!(0));
+    sent["source"]["txId"] = json!(0);
+    sent["source"]["lsn"] = json!(0);
     sent["source"]["sequence"] = json!(r#"["0","0"]"#);
     let shown: Value = serde_json::from_str(shown["payload"].as_str().expect(&out)).expect(&out);
     assert_eq!(shown, sent);

@@ -50,7 +50,8 @@ fn wait_following(primary: &Postgres, standby: &Postgres) {
 /// standby's worker, which otherwise sleeps for up to 30 s.
 fn wait_synced(primary: &Postgres, standby: &Postgres) {
     let synced = "select count(*) from pg_replication_slots where synced and not temporary";
-    let (mut writer, mut waker) = (primary.session("postgres"), standby.session("postgres"));
+    let mut writer = primary.session("postgres");
+    let mut waker = standby.session("postgres");
     eventually(limit(), "the copy of the slot", || {
         writer.sql("select pg_current_xact_id(); select pg_log_standby_snapshot()");
         waker.sql("select pg_reload_conf(), pg_sleep(0.3)");
@@ -78,7 +79,8 @@ fn wait_for_table(stage: &Stage, daemon: &mut Daemon) {
 
 /// Kills the primary under writes, and returns the rows whose commit it acknowledged.
 fn kill_under_writes(stage: &Stage, daemon: &mut Daemon) -> BTreeSet<i64> {
-    let (pg, is_over) = (&stage.pg, AtomicBool::new(false));
+    let pg = &stage.pg;
+    let is_over = AtomicBool::new(false);
     let commit = |id: &i64| {
         let sql = format!("set statement_timeout = '60s'; insert into orders values ({id}, 'n')");
         !is_over.load(Ordering::Relaxed) && pg.try_sql_in("postgres", &sql).is_ok()
@@ -138,7 +140,8 @@ fn a_snapshot_continues_at_its_cursor_on_the_promoted_standby() {
         "alter database postgres set enable_seqscan = off; \
          alter database postgres set enable_bitmapscan = off",
     );
-    let (mut gate, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
+    let mut gate = stage.pg.session("postgres");
+    let mut daemon = stage.streaming();
     wait_synced(&stage.pg, &standby);
     gate.sql("select pg_advisory_lock(1)");
     let request = r#"{"table": "orders", "where": "public.gate(id::int, 1025)"}"#;

@@ -45,7 +45,8 @@ impl Rig<'_> {
     #[track_caller]
     fn shared_by(&mut self, members: &[usize]) {
         self.spread(members);
-        let (stage, last) = (self.stage, self.written.load(Ordering::Relaxed));
+        let stage = self.stage;
+        let last = self.written.load(Ordering::Relaxed);
         for source in SOURCES {
             let what = format!("row {last} of {source}");
             self.fleet.until(&what, |_| row_ids(&got(stage, source)).contains(&last));
@@ -111,7 +112,8 @@ fn captures_are_complete_through_restarts_a_kill_a_freeze_and_outages_of_etcd() 
         fleet.configure(member, &text);
         fleet.start(member);
     }
-    let (written, is_over) = (AtomicI64::new(1), AtomicBool::new(false));
+    let written = AtomicI64::new(1);
+    let is_over = AtomicBool::new(false);
     let mut rig = Rig { fleet, stage: &stage, written: &written };
     // A capture begins where its slot is created.
     rig.spread(&ALL);

@@ -23,7 +23,8 @@ fn by_field(row: &str) -> String {
 
 /// The keys that the consumers of the source's partitions end with. They drop repeated ids.
 fn rebuilt(stage: &Stage, source: &str) -> Vec<String> {
-    let (mut keys, mut ids) = (Vec::new(), BTreeSet::new());
+    let mut keys = Vec::new();
+    let mut ids = BTreeSet::new();
     for topic in ["a", "b", "other"] {
         for partition in stage.got_in(&TopicName::new(&stage.stream_of(source), topic)) {
             let mut rows = BTreeSet::new();

@@ -32,7 +32,9 @@ fn listed_prefixes_are_routed_without_a_table() {
     stage.pg.sql(&others.map(|(prefix, content)| emit(true, prefix, content)).concat());
     let alone = stage.pg.value(&emit(false, "audit", "'seen'"));
     stage.wait_confirmed(&mut daemon);
-    let (outbox, log, dead) = (stage.got("outbox"), stage.got("log"), stage.got("dead"));
+    let outbox = stage.got("outbox");
+    let log = stage.got("log");
+    let dead = stage.got("dead");
     assert_eq!([&outbox, &log, &dead].map(|got| texts(got)), [["\\x00\\xff"], ["seen"], ["dead"]]);
     let keys = ["prefix", "op", "transactional", "message_lsn"];
     assert_eq!(keys.map(|key| outbox[0].text(key)), ["outbox", "M", "true", lsn.as_str()]);
@@ -122,7 +124,8 @@ fn kills_lose_no_message_of_a_large_transaction_or_around_it() {
     }
     stage.wait_confirmed(&mut daemon);
     assert!(daemon.most_memory() < 96 << 20, "{} bytes resident", daemon.most_memory());
-    let (mut payloads, mut order) = (BTreeMap::new(), Vec::<u64>::new());
+    let mut payloads = BTreeMap::new();
+    let mut order = Vec::<u64>::new();
     for message in stage.pair.down.dump(&stage.topic("all"), 0, 0) {
         let n: u64 = String::from_utf8_lossy(&message.payload).parse().expect("a number");
         match payloads.insert(message.id, n) {

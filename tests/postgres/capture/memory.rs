@@ -174,7 +174,8 @@ fn many_open_transactions_share_the_memory() {
     let stage = stage("streaming = \"on\"\n");
     stage.pg.set("logical_decoding_work_mem", "64kB");
     let mut daemon = stage.streaming();
-    let (open, each) = (24, rows() / 100);
+    let open = 24;
+    let each = rows() / 100;
     let mut sessions: Vec<_> = (0..open).map(|_| stage.pg.session("postgres")).collect();
     for (nth, session) in (0_u64..).zip(&mut sessions) {
         // Every third transaction is rolled back.
@@ -230,14 +231,16 @@ fn a_row_larger_than_the_buffers_comes_back_from_its_file_within_the_books() {
         insert("big", 102, 99),
     ));
     let topic = stage.topic("big");
-    let (mut over, mut most) = (0, 0);
+    let mut over = 0;
+    let mut most = 0;
     eventually(bulk_limit(), "every row", || {
         daemon.assert_running();
         let status = daemon.status()?;
         let shard = &status["shards"][0];
         let held = shard["buffered_bytes"].as_u64()?;
         let bound = shard["buffer_limit_bytes"].as_u64()? + 65 * MIB;
-        (most, over) = (held.max(most), over + u64::from(held > bound));
+        most = held.max(most);
+        over += u64::from(held > bound);
         when(stage.pair.down.total(&topic, 1) >= 200)
     });
     stage.wait_confirmed(&mut daemon);
@@ -300,7 +303,8 @@ fn rows_of_a_savepoint_that_the_server_does_not_call_aborted_are_left_out() {
         session.sql(&format!("begin; {} savepoint s; {}", large(1), large(100)));
         stage.pg.sql(&insert("busy", 1, 1));
         eventually(bulk_limit(), "both rows in a file", || when(spilled(&stage).1 > 17_000_000));
-        let (inside, behind) = (insert("big", 2, 1), insert("big", 3, 1));
+        let inside = insert("big", 2, 1);
+        let behind = insert("big", 3, 1);
         session.sql(&format!("rollback to s; {inside} release s; {behind} commit"));
         stage.wait_for(&mut daemon, "big", 3);
         stage.wait_confirmed(&mut daemon);

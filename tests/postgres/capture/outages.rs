@@ -311,7 +311,8 @@ fn others_flow_past_a_black_hole_until_the_buffers_are_full_and_nothing_is_lost(
     assert!((501..4_501).contains(&last.0), "{} rows passed", last.0);
     let status = daemon.status().expect("status");
     let shard = &status["shards"][0];
-    let (held, most) = (&shard["buffered_bytes"], &shard["buffer_limit_bytes"]);
+    let held = &shard["buffered_bytes"];
+    let most = &shard["buffer_limit_bytes"];
     assert!(held.as_u64() <= most.as_u64(), "{held} of {most}");
     control.clear_all();
     for (topic, odd) in [("a", 0), ("b", 1)] {

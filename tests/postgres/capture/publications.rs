@@ -70,7 +70,8 @@ fn a_table_that_leaves_is_reported_and_its_return_leaves_a_gap_record() {
 #[test]
 fn a_table_that_left_and_returned_while_the_daemon_was_down_leaves_a_gap_record() {
     let alter = format!("alter publication {SLOT}");
-    let (leave, add) = (format!("{alter} drop table orders"), format!("{alter} add table orders"));
+    let leave = format!("{alter} drop table orders");
+    let add = format!("{alter} add table orders");
     let schema = |verb| format!("{alter} {verb} tables in schema public");
     for (stage, before, after) in [
         (Stage::new(ORDERS, BOUND), leave, add.clone()),

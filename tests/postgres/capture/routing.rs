@@ -213,7 +213,8 @@ default_stream = "$stream"
 strip_routing_columns = true
 "#,
     );
-    let (one, two) = (format!("{}-a", stage.stream), format!("{}-b", stage.stream));
+    let one = format!("{}-a", stage.stream);
+    let two = format!("{}-b", stage.stream);
     let mut daemon = stage.streaming();
     for (id, kind) in ["login", "logout", "signup", "login", "signup", "logout"].iter().enumerate()
     {

@@ -233,7 +233,8 @@ fn a_password_that_changes_is_a_refused_login_and_no_secret_is_shown() {
 fn the_password_comes_from_the_matching_line_of_the_file_that_the_environment_names() {
     let (mut stage, _) = with_tls();
     stage.connection = stage.connection.replace(":hunter2", "");
-    let (file, port) = (stage.home.path().join("passwords"), stage.pg.port());
+    let file = stage.home.path().join("passwords");
+    let port = stage.pg.port();
     let lines = format!("*:*:*:other:wrong\nlocalhost:{port}:postgres:app:hunter2\n*:*:*:*:late\n");
     fs::write(&file, lines).expect("a password file");
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("a mode");

@@ -61,10 +61,12 @@ fn await_event(stage: &Stage, event: &str) {
 
 /// The rows by id, as a consumer keeps them that drops repeated ids.
 fn replay(messages: &[Got]) -> BTreeMap<i64, Value> {
-    let (mut rows, mut seen) = (BTreeMap::<i64, Value>::new(), BTreeSet::new());
+    let mut rows = BTreeMap::<i64, Value>::new();
+    let mut seen = BTreeSet::new();
     let mut newest = BTreeMap::new();
     for message in messages.iter().filter(|message| seen.insert(message.id)) {
-        let (data, old) = (&message.payload["data"], &message.payload["old_data"]);
+        let data = &message.payload["data"];
+        let old = &message.payload["old_data"];
         if message.text("op") == "T" {
             rows.clear();
         }
@@ -135,7 +137,8 @@ fn a_request_survives_a_kill_and_continues_at_its_cursor() {
         "alter database postgres set enable_seqscan = off; \
          alter database postgres set enable_bitmapscan = off",
     );
-    let (mut gate, daemon) = (stage.pg.session("postgres"), stage.streaming());
+    let mut gate = stage.pg.session("postgres");
+    let daemon = stage.streaming();
     gate.sql("select pg_advisory_lock(1)");
     request(&stage, "public.gate(id, 1025)");
     eventually(limit(), "a chunk", || when(saved(&stage)[0]["rows"] == 1_024));
@@ -160,7 +163,8 @@ fn a_request_survives_a_kill_and_continues_at_its_cursor() {
 fn changes_in_the_window_replace_rows_and_those_without_their_toast_value_are_read_again() {
     for keys in ["streaming = \"on\"", "decoder = \"test_decoding\""] {
         let stage = stage(6, "repeat(n::text, 3000)", keys);
-        let (mut gate, mut daemon) = (stage.pg.session("postgres"), stage.streaming());
+        let mut gate = stage.pg.session("postgres");
+        let mut daemon = stage.streaming();
         gate.sql("select pg_advisory_lock(1)");
         request(&stage, "public.gate(id, 1)");
         await_event(&stage, "PgSleep");
@@ -193,7 +197,8 @@ fn a_row_that_changes_during_every_read_shows_its_table_as_blocked() {
          while {IS_BUSY} and (select confirmed_flush_lsn from pg_replication_slots) < passed loop \
          perform pg_sleep(0.05); end loop; return true; end $$"
     ));
-    let (mut gate, mut writer) = (stage.pg.session("postgres"), stage.pg.session("postgres"));
+    let mut gate = stage.pg.session("postgres");
+    let mut writer = stage.pg.session("postgres");
     let mut daemon = stage.streaming();
     gate.sql("select pg_advisory_lock(1)");
     writer.begin(&format!(

@@ -68,7 +68,8 @@ impl Trio {
 
 /// For each stream of a source so far, whether it asked the server for binary values.
 fn asked_for_binary(stage: &Stage, key: &str) -> Vec<bool> {
-    let (log, slot) = (stage.pg.log(), format!("tidegate_{key}"));
+    let log = stage.pg.log();
+    let slot = format!("tidegate_{key}");
     let starts = |line: &&str| line.contains("command: START_REPLICATION") && line.contains(&slot);
     log.lines().filter(starts).map(|line| line.contains("\"binary\" 'true'")).collect()
 }
@@ -197,7 +198,8 @@ fn every_digit_comes_through() {
         ("oid", "4294967295"),
     ];
     let mut columns = String::new();
-    let (mut values, mut wanted) = (String::new(), "{\"id\":1".to_owned());
+    let mut values = String::new();
+    let mut wanted = "{\"id\":1".to_owned();
     for (n, (kind, number)) in numbers.iter().enumerate() {
         write!(columns, ", c{n} {kind}").expect("a string");
         write!(values, ", '{number}'").expect("a string");
@@ -431,7 +433,8 @@ fn every_type_with_a_binary_form_says_in_it_what_its_text_says() {
         ("xid8", "'4294967296'", json!(1_u64 << 32)),
     ]);
     // Each alone and inside an array.
-    let (mut columns, mut values) = (String::new(), String::new());
+    let mut columns = String::new();
+    let mut values = String::new();
     for (n, (kind, value, _)) in zoo.iter().enumerate() {
         write!(columns, ", c{n} {kind}, a{n} {kind}[]").expect("a string");
         write!(values, ", {value}, array[{value}::{kind}]").expect("a string");

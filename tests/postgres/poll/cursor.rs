@@ -39,7 +39,8 @@ fn full_pages_follow_at_once_and_lose_no_tie_of_a_composite_key() {
 fn kills_lose_nothing_and_a_repeat_has_the_same_id() {
     let stage = stage(ORDERS, "batch_size = 50\nmax_batch_bytes = \"4KiB\"");
     for _ in 0..4 {
-        let (mut daemon, before) = (stage.start(), stage.got("orders").len());
+        let mut daemon = stage.start();
+        let before = stage.got("orders").len();
         insert(&stage, 500);
         stage.wait_for(&mut daemon, "orders", before + 1);
         daemon.kill();

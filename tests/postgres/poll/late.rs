@@ -86,7 +86,8 @@ fn only_a_writer_of_the_table_makes_a_backlog_wait_and_status_names_it() {
     let tables = [others, vec!["orders".into()]].concat();
     let stage =
         stage_with(&sql, &format!("tables = {tables:?}\n{BOUND}degraded_after = \"300ms\""));
-    let (mut unrelated, mut writer) = (stage.pg.session("postgres"), stage.pg.session("postgres"));
+    let mut unrelated = stage.pg.session("postgres");
+    let mut writer = stage.pg.session("postgres");
     unrelated.sql("begin; select * from orders; insert into t1 default values");
     insert(&stage, 1000);
     let mut daemon = stage.start();
@@ -105,7 +106,8 @@ fn only_a_writer_of_the_table_makes_a_backlog_wait_and_status_names_it() {
 fn a_dump_and_another_database_do_not_hold_a_timestamp_cursor() {
     let stage = stage(ORDERS, BY_TIME);
     stage.pg.sql("create database other");
-    let (mut dump, mut other) = (stage.pg.session("postgres"), stage.pg.session("other"));
+    let mut dump = stage.pg.session("postgres");
+    let mut other = stage.pg.session("other");
     dump.sql("set application_name = pg_dump; begin; select * from orders");
     other.sql("begin; create table t ()");
     insert(&stage, 1);

@@ -46,7 +46,8 @@ fn check_names_each_table_that_cannot_be_read_and_its_statement_mends_it() {
 
 #[test]
 fn check_refuses_a_standby() {
-    let (mut stage, standby) = (Stage::new(TABLE, &keys(r#"["a"]"#)), Postgres::start());
+    let mut stage = Stage::new(TABLE, &keys(r#"["a"]"#));
+    let standby = Postgres::start();
     standby.follow(&stage.pg);
     stage.connection = standby.url();
     expect(&stage, &["check"], 1, &["snapshot_standby", "cannot write the watermarks"]);

@@ -61,7 +61,8 @@ impl Expected {
         if transaction.final_lsn < slot.made_at {
             return;
         }
-        let (final_lsn, end_lsn) = (transaction.final_lsn, transaction.end_lsn);
+        let final_lsn = transaction.final_lsn;
+        let end_lsn = transaction.end_lsn;
         let changes = transaction.changes.iter().filter(|change| !change.undone);
         let tables = changes.flat_map(|c| publication.tables_of(c).map(move |table| (*c, table)));
         for (ordinal, (change, table)) in (0..).zip(tables) {
@@ -72,7 +73,8 @@ impl Expected {
                 Place::Topic(topic) | Place::Kept(topic) => policy.is_ordered(topic, &change),
                 Place::Dropped => false,
             };
-            let (copies, is_excused) = (0, place == Place::Dropped);
+            let copies = 0;
+            let is_excused = place == Place::Dropped;
             self.rows.push(Row {
                 change,
                 ordinal,
@@ -175,7 +177,8 @@ impl Expected {
         for topic in policy.topics() {
             for partition in 0..policy.partitions {
                 let reading = self.readings.entry((topic, partition)).or_default();
-                let (rows, by_id) = (&mut self.rows, &self.by_id);
+                let rows = &mut self.rows;
+                let by_id = &self.by_id;
                 let place = (&*policy.slot, topic);
                 reading.next = cluster.read_from(place, partition, reading.next, |id, payload| {
                     let index = by_id.get(&id).copied();

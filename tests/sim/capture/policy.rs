@@ -128,7 +128,8 @@ impl Policy {
                 ));
             }
         }
-        let (concurrent, threshold) = (self.concurrent, self.threshold);
+        let concurrent = self.concurrent;
+        let threshold = self.threshold;
         add(format_args!(
             "[sources.{slot}.routing.topic_defaults]\npartitions_count = {partitions}\n\
              [sources.{slot}.routing.circuit_breaker]\nfailure_threshold = {threshold}\n\

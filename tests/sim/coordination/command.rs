@@ -15,7 +15,8 @@ impl Command {
     /// `None` if the source has no complete state, or is locked.
     pub fn lock(world: &mut World, source: &SourceKey) -> Option<Command> {
         let header = oracle::header(&world.etcd, source).filter(|it| it.moving.is_none())?;
-        let (lock, lease) = (Key::Lock(source.clone()), LeaseId(world.rng.i64(1..)));
+        let lock = Key::Lock(source.clone());
+        let lease = LeaseId(world.rng.i64(1..));
         if world.etcd.stored(&lock).is_some() || world.now < world.etcd_down_until {
             return None;
         }

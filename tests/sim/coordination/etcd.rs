@@ -90,7 +90,8 @@ impl Etcd {
         assert!(conditions.len().max(writes.len()) <= MAX_OPERATIONS, "too many operations");
         let key_size = |key: &Key| key.to_string().len() + OVERHEAD_BYTES;
         let mut size: usize = conditions.iter().map(|(key, _)| key_size(key)).sum();
-        let (mut written, mut has_leases) = (BTreeSet::new(), true);
+        let mut written = BTreeSet::new();
+        let mut has_leases = true;
         for write in writes {
             let (Write::Put(key, ..) | Write::Delete(key)) = write;
             assert!(written.insert(key), "a transaction writes {key} twice");
@@ -119,7 +120,8 @@ impl Etcd {
     }
 
     pub fn write(&mut self, writes: Vec<Write>) {
-        let (revision, mut entries) = (self.revision() + 1, Vec::new());
+        let revision = self.revision() + 1;
+        let mut entries = Vec::new();
         for write in writes {
             let (key, value, lease) = match write {
                 Write::Put(key, value, lease) => (key, Some(value), lease),

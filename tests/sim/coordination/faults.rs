@@ -86,7 +86,8 @@ pub fn run(seed: u64, is_told: bool) -> Figures {
     kinds.push(Fault::Start);
     while run.world.now < FAULTS_FOR {
         let World { rng, machines, .. } = &mut run.world;
-        let (fault, n) = (kinds[rng.usize(..kinds.len())], rng.usize(..machines.len()));
+        let fault = kinds[rng.usize(..kinds.len())];
+        let n = rng.usize(..machines.len());
         let pause = if rng.bool() { rng.u64(..20) } else { rng.u64(..LEASE / 3) };
         run.befall(fault, n);
         run.world.run_for(pause);
@@ -121,7 +122,8 @@ impl Run {
 
     /// Most machines start at about the same time. Without a fault, one with state is adopted.
     fn begin(&mut self) {
-        let (mut with_state, is_calm) = (BTreeSet::<SourceKey>::new(), self.world.rng.bool());
+        let mut with_state = BTreeSet::<SourceKey>::new();
+        let is_calm = self.world.rng.bool();
         for n in 0..self.world.machines.len() {
             if self.world.rng.u8(..4) == 0 {
                 continue;
@@ -148,8 +150,8 @@ impl Run {
     fn befall(&mut self, fault: Fault, n: usize) {
         let world = &mut self.world;
         let source = self.sources[world.rng.usize(..self.sources.len())].clone();
-        let (until, variant) =
-            (world.now + world.rng.u64(..2 * LEASE), world.rng.usize(..VARIANTS));
+        let until = world.now + world.rng.u64(..2 * LEASE);
+        let variant = world.rng.usize(..VARIANTS);
         let is_adopting = |source: &SourceKey| {
             oracle::header(&world.etcd, source).is_some_and(|it| it.moving == Some(home(n)))
         };
@@ -193,7 +195,8 @@ impl Run {
     fn come_to_rest(&mut self) {
         let world = &mut self.world;
         world.story.tell(|| "the faults end".into());
-        let (variant, machines) = (world.rng.usize(..VARIANTS), 0..world.machines.len());
+        let variant = world.rng.usize(..VARIANTS);
+        let machines = 0..world.machines.len();
         for n in machines.clone() {
             world.machines[n].troubles = Troubles::default();
             self.sources.iter().for_each(|source| reload(world, n, source, Some(variant)));

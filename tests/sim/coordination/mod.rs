@@ -45,9 +45,11 @@ fn no_seed_runs_a_unit_twice_or_loses_its_state() {
         faults::run(seed, true);
         return;
     }
-    let (first, count) = (variable("FIRST_SEED").unwrap_or(0), variable("SEEDS").unwrap_or(SEEDS));
+    let first = variable("FIRST_SEED").unwrap_or(0);
+    let count = variable("SEEDS").unwrap_or(SEEDS);
     let attempt = |n: usize| quietly(|| faults::run(first + n as u64, false));
-    let (mut failed, mut untried) = (Vec::new(), Fault::ALL.to_vec());
+    let mut failed = Vec::new();
+    let mut untried = Fault::ALL.to_vec();
     for (seed, outcome) in (first..).zip(seeds::on_all_cores(count as usize, attempt)) {
         match outcome {
             Ok(figures) => untried.retain(|fault| !figures.faults.contains(fault)),

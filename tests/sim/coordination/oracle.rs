@@ -105,7 +105,8 @@ impl Oracle {
 
 /// `senders` are the hosts that may send by their own clocks, frozen ones included.
 pub fn check_senders<'a>(senders: impl Iterator<Item = &'a Host>) {
-    let (mut units, mut variants) = (BTreeSet::new(), BTreeMap::new());
+    let mut units = BTreeSet::new();
+    let mut variants = BTreeMap::new();
     for host in senders {
         for unit in host.feeds.keys() {
             assert!(units.insert(unit), "two members may send for {unit}");

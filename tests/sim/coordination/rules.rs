@@ -124,7 +124,8 @@ struct Owner {
 
 impl Owner {
     fn new(is_exact: bool) -> Owner {
-        let (upstream, source) = (Upstream::new(1, 1), MIRROR.into());
+        let upstream = Upstream::new(1, 1);
+        let source = MIRROR.into();
         let unit = upstream.units(&source, 1).remove(0);
         let mut member = Member::new(Profile::default(), std::time::Duration::from_secs(10));
         let topics = upstream.selector(MIRROR, 1);

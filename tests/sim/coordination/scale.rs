@@ -60,12 +60,13 @@ fn steady(world: &mut World, name: &str, seconds: u64) -> Load {
 
 /// Runs until the group is balanced again. It needs `least` moves and may take `limit` ms.
 fn rebalance(world: &mut World, name: &str, units: usize, (least, limit): (usize, u64)) {
-    (world.etcd.load, world.oracle.claims) = (Load::default(), 0);
+    world.etcd.load = Load::default();
+    world.oracle.claims = 0;
     let time = world.run_until(limit, |world| world.oracle.claims > 0 && world.is_balanced(units));
     let time = time.unwrap_or_else(|| panic!("{name}: no balance within {limit} ms"));
     world.run_for(1_000);
-    let (Load { transactions, conflicts, writes, .. }, moves) =
-        (world.etcd.load, world.oracle.claims);
+    let Load { transactions, conflicts, writes, .. } = world.etcd.load;
+    let moves = world.oracle.claims;
     show(&format!(
         "{name}: {moves} moves of at least {least} in {time} ms; \
          {transactions} transactions, of which {conflicts} conflicts; {writes} writes"
@@ -80,7 +81,8 @@ fn rebalance(world: &mut World, name: &str, units: usize, (least, limit): (usize
 fn check_sizes(world: &World, partitions: usize) {
     let sizes = world.etcd.keys().map(|(key, stored)| (key.to_string().len(), stored.value.len()));
     let (keys, values) = sizes.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
-    let (keys, values) = (keys / partitions, values / partitions);
+    let keys = keys / partitions;
+    let values = values / partitions;
     show(&format!("for each partition: {keys} bytes of keys, {values} bytes of values"));
     assert!(keys + values <= 640);
 }

@@ -62,7 +62,8 @@ pub struct Position {
 impl Position {
     pub fn of(record: &Record) -> Position {
         if let Some(entry) = record.entry() {
-            let (sequence, needed) = (entry.sequence, entry.downstream_created_at);
+            let sequence = entry.sequence;
+            let needed = entry.downstream_created_at;
             return Position { sequence, needed, is_clean: entry.clean_stop };
         }
         let entry = record.file.as_ref().and_then(|file| file.opaque_entries.first());
@@ -92,11 +93,13 @@ pub fn file(
     entries: &[(Unit, Position)],
     checkpoint_bytes: usize,
 ) -> StateFile {
-    let (mut feeds, mut routed) = (Vec::new(), Vec::new());
+    let mut feeds = Vec::new();
+    let mut routed = Vec::new();
     for (unit, Position { sequence, needed, is_clean }) in entries.iter().cloned() {
         let (Some((upstream, downstream)), Some(partition)) = (unit.topic, unit.partition) else {
             let delivery = DeliveryState { sequence, clean_stop: is_clean, ..Default::default() };
-            let (kind, bytes) = ("model".into(), vec![0; checkpoint_bytes]);
+            let kind = "model".into();
+            let bytes = vec![0; checkpoint_bytes];
             let checkpoint = OpaqueCheckpoint { kind, version: 1, bytes, display: String::new() };
             routed.push(RoutedState { delivery, checkpoint: Checkpoint::Opaque(checkpoint) });
             continue;
@@ -113,7 +116,8 @@ pub fn file(
             ..FeedState::fresh(upstream, downstream, partition)
         });
     }
-    let (source, captures) = (source.clone(), Vec::new());
+    let source = source.clone();
+    let captures = Vec::new();
     let state = SourceState { source, shard: 0, generation: 1, saved_at: 1, feeds, captures };
     StateFile::new(state, routed)
 }

@@ -112,7 +112,9 @@ impl World {
     pub fn add_machine(&mut self, config: Config, disk: Disk) -> usize {
         let n = self.machines.len();
         self.oracle.homes.insert(home(n), disk.own.clone());
-        let (host, troubles, rate) = (None, Troubles::default(), 1000);
+        let host = None;
+        let troubles = Troubles::default();
+        let rate = 1000;
         self.machines.push(Machine { host, config, disk, troubles, rate, life: 0, wake_at: 0 });
         self.watches.resize_with(self.watch_of(n) + 1, Watch::default);
         n
@@ -120,10 +122,12 @@ impl World {
 
     pub fn start(&mut self, n: usize) {
         let machine = &mut self.machines[n];
-        let (config, disk) = (machine.config.clone(), machine.disk.clone());
+        let config = machine.config.clone();
+        let disk = machine.disk.clone();
         machine.host = Some(Host::new(home(n), config, disk, self.habits, self.rng.fork()));
         if !self.is_large {
-            (self.watches[n].view, self.watches[n].is_open) = (View::default(), false);
+            self.watches[n].view = View::default();
+            self.watches[n].is_open = false;
         }
         self.wake(n, self.now);
     }
@@ -132,7 +136,8 @@ impl World {
     pub fn end(&mut self, n: usize) {
         let machine = &mut self.machines[n];
         if let Some(host) = machine.host.take() {
-            (machine.disk, machine.life) = (host.disk, machine.life + 1);
+            machine.disk = host.disk;
+            machine.life += 1;
         }
     }
 
@@ -226,8 +231,8 @@ impl World {
         match event {
             Event::Arrival(process, sender, request, timeout_at) => {
                 let failure = failure(&request);
-                let (is_up, back_at) =
-                    (self.now >= self.etcd_down_until, self.now + self.latency());
+                let is_up = self.now >= self.etcd_down_until;
+                let back_at = self.now + self.latency();
                 let reply = is_up.then(|| self.serve(n, sender, request));
                 let is_lost = self.now < troubles.cut_off
                     || self.now < troubles.lossy && self.rng.u8(..4) == 0;
@@ -269,11 +274,13 @@ impl World {
     fn turn(&mut self, n: usize) {
         let view = &self.watches[self.watch_of(n)].view;
         let machine = &mut self.machines[n];
-        let (now, rate) = (machine.clock(self.now), machine.rate);
+        let now = machine.clock(self.now);
+        let rate = machine.rate;
         let Some(host) = &mut machine.host else { return };
         let (acts, next) = host.turn(now, view, &self.upstream);
-        let (id, may_send, has_left) =
-            (host.member.id(), now < host.send_until, host.member.has_left());
+        let id = host.member.id();
+        let may_send = now < host.send_until;
+        let has_left = host.member.has_left();
         for act in acts {
             match act {
                 Act::Request(request) => self.send(n, id, request),
@@ -297,7 +304,8 @@ impl World {
 
     fn send(&mut self, n: usize, sender: Option<LeaseId>, request: Request) {
         let Machine { life, troubles, .. } = self.machines[n];
-        let (lease, mut at) = (self.habits.lease, self.now + self.latency());
+        let lease = self.habits.lease;
+        let mut at = self.now + self.latency();
         let timeout_at = self.now + lease / 4;
         if self.now < troubles.cut_off || self.now < troubles.lossy && self.rng.u8(..3) == 0 {
             self.plan(timeout_at, Event::Reply((n, life), failure(&request)));
@@ -362,15 +370,16 @@ impl World {
     }
 
     fn watch(&mut self, w: usize) {
-        let (is_broken, watch_lags) =
-            (self.is_watch_broken(w), self.machines[w].troubles.watch_lags);
+        let is_broken = self.is_watch_broken(w);
+        let watch_lags = self.machines[w].troubles.watch_lags;
         let watch = &mut self.watches[w];
         let was_open = std::mem::replace(&mut watch.is_open, !is_broken);
         watch.is_scheduled = false;
         if is_broken {
             return self.reply(w, Reply::Watched(Err("the watch is broken".into())));
         }
-        let (seen, latest) = (watch.view.revision, self.etcd.revision());
+        let seen = watch.view.revision;
+        let latest = self.etcd.revision();
         let last = if self.now < watch_lags { self.rng.i64(seen..=latest) } else { latest };
         let update = if was_open { self.etcd.changes(seen, last) } else { self.etcd.read() };
         let concerned = self.is_large.then(|| concerned(&watch.view, &update));

@@ -135,12 +135,14 @@ impl Log {
     }
 
     pub fn commit(&mut self, transaction: usize, now: u64) {
-        let (final_lsn, timeline) = (self.end(), self.timeline);
+        let final_lsn = self.end();
+        let timeline = self.timeline;
         let ended = &mut self.transactions[transaction];
         self.open.remove(&ended.xid);
         ended.fate = Fate::Committed;
         ended.timeline = timeline;
-        (ended.final_lsn, ended.end_lsn) = (final_lsn, final_lsn + 0x30);
+        ended.final_lsn = final_lsn;
+        ended.end_lsn = final_lsn + 0x30;
         ended.committed_at = i64::try_from(EPOCH + now * 1000).expect("a time");
         self.append(0x30, Entry::Commit(transaction));
     }

@@ -25,7 +25,8 @@ impl Publication {
             Op::Delete => (2, None),
             Op::Truncate(other) => (3, other),
         };
-        let (tables, is_sent) = (self.tables, self.operations[operation]);
+        let tables = self.tables;
+        let is_sent = self.operations[operation];
         [Some(change.table), other].into_iter().flatten().filter(move |t| is_sent && tables[*t])
     }
 }
@@ -80,7 +81,8 @@ impl Sender {
     pub fn read(&mut self, log: &Log) -> bool {
         while self.ends.is_empty() {
             self.out.clear();
-            (self.taken, self.stopped) = (0, usize::MAX);
+            self.taken = 0;
+            self.stopped = usize::MAX;
             self.sent = self.sent.max(self.reached);
             let Some((end, entry)) = log.entries.get(self.at) else { return false };
             self.at += 1;
@@ -127,8 +129,10 @@ impl Sender {
                 } else if self.pieces.contains_key(&number) {
                     self.piece(number, transaction, transaction.changes.len());
                     self.undo(transaction);
-                    let (at, end) = (Lsn(transaction.final_lsn), Lsn(transaction.end_lsn));
-                    let (xid, time) = (transaction.xid, transaction.committed_at);
+                    let at = Lsn(transaction.final_lsn);
+                    let end = Lsn(transaction.end_lsn);
+                    let xid = transaction.xid;
+                    let time = transaction.committed_at;
                     self.put(end, &wire::stream_commit(xid, at, end, time));
                 } else {
                     self.whole(transaction);
@@ -177,7 +181,8 @@ impl Sender {
         if !transaction.changes.iter().any(|change| sent(&change)) {
             return;
         }
-        let (at, end) = (Lsn(transaction.final_lsn), Lsn(transaction.end_lsn));
+        let at = Lsn(transaction.final_lsn);
+        let end = Lsn(transaction.end_lsn);
         self.put(at, &wire::begin(at, transaction.committed_at, transaction.xid));
         let mut described = self.described;
         for change in transaction.changes.iter().filter(|change| !change.undone) {
@@ -194,7 +199,8 @@ impl Sender {
         {
             self.put(Lsn(0), &describe(*table, xid));
         }
-        let (oid, key) = (oid(*table), change.key.to_string());
+        let oid = oid(*table);
+        let key = change.key.to_string();
         let mut note = change.mark.to_string().into_bytes();
         note.resize(note.len() + change.filler as usize, b'.');
         let kind = [b'k', b'0' + change.kind];

@@ -39,7 +39,8 @@ impl Slot {
     }
 
     pub fn forget_readers(&mut self) {
-        (self.reader, self.is_taken) = (None, false);
+        self.reader = None;
+        self.is_taken = false;
     }
 
     pub fn is_busy(&self) -> bool {

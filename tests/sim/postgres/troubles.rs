@@ -153,7 +153,8 @@ impl Postgres {
         let fork = known.fold(heard_of, u64::max);
         self.log.promote(fork);
         for slot in self.slots.values_mut() {
-            (slot.saved, slot.told) = (slot.saved.min(fork), slot.told.min(fork));
+            slot.saved = slot.saved.min(fork);
+            slot.told = slot.told.min(fork);
             slot.confirmed = slot.saved;
         }
         self.excuses.insert("timeline_forked");

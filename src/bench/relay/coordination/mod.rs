@@ -67,7 +67,8 @@ pub(crate) fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
     let waiter =
         ConditionWaiter::for_bench(wait_limit(args.messages) + Duration::from_secs(args.lease))?;
     let [alone, coordinated] = rates(args, &waiter)?;
-    let (group, mut pauses) = (BenchGroup::open(args)?, Vec::new());
+    let group = BenchGroup::open(args)?;
+    let mut pauses = Vec::new();
     let mut fleet = Fleet::start(&group, &waiter)?;
     for turn in 1..=args.runs {
         let DeliveryPauses { restart, kill } = fleet.measure()?;
@@ -76,7 +77,8 @@ pub(crate) fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
     }
     fleet.finish()?;
     let pause = |which: usize| Spread::of(pauses.iter().map(|it| it[which].as_secs_f64()));
-    let (ratio, runs) = (rounded(coordinated.ratio(alone)), args.runs as usize);
+    let ratio = rounded(coordinated.ratio(alone));
+    let runs = args.runs as usize;
     let figures = [
         ("messages_per_second", "messages a second, coordinated", 0, coordinated),
         ("alone_messages_per_second", "messages a second, alone", 0, alone),
@@ -101,7 +103,8 @@ pub(crate) fn perform(args: &CoordinationArgs) -> Result<String, BenchError> {
 fn rates(args: &CoordinationArgs, waiter: &ConditionWaiter) -> Result<[Spread; 2], BenchError> {
     let group = BenchGroup::open(args)?;
     let mut bench = Bench::new(Setting { shape: SHAPE, ..Setting::usual() }, args.messages, waiter);
-    let (mut upstream, mut rates) = (bench.upstream(Brokers::default())?, [vec![], vec![]]);
+    let mut upstream = bench.upstream(Brokers::default())?;
+    let mut rates = [vec![], vec![]];
     let mut sides = [(0, "alone", ""), (1, "coordinated", &*group.table)];
     for turn in 1..=args.runs {
         for (side, name, tables) in sides {

@@ -89,7 +89,8 @@ impl<'a> Fleet<'a> {
         }
         let restart = std::mem::take(&mut self.traffic.longest_pause);
         let victim = self.kills % MEMBERS;
-        (self.daemons[victim], self.kills) = (None, self.kills + 1);
+        self.daemons[victim] = None;
+        self.kills += 1;
         self.await_shares()?;
         let kill = std::mem::take(&mut self.traffic.longest_pause);
         self.spawn(victim)?;
@@ -99,7 +100,8 @@ impl<'a> Fleet<'a> {
     /// Ends the writes, checks that each message was copied once, and stops the members.
     pub fn finish(mut self) -> Result<(), BenchError> {
         self.await_shares()?;
-        let (last, traffic) = (self.traffic.written.0, &mut self.traffic);
+        let last = self.traffic.written.0;
+        let traffic = &mut self.traffic;
         self.waiter.until("the last message", || {
             traffic.watch();
             Ok(traffic.has_copied(last))
@@ -129,7 +131,8 @@ impl<'a> Fleet<'a> {
 
     /// Waits until the running members own equal shares, and copy them.
     fn await_shares(&mut self) -> Result<(), BenchError> {
-        let (group, running) = (self.group, self.daemons.iter().flatten().count());
+        let group = self.group;
+        let running = self.daemons.iter().flatten().count();
         let mut read_at = Instant::now();
         self.until("equal shares", |_| {
             if read_at.elapsed() < READ_INTERVAL {
@@ -169,7 +172,9 @@ impl<'a> Fleet<'a> {
 
 impl Traffic {
     fn new() -> Result<Traffic, BenchError> {
-        let (up, down, none) = (start_broker(false)?, start_broker(false)?, (0, Instant::now()));
+        let up = start_broker(false)?;
+        let down = start_broker(false)?;
+        let none = (0, Instant::now());
         up.control().create_topic(STREAM, TOPIC, PARTITIONS as u32);
         let longest_pause = Duration::ZERO;
         Ok(Traffic { up, down, written: none, copied: [none; PARTITIONS], longest_pause })
@@ -185,13 +190,15 @@ impl Traffic {
     }
 
     fn watch(&mut self) {
-        let (down, now) = (self.down.control(), Instant::now());
+        let down = self.down.control();
+        let now = Instant::now();
         for (partition, (copied, grew_at)) in (0..).zip(&mut self.copied) {
             // The topic does not exist until a member has created it.
             let end = down.end(STREAM, TOPIC, partition).unwrap_or(0);
             if end > *copied {
                 self.longest_pause = self.longest_pause.max(now - *grew_at);
-                (*copied, *grew_at) = (end, now);
+                *copied = end;
+                *grew_at = now;
             }
         }
     }

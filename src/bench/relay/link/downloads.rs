@@ -128,7 +128,8 @@ mod tests {
         let packet = |version: u8, protocol: u8, ports: [u16; 2]| {
             let mut packet = [0; VNET_HEADER + 40];
             let ip = &mut packet[VNET_HEADER..];
-            (ip[0], ip[9]) = (version << 4 | 5, protocol);
+            ip[0] = version << 4 | 5;
+            ip[9] = protocol;
             ip[20..24].copy_from_slice(ports.map(u16::to_be_bytes).as_flattened());
             packet
         };

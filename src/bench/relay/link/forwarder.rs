@@ -29,7 +29,8 @@ impl Forwarder {
         if let (Some(tls), Some((host, _))) = (&mut endpoint.tls, server.address.rsplit_once(':')) {
             tls.domain.get_or_insert_with(|| host.trim_matches(['[', ']']).to_owned());
         }
-        let (accepting, address) = (Arc::clone(&listener), server.address.clone());
+        let accepting = Arc::clone(&listener);
+        let address = server.address.clone();
         // These threads are outside the site, so they reach the server.
         std::thread::Builder::new().spawn(move || {
             for client in accepting.incoming().map_while(Result::ok) {

@@ -129,7 +129,8 @@ impl PacketLane {
 /// Each lane carries what the device of the same index has sent.
 fn carry(devices: &[File; 2], path: Path, shared: &LineState) -> io::Result<()> {
     let mut lanes = [(); 2].map(|()| PacketLane::new(path, Instant::now()));
-    let (mut buffer, mut random) = (vec![0; VNET_HEADER + (64 << 10)], fastrand::Rng::new());
+    let mut buffer = vec![0; VNET_HEADER + (64 << 10)];
+    let mut random = fastrand::Rng::new();
     while !shared.is_ending.load(Ordering::Relaxed) {
         let now = Instant::now();
         for (lane, mut receiver) in lanes.iter_mut().zip(devices.iter().rev()) {

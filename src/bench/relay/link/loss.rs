@@ -45,7 +45,8 @@ pub(super) fn surviving(packet: &[u8], mut is_lost: impl FnMut() -> bool) -> Vec
         return if is_lost() { Vec::new() } else { vec![packet.to_vec()] };
     };
     let lost = (payload..packet.len()).step_by(segment).filter(|_| is_lost());
-    let (mut parts, mut start) = (Vec::new(), payload);
+    let mut parts = Vec::new();
+    let mut start = payload;
     for end in lost.chain([packet.len()]) {
         if start < end {
             parts.push(part(packet, tcp, payload, start..end));
@@ -90,7 +91,10 @@ mod tests {
         headers[1] = GSO_TCPV4;
         headers[4..6].copy_from_slice(&2_u16.to_ne_bytes());
         let (ip, tcp) = headers[VNET_HEADER..].split_at_mut(20);
-        (ip[0], ip[3], tcp[12], tcp[13]) = (0x45, 40 + payload.len() as u8, 0x50, flags);
+        ip[0] = 0x45;
+        ip[3] = 40 + payload.len() as u8;
+        tcp[12] = 0x50;
+        tcp[13] = flags;
         ip[10..12].copy_from_slice(&(!(0x4500 + 40 + payload.len() as u16)).to_be_bytes());
         tcp[4..8].copy_from_slice(&sequence.to_be_bytes());
         [&headers, payload].concat()

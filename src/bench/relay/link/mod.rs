@@ -307,7 +307,8 @@ fn ip(arguments: &str) -> io::Result<()> {
 
 /// Connects across the link, and reads what the kernel applies to such a connection.
 fn probe(listener: &TcpListener) -> io::Result<Value> {
-    let (mut round_trip, mut congestion) = (Duration::MAX, Vec::new());
+    let mut round_trip = Duration::MAX;
+    let mut congestion = Vec::new();
     for _ in 0..HANDSHAKES {
         let begun = Instant::now();
         let stream = TcpStream::connect_timeout(&listener.local_addr()?, HANDSHAKE_LIMIT)?;

@@ -325,7 +325,8 @@ impl LiveBench<'_> {
         daemon.stop()?;
         gateway.map(Gateway::stop).transpose()?;
 
-        let (original, copy) = (upstream.access(), destination.access());
+        let original = upstream.access();
+        let copy = destination.access();
         let lags_of = |series| compare(series, &original, &copy, skew.unwrap_or_default());
         let lags = lags_of(&series[0])?;
         series.get(1).map(lags_of).transpose()?;

@@ -19,7 +19,8 @@ pub(super) struct MirroredPartition {
 
 impl MirroredPartition {
     pub fn new(stream: &str, topics: &(String, String), id: u32) -> MirroredPartition {
-        let (stream, (upstream_topic, destination_topic)) = (stream.to_owned(), topics.clone());
+        let stream = stream.to_owned();
+        let (upstream_topic, destination_topic) = topics.clone();
         MirroredPartition { stream, upstream_topic, destination_topic, id, messages: 0 }
     }
 

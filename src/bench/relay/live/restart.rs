@@ -95,7 +95,8 @@ fn perform(args: &RestartArgs) -> Result<String, BenchError> {
     let path = args.link.path().expect("--link-round-trip has a default");
     let link = Arc::new(EmulatedLink::open(path, args.link.link_congestion)?);
     let waiter = ConditionWaiter::for_bench(WAIT)?;
-    let (mut lines, mut rows) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut rows = Vec::new();
     for &topics in &args.topics {
         let mut runs = Vec::new();
         for number in 1..=args.runs {
@@ -162,7 +163,9 @@ impl<'a> Standby<'a> {
     /// Returns the values of [`FIGURES`].
     fn measure(mut self, args: &RestartArgs, link: &EmulatedLink) -> Result<[f64; 4], BenchError> {
         self.append_to_all(FIRST_MESSAGES)?;
-        let (setting, overrides, launched_at) = (Setting::usual(), Overrides::default(), now());
+        let setting = Setting::usual();
+        let overrides = Overrides::default();
+        let launched_at = now();
         let Standby { upstream, destination, .. } = &self;
         let mut daemon =
             Side::start_with(CopierKind::Ours, upstream, destination, &setting, overrides)?;
@@ -174,7 +177,8 @@ impl<'a> Standby<'a> {
         let idle_time = daemon.rest(self.waiter, Duration::from_secs(args.seconds))?;
         let idle_bytes = link.carried_bytes() - bytes_before;
         daemon.stop()?;
-        let (original, copy) = (self.upstream.access(), self.destination.access());
+        let original = self.upstream.access();
+        let copy = self.destination.access();
         self.partitions
             .iter()
             .try_for_each(|it| it.lags(&original, &copy, ClockSkew::default()).map(drop))?;

@@ -65,13 +65,15 @@ pub(super) fn produce(
     duration: Duration,
     waiter: &ConditionWaiter,
 ) -> Result<u64, BenchError> {
-    let (begun, mut stored_bytes) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut stored_bytes = 0;
     while let Some(series) = all_series.iter_mut().min_by_key(|series| series.next_due())
         && series.next_due() < duration
     {
         waiter.check_interrupt("the last send")?;
         std::thread::sleep(series.next_due().saturating_sub(begun.elapsed()));
-        let (index, messages) = (series.draw_index(), payloads.next_record(series.record, now()));
+        let index = series.draw_index();
+        let messages = payloads.next_record(series.record, now());
         series.partitions[index].append(upstream, &messages)?;
         series.sends += 1;
         let sizes = messages.iter().map(|it| u64::from(MESSAGE_HEADER) + it.payload.len() as u64);

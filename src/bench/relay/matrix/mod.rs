@@ -74,7 +74,8 @@ pub(super) fn perform(
         wait_limit(messages) + link_allowance(row.path(), messages, row.size)
     };
     let waiter = ConditionWaiter::for_bench(rows.iter().map(limit).max().unwrap_or_default())?;
-    let (mut all, mut skipped) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut skipped = Vec::new();
     for (number, &row) in (1..).zip(&rows) {
         let title = format!("row {number} of {}: {}", rows.len(), row.work());
         if let Some(why) = obstacle(&row, args).or(row.path().and(no_link.as_deref())) {
@@ -87,7 +88,8 @@ pub(super) fn perform(
         link.iter().for_each(|link| complain(&format!("  link: {}", listed(&link.conditions))));
         all.push(measure(row, link, row.payloads(events), args, &waiter)?);
     }
-    let (table, missed) = (report::table(&all), report::missed(&all));
+    let table = report::table(&all);
+    let missed = report::missed(&all);
     let has_link = all.iter().all(|row| row.link.is_some());
     let runs = RunCount { count: args.runs as usize, has_link };
     complain(&format!("missed targets, shown in bold: {missed}"));

@@ -81,7 +81,8 @@ impl Ratio {
     }
 
     fn json(self) -> Value {
-        let (value, met) = (self.value, !self.is_missed());
+        let value = self.value;
+        let met = !self.is_missed();
         match self.target {
             Some(RatioTarget::AtLeast(least)) => {
                 json!({ "value": value, "at_least": least, "met": met })
@@ -125,8 +126,10 @@ impl MeasuredRow {
 
     /// In the order of [`LINK_RATIOS`]. `None` unless the row has a link with a rate.
     fn link_ratios(&self) -> Option<[Ratio; 3]> {
-        let (path, figures) = (self.row.path()?, &self.figures);
-        let (size, stored) = (f64::from(self.row.size), f64::from(self.row.size + MESSAGE_HEADER));
+        let path = self.row.path()?;
+        let figures = &self.figures;
+        let size = f64::from(self.row.size);
+        let stored = f64::from(self.row.size + MESSAGE_HEADER);
         let messages_per_second =
             figures.megabytes_per_second(ReportColumn::Ours).median * 1e6 / size;
         // On average, each of the two directions adds half of the jitter.
@@ -151,10 +154,11 @@ impl MeasuredRow {
                 [ReportColumn::Ours, ReportColumn::Peer].map(|side| of(&self.figures, side));
             Some(format!("{:.0} and {:.0}", ours?.median, theirs?.median))
         };
-        let (bytes, neighbour) =
-            (pair(RelayFigures::link_bytes_per_message)?, pair(RelayFigures::neighbour_millis)?);
+        let bytes = pair(RelayFigures::link_bytes_per_message)?;
+        let neighbour = pair(RelayFigures::neighbour_millis)?;
         let downloads = or_dash(pair(RelayFigures::download_percent));
-        let (work, peer) = (self.row.work(), self.row.peer.name());
+        let work = self.row.work();
+        let peer = self.row.peer.name();
         Some(format!("| {work} | {peer} | {ratios} | {bytes} | {neighbour} | {downloads} |"))
     }
 
@@ -237,11 +241,14 @@ mod tests {
 
     /// Builds a row from runs of a million messages, given as (elapsed ms, CPU ms).
     fn measured(peer: RowPeer, ours: &[(u64, u64)], theirs: &[(u64, u64)]) -> MeasuredRow {
-        let (messages, mut figures) = (1_000_000, RelayFigures::new(1_000, Some(peer.name())));
+        let messages = 1_000_000;
+        let mut figures = RelayFigures::new(1_000, Some(peer.name()));
         for (column, runs) in [(ReportColumn::Ours, ours), (ReportColumn::Peer, theirs)] {
             for &(elapsed, cpu) in runs {
                 let [elapsed, cpu] = [elapsed, cpu].map(Duration::from_millis);
-                let (counted, sends, peak_memory) = (messages, 1, 0);
+                let counted = messages;
+                let sends = 1;
+                let peak_memory = 0;
                 figures.add(
                     column,
                     RelayRun {
@@ -277,11 +284,15 @@ mod tests {
         for (column, bytes, millis, percent) in
             [(ReportColumn::Ours, 207, 100.0, 40.0), (ReportColumn::Peer, 144, 149.0, 25.0)]
         {
-            let (neighbour_millis, download_percent) =
-                (Some(millis), (downloads > 0).then_some(percent));
+            let neighbour_millis = Some(millis);
+            let download_percent = (downloads > 0).then_some(percent);
             let link = Some(LinkUse { bytes: bytes * 80_000, neighbour_millis, download_percent });
-            let (elapsed, cpu) = (Duration::from_secs(1), Duration::from_secs(1));
-            let (counted, messages, sends, peak_memory) = (80_000, 80_000, 1, 0);
+            let elapsed = Duration::from_secs(1);
+            let cpu = Duration::from_secs(1);
+            let counted = 80_000;
+            let messages = 80_000;
+            let sends = 1;
+            let peak_memory = 0;
             figures.add(
                 column,
                 RelayRun {

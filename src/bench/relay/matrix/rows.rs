@@ -160,7 +160,8 @@ impl MatrixRow {
     }
 
     const fn events(path: Path, peer: RowPeer) -> MatrixRow {
-        let (network, content) = (Network::Link(path), RowContent::Events(""));
+        let network = Network::Link(path);
+        let content = RowContent::Events("");
         MatrixRow { size: 0, content, partitions: LIMITED_PARTITIONS, network, peer }
     }
 
@@ -212,7 +213,8 @@ impl MatrixRow {
     /// the short links, loss towards the destination, and the gateway on any other path.
     pub fn is_essential(&self) -> bool {
         self.path().is_some_and(|path| {
-            let (is_long, is_up) = (path.round_trip_millis == LONG_MILLIS, path.far == Far::Up);
+            let is_long = path.round_trip_millis == LONG_MILLIS;
+            let is_up = path.far == Far::Up;
             match self.peer {
                 RowPeer::Sdk { .. } => is_long && (is_up || path.loss_percent == 0.0),
                 RowPeer::NoGateway { .. } => is_long && is_up,
@@ -319,7 +321,8 @@ mod tests {
     #[test]
     fn a_run_across_a_link_ends_by_time_or_fills_the_link_for_long() {
         for row in ROWS {
-            let (messages, cut_off) = (row.messages(None), row.cut_off(None));
+            let messages = row.messages(None);
+            let cut_off = row.cut_off(None);
             match (row.path(), cut_off) {
                 (None, _) => assert_eq!(cut_off, None, "{row:?}"),
                 (Some(_), Some(limit)) => assert!(limit == LINK_RUN && messages > MESSAGES),

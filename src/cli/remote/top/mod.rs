@@ -73,12 +73,13 @@ fn show(
     mut screen: Screen,
     signalled: &AtomicBool,
 ) -> io::Result<()> {
-    let ((to_main, events), (select, selections)) =
-        (bounded(MAX_QUEUED_EVENTS), bounded(MAX_QUEUED_EVENTS));
+    let (to_main, events) = bounded(MAX_QUEUED_EVENTS);
+    let (select, selections) = bounded(MAX_QUEUED_EVENTS);
     let keys = to_main.clone();
     std::thread::spawn(move || while keys.send(ScreenEvent::Terminal(event::read())).is_ok() {});
     std::thread::spawn(move || poll(&client, &selections, &to_main));
-    let (began, mut told) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut told = None;
     while !signalled.load(Ordering::Relaxed) {
         let selected = screen.source().map(|source| source.key.clone());
         if selected != told && select.try_send(selected.clone()).is_ok() {

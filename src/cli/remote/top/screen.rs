@@ -53,8 +53,10 @@ impl Screen {
         let key = self.source().map(|source| &source.key);
         self.selected = report.sources.iter().position(|it| Some(&it.key) == key).unwrap_or(0);
         self.history = history;
-        (self.report, self.destinations) = (report, destinations);
-        (self.updated_at, self.failure) = (now, None);
+        self.report = report;
+        self.destinations = destinations;
+        self.updated_at = now;
+        self.failure = None;
     }
 
     pub fn handle_key(&mut self, key: KeyCode) {

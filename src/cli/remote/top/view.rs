@@ -29,7 +29,8 @@ const ZOOMED_SECONDS: u32 = 300;
 
 /// Returns the scroll position that was drawn, which is never beyond the last row.
 pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) -> usize {
-    let (area, report) = (frame.area(), &screen.report);
+    let area = frame.area();
+    let report = &screen.report;
     let stale = screen.staleness(now);
     let banner = wrap(&banner(screen, stale.as_deref()), area.width);
     let selected = screen.source().map_or(&[][..], std::slice::from_ref);
@@ -237,7 +238,8 @@ mod tests {
     #[test]
     fn the_selected_source_shows_its_partitions_or_destinations() {
         let mut screen = screen();
-        let (row, name) = ("orders iggy Running 1,235 msg/s 1,200 msg", r"\u{1b}[2J\u{202e}\n 0");
+        let row = "orders iggy Running 1,235 msg/s 1,200 msg";
+        let name = r"\u{1b}[2J\u{202e}\n 0";
         assert_shows(&screen, 3, &[row, name, "peak 1,200 msg", "███", "0 live - epoll"]);
         (0..9).for_each(|_| screen.handle_key(KeyCode::PageDown));
         assert_shows(&screen, 3, &["from row 30 of 30", "shop/events 29 Running"]);
@@ -311,7 +313,8 @@ mod tests {
 
     #[test]
     fn any_size_and_any_number_of_sources_can_be_drawn() {
-        let (mut full, mut empty) = (screen(), screen());
+        let mut full = screen();
+        let mut empty = screen();
         full.handle_key(KeyCode::Down);
         empty.handle_update(
             Duration::ZERO,

@@ -20,7 +20,8 @@ struct Page<'p> {
 
 impl<'p> Page<'p> {
     fn new(text: &'p str) -> Page<'p> {
-        let (mut heading, mut headings) = ("", BTreeMap::new());
+        let mut heading = "";
+        let mut headings = BTreeMap::new();
         for line in text.lines() {
             if line.starts_with("##") {
                 heading = line.trim_start_matches(['#', ' ']);
@@ -35,7 +36,8 @@ impl<'p> Page<'p> {
         if let Some((table, key)) = name.split_once('.') {
             return vec![self.row(table, key)];
         }
-        let (mut rows, mut borrowed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut rows = Vec::new();
+        let mut borrowed = BTreeMap::<_, Vec<_>>::new();
         for key in keys::names(name) {
             let (table, text) = OUTLINES[name].lines[key];
             let is_elsewhere = self.headings.contains_key(format!("{name}.{key}").as_str());

@@ -21,7 +21,8 @@ fn advice_for(header: &str, key: &str) -> String {
 
 #[test]
 fn a_misplaced_key_is_sent_to_the_nearest_table_that_has_it() {
-    let (source, routing) = ("[sources.shop]", "[sources.shop.routing]");
+    let source = "[sources.shop]";
+    let routing = "[sources.shop.routing]";
     for (header, key, home) in [
         (routing, "exactly_once", source),
         (routing, "snapshot", source),
@@ -61,7 +62,9 @@ fn a_typo_is_named_although_another_table_has_that_key() {
 #[test]
 fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
     let all: BTreeSet<&str> = TABLES.values().flat_map(Keys::keys).map(String::as_str).collect();
-    let (places, mut wrong, mut count) = (places(), Vec::new(), 0);
+    let places = places();
+    let mut wrong = Vec::new();
+    let mut count = 0;
     let headers = Regex::new(r"\[+([^\[\]]+)\]+|the top level").unwrap();
     // The path without the names that the user chooses.
     let named =
@@ -75,7 +78,8 @@ fn every_key_in_every_other_table_is_told_a_table_that_has_it() {
         homes.entry(shape(&place.path)).or_default().extend(place.keys.keys().map(String::as_str));
     }
     for (table, sample) in &samples() {
-        let (mut file, place) = (sample.0.clone(), &sample.1);
+        let mut file = sample.0.clone();
+        let place = &sample.1;
         // These would make the source another kind, or end its reading with an error of their own.
         let is_special = |key: &str| match *table {
             "iggy" => ["routing", "transforms"].contains(&key),

@@ -32,12 +32,15 @@ pub(super) fn translate(config: &mut ConnectorInput<'_>, source: &mut Translated
 
 /// The file that overrides the runtime's state in Iggy, if there is one.
 fn own_state_file(mut state: ConnectorInput<'_>) -> Option<TreeItem> {
-    let (environment, findings) = (state.environment, state.findings);
+    let environment = state.environment;
+    let findings = state.findings;
     let base = state.table("storage_config").text_or("base_path", "./connector_states");
-    let (enabled, id) = (state.enabled("enabled", false), state.text("state_id"));
+    let enabled = state.enabled("enabled", false);
+    let id = state.text("state_id");
     state.skip(&["storage_type", "auto_save_interval", "tracked_fields"]);
     state.finish();
-    let (place, directory) = (enabled?, environment.absolute(base.text()?));
+    let place = enabled?;
+    let directory = environment.absolute(base.text()?);
     if let Some(id) = id {
         let file = directory.join(format!("{}.json", id.text()?));
         return environment.disk.is_file(&file).then(|| id.place.item(&*file.to_string_lossy()));

@@ -43,7 +43,8 @@ fn mistakes_are_refused_by_name() {
     let entry =
         |prefix| format!("routing.by_prefix.{prefix} = {{ stream = \"a\", topic = \"b\" }}\n");
     let listing = |list: &str| format!("{BOUND}message_prefixes = [{list}]");
-    let (table, lines) = ("tables = [\"a\"]\n", "decoder = \"test_decoding\"\n");
+    let table = "tables = [\"a\"]\n";
+    let lines = "decoder = \"test_decoding\"\n";
     let debezium = format!("{BOUND}{table}envelope = \"debezium\"\n");
     for (kind, keys, words) in [
         ("cdc", listing("\"tidegate.x\""), "is reserved"),

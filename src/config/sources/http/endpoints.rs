@@ -65,7 +65,8 @@ impl EndpointText<'_> {
             "none" => (None, None),
             "bearer" => (Some(AdminToken::new(self.auth_secret)), None),
             "hmac-sha256" => {
-                let (prefix, encoding) = (Some(prefix), SignatureEncoding::Hex);
+                let prefix = Some(prefix);
+                let encoding = SignatureEncoding::Hex;
                 (None, signed(Scheme::Body { header: header?, prefix, encoding }))
             }
             "hmac-sha1" => (None, signed(Scheme::BodySha1 { header: header?, prefix })),
@@ -82,10 +83,12 @@ pub(super) fn read(section: &Section<'_>) -> EndpointEntries {
     let example = "write [[sources.<name>.endpoints]] with endpoint_id";
     let tables = section.table_array("endpoints", example).unwrap_or_default();
     if tables.len() > MAX_ENDPOINTS {
-        let (seen, expected) = (tables.len().to_string(), format!("at most {MAX_ENDPOINTS}"));
+        let seen = tables.len().to_string();
+        let expected = format!("at most {MAX_ENDPOINTS}");
         section.fail("endpoints", words(seen, expected, "spread them over several sources"));
     }
-    let (mut endpoints, mut ids) = (EndpointEntries::default(), BTreeSet::new());
+    let mut endpoints = EndpointEntries::default();
+    let mut ids = BTreeSet::new();
     for table in &tables {
         table.refuse_unknown("endpoint");
         let is_revoked = table.boolean_or("revoked", false);
@@ -105,7 +108,8 @@ pub(super) fn read(section: &Section<'_>) -> EndpointEntries {
 /// `None` also if the document was opened without credentials.
 fn read_one(table: &Section<'_>) -> Option<EndpointPlan> {
     table.require("endpoint_id", "32 of 0-9 and a-f", "add the output of `openssl rand -hex 16`");
-    let (id, secret) = (table.credential("endpoint_id"), table.credential("auth_secret"));
+    let id = table.credential("endpoint_id");
+    let secret = table.credential("auth_secret");
     let auth_type = policy(table, "auth_type", &AUTH_TYPES.map(|name| (name, name)));
     if auth_type == "none" && secret.is_some() {
         let seen = "auth_type is \"none\", so the secret is not checked";

@@ -53,7 +53,8 @@ impl ListenAddress {
             return Some(ListenAddress::Ip(address));
         }
         let (host, port) = text.rsplit_once(':')?;
-        let (host, port) = (host.to_ascii_lowercase(), port.parse().ok()?);
+        let host = host.to_ascii_lowercase();
+        let port = port.parse().ok()?;
         if host == "localhost" {
             return Some(ListenAddress::Ip((Ipv4Addr::LOCALHOST, port).into()));
         }
@@ -73,7 +74,8 @@ impl ListenAddress {
             return false;
         };
         let includes = |outer: &SocketAddr, inner: &SocketAddr| {
-            let (outer, inner) = (outer.ip().to_canonical(), inner.ip().to_canonical());
+            let outer = outer.ip().to_canonical();
+            let inner = inner.ip().to_canonical();
             outer == inner || outer.is_unspecified() && (outer.is_ipv6() || inner.is_ipv4())
         };
         one.port() == other.port()

@@ -83,7 +83,8 @@ pub(super) fn read(table: &Section<'_>) -> Option<SignaturePlan> {
     let secret = table.credential("secret");
     let (described, read_scheme) = table.choice("scheme", &SCHEMES)?;
     table.refuse_unknown(described);
-    let (scheme, secret) = (read_scheme(table), secret?);
+    let scheme = read_scheme(table);
+    let secret = secret?;
     // A document that was opened without credentials has a placeholder for the secret.
     if !matches!(scheme, Scheme::StandardWebhooks { .. }) || table.credentials().is_none() {
         return Some(SignaturePlan { scheme, key: wiped(secret.expose().into()) });

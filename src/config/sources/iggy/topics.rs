@@ -41,7 +41,8 @@ pub(in crate::config) fn read(section: &Section<'_>, allows_patterns: bool) -> O
         return None;
     }
     let mut topics = Topics { listed: Vec::new(), selection, entries: Vec::new() };
-    let (mut first_lines, mut excluded) = (BTreeMap::new(), 0);
+    let mut first_lines = BTreeMap::new();
+    let mut excluded = 0;
     for entry in &entries {
         let Some(include) = read_include(entry, &prefixes, allows_patterns) else { continue };
         let plan = include.plan(&include.pattern.text());
@@ -96,7 +97,8 @@ fn rename(
     to: Option<String>,
     prefix: Option<&str>,
 ) -> Rename {
-    let (key, prefixed) = (format!("to_{part}"), Rename::Prefix(prefix.unwrap_or("").to_owned()));
+    let key = format!("to_{part}");
+    let prefixed = Rename::Prefix(prefix.unwrap_or("").to_owned());
     let Some(name) = pattern.literal() else {
         if to.is_some() {
             let seen = format!("one name for every {part} that the pattern matches");

@@ -36,7 +36,8 @@ fn filters_match_and_overlap_as_the_standard_says() {
         names.iter().flat_map(each).chain(levels.iter().map(|it| (*it).to_owned())).collect()
     };
     let all = |levels: &[&str]| longer(&longer(&longer(&[], levels), levels), levels);
-    let (topics, filters) = (all(&["a", "$b"]), all(&["a", "$b", "+", "#"]));
+    let topics = all(&["a", "$b"]);
+    let filters = all(&["a", "$b", "+", "#"]);
     let filters: Vec<TopicFilter> =
         filters.iter().filter_map(|it| TopicFilter::parse(it).ok()).collect();
     for (a, b) in filters.iter().flat_map(|a| filters.iter().map(move |b| (a, b))) {

@@ -65,8 +65,10 @@ fn read_login(section: &Section<'_>) -> Option<PollerLogin> {
             section.require(key, "both username and password, or neither", "add the key");
         }
     }
-    let (username, secret) = (read_name(section, "username"), read_secret(section, "password"));
-    let (username, secret) = (username?, secret?);
+    let username = read_name(section, "username");
+    let secret = read_secret(section, "password");
+    let username = username?;
+    let secret = secret?;
     if username.contains(':') {
         let said = words("a name with a colon", "a name for basic authentication", "correct it");
         section.fail("username", said);

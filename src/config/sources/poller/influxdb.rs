@@ -83,7 +83,8 @@ fn read_plan(section: &Section<'_>, version: Version) -> Option<InfluxPlan> {
     if section.has(other) {
         section.fail(other, words("a key of the other version", scope, advice));
     }
-    let (scope, query) = (read_name(section, scope), read_query(section, version));
+    let scope = read_name(section, scope);
+    let query = read_query(section, version);
     Some(InfluxPlan {
         version,
         cursor_field: section.or("cursor_field", read_name(section, "cursor_field"), time.into()),
@@ -107,7 +108,8 @@ fn read_initial_offset(section: &Section<'_>) -> Timestamp {
     section.record_default("initial_offset", "1970-01-01T00:00:00Z");
     let Some(text) = section.text("initial_offset") else { return Timestamp(0) };
     Timestamp::parse(&text.value).unwrap_or_else(|| {
-        let (seen, expected) = (format!("{:?}", short(&text.shown)), Timestamp::EXPECTED);
+        let seen = format!("{:?}", short(&text.shown));
+        let expected = Timestamp::EXPECTED;
         section.fail("initial_offset", words(seen, expected, "write it like 2026-01-31T12:00:00Z"));
         Timestamp(0)
     })

@@ -29,7 +29,9 @@ pub(super) fn parse(text: &str) -> Result<Vec<QueryToken>, FindingText> {
         return Err(words(format!("{} bytes", text.len()), expected, "move the query to a view"));
     }
     let lexemes = without_page_limits(lexemes(text)?);
-    let (mut tokens, mut sql, mut depth) = (Vec::new(), String::new(), 0_i32);
+    let mut tokens = Vec::new();
+    let mut sql = String::new();
+    let mut depth = 0_i32;
     for lexeme in without_tail(&lexemes) {
         depth += i32::from(*lexeme == "(") - i32::from(*lexeme == ")");
         let limits = ["limit", "fetch", "offset"].iter().any(|it| lexeme.eq_ignore_ascii_case(it));
@@ -234,7 +236,8 @@ fn quoted_length(text: &[u8], has_escapes: bool) -> Option<usize> {
 
 /// Block comments nest.
 fn comment_length(text: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (2, 1);
+    let mut at = 2;
+    let mut depth = 1;
     while depth > 0 {
         (at, depth) = match text.get(at..at + 2)? {
             b"/*" => (at + 2, depth + 1),

@@ -161,7 +161,8 @@ fn a_purge_is_reported_although_the_feed_begins_in_the_new_log() {
     for (end_after, expected) in [(25, None), (22, Some(25)), (3, Some(25))] {
         let mut mirror = Mirror::start(FOLLOW, &[], &ControlState::default());
         mirror.run();
-        let (now, not_begun) = (mirror.now, Some(&CopyVerdict::NotBegun));
+        let now = mirror.now;
+        let not_begun = Some(&CopyVerdict::NotBegun);
         mirror.machine.handle_feed(now, 0, &reported(25, 0), not_begun, None);
         mirror.machine.handle_feed(now, 0, &reported(end_after, 2), None, None);
         mirror.show(Some(("t", topic(10, &[end_after, 10]))));

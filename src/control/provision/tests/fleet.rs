@@ -57,7 +57,8 @@ impl Fleet {
     pub fn create(&mut self, cluster: usize, topic: &str, messages: usize) -> &mut Stored {
         self.creations += 1;
         let now = self.now().wall.0;
-        let (created_at, messages) = (now + self.creations, vec![now; messages]);
+        let created_at = now + self.creations;
+        let messages = vec![now; messages];
         let stored = Stored { created_at, messages, ..Stored::default() };
         self.clusters[cluster].entry(topic.into()).insert_entry(stored).into_mut()
     }
@@ -80,7 +81,8 @@ impl Fleet {
     ) {
         let topics = prefix.map_or_else(|| vec![names("x", "x")], |_| Vec::new());
         let plan = MirrorPlan { topics, initial_offset: InitialOffset::Earliest, ..plan(&[]) };
-        let (plan, seed) = ((Arc::new(plan), options), self.daemons.len() as u64);
+        let plan = (Arc::new(plan), options);
+        let seed = self.daemons.len() as u64;
         let machine = Provisioner::with_checks(self.now(), plan, saved, control, seed);
         let (feeds, notices) = Default::default();
         self.daemons.push(Daemon { machine, clusters, prefix, feeds, notices });
@@ -105,7 +107,8 @@ impl Fleet {
     /// Lets the only daemon make all the requests that it can, and then answers them, until it has
     /// no more. Returns the calls of each round trip.
     pub fn run_side_by_side(&mut self) -> Vec<Vec<Call>> {
-        let (now, mut round_trips) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut round_trips = Vec::new();
         loop {
             let mut asked = Vec::new();
             while let NextCall::Ask { topic, side, call } = self.daemons[0].machine.next_call(now) {
@@ -234,7 +237,8 @@ fn manage(stored: &mut Stored, call: &Call) -> Result<Answer, Failure> {
 }
 
 fn describe(stored: &Stored) -> TopicInfo {
-    let (created_at, messages_count) = (stored.created_at, stored.messages.len() as u64);
+    let created_at = stored.created_at;
+    let messages_count = stored.messages.len() as u64;
     let current_offset = messages_count.saturating_sub(1);
     TopicInfo {
         message_expiry: stored.expiry,

@@ -31,7 +31,8 @@ fn updates(fleet: &Fleet) -> usize {
 
 #[test]
 fn patterns_follow_by_default_and_every_other_difference_is_reported_once() {
-    let (pattern, listed) = (Some(""), None);
+    let pattern = Some("");
+    let listed = None;
     let cases = [
         (pattern, None, 720),
         (pattern, Some(false), 24),
@@ -118,7 +119,8 @@ fn a_mirror_that_accepts_other_messages_raises_a_limit_and_never_lowers_one() {
         MirrorPlan { on_nonempty_destination: OnNonemptyDestination::Append, ..plan(&[]) };
     for plan in [appending, MirrorPlan { partitions: Partitions::Balanced, ..plan(&[]) }] {
         for (upstream, follows) in [("3", true), ("1", false)] {
-            let (upstream, destination) = (upstream.into(), "2".into());
+            let upstream = upstream.into();
+            let destination = "2".into();
             let found = vec![Difference { key: "message_expiry", upstream, destination }];
             let mut sync = OptionSync::default();
             sync.handle_lookup(Millis(0), found, &plan);

@@ -11,7 +11,8 @@ fn watched_world(partitions_at_lookup: u32) -> World {
     world.up.put("s", "a", partitions_at_lookup, 100);
     world.mono = 4_000;
     let reply = Reply::Topic(Some(info("a", &world.up.topics[&("s".into(), "a".into())])));
-    let (now, request) = (world.now(), WatchRequest::Lookup(TopicName::new("s", "a")));
+    let now = world.now();
+    let request = WatchRequest::Lookup(TopicName::new("s", "a"));
     world.machine.watched_replies().handle_reply(now, &request, Some(&reply));
     world.look_ups = 0;
     world
@@ -50,7 +51,8 @@ fn a_command_that_waits_for_the_present_state_gets_a_new_lookup() {
 /// Gives the provisioner a summary of upstream, and before that a listing if `lists` is set.
 fn watch(world: &mut World, lists: bool) {
     let topics = Vec::from_iter(world.up.topics.iter().map(|((_, name), topic)| info(name, topic)));
-    let (now, summary) = (world.now(), StreamSummary::from([("s".into(), totals_of(&topics))]));
+    let now = world.now();
+    let summary = StreamSummary::from([("s".into(), totals_of(&topics))]);
     if lists {
         let request = WatchRequest::Listing { stream: "s".into(), max_reply_bytes: u64::MAX };
         world.machine.watched_replies().handle_reply(now, &request, Some(&Reply::Topics(topics)));
@@ -69,7 +71,8 @@ fn lookups_of_silent_topics(count: usize, has_summaries: bool) -> [usize; 5] {
     world.mono = 1_000;
     watch(&mut world, true);
     [1, 2, 3, 4, 5].map(|round| {
-        (world.mono, world.look_ups) = (100 + round * 5_000, 0);
+        world.mono = 100 + round * 5_000;
+        world.look_ups = 0;
         has_summaries.then(|| watch(&mut world, false));
         world.settle();
         world.look_ups
@@ -97,7 +100,8 @@ fn discovery_relies_on_summaries_only_if_no_topic_could_be_renamed_into_the_mirr
             world.mono = at;
             watch(&mut world, lists);
         }
-        let (now, is_mirrored) = (world.now(), |name: &TopicName| *name.topic != *unmirrored);
+        let now = world.now();
+        let is_mirrored = |name: &TopicName| *name.topic != *unmirrored;
         let listings = world.machine.watched_replies().current_listings(now, is_mirrored);
         assert_eq!(listings.len(), usable_listings, "{unmirrored}");
     }

@@ -138,8 +138,8 @@ impl ExactlyOnce {
     /// A save begins. After the last one of an orderly stop, idle partitions need no read.
     pub fn begin_save(&mut self, is_last: bool) -> ReadBackOffsets {
         let ReadBackShared { tag, counted, .. } = self.shared;
-        let (mut all, mut room) =
-            (ReadBackOffsets { tag, counted, ..ReadBackOffsets::default() }, MAX_SAVED);
+        let mut all = ReadBackOffsets { tag, counted, ..ReadBackOffsets::default() };
+        let mut room = MAX_SAVED;
         for (key, topic) in &mut self.topics {
             if topic.save == OffsetsSaveState::Wanted {
                 topic.save = OffsetsSaveState::Begun;
@@ -208,7 +208,8 @@ impl ExactlyOnce {
         if now.since(began_at) < IDLE {
             return;
         }
-        (self.period, self.has_unstamped) = ((now, acked), false);
+        self.period = (now, acked);
+        self.has_unstamped = false;
         let has_unmatched = self.shared.room < MAX_FOUND;
         self.waited_periods = if self.quiet_periods == 0 { 0 } else { self.waited_periods + 1 };
         // A source with little traffic may still replay the messages, so they are kept.
@@ -287,7 +288,8 @@ impl ExactlyOnce {
             record.count_failure(&text, failure.is_denied());
         }
         let key = key_of(&record.topic);
-        let (topic, room) = (self.topics.entry(key).or_default(), self.shared.room);
+        let topic = self.topics.entry(key).or_default();
+        let room = self.shared.room;
         match (partition, reply) {
             (Some(id), _) => {
                 topic.handle_poll(&mut self.shared, (cx.now, cx.queues.batches()), id, reply);
@@ -340,13 +342,15 @@ impl ExactlyOnce {
     fn poll_send(&mut self, cx: &mut LookupCtx<'_>) -> Option<Send> {
         loop {
             let send = cx.queues.next(cx.now, cx.destinations)?;
-            let (record, queue, id) =
-                (cx.destinations.at_mut(send.dest), send.lane, send.partition);
+            let record = cx.destinations.at_mut(send.dest);
+            let queue = send.lane;
+            let id = send.partition;
             let key = key_of(&record.topic);
             let topic = self.topics.entry(key).or_default();
             topic.dest.get_or_insert_with(|| (send.dest, record.topic.clone()));
             if !topic.is_ready(id) {
-                (topic.wanted, record.is_held_by_exactly_once) = (Some((id, queue)), true);
+                topic.wanted = Some((id, queue));
+                record.is_held_by_exactly_once = true;
                 self.waiting.insert(send.dest, key);
                 cx.queues.requeue_undelivered(cx.now, cx.destinations, queue, &[]);
                 continue;

@@ -147,7 +147,9 @@ impl ReadBackPartition {
 
     /// The source goes back to its checkpoint, and has to find its messages from `start` on.
     pub fn rewind(&mut self, start: Option<u64>) {
-        (self.next, self.last, self.unsafe_below) = (start, None, None);
+        self.next = start;
+        self.last = None;
+        self.unsafe_below = None;
         self.uncovered.clear();
         self.sending.iter_mut().for_each(|sending| sending.is_rewound = true);
         self.read_again(ReadBackPurpose::Replay);
@@ -155,8 +157,11 @@ impl ReadBackPartition {
 
     /// Gives up what is known. `batches` have been closed so far.
     pub fn forget(&mut self, batches: u64) {
-        (self.next, self.last, self.unsafe_below) = (None, None, Some(batches));
-        (self.read, self.is_unconfirmed) = (None, false);
+        self.next = None;
+        self.last = None;
+        self.unsafe_below = Some(batches);
+        self.read = None;
+        self.is_unconfirmed = false;
         self.uncovered.clear();
     }
 
@@ -168,7 +173,8 @@ impl ReadBackPartition {
     /// The offset to poll from. A read begins one message early: if that one is there, neither
     /// retention nor a crash has removed a message before those that follow.
     pub fn begin_poll(&mut self) -> Option<u64> {
-        let (next, read) = (self.next?, self.read.as_mut()?);
+        let next = self.next?;
+        let read = self.read.as_mut()?;
         read.is_asked = true;
         Some(if read.until.is_some() { next } else { next.saturating_sub(1) })
     }
@@ -221,10 +227,12 @@ impl ReadBackPartition {
         }
         let acked =
             if let ReadBackPurpose::Audit(acked) = &read.purpose { acked.clone() } else { 0..0 };
-        let (until, mut next) = (*read.until.get_or_insert(end.max(acked.end)), before);
+        let until = *read.until.get_or_insert(end.max(acked.end));
+        let mut next = before;
         for message in messages {
             next = message.offset.saturating_add(1);
-            (self.next, self.last) = (Some(next), Some(identity(message.id, message.user_headers)));
+            self.next = Some(next);
+            self.last = Some(identity(message.id, message.user_headers));
             if let Some(stamp) = MessageStamp::read(message.user_headers)
                 && !acked.contains(&message.offset)
                 && let Err(why) = found(&read.purpose, stamp, message.offset)
@@ -239,14 +247,15 @@ impl ReadBackPartition {
             return ReadBackVerdict::Behind;
         }
         // Offsets that a crashed server has skipped may end the read below `until`.
-        (self.read, self.is_unconfirmed) = (None, acked.is_empty());
+        self.read = None;
+        self.is_unconfirmed = acked.is_empty();
         ReadBackVerdict::Next
     }
 
     pub fn handle_send(&mut self, queue: QueueId, parts: Vec<(u64, u32)>, relay: &Relay) {
         let last = relay.frames().last().map(|(id, headers)| identity(id, headers));
-        (self.sending, self.queue) =
-            (Some(StampedSend { parts, last, is_rewound: false }), Some(queue));
+        self.sending = Some(StampedSend { parts, last, is_rewound: false });
+        self.queue = Some(queue);
     }
 
     pub fn handle_failure(&mut self, is_unknown: bool) {
@@ -275,7 +284,9 @@ impl ReadBackPartition {
         if self.is_unconfirmed && self.next.is_some_and(|next| next < base) {
             self.read_again(ReadBackPurpose::Audit(base..end));
         } else {
-            (self.next, self.last, self.is_unconfirmed) = (Some(end), last, false);
+            self.next = Some(end);
+            self.last = last;
+            self.is_unconfirmed = false;
         }
         0
     }

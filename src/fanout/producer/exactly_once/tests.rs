@@ -106,7 +106,8 @@ impl World {
     }
 
     fn restart(&mut self) {
-        (self.producer, self.covered) = (Producer::new(routed("")), 0);
+        self.producer = Producer::new(routed(""));
+        self.covered = 0;
         self.producer.exactly_once = Some(Box::new(ExactlyOnce::new(self.now, self.saved.clone())));
         self.exactly_once().set_settle(SETTLE);
     }
@@ -188,7 +189,8 @@ impl World {
                 };
                 let all: Vec<_> =
                     log.messages.range(from..).take(count as usize).map(stored).collect();
-                let (count, records) = (all.len() as u32, all.concat().into());
+                let count = all.len() as u32;
+                let records = all.concat().into();
                 let current_offset = log.end.saturating_sub(1);
                 Ok(Reply::Polled(Polled { partition, current_offset, count, records }))
             }
@@ -197,11 +199,13 @@ impl World {
     }
 
     fn info(&mut self, topic: &str) -> TopicInfo {
-        let (partitions_count, name) = (self.partitions, topic.to_owned());
+        let partitions_count = self.partitions;
+        let name = topic.to_owned();
         let created_at = self.created_at;
         let row = |id| {
             let log = self.log(topic, id);
-            let (current_offset, messages) = (log.end.saturating_sub(1), log.messages.len());
+            let current_offset = log.end.saturating_sub(1);
+            let messages = log.messages.len();
             PartitionInfo { id, created_at, current_offset, messages_count: messages as u64 }
         };
         TopicInfo {
@@ -256,7 +260,8 @@ fn a_replay_sends_only_what_is_missing_although_all_ids_are_equal() {
 
 #[test]
 fn nothing_is_sent_before_the_offsets_are_saved() {
-    let (mut world, mut rng) = (World::new(1), fastrand::Rng::with_seed(1));
+    let mut world = World::new(1);
+    let mut rng = fastrand::Rng::with_seed(1);
     world.close(&[("a", 1)]);
     while let Some(next) = world.producer.next(world.now) {
         let reply = world.answer(next.request);
@@ -294,7 +299,8 @@ fn batches_acked_beyond_a_held_one_are_found_after_two_crashes() {
     world.send(&[5]);
     // The first replay gets past event 2 only, and its checkpoint covers that.
     world.restart();
-    (world.refused, world.covered) = (None, u64::MAX);
+    world.refused = None;
+    world.covered = u64::MAX;
     world.close(&[("a", 2), ("b", 3)]);
     world.run(20);
     assert_eq!(world.saved.starts[&key_of(&TopicName::new("s", "a"))][&0], Some(2));
@@ -361,7 +367,8 @@ fn a_node_that_shows_nothing_is_asked_again_or_its_answer_is_reported() {
     let mut world = World::new(1);
     world.send(&[1]);
     world.restart();
-    (world.stale, world.refused) = (Some(BTreeMap::new()), Some("a"));
+    world.stale = Some(BTreeMap::new());
+    world.refused = Some("a");
     world.send(&[1]);
     world.stale = None;
     world.send(&[2]);
@@ -383,7 +390,8 @@ fn a_replay_skips_nothing_that_only_a_deleted_topic_has() {
     let mut world = World::new(2);
     world.send(&[1]);
     world.send(&[2]);
-    (world.stale, world.created_at) = (Some(std::mem::take(&mut world.logs)), 2);
+    world.stale = Some(std::mem::take(&mut world.logs));
+    world.created_at = 2;
     world.restart();
     world.close(&[("a", 1), ("a", 2), ("a", 3)]);
     world.run(5);

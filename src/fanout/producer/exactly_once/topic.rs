@@ -151,7 +151,8 @@ impl ReadBackTopic {
     }
 
     pub fn request_save(&mut self, shared: &mut ReadBackShared) {
-        (self.save, shared.wants_save) = (OffsetsSaveState::Wanted, true);
+        self.save = OffsetsSaveState::Wanted;
+        shared.wants_save = true;
     }
 
     /// When the next request may be made.
@@ -223,7 +224,8 @@ impl ReadBackTopic {
 
     /// The topic takes sends again.
     pub fn release(&mut self) {
-        (self.behind_since, self.wanted) = (None, None);
+        self.behind_since = None;
+        self.wanted = None;
     }
 
     pub fn pause(&mut self, now: Millis) {
@@ -245,7 +247,8 @@ impl ReadBackTopic {
         polled: &Polled,
     ) -> ReadBackVerdict {
         let Some(partition) = self.partitions.get_mut(&id) else { return ReadBackVerdict::Next };
-        let (found, mut has_unstable) = (&mut self.found, false);
+        let found = &mut self.found;
+        let mut has_unstable = false;
         let verdict = partition.handle_polled(polled, |purpose, stamp, offset| {
             match purpose {
                 _ if stamp.tag != shared.tag => {}

@@ -56,10 +56,13 @@ impl Site {
                 request => self.world.answer_to(&request),
             };
             if let Ok(Reply::Topic(Some(info))) = &mut reply {
-                let (end, created_at) = (self.log().len() as u64, info.created_at);
-                let (current_offset, messages_count) = (end.saturating_sub(1), end - self.oldest);
+                let end = self.log().len() as u64;
+                let created_at = info.created_at;
+                let current_offset = end.saturating_sub(1);
+                let messages_count = end - self.oldest;
                 let row = PartitionInfo { id: 0, created_at, current_offset, messages_count };
-                (info.partitions, info.message_expiry) = (vec![row], self.message_expiry);
+                info.partitions = vec![row];
+                info.message_expiry = self.message_expiry;
             }
             let World { producer, now, rng, .. } = &mut self.world;
             producer.answer(*now, ask.token, reply, rng);
@@ -75,7 +78,8 @@ impl Site {
             assert!(batch.add(*id, 1, usize::MAX, copy_of(b"payload", b"")).is_ok());
             batch.seal().unwrap().stored(0, offset, 0)
         });
-        let (count, records) = (record.is_some().into(), record.unwrap_or_default());
+        let count = record.is_some().into();
+        let records = record.unwrap_or_default();
         let current_offset = (log.len() as u64).saturating_sub(1);
         Ok(Reply::Polled(Polled { partition: 0, current_offset, count, records }))
     }
@@ -93,7 +97,8 @@ impl Site {
         let tails = self.world.producer.tails_to_save(now, true);
         self.earlier_losses += self.world.producer.counters().lost_tails;
         let World { producer, bound, .. } = World::new(&routed(""));
-        (self.world.producer, self.world.bound) = (producer, bound);
+        self.world.producer = producer;
+        self.world.bound = bound;
         self.world.producer.restore_tails(now, &tails, &self.saved_topics);
     }
 

@@ -70,11 +70,13 @@ impl Model {
 
 fn submit(world: &mut World, model: &mut Model, groups: &[(u8, u8, u8)]) {
     let batch = model.batches.len() as u128;
-    let (mut rows, mut made) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut made = Vec::new();
     for (nth, (dest, partition, count)) in groups.iter().enumerate() {
         let dest = DestId(u32::from(*dest));
         // Some are given as the hash that falls there.
-        let (partition, hashed) = (u32::from(*partition) % 4, *partition >= 4);
+        let hashed = *partition >= 4;
+        let partition = u32::from(*partition) % 4;
         let ids: Vec<u128> =
             (0..u128::from(*count)).map(|n| batch * 1_000 + nth as u128 * 10 + n).collect();
         rows.extend(ids.iter().map(|id| (dest, partition, *id)));

@@ -204,7 +204,8 @@ fn a_refused_message_follows_the_admission_policy() {
 fn deleting_a_path_agrees_with_serde_json() {
     use crate::fuzz::payloads::delete;
     let mut rig = Rig::new("delete_fields.paths = [\"e.type\", \"d.e.k\", \"e.d\", \"k\"]");
-    let (mut rng, mut changed) = (Rng::with_seed(35), 0);
+    let mut rng = Rng::with_seed(35);
+    let mut changed = 0;
     for _ in 0..5_000 {
         let mut text = String::new();
         generate(&mut rng, 4, &mut text);

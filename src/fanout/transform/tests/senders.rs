@@ -11,9 +11,11 @@ fn messages(rig: &mut Rig, message: Bytes<'_>) -> Vec<(u128, String, String, Par
     let Rig { producer, route } = rig;
     let Ok(mut it) =
         TransformedMessage::new(route, message, &mut producer.transform_buffers, |_, _| {});
-    let (mut all, mut has_message) = (Vec::new(), !it.is_empty_split());
+    let mut all = Vec::new();
+    let mut has_message = !it.is_empty_split();
     while has_message {
-        let (route, mut message) = (it.route_after_transforms, &mut it);
+        let route = it.route_after_transforms;
+        let mut message = &mut it;
         let topic = match producer.route(route, &message) {
             Routed::Destination(dest, _) => producer.destinations.at(dest).topic.topic.to_string(),
             _ => "held".to_owned(),

@@ -5,7 +5,8 @@ use crate::gateway::codec::samples::pack_live;
 
 /// The size of each frame's blocks, if the frames are packed one at a time and survive.
 fn packed_lengths(direction: Direction, format: Format, frames: &[Vec<u8>]) -> Vec<usize> {
-    let (mut packer, mut blocks) = (Packer::new(direction, format), Vec::new());
+    let mut packer = Packer::new(direction, format);
+    let mut blocks = Vec::new();
     let pack = |frame: &Vec<u8>| {
         let before = blocks.len();
         packer.pack(frame, Effort::Fast, &mut blocks);
@@ -70,7 +71,8 @@ fn a_single_message_takes_little_more_than_half_with_the_history() {
     for direction in [Requests, Replies] {
         let frames = single_messages(direction, &messages);
         let total = |format| packed_lengths(direction, format, &frames).iter().sum::<usize>();
-        let (alone, with_history) = (total(Format::V1), total(Format::V2));
+        let alone = total(Format::V1);
+        let with_history = total(Format::V2);
         assert!(with_history < alone * 6 / 10, "{with_history} bytes, and {alone} alone");
     }
 }

@@ -46,7 +46,8 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 /// Consecutive records of `batch` messages each.
 fn records(messages: &[SampleMessage], batch: usize, producer: Option<u64>) -> Vec<u8> {
     let record = |(nth, messages): (usize, &[SampleMessage])| {
-        let (base_offset, time) = ((nth * batch) as u64, 1_767_225_600_000_000 + 500 * nth as u64);
+        let base_offset = (nth * batch) as u64;
+        let time = 1_767_225_600_000_000 + 500 * nth as u64;
         SampleRecord { base_offset, time, first_delta: 0, producer }.with(messages)
     };
     messages.chunks(batch).enumerate().flat_map(record).collect()
@@ -66,10 +67,12 @@ fn damage(rng: &mut Rng, stream: &mut Vec<u8>) {
 fn check_round_trip(rng: &mut Rng, direction: Direction, format: Format, stream: &[u8]) {
     let longest = [stream.len() / 300 + 2, stream.len() / 10 + 2, stream.len() + 2][rng.usize(..3)];
     let flushes = rng.bool();
-    let (mut packer, mut unpacker) = (Packer::new(direction, format), Unpacker::new());
+    let mut packer = Packer::new(direction, format);
+    let mut unpacker = Unpacker::new();
     let mut tracker = FrameTracker::new(direction);
     let mut unpacked = Vec::new();
-    let (mut given, mut complete) = (0, 0);
+    let mut given = 0;
+    let mut complete = 0;
     while given < stream.len() {
         let end = stream.len().min(given + rng.usize(..longest));
         let effort = Effort::LADDER[rng.usize(..Effort::LADDER.len())];
@@ -246,14 +249,15 @@ fn frames_with_credentials_and_unknown_frames_are_never_compressed() {
     let requests = requests.map(|(operation, code)| (Requests, operation, code));
     let replies = [1, 146, 200].map(|operation| (Replies, operation, 0));
     for (direction, operation, code) in requests.into_iter().chain(replies) {
-        let (secret, other) =
-            (frame(direction, operation, code, &body), frame(direction, 2, 1, &[]));
+        let secret = frame(direction, operation, code, &body);
+        let other = frame(direction, 2, 1, &[]);
         let stream = [&other[..], &secret, &other].concat();
         let blocks = pack_all(direction, Effort::Strongest, &stream);
         assert!(contains(&blocks, &secret), "operation {operation}, code {code}");
         assert!(blocks.len() < secret.len() + other.len(), "its neighbours are packed");
         for cut in [100, 256, 256 + 100, 512] {
-            let (mut packer, mut blocks) = (Packer::new(direction, Format::V2), Vec::new());
+            let mut packer = Packer::new(direction, Format::V2);
+            let mut blocks = Vec::new();
             packer.pack(&stream[..cut], Effort::Fast, &mut blocks);
             packer.flush(Effort::Fast, &mut blocks);
             packer.pack(&stream[cut..], Effort::Fast, &mut blocks);

@@ -32,7 +32,8 @@ pub(super) fn parse(body: &[u8], cursor_field: &str) -> Result<Vec<Point<Line>>,
         return Err(bad_reply("not annotated CSV: the reply ends within a line"));
     }
     let mut reader = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(body);
-    let (mut types, mut header) = (StringRecord::new(), None::<Rc<Header>>);
+    let mut types = StringRecord::new();
+    let mut header = None::<Rc<Header>>;
     let mut points: Vec<Point<Line>> = Vec::new();
     for cells in reader.records() {
         let cells = cells.map_err(|error| bad_reply(format_args!("not annotated CSV: {error}")))?;
@@ -111,7 +112,8 @@ impl Line {
 
     /// A query that fails after its first rows ends with a table of errors.
     fn check(&self) -> Result<(), SourceError> {
-        let (seen, expected) = (self.cells.len(), self.header.names.len());
+        let seen = self.cells.len();
+        let expected = self.header.names.len();
         if self.header.names.get(1) == Some("error") {
             Err(bad_reply(format_args!("the query failed: {}", &self.cells[1])))
         } else if seen != expected {

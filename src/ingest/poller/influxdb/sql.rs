@@ -40,7 +40,8 @@ pub(super) fn count_query(
     after: Option<Timestamp>,
     last: Timestamp,
 ) -> String {
-    let (rows, field) = (rows.trim_end().trim_end_matches(';'), field.replace('"', "\"\""));
+    let rows = rows.trim_end().trim_end_matches(';');
+    let field = field.replace('"', "\"\"");
     let after = after.map(|time| format!("\"{field}\" > '{time}' AND ")).unwrap_or_default();
     format!(
         "SELECT count(*) AS {COUNT_COLUMN} FROM ({rows}\n) WHERE {after}\"{field}\" <= '{last}'"

@@ -42,7 +42,8 @@ struct Server {
 
 impl Server {
     fn new(rng: &mut fastrand::Rng) -> Server {
-        let (mut rows, mut time) = (Vec::new(), FIRST);
+        let mut rows = Vec::new();
+        let mut time = FIRST;
         for _ in 0..rng.u8(1..16) {
             time += rng.choice([1, 2, 1_000_000, 7 * SECOND, 25 * SECOND, 90 * SECOND]).unwrap();
             for _ in 0..rng.choice([1, 1, 2, 5, 14]).unwrap() {
@@ -99,7 +100,8 @@ impl Server {
     }
 
     fn flux(&self, text: &str, rng: &mut fastrand::Rng) -> String {
-        let ((rows, limit), start) = (self.select(text), rng.u8(..));
+        let (rows, limit) = self.select(text);
+        let start = rng.u8(..);
         if text.contains("sum(") {
             return format!(",table,tidegate_rows\n,0,{}\n", rows.len());
         }
@@ -123,8 +125,8 @@ impl Server {
         let mut rows: Vec<_> = self.visible().filter(is_wanted).collect();
         rows.sort_by_key(|row| key(row));
         let hits = rows.iter().take(request["size"].as_u64().unwrap() as usize).map(|row| {
-            let (source, id) =
-                (json!({ "value": row.number, "text": "x".repeat(400) }), row.number);
+            let source = json!({ "value": row.number, "text": "x".repeat(400) });
+            let id = row.number;
             json!({ "_index": "i", "_id": id.to_string(), "_source": source, "sort": key(row) })
         });
         let mut reply = search_reply(&hits.collect::<Vec<_>>());
@@ -161,7 +163,8 @@ impl Process {
     }
 
     fn call<T>(&mut self, call: impl FnOnce(&mut dyn Source, &mut SourceCtx<'_>) -> T) -> T {
-        let (mut rng, mut actions) = (fastrand::Rng::with_seed(0), Vec::new());
+        let mut rng = fastrand::Rng::with_seed(0);
+        let mut actions = Vec::new();
         let yield_at = self.producer.open_bytes() + 200;
         let batch = BatchWriter::new(&mut self.producer, yield_at, false);
         let mut cx = SourceCtx {
@@ -233,17 +236,22 @@ fn now_at(nanos: i64) -> Now {
 /// exactly once, and a row that is read again must have the same id.
 fn run(seed: u64, routed: &RoutedPlan) {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let (mut server, mut ids, mut log) = (Server::new(&mut rng), HashMap::new(), Vec::new());
+    let mut server = Server::new(&mut rng);
+    let mut ids = HashMap::new();
+    let mut log = Vec::new();
     // A full journal relies on the clock, so only a large one outlasts writers that stall.
     let (capacity, delay) = rng.choice([(4, 0), (20, 0), (999, 0), (999, 600 * SECOND)]).unwrap();
     let end = server.rows.iter().map(|row| row.appears).max().unwrap() + delay + 10 * SECOND;
     let mut clock = FIRST + rng.choice([0, 0, 500 * SECOND]).unwrap();
     let start = |saved: Option<&_>, clock| Process::start(routed, capacity, saved, now_at(clock));
-    let (mut process, mut acked, mut saved) = (start(None, clock), 0, (None, 0));
+    let mut process = start(None, clock);
+    let mut acked = 0;
+    let mut saved = (None, 0);
     for batch in 0.. {
         assert!(batch < 100_000, "seed {seed}: the source does not finish");
         clock += rng.i64(0..SECOND);
-        (process.now, server.now) = (now_at(clock), clock - delay);
+        process.now = now_at(clock);
+        server.now = clock - delay;
         match rng.u8(..120) {
             0..15 if process.source.unsealed().moves_position => {
                 process.source.sealed(batch, 0);
@@ -262,7 +270,8 @@ fn run(seed: u64, routed: &RoutedPlan) {
                 log.truncate(acked);
             }
             42 if batch < 3_000 => {
-                (process, acked) = (start(saved.0.as_ref(), clock), saved.1);
+                process = start(saved.0.as_ref(), clock);
+                acked = saved.1;
                 log.truncate(acked);
             }
             _ => log.extend(process.work(&mut server, &mut rng)),
@@ -308,7 +317,8 @@ fn a_row_that_is_later_than_the_look_back_is_reported_once() {
         let rows = (0..6).map(|number| point(number, number == 1)).collect();
         let mut server = Server { rows, now: 0, is_inclusive: false, series: 1 };
         let mut process = Process::start(&routed(&keys), 999, None, now_at(2 * FIRST));
-        let (mut rng, mut read) = (fastrand::Rng::with_seed(1), 0);
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut read = 0;
         for second in 0..2_000 {
             server.now = 2 * FIRST + second * SECOND;
             process.now = now_at(server.now);

@@ -53,7 +53,8 @@ impl HeaderAndIdColumns {
     pub fn new(rules: &ColumnRules, relation: &Relation) -> HeaderAndIdColumns {
         let find = |name: &String| relation.columns.iter().position(|column| column.name == *name);
         let header = |name: &String| {
-            let (key, omitted_key) = (name.clone(), format!("tidegate_omitted_{name}"));
+            let key = name.clone();
+            let omitted_key = format!("tidegate_omitted_{name}");
             Some(HeaderColumn {
                 column_index: find(name)?,
                 header_name: key,

@@ -207,8 +207,8 @@ pub(crate) fn write_decoded_bytea(out: &mut Vec<u8>, text: &[u8]) -> Result<(), 
     }
     out.reserve(digits.len() / 2);
     for pair in digits.chunks_exact(2) {
-        let (high, low) =
-            (hex_digit_value(pair[0]).ok_or(EXPECTED)?, hex_digit_value(pair[1]).ok_or(EXPECTED)?);
+        let high = hex_digit_value(pair[0]).ok_or(EXPECTED)?;
+        let low = hex_digit_value(pair[1]).ok_or(EXPECTED)?;
         out.push(high << 4 | low);
     }
     Ok(())

@@ -102,7 +102,8 @@ impl DebeziumEventWriter {
             self.write_row_object(out, row, old, |at| strip.contains(&at) && is_same(at));
         out.extend_from_slice(b",\"after\":");
         malformed_values += self.write_row_object(out, row, row.new, |at| strip.contains(&at));
-        let (schema, table) = (row.relation.schema.as_str(), row.relation.name.as_str());
+        let schema = row.relation.schema.as_str();
+        let table = row.relation.name.as_str();
         let time_us = row.tx.commit_time_us;
         let (tx, lsn) = (!is_snapshot).then_some((row.tx, self.current_change_lsn)).unzip();
         self.write_source_object(
@@ -165,7 +166,8 @@ impl DebeziumEventWriter {
             out.extend_from_slice(b"null");
             return 0;
         };
-        let (start, mut malformed_values) = (out.len(), 0);
+        let start = out.len();
+        let mut malformed_values = 0;
         for (at, (value, column)) in tuple.iter().zip(&row.relation.columns).enumerate() {
             if is_omitted(at) {
                 continue;

@@ -97,8 +97,8 @@ impl Case<'_> {
 
 #[test]
 fn a_record_has_its_fields_in_this_order() {
-    let (new, old) =
-        (full_row(), tuple(&[text("9"), Column::Null, text("b"), Column::Null, text("2")]));
+    let new = full_row();
+    let old = tuple(&[text("9"), Column::Null, text("b"), Column::Null, text("2")]);
     let mut record = envelope(EnvelopePlan::Record);
     let insert = Case { op: Op::Insert, new: Some(&new), old: None };
     assert_eq!(
@@ -302,7 +302,8 @@ fn an_unchanged_value_is_as_large_as_the_old_one_that_stands_in_for_it() {
     let value = vec![1; 12 << 20];
     let (new, old) = (row(Column::Unchanged), row(Column::Text(&value)));
     let case = Case { op: Op::Update, new: Some(&new), old: Some((OldKind::Full, &old)) };
-    let (mut out, relations) = (Vec::new(), relations(false));
+    let mut out = Vec::new();
+    let relations = relations(false);
     let rendered = envelope(EnvelopePlan::Flat).render(&mut out, &case.row(&relations), &[]);
     assert!(matches!(rendered, Ok(Rendered::TooLarge { .. })), "{rendered:?}");
     assert_eq!(out.capacity(), 0, "nothing was built");
@@ -311,7 +312,8 @@ fn an_unchanged_value_is_as_large_as_the_old_one_that_stands_in_for_it() {
 #[test]
 fn of_a_row_with_a_payload_column_only_that_column_has_to_fit() {
     // Escaped, each of these would be 80 MB.
-    let (large, half) = ("\n".repeat(40 << 20), format!("\\x{}", "00".repeat(40 << 20)));
+    let large = "\n".repeat(40 << 20);
+    let half = format!("\\x{}", "00".repeat(40 << 20));
     let row = tuple(&[text("1"), text("a"), text(&large), text(&half), text("2")]);
     let relations = relations(false);
     for (op, new, old) in [
@@ -449,7 +451,8 @@ fn headers_read_back_with_their_kinds() {
     let mut read = BTreeMap::new();
     let mut rest = headers;
     let mut part = || {
-        let (kind, length) = (*rest.first()?, u32::from_le_bytes(rest[1..5].try_into().ok()?));
+        let kind = *rest.first()?;
+        let length = u32::from_le_bytes(rest[1..5].try_into().ok()?);
         let (value, after) = rest[5..].split_at(length as usize);
         rest = after;
         Some((kind, value.to_vec()))

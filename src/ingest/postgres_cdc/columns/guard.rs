@@ -78,7 +78,8 @@ impl Guard {
         let names: Vec<&str> = relation.columns.iter().map(|column| &*column.name).collect();
         let (schema, name) = relation.configured();
         let name = TableName { schema: schema.into(), name: name.into() };
-        let (oid, is_live) = (self.has_oids.then_some(relation.oid), lsn > self.as_of);
+        let oid = self.has_oids.then_some(relation.oid);
+        let is_live = lsn > self.as_of;
         let known = oid.filter(|oid| self.tables.contains_key(oid));
         if names.is_empty() {
             return Ok(Vec::new());

@@ -92,7 +92,8 @@ impl ColumnHistory {
         for table in tables {
             for (oid, name) in &table.partitions {
                 let lineage = [name, &table.name].into_iter().chain(&table.ancestors);
-                let (lineage, columns) = (lineage.map(saved_name).collect(), Vec::new());
+                let lineage = lineage.map(saved_name).collect();
+                let columns = Vec::new();
                 let partition = GuardedTable { oid: *oid, lineage, columns, missing_at: 0 };
                 self.set(*oid, (!table.filter.is_empty()).then_some(partition));
             }

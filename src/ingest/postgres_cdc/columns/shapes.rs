@@ -35,7 +35,8 @@ pub(crate) struct TableShape {
 impl TableShape {
     /// Reads the values of [`SHAPE`].
     pub fn read(row: Record<'_>) -> Result<(u32, TableShape), Finding> {
-        let (columns, relatives) = (row.parsed("columns")?, row.parsed("relatives")?);
+        let columns = row.parsed("columns")?;
+        let relatives = row.parsed("relatives")?;
         Ok((row.parsed("oid")?, TableShape { columns, relatives }))
     }
 }

@@ -254,7 +254,8 @@ fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
     let keys = "header_columns = ['a', 'absent']\nid_column = 'a'";
     let relation = Capture::new(keys).define(7, "users", "a");
     let labels = HeaderAndIdColumns::new(&parse(keys).unwrap(), &relation);
-    let (longest, too_long) = ([b'x'; 255], [b'x'; 256]);
+    let longest = [b'x'; 255];
+    let too_long = [b'x'; 256];
     for (value, kind, omitted) in [
         (Column::Text(&longest), 2, ""),
         (Column::Text(b"\xff"), 1, ""),
@@ -264,7 +265,9 @@ fn a_value_is_a_whole_header_or_is_reported_as_omitted() {
         (Column::Text(&too_long), 0, "too_long"),
         (Column::Unchanged, 0, "unknown"),
     ] {
-        let (mut values, mut seen, mut expected) = (TupleBuilder::new(), Vec::new(), Vec::new());
+        let mut values = TupleBuilder::new();
+        let mut seen = Vec::new();
+        let mut expected = Vec::new();
         values.column(value).unwrap();
         labels.write_headers(&mut seen, &row(&relation, Op::Update, &values, AFTER));
         match value {

@@ -101,7 +101,8 @@ pub(super) fn sql<'a>(
     let tables = streamed_tables(publication);
     let is_sent = if publication.is_some() { IS_COLUMN_SENT } else { "true" };
     let digests: Vec<String> = digests.iter().map(i64::to_string).collect();
-    let (is_captured, rekeyed_by) = (may_select(captured), rekeyed_by_sql());
+    let is_captured = may_select(captured);
+    let rekeyed_by = rekeyed_by_sql();
     let has_room = format!(
         "pg_catalog.sum(c.relnatts) FILTER (WHERE NOT k.is_known) OVER (ORDER BY c.oid) \
          - c.relnatts < {COLUMNS_PER_QUERY}"

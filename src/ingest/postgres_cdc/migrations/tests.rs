@@ -28,7 +28,8 @@ fn table(name: &str) -> CatalogTable {
         ..CatalogColumn::default()
     };
     let id = CatalogColumn { number: 1, is_key: true, has_fast_default: false, ..column.clone() };
-    let (name, columns) = (named(name), Some(vec![id, column]));
+    let name = named(name);
+    let columns = Some(vec![id, column]);
     CatalogTable {
         digest: None,
         oid: 0,
@@ -44,7 +45,9 @@ fn table(name: &str) -> CatalogTable {
 fn read(text: &str) -> Migrations {
     let entry = |line: &str| {
         let [since, schema, name] = Vec::from_iter(line.split('\t'))[..] else { panic!("{line}") };
-        let (since, schema, name) = (since.parse().unwrap(), schema.into(), name.into());
+        let since = since.parse().unwrap();
+        let schema = schema.into();
+        let name = name.into();
         KnownTable { oid: 0, schema, name, since, custody: watched::MARK }
     };
     let mut saved: Vec<KnownTable> = text.lines().map(entry).collect();

@@ -125,7 +125,8 @@ impl WatchedTable {
     pub fn hand_over(&mut self, oid: u32) -> bool {
         let former = std::mem::replace(&mut self.oid, oid);
         if former != oid {
-            (self.fingerprint, self.was_missed) = (None, oid == 0);
+            self.fingerprint = None;
+            self.was_missed = oid == 0;
             self.sent_columns.clear();
         }
         former != oid && former != 0 && self.sent_key.is_some()

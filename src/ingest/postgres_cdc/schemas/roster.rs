@@ -68,7 +68,8 @@ impl SchemaRoster {
             _ => None,
         };
         let entry = |table: KnownTable| {
-            let (arrival, verified) = (arrival(&table)?, Lsn(table.since));
+            let arrival = arrival(&table)?;
+            let verified = Lsn(table.since);
             let name = TableName { schema: table.schema, name: table.name };
             Some((table.oid, RosterEntry { name, arrival, verified }))
         };
@@ -155,7 +156,8 @@ impl RosterComparison {
 
     fn table(&mut self, table: &Surveyed, tables: &TableSelection) {
         let was = self.before.remove(&(table.oid, false));
-        let (name, shown) = (table.name.clone(), table.name.to_string());
+        let name = table.name.clone();
+        let shown = table.name.to_string();
         let watched = self.watched.get(&name.schema).copied();
         let has_room = self.after.len() < MAX_TABLES;
         let entry = match (table.coverage, was) {

@@ -25,7 +25,8 @@ fn inventory(tables: &[(u32, Coverage, u32)]) -> SchemaInventory {
 
 /// Reviews each survey after a restart, 100 bytes of WAL apart. Returns the warnings and gaps.
 fn story(surveys: &[SchemaInventory]) -> Vec<String> {
-    let (mut saved, mut told) = (Vec::new(), Vec::new());
+    let mut saved = Vec::new();
+    let mut told = Vec::new();
     for (inventory, step) in surveys.iter().zip(1..) {
         let mut roster = SchemaRoster::take(&mut saved);
         let changes = roster.review(inventory, &selected(), Lsn(step * 100));
@@ -43,7 +44,9 @@ fn only_rows_that_were_not_sent_are_reported() {
         let step = |it: &Option<(Coverage, u32)>| inventory(it.map(|(a, b)| (5, a, b)).as_slice());
         story(&steps.iter().map(step).collect::<Vec<_>>()).join(", ")
     };
-    let (created, moved, left) = (Some((Captured, 10)), Some((Captured, 12)), Some((Outside, 11)));
+    let created = Some((Captured, 10));
+    let moved = Some((Captured, 12));
+    let left = Some((Outside, 11));
     assert_eq!(of(&[None, created, created, None]), "");
     assert_eq!(of(&[moved, moved]), "");
     assert_eq!(of(&[created, Some((Delegated, 10)), created]), "");

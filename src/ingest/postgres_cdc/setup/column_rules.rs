@@ -65,10 +65,13 @@ impl ColumnCheck {
         }
         let kinship = Inheritance::read(answer, catalog)?;
         let parents = kinship.parents(rules, catalog.columns);
-        let (mut findings, mut all, mut tables) = (Vec::new(), Vec::new(), Vec::new());
+        let mut findings = Vec::new();
+        let mut all = Vec::new();
+        let mut tables = Vec::new();
         for facts in catalog.columns.chunk_by(|one, other| one.table == other.table) {
             let name = facts[0].table.clone();
-            let (mut lineage, oid) = (kinship.lineage(&name), kinship.oids.get(&name).copied());
+            let mut lineage = kinship.lineage(&name);
+            let oid = kinship.oids.get(&name).copied();
             let columns: Vec<String> = facts.iter().map(|it| it.name.clone()).collect();
             let traits = oid.and_then(|oid| kinship.traits.get(&oid));
             if let (Some(oid), Some(traits), 1) = (oid, traits, lineage.len()) {
@@ -132,7 +135,8 @@ impl Inheritance {
         let without_last = |count: usize| &answer[..answer.len().saturating_sub(count)];
         let traits = read_all("tables", without_last(2), |row| {
             let (oid, shape) = TableShape::read(row)?;
-            let (has_moved, is_parent) = (row.flag("has_moved")?, row.flag("is_parent")?);
+            let has_moved = row.flag("has_moved")?;
+            let is_parent = row.flag("is_parent")?;
             Ok((oid, Traits { shape, has_moved, is_parent }))
         })?;
         let mut kinship =

@@ -39,7 +39,8 @@ impl Orphan<'_> {
         if rules.lists.iter().any(|list| list.is_for(name)) {
             return (Vec::new(), None);
         }
-        let (mut ancestors, mut refusal) = (history.ancestors(self.oid), None);
+        let mut ancestors = history.ancestors(self.oid);
+        let mut refusal = None;
         for parent in parents.iter().filter(|it| !it.lineage.contains(name)) {
             let shared = parent.columns.iter().filter(|it| self.columns.contains(it)).count();
             let is_alike = self.has_moved && shared * 2 > parent.columns.len();
@@ -50,7 +51,8 @@ impl Orphan<'_> {
                 ancestors.extend(new.collect::<Vec<_>>());
             }
         }
-        let (own, kept) = (rules.filter(std::slice::from_ref(name)), rules.filter(&ancestors));
+        let own = rules.filter(std::slice::from_ref(name));
+        let kept = rules.filter(&ancestors);
         let hidden: Vec<_> =
             self.columns.iter().filter(|it| own.sends(it) && !kept.sends(it)).collect();
         let warning = ancestors.first().filter(|_| !hidden.is_empty()).map(|parent| {

@@ -109,7 +109,8 @@ pub fn renamed(tables: &TableSelection, was: &TableName, now: &TableName, has_he
         return fix.or(format!("skip them permanently: {ACCEPT}"));
     }
     if was.schema == now.schema {
-        let (table, name) = (quoted(now), sql_name(&was.name));
+        let table = quoted(now);
+        let name = sql_name(&was.name);
         fix =
             fix.or(Fix::sql(format!("rename it back with `ALTER TABLE {table} RENAME TO {name}`")));
     }

@@ -44,7 +44,8 @@ pub struct Fake {
 
 /// A server error.
 pub fn error(code: &str, message: &str) -> ServerError {
-    let (code, message) = (code.to_owned(), message.to_owned());
+    let code = code.to_owned();
+    let message = message.to_owned();
     ServerError(Box::new(Notice { severity: "ERROR".into(), code, message, ..Notice::default() }))
 }
 
@@ -257,7 +258,8 @@ impl Fake {
                 Ok(records(std::slice::from_ref(&self.server)))
             }
             (Session::Replication, "IDENTIFY_SYSTEM") => {
-                let (timeline, end) = (self.timeline.to_string(), self.wal_end.to_string());
+                let timeline = self.timeline.to_string();
+                let end = self.wal_end.to_string();
                 let columns = ["systemid", "timeline", "xlogpos", "dbname"];
                 one(&columns, &[&self.system_id.to_string(), &timeline, &end, "shop"])
             }

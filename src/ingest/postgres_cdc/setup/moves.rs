@@ -92,7 +92,8 @@ impl RowMoves {
         if !(options.operations.update && options.operations.delete) {
             return Vec::new();
         }
-        let (mut findings, mut movable) = (Vec::new(), Vec::new());
+        let mut findings = Vec::new();
+        let mut movable = Vec::new();
         for columns in catalog.columns.chunk_by(|one, other| one.table == other.table) {
             let table = &columns[0].table;
             let published = catalog.published.iter().find(|it| it.table == *table);

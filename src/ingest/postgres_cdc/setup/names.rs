@@ -52,7 +52,8 @@ impl TableNameQuery<'_> {
     pub(crate) fn read_holders(answer: &[Rows], as_of: Lsn) -> Result<Vec<KnownTable>, Finding> {
         let found = read_all("captured tables", answer, |row| {
             let TableName { schema, name } = row.table("schema", "name")?;
-            let (since, custody) = (as_of.0, CaptureStatus::Captured);
+            let since = as_of.0;
+            let custody = CaptureStatus::Captured;
             Ok(row.optional("holder")?.map(|oid| KnownTable { oid, schema, name, since, custody }))
         })?;
         Ok(found.into_iter().flatten().collect())

@@ -118,7 +118,8 @@ impl Setup {
     /// Whether set-up is to add this table. A listed table is added only if it is new under its
     /// name, because an operator may have taken any other out on purpose.
     fn must_add(&self, root: &Table, via_root: bool) -> bool {
-        let (name, options) = (&root.table, &self.options);
+        let name = &root.table;
+        let options = &self.options;
         let is_recreated =
             options.known.iter().any(|it| name.is(&it.schema, &it.name) && it.oid != root.oid);
         let is_new = options.tables.lists(&name.schema, &name.name)

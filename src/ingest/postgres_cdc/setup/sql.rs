@@ -344,7 +344,8 @@ pub const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout TO '1s'";
 /// `publication`. A dropped publication is reported by the stream instead.
 pub fn names(known: &[&KnownTable], publication: Option<&str>) -> String {
     let table = |(at, KnownTable { oid, schema, name, .. }): (usize, &KnownTable)| {
-        let (schema, name) = (quote_literal(schema), quote_literal(name));
+        let schema = quote_literal(schema);
+        let name = quote_literal(name);
         format!("({at}, {oid}::pg_catalog.oid, {schema}::pg_catalog.name, {name}::pg_catalog.name)")
     };
     let tables: Vec<String> = known.iter().copied().enumerate().map(table).collect();

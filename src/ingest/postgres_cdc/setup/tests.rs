@@ -159,7 +159,8 @@ fn test_decoding_needs_no_publication_and_learns_the_tables() {
 fn a_new_timeline_is_followed_from_a_position_at_or_before_its_fork() {
     let promoted = |history: &str| {
         let mut fake = Fake::set_up();
-        (fake.timeline, fake.history) = (2, Ok(history.to_owned()));
+        fake.timeline = 2;
+        fake.history = Ok(history.to_owned());
         fake
     };
     let done = ready(promoted("1\t0/4000\treason").run(saved("0/4000")));

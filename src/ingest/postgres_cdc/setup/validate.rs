@@ -178,7 +178,8 @@ pub fn slot(slot: &Slot, server: &Server, options: &SetupSettings) -> Vec<Findin
         let fix = &Fix::from(fixes::invalidated(why));
         refuse("slot_lost", format!("is invalidated ({why})"), "a valid slot".into(), fix);
     } else if matches!(slot.wal_status.as_str(), "unreserved" | "extended") {
-        let (status, left) = (&slot.wal_status, slot.safe_wal_size.unwrap_or(0));
+        let status = &slot.wal_status;
+        let left = slot.safe_wal_size.unwrap_or(0);
         findings.push(Finding::new(
             Level::Warning,
             "slot_wal_status",
@@ -605,7 +606,8 @@ fn privileges(catalog: Identities<'_>, server: &Server, sql: String) -> Option<F
     let owners: Option<BTreeSet<&str>> =
         foreign.iter().map(|it| it.owner.role_to_grant()).collect();
     let grants = owners.filter(|_| has_schemas).map(|owners| {
-        let (role, database) = (sql_name(&server.role), sql_name(&server.database));
+        let role = sql_name(&server.role);
+        let database = sql_name(&server.database);
         let members = owners.iter().map(|owner| format!("GRANT {} TO {role}; ", sql_name(owner)));
         format!(
             "as an administrator, run `{}GRANT CREATE ON DATABASE {database} TO {role}`, which \

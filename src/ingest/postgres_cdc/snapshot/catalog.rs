@@ -100,7 +100,8 @@ pub(crate) fn read_tables(answer: &[Rows]) -> Result<Vec<(u32, TableName)>, Find
 
 /// Describes a table to [`validate`], with one row for each column. The query changes nothing.
 pub(crate) fn describe_sql(table: &TableName, publication: Option<&str>, version: u32) -> String {
-    let (schema, name) = (quote_literal(&table.schema), quote_literal(&table.name));
+    let schema = quote_literal(&table.schema);
+    let name = quote_literal(&table.name);
     let (published, is_sent) = match publication.map(quote_literal) {
         None => ("SELECT true AS found, NULL AS rowfilter".to_owned(), "a.attgenerated <> 'v'"),
         Some(publication) => {
@@ -186,16 +187,20 @@ pub(crate) fn validate(
         ));
     };
     validate_server(table, first)?;
-    let (mut columns, mut key, mut denied) = (Vec::new(), Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut key = Vec::new();
+    let mut denied = Vec::new();
     for row in records(WHAT, answer).filter(|row| row.value("column").is_some()) {
-        let (name, type_oid) = (row.text("column")?, row.parsed("type_oid")?);
+        let name = row.text("column")?;
+        let type_oid = row.parsed("type_oid")?;
         let is_sent = row.flag("is_sent")?;
         if let Some(place) = row.optional::<u16>("key_place")? {
             if !is_sent {
                 return Err(unpublished_key(table, &name));
             }
             let collation = row.value("key_collation").map(str::to_owned);
-            let (name, operator_schema) = (name.clone(), row.text("operator_schema")?);
+            let name = name.clone();
+            let operator_schema = row.text("operator_schema")?;
             let base_oid = row.parsed("base_oid")?;
             key.push((place, KeyColumn { name, type_oid, base_oid, collation, operator_schema }));
         }
@@ -209,7 +214,8 @@ pub(crate) fn validate(
     }
     key.sort_by_key(|(place, _)| *place);
     let mut key: Vec<KeyColumn> = key.into_iter().map(|(_, column)| column).collect();
-    let (files, is_partitioned) = (first.optional("files")?, first.flag("is_partitioned")?);
+    let files = first.optional("files")?;
+    let is_partitioned = first.flag("is_partitioned")?;
     if files.is_some() {
         key = location(is_partitioned);
         let is_granted = |name: &String| first.value(&format!("may_select_{name}")) == Some("t");
@@ -283,7 +289,8 @@ fn validate_access(
     filter: &ColumnFilter,
     denied: &[String],
 ) -> Result<(), Finding> {
-    let (role, quoted) = (sql_name(&row.text("role")?), finding::quoted(table));
+    let role = sql_name(&row.text("role")?);
+    let quoted = finding::quoted(table);
     if !row.flag("may_use")? || !denied.is_empty() {
         let schema = sql_name(&table.schema);
         let select = match (filter.is_empty(), denied) {

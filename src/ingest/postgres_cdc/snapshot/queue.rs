@@ -58,7 +58,9 @@ pub struct Entry {
 
 impl Entry {
     fn new(id: u64, saved: TableSnapshot) -> Entry {
-        let (cursor, sealed, retry_at) = (saved.cursor.clone(), VecDeque::new(), Millis(0));
+        let cursor = saved.cursor.clone();
+        let sealed = VecDeque::new();
+        let retry_at = Millis(0);
         let (has_moved, obstacle, estimate, samples) = Default::default();
         Entry {
             id,
@@ -100,10 +102,14 @@ impl Entry {
 
     /// Adopts the table's key. Returns whether that has made the snapshot start over.
     pub fn adopt(&mut self, layout: &SnapshotLayout) -> bool {
-        let (saved, key, order) = (&mut self.saved, layout.key_names(), layout.order());
+        let saved = &mut self.saved;
+        let key = layout.key_names();
+        let order = layout.order();
         let is_same = (saved.oid, &saved.key, &saved.order) == (layout.oid, &key, &order);
         let starts_over = !is_same && !saved.key.is_empty();
-        (saved.oid, saved.key, saved.order) = (layout.oid, key, order);
+        saved.oid = layout.oid;
+        saved.key = key;
+        saved.order = order;
         if starts_over {
             self.start_over();
         }
@@ -135,7 +141,8 @@ impl Entry {
     /// Goes back to the acked batches.
     fn rewind(&mut self) {
         self.sealed.clear();
-        (self.cursor, self.has_moved) = (self.saved.cursor.clone(), false);
+        self.cursor = self.saved.cursor.clone();
+        self.has_moved = false;
     }
 
     /// Later batches may lack rows that an abandoned change has replaced, so their rows are read
@@ -301,9 +308,12 @@ impl Queue {
         self.entries.splice(..0, self.done.drain(..));
         let by_oid: HashMap<u32, &TableName> = tables.iter().map(|(oid, it)| (*oid, it)).collect();
         let by_name: HashMap<&TableName, u32> = tables.iter().map(|(oid, it)| (it, *oid)).collect();
-        let (mut has_changed, mut dropped, mut met) = (false, Vec::new(), HashSet::new());
+        let mut has_changed = false;
+        let mut dropped = Vec::new();
+        let mut met = HashSet::new();
         self.entries.retain_mut(|entry| {
-            let (was, is_done) = (entry.table(), entry.saved.cursor.is_done());
+            let was = entry.table();
+            let is_done = entry.saved.cursor.is_done();
             // A request is for whichever table has the name. A renamed table keeps its snapshot.
             let is_open_request = entry.saved.is_requested && !is_done;
             let named = by_name.get(&was).filter(|_| is_open_request).map(|oid| (*oid, &was));
@@ -324,7 +334,8 @@ impl Queue {
                 }
             }
         });
-        let (is_initial, mut is_full) = (self.is_initial, false);
+        let is_initial = self.is_initial;
+        let mut is_full = false;
         for (oid, table) in tables.iter().filter(|(oid, _)| is_initial && !met.contains(oid)) {
             if self.entries.len() >= MAX_SNAPSHOTS {
                 is_full = true;

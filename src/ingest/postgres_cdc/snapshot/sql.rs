@@ -73,7 +73,8 @@ fn table_name(layout: &SnapshotLayout) -> String {
 /// Without a condition, sorting is disabled: stale statistics could make each chunk sort the table.
 /// A table without a key is read in the order of its file, which an index would not keep.
 pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> String {
-    let (table, has_key) = (table_name(layout), layout.files.is_none());
+    let table = table_name(layout);
+    let has_key = layout.files.is_none();
     let (lock, is_current) = match layout.may_lock {
         true => (format!("LOCK TABLE {table} IN ACCESS SHARE MODE"), "true".to_owned()),
         false => (format!("SELECT FROM {table} LIMIT 0"), is_current(layout)),
@@ -93,7 +94,8 @@ pub fn begin(layout: &SnapshotLayout, describe: &str, has_condition: bool) -> St
 
 /// Compares the files and names in the snapshot with those of functions that see the latest ones.
 fn is_current(layout: &SnapshotLayout) -> String {
-    let (relations, name) = (relations(layout), quote_literal(&qualified(layout)));
+    let relations = relations(layout);
+    let name = quote_literal(&qualified(layout));
     format!(
         "pg_catalog.to_regclass({name})::pg_catalog.oid = {oid}::pg_catalog.oid \
          AND NOT EXISTS (SELECT FROM ({relations}) r (id) LEFT JOIN pg_catalog.pg_class c \
@@ -129,7 +131,8 @@ pub fn chunk(layout: &SnapshotLayout, condition: Option<&str>, range: Range<'_>)
     let values: Vec<Option<&[u8]>> = keys.into_iter().flat_map(Values::new).collect();
     // A key has at most 32 columns, and a chunk at most `queue::REREAD_KEYS` keys.
     let bind = query::bind_bytes(PORTAL, "", &values).expect("the keys fit a Bind");
-    let (describe, execute) = (query::describe_portal(PORTAL), query::execute(PORTAL, 0));
+    let describe = query::describe_portal(PORTAL);
+    let execute = query::execute(PORTAL, 0);
     // The server would infer `record` for a composite type and `oid` for `regclass`, and neither
     // accepts the text of such a key.
     let types = layout.key.iter().map(|column| column.base_oid).cycle().take(values.len());
@@ -165,7 +168,8 @@ pub(super) fn select<'a>(
     };
     let conditions = [Some("true"), bound.as_deref(), layout.filter.as_deref(), condition];
     let conditions = conditions.into_iter().flatten().collect::<Vec<_>>().join(") AND (");
-    let (columns, table) = (columns.join(", "), table_name(layout));
+    let columns = columns.join(", ");
+    let table = table_name(layout);
     (format!("SELECT {columns} FROM {table} WHERE ({conditions}){tail}"), keys)
 }
 

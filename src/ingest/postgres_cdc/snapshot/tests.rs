@@ -108,7 +108,8 @@ fn a_row_is_read_again_unless_a_change_had_all_its_values() {
         window.record(&change(6, id, is_partial));
     }
     window.record(&Change { old_key: key(5), ..change(7, 4, true) });
-    let (skip, reread) = (Verdict::Skip, Verdict::Reread);
+    let skip = Verdict::Skip;
+    let reread = Verdict::Reread;
     let verdicts = [1, 2, 3, 4, 5].map(|id| window.validate(&key(id)));
     assert_eq!(verdicts, [reread, skip, skip, reread, skip]);
     // The snapshot has no row 4, because it does not see the move.

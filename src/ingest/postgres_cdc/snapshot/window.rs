@@ -60,7 +60,8 @@ pub struct Change {
 impl Change {
     /// Takes the keys of `row`, whose key columns have these names, into the reused buffers.
     pub fn read(&mut self, row: &Row<'_, '_>, names: &[String]) {
-        (self.xid, self.is_partial) = (row.tx.xid, is_partial(row));
+        self.xid = row.tx.xid;
+        self.is_partial = is_partial(row);
         write_key(&mut self.key, row, names, |index| row.column(index));
         self.old_key.clear();
         if row.op == Op::Update && row.old.is_some() {

@@ -36,7 +36,8 @@ pub(super) struct TableCopies {
 impl TableCopies {
     /// Takes its entries out of the saved tables.
     pub fn take(plan: Arc<CaptureSettings>, saved: &mut Vec<KnownTable>) -> TableCopies {
-        let (migrations, partitions) = (Migrations::take(saved), TablePartitions::take(saved));
+        let migrations = Migrations::take(saved);
+        let partitions = TablePartitions::take(saved);
         TableCopies { plan, migrations, partitions, needs_query: false, has_warned_of_limit: false }
     }
 

@@ -350,10 +350,8 @@ impl RowEncoder {
             .schema_routes
             .bind_without_columns(batch.producer(), schema, name)
             .map_err(|error| unroutable(schema, name, &error))?;
-        let (row, labels) = (
-            Row { relation, op: Op::Truncate, new: None, old: None, tx, ordinal },
-            HeaderAndIdColumns::default(),
-        );
+        let row = Row { relation, op: Op::Truncate, new: None, old: None, tx, ordinal };
+        let labels = HeaderAndIdColumns::default();
         match batch.append_to_every_partition(&route, self.renderer.message(&row, &labels, false)) {
             Err(declined) => self.appender.handle_missing_payload(batch, &row, declined),
             Ok(()) => Ok(()),
@@ -489,8 +487,8 @@ impl RowEncoder {
         update: &Row<'_, '_>,
     ) -> Result<(), SourceError> {
         self.report_move_without_value(batch, update);
-        let (last, ordinal) =
-            (self.appender.last_appended_row, update.ordinal | MOVED_ROW_ORDINAL_BIT);
+        let last = self.appender.last_appended_row;
+        let ordinal = update.ordinal | MOVED_ROW_ORDINAL_BIT;
         self.append(batch, &Row { op: Op::Delete, new: None, ordinal, ..*update }, None)?;
         self.appender.last_appended_row = last;
         self.append(batch, &Row { op: Op::Insert, ..*update }, None)
@@ -545,7 +543,9 @@ impl RowEncoder {
             ));
         }
         if self.decoder_reports_oids {
-            let (schema, name, custody) = (schema.into(), name.into(), CaptureStatus::Captured);
+            let schema = schema.into();
+            let name = name.into();
+            let custody = CaptureStatus::Captured;
             let table = KnownTable { oid: relation.oid, schema, name, since: lsn.0, custody };
             self.unsaved_new_tables.push(table);
         }
@@ -637,7 +637,8 @@ fn describe_row(row: &Row<'_, '_>) -> String {
         return format!("a row of the snapshot of {}", row.relation.table);
     }
     let number = (row.ordinal & !MOVED_ROW_ORDINAL_BIT) + 1;
-    let (op, table) = (row.op.as_str(), &row.relation.table);
+    let op = row.op.as_str();
+    let table = &row.relation.table;
     let TxHead { xid, final_lsn, .. } = row.tx;
     format!("row {number} ({op} in {table}) of transaction {xid}, committed at {final_lsn}")
 }
@@ -787,7 +788,8 @@ mod tests {
         relations.define(7, "public", "t", b'f', drafts.into_iter()).unwrap();
         let form = crate::config::EnvelopePlan::Record;
         let options = EnvelopeOptions { form, include_metadata: true, numeric_as_string: false };
-        let (mut renderer, relation) = (RowRenderer::new(options), relations.get(7).unwrap());
+        let mut renderer = RowRenderer::new(options);
+        let relation = relations.get(7).unwrap();
         let [first, replayed, other] = [3, 3, 4].map(|commit_time_us| {
             let tx = TxHead { xid: 1, final_lsn: Lsn(2), commit_time_us };
             let row = Row { relation, op: Op::Insert, new: None, old: None, tx, ordinal: 0 };

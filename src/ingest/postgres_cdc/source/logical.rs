@@ -98,7 +98,8 @@ impl LogicalMessageRouter {
         matched: &MatchedLogicalMessage<'_>,
         oversized_bytes: Option<u32>,
     ) -> Result<Option<NonRowEvent>, StreamReadError> {
-        let (head, sent_at) = (&matched.message_header, matched.sent_at_us_since_2000);
+        let head = &matched.message_header;
+        let sent_at = matched.sent_at_us_since_2000;
         let lsn = head.lsn;
         let content = if oversized_bytes.is_some() { Ok(&[][..]) } else { head.content() };
         let content = content

@@ -319,8 +319,8 @@ impl PostgresCdc {
             snapshots,
             ..
         } = &mut self.capture_stream;
-        let (pending, continues) =
-            (progress.unacked_batch_count(), slot.continues_without_break(&done, from));
+        let pending = progress.unacked_batch_count();
+        let continues = slot.continues_without_break(&done, from);
         let had_new_tables = !encoder.unsaved_new_tables.is_empty();
         slot.add_known_tables(&mut encoder.unsaved_new_tables);
         let must_save =
@@ -813,8 +813,8 @@ fn capture_status(capture: &CaptureStream, now: Millis) -> SourceStatus {
         gap_count: entry.counters.gaps,
         snapshots: capture.snapshots.status(now),
     };
-    let (position, durable_position) =
-        (Lsn(entry.end_lsn).to_string(), slot.durable_lsn().to_string());
+    let position = Lsn(entry.end_lsn).to_string();
+    let durable_position = slot.durable_lsn().to_string();
     SourceStatus {
         position,
         durable_position,

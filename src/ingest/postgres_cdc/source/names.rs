@@ -25,13 +25,14 @@ impl TableNameCheck {
     /// Queries the catalog ahead of its time if a snapshot was queued or a repair needs it. A
     /// snapshot waits for the answer, so every migration that it repairs is known before it begins.
     pub fn query_for_snapshots(&mut self, cx: &mut SourceCtx<'_>, capture: &mut CaptureStream) {
-        let (session, id) =
-            (&mut capture.sessions.query_session, capture.snapshots.queue.last_id());
+        let session = &mut capture.sessions.query_session;
+        let id = capture.snapshots.queue.last_id();
         let needs_query = &mut capture.saved_slot_state.copies.needs_query;
         let is_due = *needs_query || self.checked_snapshot_id != id;
         // A query that is under way may be older than the reason for this one.
         if is_due && session.is_up() && session.outstanding().is_none() {
-            (*needs_query, self.checked_snapshot_id) = (false, id);
+            *needs_query = false;
+            self.checked_snapshot_id = id;
             if let Some(sql) = capture.saved_slot_state.catalog_sql() {
                 session.query_once(cx, CaptureQueryPurpose::TableNames, sql);
             }

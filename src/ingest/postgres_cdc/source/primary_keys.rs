@@ -65,6 +65,7 @@ impl PrimaryKeyLookup {
 }
 
 fn read_column(row: Record<'_>) -> Result<FactColumn, Finding> {
-    let (name, type_name) = (row.text("name")?, row.text("type_name")?);
+    let name = row.text("name")?;
+    let type_name = row.text("type_name")?;
     Ok(FactColumn { name, type_name, key: row.flag("is_in_primary_key")? })
 }

@@ -167,8 +167,8 @@ impl WalProgress {
             None => Position::at(self.last_received_commit_end),
         };
         self.observe_wal_end(last.map_or(Lsn::INVALID, |(tx, _)| tx.final_lsn));
-        let (last_transaction_start, transactions) =
-            (self.last_transaction_start, std::mem::take(&mut self.commits_since_last_batch));
+        let last_transaction_start = self.last_transaction_start;
+        let transactions = std::mem::take(&mut self.commits_since_last_batch);
         self.last_sealed_position = end;
         self.unacked_batches.push_back(UnackedBatch {
             id,

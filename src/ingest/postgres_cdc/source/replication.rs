@@ -101,8 +101,8 @@ impl CaptureStream {
     /// call.
     fn handle_described_tables(&mut self) {
         let stream = &mut self.reader.stream_decoder;
-        let (described, place) =
-            (stream.last_described_table_oid().take(), stream.next_row_place());
+        let described = stream.last_described_table_oid().take();
+        let place = stream.next_row_place();
         for oid in described.into_iter().chain(self.snapshots.begun.take()) {
             self.table_definition_check.handle_described(oid);
         }
@@ -215,7 +215,8 @@ impl CaptureStream {
             }
             Some(NonRowEvent::Keepalive { wal_end, reply_requested }) => {
                 self.wal_progress.observe_wal_end(wal_end);
-                let (now, is_between) = (cx.now.mono, self.is_between_transactions());
+                let now = cx.now.mono;
+                let is_between = self.is_between_transactions();
                 if is_between {
                     self.snapshots.reach(wal_end);
                 }

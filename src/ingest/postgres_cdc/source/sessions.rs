@@ -71,7 +71,8 @@ pub(super) struct CaptureSessions {
 impl CaptureSessions {
     pub fn new(feed: FeedId, plan: Arc<CaptureSettings>) -> CaptureSessions {
         let [query, replication] = PgConnId::pair(feed).map(CaptureSession::new);
-        let (monitor_at, slot_queried_at) = (Millis(0), Millis(0));
+        let monitor_at = Millis(0);
+        let slot_queried_at = Millis(0);
         let (slot, headroom, wal_end_as_of) = Default::default();
         CaptureSessions {
             plan,

@@ -252,7 +252,8 @@ impl SavedReplicationSlot {
             self.discard_unacked_batches(cx, progress);
         }
         self.warn_of_changed_message_ids(cx);
-        let (entry, decoder) = (&mut self.capture_state, self.plan.decoder.as_str());
+        let entry = &mut self.capture_state;
+        let decoder = self.plan.decoder.as_str();
         // Forget the position inside a transaction if the configuration has changed, because other
         // settings number the rows differently.
         entry.unfinished.take_if(|unfinished| unfinished.config_hash != done.config_hash);
@@ -528,7 +529,8 @@ impl SavedReplicationSlot {
         progress: &mut WalProgress,
         done: &SetupDone,
     ) -> Result<(), SourceError> {
-        let (timeline, position) = (self.capture_state.timeline, self.acked_position());
+        let timeline = self.capture_state.timeline;
+        let position = self.acked_position();
         let end = done.timelines.end_of(timeline).unwrap_or(Lsn::INVALID).min(done.wal_end);
         if position.end_lsn > end {
             let detail = format!(
@@ -566,7 +568,8 @@ impl SavedReplicationSlot {
     /// contains the row's ordinal in its transaction, and another publication may send other rows
     /// of that transaction.
     fn warn_of_changed_message_ids(&self, cx: &mut SourceCtx<'_>) {
-        let (was, now) = (&self.capture_state.publication, &self.plan.publication);
+        let was = &self.capture_state.publication;
+        let now = &self.plan.publication;
         let repeats = !self.capture_state.clean_stop || self.capture_state.unfinished.is_some();
         if repeats && was != now && !self.uses_test_decoding() {
             cx.warn(format!(

@@ -108,7 +108,8 @@ impl TableSnapshots {
             !it.is_requested && self.excluded.iter().any(|table| table.covers(&it.schema, &it.name))
         };
         saved.tables.retain(|table| !is_excluded(table));
-        let (tables, is_initial) = (&self.plan.tables, options.has_initial_snapshot);
+        let tables = &self.plan.tables;
+        let is_initial = options.has_initial_snapshot;
         self.queue = Queue::new(saved, is_initial, |schema, name| tables.includes(schema, name));
     }
 
@@ -168,7 +169,8 @@ impl TableSnapshots {
 
     pub fn open_stream(&mut self, setup: &SetupDone) {
         self.stream = Some((setup.version, setup.binary));
-        (self.reached, self.watermark) = (Lsn::INVALID, Lsn::INVALID);
+        self.reached = Lsn::INVALID;
+        self.watermark = Lsn::INVALID;
     }
 
     pub fn close_stream(&mut self, cx: &mut SourceCtx<'_>) {
@@ -469,7 +471,8 @@ impl TableSnapshots {
         let Some(scan) = &mut self.scan else { return };
         let has_rival = self.queue.has_rival(scan.id);
         let Some(entry) = self.queue.get(scan.id) else { return self.end_scan(cx) };
-        let (session, chunks) = (&mut self.session, &mut self.chunks);
+        let session = &mut self.session;
+        let chunks = &mut self.chunks;
         if let Err(why) = step(scan, cx, Links { session, query, entry, chunks, has_rival }) {
             self.interrupt(cx, why);
         }

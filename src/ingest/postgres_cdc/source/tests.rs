@@ -118,7 +118,9 @@ impl World {
             acked: None,
         };
         for (id, plan) in (0..).map(FeedId).zip(plans) {
-            let (plan, saved, carried) = (plan.clone(), None, Vec::new());
+            let plan = plan.clone();
+            let saved = None;
+            let carried = Vec::new();
             let spec = CaptureSpec { id, plan, saved, carried, generation: 0, accept_gap };
             world.tell(FromControl::AddCapture(Box::new(spec)));
         }
@@ -262,7 +264,8 @@ impl World {
         let event = match command {
             PgCommand::Connect { .. } => {
                 self.logins += 1;
-                let (version_num, parameters) = (VERSION, std::collections::BTreeMap::new());
+                let version_num = VERSION;
+                let parameters = std::collections::BTreeMap::new();
                 let info = ServerInfo { parameters, version_num, backend_pid: 1, tls: false };
                 PgEvent::Up(Box::new(info))
             }
@@ -411,7 +414,8 @@ fn a_refused_source_that_was_mended_runs_again_by_a_restart() {
     world.lose(0);
     world.pass(60_000);
     assert!(world.capture(0).is_ended() && world.reason(0) == "slot_missing");
-    let (starts, logins) = (world.starts.len(), world.logins);
+    let starts = world.starts.len();
+    let logins = world.logins;
     // The start is refused again, and succeeds after the fix.
     world.restart(0);
     assert!(world.capture(0).is_ended() && world.logins == logins + 2);
@@ -498,7 +502,8 @@ fn the_row_to_decide_about_is_named_and_none_that_an_outage_holds() {
     // The database keeps sending while the destination is silent.
     let mut at = world.now;
     let mut refuse = |world: &mut World| {
-        let (outlet, mut rng) = (world.capture_mut().producer_mut(), fastrand::Rng::with_seed(1));
+        let outlet = world.capture_mut().producer_mut();
+        let mut rng = fastrand::Rng::with_seed(1);
         at = outlet.wake_at().map_or(at, |next| at.max(next));
         outlet.handle_timeout(at);
         while let Some(ask) = outlet.next(at) {

@@ -43,14 +43,16 @@ impl Disk {
 
 #[test]
 fn what_comes_back_is_counted_and_a_large_message_leaves_no_large_buffer() {
-    let (mut spool, mut disk) = (Spool::new(0), Disk::default());
+    let mut spool = Spool::new(0);
+    let mut disk = Disk::default();
     disk.perform(spool.append(1, &message(1, 20 * BODY)).unwrap());
     for n in 2..40 {
         disk.perform(spool.append(1, &message(n, BODY / 2)).unwrap());
     }
     assert!(spool.open[&1].tail.capacity() <= 4 * CHUNK);
     let mut replay = spool.take(1);
-    let (mut most, mut messages) = (0, 0);
+    let mut most = 0;
+    let mut messages = 0;
     loop {
         assert!(replay.in_memory() >= replay.left());
         most = most.max(replay.in_memory());
@@ -78,7 +80,8 @@ proptest! {
         ]), 0..40),
         memory in prop_oneof![Just(0), Just(50_000), Just(usize::MAX)],
     ) {
-        let (mut spool, mut disk) = (Spool::new(memory), Disk::default());
+        let mut spool = Spool::new(memory);
+        let mut disk = Disk::default();
         let mut expected = vec![Vec::new(); 4];
         for (n, (xid, size)) in sizes.iter().enumerate() {
             let message = message(n, *size);
@@ -107,7 +110,8 @@ fn a_chunk_is_frozen() {
 }
 
 fn two_chunks() -> (Spool, Disk) {
-    let (mut spool, mut disk) = (Spool::new(usize::MAX), Disk::default());
+    let mut spool = Spool::new(usize::MAX);
+    let mut disk = Disk::default();
     disk.perform(spool.append(7, &message(1, 2 * BODY)).unwrap());
     disk.perform(spool.append(8, &message(2, 2 * BODY)).unwrap());
     (spool, disk)
@@ -171,13 +175,15 @@ fn a_large_message_between_small_ones_comes_back_in_a_window_of_its_size() {
     for before in [1, BODY - 8, BODY - 6, BODY - 4] {
         let large = (0..LARGE + 5 * BODY).map(|n| (n % 251) as u8).collect();
         let messages = [vec![1; before], large, vec![2; BODY], vec![3]];
-        let (mut spool, mut file) = (Spool::new(1 << 20), Vec::new());
+        let mut spool = Spool::new(1 << 20);
+        let mut file = Vec::new();
         for message in &messages {
             if let Some(Spill::Append { bytes, .. }) = spool.append(9, message).unwrap() {
                 file.extend(bytes);
             }
         }
-        let (mut replay, mut back) = (spool.take(9), Vec::new());
+        let mut replay = spool.take(9);
+        let mut back = Vec::new();
         let mut chunks = file.chunks(CHUNK);
         loop {
             match replay.step().unwrap() {

@@ -97,7 +97,8 @@ fn a_parked_poll_learns_what_became_of_its_partition_and_session() {
 #[test]
 fn parked_reads_are_limited_and_end_with_a_cancel_or_their_connection() {
     let mut cluster = Cluster::new();
-    let (client, body) = (cluster.client(1), deferred(0, SECOND, 1, MIB));
+    let client = cluster.client(1);
+    let body = deferred(0, SECOND, 1, MIB);
     (1..=64).for_each(|number| assert_eq!(cluster.ask(client, DEFERRED_POLL, number, &body), None));
     assert_eq!(cluster.ask(client, DEFERRED_POLL, 65, &body).map(|it| it.status()), Some(90));
     let at_once = cluster.ask(client, DEFERRED_POLL, 66, &deferred(0, 0, 1, MIB));
@@ -242,8 +243,8 @@ fn a_fault_of_one_partition_acts_on_its_section() {
         cluster.fault_once(fault, scope);
         cluster.ask(client, FETCH, 2, &fetch(client, &[0, 1], 0, MIB))
     };
-    let (second, reject) =
-        (Scope::polls().partition(1), Fault::Reject { code: 11001, applied: false });
+    let second = Scope::polls().partition(1);
+    let reject = Fault::Reject { code: 11001, applied: false };
     assert_eq!(with(reject, Scope::polls()).map(|it| it.status()), Some(11001));
     assert_eq!(with(Fault::DropReply, second.clone()), None);
     for (fault, expected) in [

@@ -57,7 +57,8 @@ impl Peer {
 
     /// Appends one message with a producer section.
     fn append(&self) {
-        let (payload, user_headers) = ("m".into(), "".into());
+        let payload = "m".into();
+        let user_headers = "".into();
         let message = Message { id: 1, origin_timestamp: 1, payload, user_headers };
         let producer = Producer { id: 9, epoch: 0, sequence: 0 };
         assert_eq!(self.control.append_as(producer, STREAM, TOPIC, 0, &[message]), Ok(0));

@@ -25,7 +25,8 @@ fn each_version_refuses_every_other_protocol_and_names_its_own() {
 #[test]
 fn a_login_needs_a_secret_and_repeats_only_with_the_same() {
     let mut cluster = Cluster::new();
-    let (client, again) = (cluster.client(1), cluster.connect(1, 1));
+    let client = cluster.client(1);
+    let again = cluster.connect(1, 1);
     let without = [&PROTOCOL.to_le_bytes(), &login_body()[4..]].concat();
     assert_eq!(cluster.write(again, Operation::Register, 0, &without).eviction(), Some(15));
     assert_eq!(cluster.register(again, 2).eviction(), Some(12));
@@ -62,7 +63,8 @@ fn a_session_outlives_its_connection_and_a_bind_must_prove_it() {
 #[test]
 fn silence_ends_a_session_and_any_frame_renews_it() {
     let mut cluster = Cluster::new();
-    let (silent, pinging) = (cluster.client(1), cluster.client(2));
+    let silent = cluster.client(1);
+    let pinging = cluster.client(2);
     assert_eq!(cluster.core.next_deadline(), Some(37 * SECOND));
     cluster.after(35 * SECOND);
     cluster.ask(pinging, 1, 1, &[]);
@@ -91,8 +93,11 @@ fn only_the_eviction_of_a_stale_client_spares_the_session() {
 #[test]
 fn full_tables_refuse_newcomers_until_a_session_ends() {
     let mut cluster = Cluster::new();
-    (cluster.core.behaviour().sessions, cluster.core.behaviour().writers_per_partition) = (2, 1);
-    let (first, second, third) = (cluster.client(1), cluster.client(2), cluster.connect(0, 3));
+    cluster.core.behaviour().sessions = 2;
+    cluster.core.behaviour().writers_per_partition = 1;
+    let first = cluster.client(1);
+    let second = cluster.client(2);
+    let third = cluster.connect(0, 3);
     let refused = cluster.register(third, 1);
     assert_eq!((result_code(refused.body()), refused.is_committed()), (Some(58), false));
     assert_eq!((cluster.send(first, 1, 0, 1), cluster.send(second, 1, 0, 1)), (Ok(0), Err(58)));

@@ -145,7 +145,9 @@ fn producers_are_held_to_their_sequences() {
 #[test]
 fn an_uncommitted_duplicate_gets_the_chosen_status() {
     let mut cluster = Cluster::new();
-    let (old, new, body) = (cluster.client(1), cluster.client(2), produced(0, 0, 2));
+    let old = cluster.client(1);
+    let new = cluster.client(2);
+    let body = produced(0, 0, 2);
     let late = send_late(&mut cluster, old, 1, &body);
     for status in [57, 58] {
         cluster.core.behaviour().uncommitted_duplicate = status;
@@ -159,7 +161,8 @@ fn an_uncommitted_duplicate_gets_the_chosen_status() {
 #[test]
 fn a_producer_section_is_verified_and_0_9_refuses_it() {
     let mut cluster = Cluster::new();
-    let (client, body) = (cluster.client(1), produced(0, 0, 1));
+    let client = cluster.client(1);
+    let body = produced(0, 0, 1);
     let start = 4 + (&body[..]).get_u32_le() as usize;
     for at in start + 52..start + 72 {
         let mut flipped = body.clone();

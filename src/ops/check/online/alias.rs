@@ -52,7 +52,8 @@ pub(super) fn findings(plan: &Config, inventory: &Inventory) -> Vec<Finding> {
         } else if edge.from == edge.to {
             format!("{topic} would be copied onto itself: both clusters are the same server")
         } else if let Some(twin) = twin {
-            let (source, target) = (twin.source, edge.to.1);
+            let source = twin.source;
+            let target = edge.to.1;
             format!("sources.{source} writes to {target} too: both clusters are the same server")
         } else if leads_to(&edges, edge.to, edge.from) {
             format!("messages copied from {topic} to {} return to it in a loop", edge.to.1)

@@ -59,7 +59,8 @@ pub(super) async fn ask(
 ) -> Database {
     let settings = source.capture_options().map(|it| (it.failover, it.snapshot_exclude.clone()));
     let (failover, snapshot_exclude) = settings.unwrap_or_default();
-    let (moves, columns) = (Some(RowMoves::of(&source.delivery)), source.delivery.columns.clone());
+    let moves = Some(RowMoves::of(&source.delivery));
+    let columns = source.delivery.columns.clone();
     let mut sessions = match DatabaseSessions::open(&plan, resolver.clone()).await {
         Ok(sessions) => sessions,
         Err(cause) => {
@@ -167,7 +168,8 @@ async fn polled_tables(plan: &PollPlan, link: &mut PgLink) -> Result<Vec<Finding
     let settings =
         SessionSettings::new(answer(link, PgCommand::Query(SessionSettings::QUERY.into())).await?);
     let settings = settings.map_err(|error| error.to_string())?;
-    let (mut findings, mut tables) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut tables = Vec::new();
     for table in &plan.tables {
         let query = settings.simple(&catalog::query(plan, table));
         let description = answer(link, PgCommand::Query(query)).await?;

@@ -81,7 +81,8 @@ pub(crate) async fn ask(
     if let Some(finding) = validate::clusters(&inventory).iter().find(|it| it.class.is_wrong()) {
         return Err(peer(format!("{}: {}", finding.subject, finding.seen)));
     }
-    let (plan, options) = (&selected.plan, config.mirror_options(&listed.key));
+    let plan = &selected.plan;
+    let options = config.mirror_options(&listed.key);
     let control = files.control(&plan.key).without_superseded(&saved);
     let mut preview = Preview::new(plan, &options, &saved, &control);
     let by_topic = by_topic(&saved);

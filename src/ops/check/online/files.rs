@@ -17,7 +17,8 @@ pub(super) fn findings(delivery: &DeliveryPlan, plan: &Arc<FilePlan>) -> Vec<Fin
     let finding = |class, seen: String, (expected, advice): (String, &str)| {
         Finding::new(class, subject.clone(), seen, expected, advice)
     };
-    let (mut findings, mut followed) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut followed = Vec::new();
     for glob in &plan.paths {
         let one = FilePlan { paths: vec![glob.clone()], ..FilePlan::clone(plan) };
         let scan = Scan { since: u64::MAX, ..Scan::default() };

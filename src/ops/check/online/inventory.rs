@@ -140,7 +140,8 @@ impl Inventory {
             let asking = ask_cluster(cluster.clone(), has_tls, resolver.clone(), questions);
             asked.push((key, monoio::spawn(asking)));
         }
-        let (mut databases, imported_slots) = (Vec::new(), saved.imported_slots);
+        let mut databases = Vec::new();
+        let imported_slots = saved.imported_slots;
         let captures = plan.routed.iter().filter_map(|source| Some((source, source.capture()?)));
         for (((source, capture), saved), guarded) in captures.zip(saved.captures).zip(saved.guarded)
         {

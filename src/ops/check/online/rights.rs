@@ -27,8 +27,8 @@ pub(super) fn findings(
         }
     }
     for (listed, Selected { plan: source, .. }) in plan.mirrors.iter().zip(selected) {
-        let (mut needs, options) =
-            (Needs::new(&source.key, inventory), plan.mirror_options(&source.key));
+        let mut needs = Needs::new(&source.key, inventory);
+        let options = plan.mirror_options(&source.key);
         needs.mirror(source);
         needs.option_sync(listed, source, &options);
         needs.later_topics(source, &options);
@@ -91,8 +91,8 @@ impl<'a> Needs<'a> {
                 && options.sync_topic_options.unwrap_or_else(|| !listed.topics.contains(topic))
             {
                 let before = self.findings.len();
-                let (action, instead) =
-                    ("update its options", ", or set sync_topic_options = false");
+                let action = "update its options";
+                let instead = ", or set sync_topic_options = false";
                 self.need(&plan.to.key, &topic.downstream, Right::ManageTopic, action, instead);
                 if !differences(up, down).iter().any(Difference::is_updatable) {
                     self.warn_from(before);
@@ -103,7 +103,8 @@ impl<'a> Needs<'a> {
 
     /// The copies of the topics that a pattern will match later.
     fn later_topics(&mut self, plan: &MirrorPlan, options: &MirrorOptions) {
-        let (before, to) = (self.findings.len(), &*plan.to.key);
+        let before = self.findings.len();
+        let to = &*plan.to.key;
         for entry in options.selection.patterns.iter().filter(|_| plan.auto_create) {
             let name = entry.plan(&entry.pattern.text()).downstream;
             let right = match name.stream.ends_with('*') {
@@ -121,7 +122,8 @@ impl<'a> Needs<'a> {
     }
 
     fn dead_letters(&mut self, plan: &MirrorPlan, topic: &TopicName) {
-        let (to, subject) = (&*plan.to.key, format!("sources.{}: {topic}", self.source));
+        let to = &*plan.to.key;
+        let subject = format!("sources.{}: {topic}", self.source);
         match self.look(to, topic) {
             Some(TopicLookup::Refused(error)) => {
                 self.findings.push(super::validate::refused(subject, to, topic, *error, true));
@@ -142,7 +144,8 @@ impl<'a> Needs<'a> {
     }
 
     fn routed(&mut self, plan: &DeliveryPlan) {
-        let (to, routing) = (&*plan.to.key, &plan.routing);
+        let to = &*plan.to.key;
+        let routing = &plan.routing;
         for topic in plan.literals() {
             self.destination(to, &topic, plan.auto_create);
             if plan.exactly_once.is_some()

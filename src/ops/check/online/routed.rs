@@ -200,7 +200,8 @@ impl NamedDestinations<'_> {
         let known = self.answers.options.as_ref().unwrap_or(&none);
         let defaults = &self.plan.routing.topic_defaults;
         let (_, left_out) = topic_options_with(defaults, self.plan.segment_size, known);
-        let (cluster, options) = (&self.plan.to.key, left_out.join("; "));
+        let cluster = &self.plan.to.key;
+        let options = left_out.join("; ");
         let seen = format!("cluster {cluster} does not support all of these options: {options}");
         let subject = format!("sources.{}{}.topic_defaults", self.plan.key, self.table);
         let expected = "a cluster that knows these options";

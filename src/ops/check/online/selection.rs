@@ -66,7 +66,8 @@ impl Selected {
     }
 
     async fn fill(&mut self, config: &Config, clusters: &MirrorClusters) -> Result<(), AdminError> {
-        let (options, listed) = (config.mirror_options(&self.plan.key), self.plan.topics.len());
+        let options = config.mirror_options(&self.plan.key);
+        let listed = self.plan.topics.len();
         // This comes first, so that a topic that is created meanwhile does not seem left out.
         let patterns = options.selection.patterns.iter().map(|include| include.pattern.clone());
         let mut left_out = matching(&Vec::from_iter(patterns), &clusters.up).await?;
@@ -93,7 +94,8 @@ impl Selected {
                 false => self.skipped.push((name, "has the name of a copy of this source".into())),
             }
         }
-        (self.refused, self.deleted) = (refused, deleted);
+        self.refused = refused;
+        self.deleted = deleted;
         self.unmatched_exclusions = unmatched_exclusions;
         let mut copied = Vec::new();
         let origins = try_side_by_side(plan.topics.iter().enumerate(), async |(index, topic)| {

@@ -212,7 +212,8 @@ impl<'a> TopicValidator<'a> {
                 if self.saved().iter().any(|it| it.is_reversed(info.created_at)) =>
             {
                 let seen = "is the topic that the saved positions were copied to".to_owned();
-                let (expected, advice) = ("the topic that was copied", reason::REVERSED.advice);
+                let expected = "the topic that was copied";
+                let advice = reason::REVERSED.advice;
                 return self.wrong(&self.topic.upstream, seen, expected, advice);
             }
             Some(TopicLookup::Found(info)) => {
@@ -512,7 +513,8 @@ impl<'a> TopicValidator<'a> {
     }
 
     fn partitions(&mut self, upstream: &TopicInfo, downstream: &TopicInfo) {
-        let (wanted, have) = (upstream.partitions_count, downstream.partitions_count);
+        let wanted = upstream.partitions_count;
+        let have = downstream.partitions_count;
         if have >= wanted || self.source.partitions == Partitions::Balanced {
             return;
         }

@@ -60,7 +60,8 @@ impl Matcher {
     /// A matcher of `tail`, oldest message first.
     pub fn new(tail: Vec<Fingerprint>) -> Matcher {
         let runs = vec![0; tail.len()];
-        let (places, nearest) = (Vec::new(), None);
+        let places = Vec::new();
+        let nearest = None;
         Matcher { tail, runs, unbroken: 0, missing: u64::MAX, places, nearest }
     }
 
@@ -73,7 +74,8 @@ impl Matcher {
     /// The next message of the log.
     pub fn message(&mut self, offset: u64, seen: &Fingerprint) {
         self.unbroken += 1;
-        let (all, mut before) = (self.tail.len() as u64, 0);
+        let all = self.tail.len() as u64;
+        let mut before = 0;
         for (index, (wanted, run)) in self.tail.iter().zip(&mut self.runs).enumerate() {
             let len = if wanted == seen { before + 1 } else { 0 };
             before = std::mem::replace(run, len);

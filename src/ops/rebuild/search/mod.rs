@@ -285,10 +285,12 @@ impl Search {
     /// destination may have shortened it.
     fn destination_tail(&mut self, records: &[Record]) -> Step {
         let Some(cursor) = self.tail.read(self.cursor, records) else {
-            let (from, end) = (self.cursor, self.end);
+            let from = self.cursor;
+            let end = self.end;
             return self.again(format!("no message from offset {from} on, the log ends at {end}"));
         };
-        (self.cursor, self.wide) = (cursor, false);
+        self.cursor = cursor;
+        self.wide = false;
         match self.tail.wants_below() {
             _ if self.tail.is_reading() => self.next(),
             Some(first) => self.search_below(Side::Destination, first),
@@ -323,7 +325,8 @@ impl Search {
             None => {
                 let tail = self.tail.messages().iter().map(|(_, fingerprint)| *fingerprint);
                 self.matcher = Matcher::new(tail.collect());
-                (self.cursor, self.count) = (0, POLL_FIRST);
+                self.cursor = 0;
+                self.count = POLL_FIRST;
                 if upstream_end == 0 {
                     return self.verdict();
                 }
@@ -352,7 +355,8 @@ impl Search {
             }
         }
         if self.cursor == before {
-            let (from, end) = (self.cursor, self.upstream_end);
+            let from = self.cursor;
+            let end = self.upstream_end;
             return self.again(format!("no message from offset {from} on, the log ends at {end}"));
         }
         self.wide = false;
@@ -377,7 +381,8 @@ impl Search {
             self.jump = Some(jump);
             return false;
         }
-        (self.jump, self.tries) = (None, 0);
+        self.jump = None;
+        self.tries = 0;
         let is_mapped = self.map.as_ref().is_none_or(|map| map.downstream(self.cursor).is_none());
         if self.first.is_some() && !is_mapped && self.matcher.places().is_empty() {
             self.unmapped += first - self.cursor;
@@ -429,7 +434,8 @@ impl Search {
         let Some((side, from)) = self.sift.wants(self.end, self.upstream_end) else {
             return self.conclude();
         };
-        (self.cursor, self.jump) = (from, None);
+        self.cursor = from;
+        self.jump = None;
         self.enter(SearchStage::Sift(side))
     }
 
@@ -459,7 +465,8 @@ impl Search {
     }
 
     fn conclude(&self) -> Step {
-        let (end, at) = (self.end, self.offset_of(self.fork.parted()));
+        let end = self.end;
+        let at = self.offset_of(self.fork.parted());
         let Sift { position, met, .. } = &self.sift;
         let surplus = self.map.as_ref().map_or(0, |map| map.count(at, end));
         let agreed = (self.fork.found().is_some() || *met > 0).then_some(*position);
@@ -526,7 +533,8 @@ impl Search {
     }
 
     fn verdict(&mut self) -> Step {
-        let (end, tail) = (self.end, self.tail.messages().len() as u64);
+        let end = self.end;
+        let tail = self.tail.messages().len() as u64;
         let last = self.tail.messages().last().map(|(_, fingerprint)| *fingerprint);
         let refusal = match (self.matcher.places(), last) {
             ([first, second, ..], _) => Refusal::TwoPlaces { end, first: *first, second: *second },

@@ -181,7 +181,8 @@ fn role_names() -> ClusterNames {
 /// Describes the closest partial match of a tail that begins at the offset `tail_start`.
 fn near(nearest: Option<&Stretch>, tail_start: u64, clusters: &ClusterNames) -> String {
     let Some(near) = nearest else { return String::new() };
-    let (ClusterNames { from, to }, there) = (clusters, tail_start + near.index as u64);
+    let ClusterNames { from, to } = clusters;
+    let there = tail_start + near.index as u64;
     format!(
         "; nearest: {} messages up to offset {there} of {to} equal those up to offset {} of {from}",
         near.len, near.offset

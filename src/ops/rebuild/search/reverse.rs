@@ -52,11 +52,13 @@ pub(crate) fn reversed(old: &FeedState, now: u64) -> FeedState {
             let gap = Gap { first: only.start, last: only.end - 1, found_at: now };
             entry.record_gap(gap, gap.len());
         }
-        (position, end) = (here + len, there + len);
+        position = here + len;
+        end = there + len;
     }
     // These gaps are the messages that an earlier cutover has stranded. That loss was reported
     // then, so it is not counted again.
-    (entry.counters.gaps, entry.counters.gap_messages) = (0, 0);
+    entry.counters.gaps = 0;
+    entry.counters.gap_messages = 0;
     // `prune` compares this count with the destination's length, which has no earlier history.
     let shared = old_map.shared(old.position).map(|range| range.len).sum();
     entry.counters.messages = entry.counters.messages.min(shared);

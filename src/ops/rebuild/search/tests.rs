@@ -49,7 +49,8 @@ impl Shown {
             };
             let pairs = chunk.iter().copied().zip(payloads.iter().map(|p| &p[..]));
             let messages: Vec<_> = pairs.map(message).collect();
-            let (base, count) = (self.next, chunk.len() as u64);
+            let base = self.next;
+            let count = chunk.len() as u64;
             let bytes = build_record(&messages).unwrap().stored(0, base, 0);
             self.records.push(Stored { base, count, bytes });
             self.next += count;
@@ -72,7 +73,8 @@ impl Shown {
             PollFrom::First => 0,
             PollFrom::Last => self.next.saturating_sub(u64::from(count)),
         };
-        let (mut left, mut records) = (u64::from(count), Vec::new());
+        let mut left = u64::from(count);
+        let mut records = Vec::new();
         for record in self.records.iter().filter(|record| record.base + record.count > from) {
             let skipped = from.saturating_sub(record.base);
             let taken = left.min(record.count - skipped);
@@ -161,8 +163,10 @@ fn the_one_place_is_found_wherever_it_lies() {
 
 #[test]
 fn messages_that_the_copy_skipped_do_not_break_the_tail() {
-    let (up, copied) = (Shown::of(10, 0..60), (0..50).filter(|it| ![40, 45, 46].contains(it)));
-    let (down, mut map) = (Shown::of(7, copied), OffsetMap::starting(0, 0));
+    let up = Shown::of(10, 0..60);
+    let copied = (0..50).filter(|it| ![40, 45, 46].contains(it));
+    let down = Shown::of(7, copied);
+    let mut map = OffsetMap::starting(0, 0);
     map.push(41, 40);
     map.push(47, 44);
     let found = place(known(&up, &down, None, Some(map)).0);
@@ -175,7 +179,8 @@ fn messages_that_the_copy_skipped_do_not_break_the_tail() {
 fn offsets_may_differ_between_the_sides() {
     let mut down = Shown::of(5, 5_000..5_100);
     down.append(40..80);
-    let (up, place) = (Shown::of(9, 0..200), |v| place(v));
+    let up = Shown::of(9, 0..200);
+    let place = |v| place(v);
     assert_eq!(place(search(&up, &down)), Place { offset: 79, from: 64, compared: 16 });
 }
 
@@ -354,7 +359,9 @@ fn a_jump_is_a_hole_only_when_it_is_seen_twice() {
 fn large_messages_are_asked_for_one_by_one_with_a_larger_bound() {
     let (up, down) = (Shown::of(1, 0..40), Shown::of(1, 0..30));
     let mut search = Search::new(None, Counted::default(), None);
-    let (mut ask, mut wide, mut largest) = (search.ask(), 0, 0);
+    let mut ask = search.ask();
+    let mut wide = 0;
+    let mut largest = 0;
     let verdict = loop {
         // More than two messages do not fit a reply, and number 20 needs a large one.
         let side = if ask.side == Side::Upstream { &up } else { &down };
@@ -418,7 +425,8 @@ fn the_place_up_to_which_both_sides_agree_is_found_in_few_questions() {
         let down = Shown::of(3, (20_000..20_100).chain(0..copied));
         let map = Some(OffsetMap::starting(0, 100));
         let (found, asked) = known(&up, &down, None, map.clone());
-        let (end, surplus) = (copied + 100, copied - fork);
+        let end = copied + 100;
+        let surplus = copied - fork;
         let expected = Refusal::Forked { end, position: fork, surplus };
         assert_eq!(refusal(found), expected, "{fork} of {copied}");
         assert!(asked < 60, "{asked} questions");
@@ -453,11 +461,13 @@ fn what_a_destination_ends_with_says_more_than_where_both_sides_part() {
 
 #[test]
 fn what_was_copied_among_foreign_messages_counts_as_copied() {
-    let (up, map) = (Shown::of(10, 0..3_000), || Some(OffsetMap::starting(0, 0)));
+    let up = Shown::of(10, 0..3_000);
+    let map = || Some(OffsetMap::starting(0, 0));
     for (at, position, foreign) in [(100, 150, 1), (100, 2_900, 700), (0, 50, 20), (9, 3_000, 20)] {
         let others = || 9_000..9_000 + foreign;
         let down = Shown::of(7, (0..at).chain(others()).chain(at..position).chain(others()));
-        let (end, met) = (down.next, position - at);
+        let end = down.next;
+        let met = position - at;
         let refused = refusal(known(&up, &down, None, map()).0);
         assert_eq!(refused, Refusal::Mingled { end, at, position, met });
         let accepted = Verdict::Accepted { end, position: at, agreed: Some(position) };

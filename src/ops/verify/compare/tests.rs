@@ -60,10 +60,12 @@ impl Log {
             PollFrom::First => 0,
             PollFrom::Last => self.end.saturating_sub(count.into()),
         };
-        let (mut records, mut found) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut found = 0;
         for (offset, content) in self.messages.range(from..).take(most.min(count as usize)) {
             let [id, origin_timestamp, headers, payload] = *content;
-            let (payload, user_headers) = (&payload.to_le_bytes(), &headers.to_le_bytes());
+            let payload = &payload.to_le_bytes();
+            let user_headers = &headers.to_le_bytes();
             let message = Message { id: id.into(), origin_timestamp, payload, user_headers };
             records.extend_from_slice(&build_record(&[message]).unwrap().stored(0, *offset, 1));
             found += 1;
@@ -160,7 +162,8 @@ impl Mirror {
     fn remap(&mut self, change: fn(&mut OffsetMap, u64, u64)) {
         let mut map = self.entry.map();
         change(&mut map, self.up.end, self.down.end);
-        (self.entry.deltas, self.entry.position) = (map.pieces().to_vec(), self.up.end);
+        self.entry.deltas = map.pieces().to_vec();
+        self.entry.position = self.up.end;
     }
 
     fn gap(&mut self, count: u64) {
@@ -236,12 +239,15 @@ fn every_copy_is_compared_and_any_change_is_found_where_it_is() {
         let mut mirror = eventful(&mut random);
         let pending = random.u64(0..3);
         mirror.write(pending);
-        let (tally, copies) = (mirror.equal(ALL), mirror.down.messages.len());
+        let tally = mirror.equal(ALL);
+        let copies = mirror.down.messages.len();
         assert_eq!((tally.compared, tally.not_yet_copied), (copies as u64, pending), "{seed}");
         assert_eq!((tally.compared_bytes, tally.expired), (16 * tally.compared, 0), "{seed}");
 
         let (at, content) = mirror.down.messages.iter().nth(random.usize(..copies)).unwrap();
-        let (at, original, field) = (*at, content[0], random.usize(..4));
+        let at = *at;
+        let original = content[0];
+        let field = random.usize(..4);
         let mut changed = mirror.clone();
         changed.down.messages.get_mut(&at).unwrap()[field] += 1;
         assert_eq!(changed.different(ALL), (Some(original), Some(at), fields[field]), "{seed}");
@@ -421,7 +427,9 @@ fn a_reply_from_below_the_cursor_is_refused_and_a_large_one_narrows_the_poll() {
 
 #[test]
 fn a_long_partition_is_read_ahead_in_polls_of_the_size_that_the_path_allows() {
-    let (mirror, round_trips, polled) = (Mirror::of(2_000), Cell::new(0), Cell::new(0));
+    let mirror = Mirror::of(2_000);
+    let round_trips = Cell::new(0);
+    let polled = Cell::new(0);
     let answer = |_, from, count| {
         let reply = mirror.up.poll(from, count, usize::MAX);
         assert!(reply.body_len() <= POLL_BYTES, "{count} messages");

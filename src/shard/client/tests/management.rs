@@ -18,7 +18,8 @@ fn both() -> [Rig; 2] {
 }
 
 fn call(rig: &mut Rig, call: Call) -> Result<Answer, Failure> {
-    let (ticket, now) = (Ticket(u64::MAX), rig.now);
+    let ticket = Ticket(u64::MAX);
+    let now = rig.now;
     rig.client().send_call(now, ticket, call, LIMIT, TIMEOUT);
     rig.answered()
 }
@@ -34,7 +35,9 @@ fn only_a_member_stores_an_offset_and_anybody_reads_it() {
     for mut rig in both() {
         (0..3).for_each(|_| drop(rig.send(2)));
         let store = |rig: &mut Rig, offset| {
-            let (stream, topic, consumer) = ("s".into(), "t".into(), Consumer::Group("g".into()));
+            let stream = "s".into();
+            let topic = "t".into();
+            let consumer = Consumer::Group("g".into());
             call(
                 rig,
                 Call::StoreOffset { stream, topic, consumer, partition: 2, offset: Some(offset) },

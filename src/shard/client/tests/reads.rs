@@ -26,7 +26,8 @@ fn waiting_for(partitions: &[u32], prepare: impl FnOnce(&mut Rig)) -> Rig {
 }
 
 fn start_wait(rig: &mut Rig, partitions: &[u32], limit: WaitLimit) {
-    let (topic, now) = (TopicName::new("s", "t"), rig.now);
+    let topic = TopicName::new("s", "t");
+    let now = rig.now;
     let targets = partitions.iter().map(|partition| (*partition, 0)).collect();
     let wait =
         Wait { id: WaitId(1), topic, primary: REPLICA_IDS[0], targets, limit, duration: WAIT };
@@ -70,7 +71,8 @@ fn a_wait_names_the_partitions_that_have_another_primary() {
 fn a_poll_without_room_is_repeated_on_its_route_until_its_timeout() {
     let mut rig = Rig::new().ready();
     rig.ask(&poll(0)).expect("an empty log");
-    let (routes, since) = (rig.core.requests(ROUTE), rig.now);
+    let routes = rig.core.requests(ROUTE);
+    let since = rig.now;
     rig.fault(reject(90, false), Scope::polls(), 3);
     rig.ask(&poll(0)).expect("an empty log");
     assert!(rig.now - since >= Duration::from_millis(50 + 100 + 200));
@@ -105,8 +107,8 @@ fn a_wait_gives_way_to_a_poll_at_its_node() {
 fn reads_beyond_the_limit_of_a_socket_wait_for_earlier_replies() {
     let mut rig = Rig::new().ready();
     rig.fault(Fault::Slow(WAIT / 5), Scope::any(), u32::MAX);
-    let (lookup, before) =
-        (Request::Topic { stream: "s".into(), topic: "t".into() }, rig.written.len());
+    let lookup = Request::Topic { stream: "s".into(), topic: "t".into() };
+    let before = rig.written.len();
     (0..3 * MAX_IN_FLIGHT).for_each(|_| _ = rig.start(&lookup, LIMIT));
     rig.pass(MOMENT);
     assert_eq!(rig.written.len() - before, MAX_IN_FLIGHT);

@@ -128,7 +128,8 @@ impl Rig {
 
     pub fn start(&mut self, request: &Request, limit: u32) -> Ticket {
         self.counter += 1;
-        let (ticket, now) = (Ticket(self.counter), self.now);
+        let ticket = Ticket(self.counter);
+        let now = self.now;
         self.client().send_request(now, ticket, request, limit, TIMEOUT);
         ticket
     }
@@ -293,7 +294,8 @@ impl Rig {
         (self.tamper)(&mut frame);
         let body = Bytes::from(frame.split_off(256));
         let header: HeaderBytes = frame.try_into().expect("a header");
-        let (client, now) = (self.client.as_mut().expect("a client"), self.now);
+        let client = self.client.as_mut().expect("a client");
+        let now = self.now;
         if socket.give_up_at.is_none() {
             if let BodyAction::Read(_) | BodyAction::Start { .. } =
                 client.handle_header(now, id, &header)

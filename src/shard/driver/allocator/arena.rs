@@ -116,7 +116,8 @@ impl Ranges {
 
     /// Returns how many of these addresses were in the set.
     fn remove(&mut self, gone: &Range<usize>) -> usize {
-        let (at, mut removed) = (self.0.partition_point(|range| range.end <= gone.start), 0);
+        let at = self.0.partition_point(|range| range.end <= gone.start);
+        let mut removed = 0;
         let mut rests = [0..0, 0..0];
         while self.0.get(at).is_some_and(|range| range.start < gone.end) {
             let Range { start, end } = self.0.remove(at);
@@ -148,7 +149,8 @@ mod tests {
 
     impl Model {
         fn new() -> Model {
-            let (is_resident, buffers) = (vec![false; 1024], VecDeque::new());
+            let is_resident = vec![false; 1024];
+            let buffers = VecDeque::new();
             Model { arena: Arena::new(0..1024 * MIB), is_resident, buffers }
         }
 
@@ -195,7 +197,8 @@ mod tests {
     #[test]
     fn free_pages_stay_only_within_the_limit_and_no_buffer_loses_one() {
         for seed in 0..20 {
-            let (mut model, mut random) = (Model::new(), fastrand::Rng::with_seed(seed));
+            let mut model = Model::new();
+            let mut random = fastrand::Rng::with_seed(seed);
             for _ in 0..200 {
                 while model.buffers.len() > random.usize(..8) {
                     model.give(random.usize(..model.buffers.len()));
@@ -209,8 +212,10 @@ mod tests {
     #[test]
     fn replies_of_varying_sizes_that_fill_the_budget_reuse_their_pages() {
         for sizes in [1..=8, 8..=40, 30..=40] {
-            let (mut model, mut random) = (Model::new(), fastrand::Rng::with_seed(1));
-            let (mut fresh, mut total) = (0, 0);
+            let mut model = Model::new();
+            let mut random = fastrand::Rng::with_seed(1);
+            let mut fresh = 0;
+            let mut total = 0;
             while total < 20_000 {
                 let len = random.usize(sizes.clone());
                 while model.used() + len > 120 {

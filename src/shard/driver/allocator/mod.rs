@@ -153,8 +153,8 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller's contract covers the new layout and the block, whose owner is told by
         // its address. A new block does not overlap it, and has the bytes that are copied.
         unsafe {
-            let (old, new) =
-                (layout.size(), Layout::from_size_align_unchecked(size, layout.align()));
+            let old = layout.size();
+            let new = Layout::from_size_align_unchecked(size, layout.align());
             let owner = region_for(layout).filter(|region| region.contains(block));
             match (owner, region_for(new)) {
                 (None, None) => return counting(MiMalloc.realloc(block, layout, size), old, size),
@@ -197,7 +197,8 @@ mod tests {
     fn blocks_keep_their_bytes_through_every_resize_and_trim() {
         limit_to(0, 7).unwrap();
         let churn = |seed| {
-            let (mut random, mut blocks) = (fastrand::Rng::with_seed(seed), Vec::new());
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut blocks = Vec::new();
             let layout = |size| Layout::array::<u8>(size).unwrap();
             for mark in 1..=150_u8 {
                 let most = [1 << 10, 2 * LARGE, 6 << 20][random.usize(..3)];

@@ -109,7 +109,8 @@ impl FileFaults {
 
     /// Parses rules in the grammar of the module header.
     pub fn parse(rules: &str) -> Result<FileFaults, FaultRuleError> {
-        let (mut log, mut parsed) = (None, Vec::new());
+        let mut log = None;
+        let mut parsed = Vec::new();
         for rule in rules.split(';').map(str::trim).filter(|rule| !rule.is_empty()) {
             match rule.strip_prefix("log=") {
                 Some(path) => log = Some(path.into()),
@@ -127,7 +128,8 @@ impl FileFaults {
     /// The delay and the fault to apply before `step` of the save of `file`.
     pub(super) fn before(&self, step: &str, file: &Path) -> (Option<Duration>, InjectedFault) {
         let Some(plan) = &self.0 else { return (None, InjectedFault::Perform) };
-        let (mut pause, mut fault) = (None::<Duration>, InjectedFault::Perform);
+        let mut pause = None::<Duration>;
+        let mut fault = InjectedFault::Perform;
         for rule in plan.rules.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
             if !rule.applies(step, file) {
                 continue;

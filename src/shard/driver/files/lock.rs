@@ -118,7 +118,8 @@ fn wait_limit(dir: &Path, written: Option<u32>) -> Duration {
 /// taken, because that could fail a daemon that starts meanwhile.
 pub fn holder(dir: &Path) -> Option<u32> {
     let lock = fs::metadata(lock_path(dir)).ok()?;
-    let (major, minor) = (libc::major(lock.dev()), libc::minor(lock.dev()));
+    let major = libc::major(lock.dev());
+    let minor = libc::minor(lock.dev());
     let place = format!("{major:02x}:{minor:02x}:{}", lock.ino());
     let locks = fs::read_to_string("/proc/locks").ok()?;
     // `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`

@@ -112,10 +112,13 @@ impl GatewayShards {
             is_stopping: AtomicBool::new(false),
         });
         let resolver = ResolverThread::start()?;
-        let (mut mailboxes, mut threads) = (Vec::new(), Vec::new());
+        let mut mailboxes = Vec::new();
+        let mut threads = Vec::new();
         for (index, &cpu) in common.options.cpus.iter().enumerate() {
             let (sender, inbox, bell) = mailbox(MAILBOX_CAPACITY)?;
-            let (common, resolver, runtimes) = (common.clone(), resolver.clone(), runtimes.clone());
+            let common = common.clone();
+            let resolver = resolver.clone();
+            let runtimes = runtimes.clone();
             let run = move || {
                 if common.options.is_pinned
                     && let Err(error) = pin::pin(cpu)
@@ -197,7 +200,8 @@ impl Shard {
         bell: UnixStream,
     ) -> io::Result<()> {
         let resolver = Resolver::new(resolver)?;
-        let (connections, ticked_at) = (RefCell::default(), Cell::new(Instant::now()));
+        let connections = RefCell::default();
+        let ticked_at = Cell::new(Instant::now());
         let ticked_at_wall = Cell::new(SystemTime::now());
         let shard =
             Rc::new(Shard { common, index, resolver, connections, ticked_at, ticked_at_wall });
@@ -267,7 +271,8 @@ impl Shard {
     }
 
     fn tick(&self) {
-        let (has_stalled, now) = (self.has_stalled(), Instant::now());
+        let has_stalled = self.has_stalled();
+        let now = Instant::now();
         for connection in self.connections.borrow().iter() {
             if has_stalled {
                 connection.reset_after_stall();

@@ -171,7 +171,8 @@ async fn dial(
     connection: &Connection,
     hello: &Hello,
 ) -> Result<(Transport, usize, SocketAddr), Failure> {
-    let (shard, wanted) = (&connection.shard, &hello.node);
+    let shard = &connection.shard;
+    let wanted = &hello.node;
     let nodes = &shard.options().nodes;
     let Some(node_index) = nodes.iter().position(|node| same_address(node, wanted)) else {
         // Any client can choose the address that this message quotes, so the message must not
@@ -188,7 +189,8 @@ async fn dial(
         let why = format!("it has reached --max-connections {most}; raise that limit");
         return Err(Failure::Refused(Refusal::Busy, why));
     }
-    let (node, started) = (&nodes[node_index], Instant::now());
+    let node = &nodes[node_index];
+    let started = Instant::now();
     let has_dropped_login = &shard.common.has_dropped_login[node_index];
     let lookup = Attempt::new(&connection.node);
     let found = lookup.resolve(&shard.resolver, node, hello.dial_timeout).await;

@@ -70,7 +70,8 @@ async fn forward_requests(
     mut node: Transport<CheckedWriter<'_>>,
 ) -> io::Result<()> {
     let Connection { shard, gate, .. } = connection;
-    let (mut blocks, mut is_node_open) = (BlockReader::new(), true);
+    let mut blocks = BlockReader::new();
+    let mut is_node_open = true;
     while let Some(mut bytes) = blocks.next(&mut daemon, || gate.borrow().max_block_len()).await? {
         if connection.daemon.is_ending() {
             break;

@@ -281,7 +281,8 @@ mod tests {
     fn a_message_that_is_passed_over_takes_no_memory_however_it_arrives() {
         let bytes = [message(COPY_DATA_TAG, 4 * BUFFER), message(COPY_DATA_TAG, 9)].concat();
         for (step, is_decrypted) in [(3, false), (3, true), (50_000, false), (50_000, true)] {
-            let (mut intake, mut skipped) = (Intake::default(), None);
+            let mut intake = Intake::default();
+            let mut skipped = None;
             for piece in bytes.chunks(step) {
                 match is_decrypted {
                     true => intake.append(piece, HEADER),

@@ -75,7 +75,8 @@ async fn targets(shared: &PgConnState, host: &PostgresHost) -> Result<Vec<Target
     if let PostgresHost::Unix { directory, port } = host {
         return Ok(vec![transport::in_directory(directory, *port)]);
     }
-    let (address, lookup) = (host.to_string(), Attempt::new(&shared.task));
+    let address = host.to_string();
+    let lookup = Attempt::new(&shared.task);
     let found =
         lookup.resolve(&shared.dial.resolver, &address, shared.dial.login.connect_timeout).await;
     let found = found.map_err(|why| PgConnError::Resolve { address, why })?;

@@ -83,7 +83,8 @@ mod tests {
     }
 
     fn connect(to: &Target, paced: bool) -> io::Result<TcpStream> {
-        let (idle, interval) = (Duration::from_secs(11), Duration::from_secs(7));
+        let idle = Duration::from_secs(11);
+        let interval = Duration::from_secs(7);
         let probes = TcpKeepalive::new().with_time(idle).with_interval(interval).with_retries(4);
         let options = SocketOptions {
             keepalive: Some(probes),

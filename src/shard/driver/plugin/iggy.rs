@@ -57,7 +57,8 @@ extern "C" fn stopped(_: u32, reason: u8) {
 unsafe extern "C" fn log(level: u8, from: *const u8, from_len: usize, text: *const u8, len: usize) {
     // SAFETY: the ABI requires these lengths.
     let (from, text) = unsafe { (copy(from, from_len), copy(text, len)) };
-    let (plugin, text) = (String::from_utf8_lossy(&from), String::from_utf8_lossy(&text));
+    let plugin = String::from_utf8_lossy(&from);
+    let text = String::from_utf8_lossy(&text);
     match level {
         0 | 1 => tracing::debug!(%plugin, "{text}"),
         2 => tracing::info!(%plugin, "{text}"),
@@ -120,7 +121,8 @@ impl Iggy {
             state.as_ref().map_or((std::ptr::null(), 0), |it| (it.as_ptr(), it.len()));
         // SAFETY: the configuration and the state outlive the call.
         let code = unsafe { (self.open)(ID, config.as_ptr(), config.len(), saved, len, log) };
-        (self.is_open, self.state) = (code >= 0, state);
+        self.is_open = code >= 0;
+        self.state = state;
         match code {
             0 => {}
             ..0 => return Reply::Fatal("the plug-in refuses plugin_config; see the log".into()),
@@ -151,7 +153,8 @@ impl Iggy {
             }
             Err(_) => return Reply::Done,
         };
-        (self.pending, self.silent_since) = (Some(pending), None);
+        self.pending = Some(pending);
+        self.silent_since = None;
         let (messages, state) = match wire::iggy_batch(&bytes) {
             Ok(batch) => batch,
             Err(why) => return Reply::Fatal(format!("the plug-in's batch is refused: {why}")),

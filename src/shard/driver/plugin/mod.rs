@@ -93,7 +93,8 @@ pub(crate) fn serve(
     let hello: Hello = loaded.as_ref().map(|(version, _)| *version).map_err(describe);
     socket.write_all(&frame(&encode(&hello)))?;
     let Ok((_, mut adapter)) = loaded else { return Ok(()) };
-    let (mut len, mut is_used) = ([0; 4], false);
+    let mut len = [0; 4];
+    let mut is_used = false;
     while socket.read_exact(&mut len).is_ok() {
         let mut request = vec![0; u32::from_le_bytes(len) as usize];
         socket.read_exact(&mut request)?;

@@ -80,7 +80,8 @@ struct Service {
 
 pub(super) fn start(look_up: Arc<LookUp>) -> io::Result<Handle> {
     let (sender, inbox, socket) = mailbox(1)?;
-    let (signal, (requests, taken)) = (Signal(sender), bounded(REQUESTS));
+    let signal = Signal(sender);
+    let (requests, taken) = bounded(REQUESTS);
     let (clusters, waiters, queued, running, pacers) = Default::default();
     let service =
         Service { look_up, signal: signal.clone(), clusters, waiters, queued, running, pacers };

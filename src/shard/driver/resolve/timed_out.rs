@@ -35,7 +35,8 @@ mod tests {
 
     #[test]
     fn an_address_that_has_timed_out_is_last_until_it_answers_or_five_minutes_have_passed() {
-        let (start, mut known) = (Instant::now(), TimedOutAddresses::default());
+        let start = Instant::now();
+        let mut known = TimedOutAddresses::default();
         let at = |seconds| start + Duration::from_secs(seconds);
         let configured = ["a", "b", "c"].map(String::from);
         let mut order_after = |seconds, address, has_timed_out| {

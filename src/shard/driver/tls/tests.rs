@@ -200,7 +200,8 @@ fn a_client_certificate_of_version_1_is_named() {
     let (chain, key) = chain_with_version_1(0);
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), pem(&chain[0]) + &key.serialize_pem()).unwrap();
-    let (check, client) = (Check::Nothing, Some((file.path(), file.path())));
+    let check = Check::Nothing;
+    let client = Some((file.path(), file.path()));
     let wish = TlsOptions { check, roots: Roots::Host, client, protocol: None };
     let Err(error) = Trust::new(&wish, None) else { panic!("it begins") };
     assert!(error.why.contains("the client certificate is X.509 version 1"), "{}", error.why);

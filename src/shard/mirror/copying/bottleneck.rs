@@ -141,7 +141,8 @@ impl BottleneckSample {
     fn likely_bottleneck(&self) -> Bottleneck {
         let (up, down) = (self.upstream, self.downstream);
         let [reply, memory, ack, sole] = self.feed_counts_by_wait_cause;
-        let (reply, is_far) = (reply + sole, up.round_trip >= LONG_PATH);
+        let reply = reply + sole;
+        let is_far = up.round_trip >= LONG_PATH;
         // Check for packet loss first. After a lost packet, the read-ahead replies that were held
         // up arrive together and then wait for acks, which looks like a slow destination.
         let is_lossy = is_far && up.out_of_order_packets >= MIN_PACKETS_TO_BLAME_LOSS;

@@ -141,7 +141,8 @@ impl DeadLetterWriter {
             }
             DeadLetterStep::CreateStream => (Request::CreateStream { stream }, RESERVE_LEAST),
             DeadLetterStep::CreateTopic => {
-                let (partitions, options) = (1, Vec::new());
+                let partitions = 1;
+                let options = Vec::new();
                 (Request::CreateTopic { stream, topic, partitions, options }, RESERVE_LEAST)
             }
             DeadLetterStep::Send => {
@@ -326,10 +327,10 @@ impl LetterAttempts {
 /// The message id of the dead letter. It is the same for every attempt, even after a restart, so
 /// that consumers can drop duplicates.
 fn dead_letter_id(parts: &MirrorFeedComponents, offset: u64) -> u128 {
-    let (TopicName { stream, topic }, source) =
-        (&parts.config.topic.upstream, &parts.config.plan.key);
-    let (created_at, partition) =
-        (parts.checkpoint.state_entry().upstream_created_at, parts.config.partition);
+    let TopicName { stream, topic } = &parts.config.topic.upstream;
+    let source = &parts.config.plan.key;
+    let created_at = parts.checkpoint.state_entry().upstream_created_at;
+    let partition = parts.config.partition;
     let place = format!("{source}\0{stream}\0{topic}\0{created_at}\0{partition}\0{offset}");
     XxHash3_128::oneshot(place.as_bytes())
 }

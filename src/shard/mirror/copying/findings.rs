@@ -106,8 +106,8 @@ impl TopicLookupFindings {
         now: Now,
     ) -> Option<String> {
         let period = self.empty_destination_period(parts, now.mono)?;
-        let (name, copied) =
-            (&parts.config.topic.downstream, parts.checkpoint.expected_destination_end()?);
+        let name = &parts.config.topic.downstream;
+        let copied = parts.checkpoint.expected_destination_end()?;
         // Require a second lookup, because a single one may not include a recent ack yet.
         (period.last_seen_empty_at > period.first_seen_empty_at).then(|| {
             format!("destination {name} shows none of the {copied} messages that were copied")

@@ -133,7 +133,8 @@ impl GapDetector {
         };
         let message = records.iter().flat_map(Record::messages).next();
         let first = message.map(|message| message.offset);
-        let (cursor, end) = (upstream.reader.cursor(), end_of_empty_reply(polled));
+        let cursor = upstream.reader.cursor();
+        let end = end_of_empty_reply(polled);
         let is_all_read =
             upstream.history.message_count() <= cursor.saturating_sub(self.log_start_offset);
         match self.query {
@@ -197,7 +198,8 @@ impl GapDetector {
         earliest: Option<u64>,
         end: u64,
     ) -> JumpFinding {
-        let (cursor, counted) = (upstream.reader.cursor(), upstream.history.message_count());
+        let cursor = upstream.reader.cursor();
+        let counted = upstream.history.message_count();
         let why = match earliest {
             Some(earliest) if earliest > cursor => return JumpFinding::BeginsAt(earliest),
             None if counted > 0 => {

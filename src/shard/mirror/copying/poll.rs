@@ -294,7 +294,8 @@ impl FeedPoller {
             return;
         }
         // The index of the records takes up to a twelfth of their size.
-        let (bytes, is_progressing) = (polled.body_len(), is_making_progress(parts, ctx.now.mono));
+        let bytes = polled.body_len();
+        let is_progressing = is_making_progress(parts, ctx.now.mono);
         let reservation = &mut parts.buffers.poll_reservation;
         if !ctx.budget.reserve(reservation, bytes + bytes / 12, is_progressing) {
             return;
@@ -338,8 +339,8 @@ impl FeedPoller {
         if self.needs_oversize_permit && !parts.buffers.has_oversize_permit() {
             return parts.request_permit_when_idle(ctx);
         }
-        let (is_progressing, is_outage) =
-            (is_making_progress(parts, now), parts.destination.is_in_outage());
+        let is_progressing = is_making_progress(parts, now);
+        let is_outage = parts.destination.is_in_outage();
         // During an outage at the destination, read only one message. That is enough to test
         // whether sends work again.
         let room = if is_outage {
@@ -435,7 +436,8 @@ impl FeedPoller {
         poll: PollRequest,
         reads_ahead: bool,
     ) -> Option<PollPacingLimits> {
-        let (reader, path) = (&parts.upstream.reader, parts.path_for(ctx, RequestPurpose::Poll));
+        let reader = &parts.upstream.reader;
+        let path = parts.path_for(ctx, RequestPurpose::Poll);
         let side_by_side = if reads_ahead { parallel_polls(parts, ctx) } else { 1 };
         let paths = &mut ctx.conns.paced_paths;
         // A feed that waits for memory has passed this check before. It would lose its place in the
@@ -528,8 +530,8 @@ impl FeedPoller {
     ) -> Flow {
         self.is_lookup_in_flight = false;
         parts.upstream.require_topic_lookup();
-        let (created_at, partition) =
-            (parts.checkpoint.state_entry().upstream_created_at, parts.config.partition);
+        let created_at = parts.checkpoint.state_entry().upstream_created_at;
+        let partition = parts.config.partition;
         let is_same =
             info.is_some_and(|it| it.created_at == created_at && it.partition(partition).is_some());
         if !is_same && self.sends_queue_first(&parts.destination.writer) {
@@ -589,7 +591,8 @@ impl FeedPoller {
     ) -> Flow {
         let now = ctx.now.mono;
         let bytes = polled.body_len();
-        let (asked, answered) = (parts.config.partition, polled.partition);
+        let asked = parts.config.partition;
+        let answered = polled.partition;
         parts.rtt.handle_poll(bytes);
         self.latest_reply_bytes = bytes;
         let outcome = if answered == asked {
@@ -739,7 +742,8 @@ impl FeedPoller {
                 if !is_poll {
                     return fail(reason::BAD_RECORD, detail);
                 }
-                let (offset, cause) = (parts.upstream.reader.cursor(), BadRecordCause::TooLarge);
+                let offset = parts.upstream.reader.cursor();
+                let cause = BadRecordCause::TooLarge;
                 parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail)?;
                 return Break(FeedTransition::ResumeAgain);
             }
@@ -825,7 +829,8 @@ fn rate_limited_message_count(
     if !upstream.is_throttled() || buffers.has_oversize_permit() {
         return Some(count);
     }
-    let (reader, message) = (&upstream.reader, upstream.reader.message_size());
+    let reader = &upstream.reader;
+    let message = upstream.reader.message_size();
     let most = count.min(poll.count.into()).saturating_mul(message).min(poll.reserve);
     let backlog = if reader.knows_end() { reader.end() - reader.cursor() } else { 1 };
     let demand = PollByteDemand {

@@ -165,7 +165,8 @@ impl ReadAhead {
             return false;
         }
         let path = parts.path_for(ctx, RequestPurpose::Poll);
-        let (now, connections) = (ctx.now.mono, ctx.conns.paced_paths.max_read_connections(path));
+        let now = ctx.now.mono;
+        let connections = ctx.conns.paced_paths.max_read_connections(path);
         let polls = parallel_polls(parts, ctx);
         let may_cut = ctx.conns.paced_paths.is_path_saturated(path);
         let is_link_full = ctx.conns.paced_paths.is_link_saturated(path);
@@ -246,7 +247,8 @@ impl ReadAhead {
         quota: ConnectionQuota,
     ) -> bool {
         let NextRange { insert_index: index, offsets, bytes_to_reserve: bytes, .. } = next;
-        let (is_repeat, backlog) = (next.is_retry_of_late_range, next.unrequested_range_count);
+        let is_repeat = next.is_retry_of_late_range;
+        let backlog = next.unrequested_range_count;
         let now = ctx.now.mono;
         if !is_repeat && !self.has_room_for_range(quota.max_ranges_per_feed) {
             ctx.read_pool.record_conn_shortage(now, quota);
@@ -306,7 +308,8 @@ impl ReadAhead {
     /// The size to which the feed's own poll is limited while its backlog is read in ranges. Larger
     /// polls of many feeds would take the memory that the ranges need.
     pub fn own_poll_bytes(&self, parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> Option<u64> {
-        let (reader, bytes) = (&parts.upstream.reader, range_bytes(parts));
+        let reader = &parts.upstream.reader;
+        let bytes = range_bytes(parts);
         let backlog = (reader.end() - reader.cursor()).saturating_mul(reader.message_size());
         let reads_ranges = backlog > bytes && self.may_request(parts, ctx);
         (reads_ranges || !self.ranges.is_empty()).then_some(bytes)
@@ -346,7 +349,8 @@ impl ReadAhead {
             }
             Err(_) => {}
         }
-        let (polls, answered) = (&mut buffers.poll_reservation, ctx.conns.ticket_being_delivered());
+        let polls = &mut buffers.poll_reservation;
+        let answered = ctx.conns.ticket_being_delivered();
         if let Some(index) =
             self.dropped_ranges_in_flight.iter().position(|(ticket, _)| Some(*ticket) == answered)
         {
@@ -358,7 +362,8 @@ impl ReadAhead {
         let range = &mut self.ranges[index];
         let arrived = match reply {
             Ok(Reply::Polled(polled)) if polled.partition == partition => {
-                let (time, bytes) = (range.requested_at..ctx.now.mono, polled.body_len());
+                let time = range.requested_at..ctx.now.mono;
+                let bytes = polled.body_len();
                 let fetched =
                     ReadAheadReply::new(reader, time, polled, ctx.reply_verification.take());
                 fetched.map(|fetched| {
@@ -395,7 +400,8 @@ impl ReadAhead {
 /// connections of other feeds, and one that cannot log in, must not count: the feed could not use
 /// their part of the pacing budget, which would stay unused when it has the last backlog.
 pub(crate) fn parallel_polls(parts: &MirrorFeedComponents, ctx: &Ctx<'_>) -> usize {
-    let (path, own) = (parts.path_for(ctx, RequestPurpose::Poll), parts.upstream.conn());
+    let path = parts.path_for(ctx, RequestPurpose::Poll);
+    let own = parts.upstream.conn();
     let pooled = ctx.conns.read_pool_slots(&parts.config.plan.key);
     let connections = 1 + pooled.filter(|conn| *conn != own && ctx.conns.is_up(*conn)).count();
     connections.min(ctx.conns.paced_paths.max_read_connections(path)) * POLLS_PER_CONNECTION
@@ -419,8 +425,8 @@ fn first_late_range_index(
     ranges: impl ExactSizeIterator<Item = (u64, bool)> + Clone,
     min_overtaking: usize,
 ) -> Option<usize> {
-    let (count, mut arrived_after) =
-        (ranges.len(), ranges.clone().filter(|(_, has_arrived)| *has_arrived).count());
+    let count = ranges.len();
+    let mut arrived_after = ranges.clone().filter(|(_, has_arrived)| *has_arrived).count();
     for (index, (start, has_arrived)) in ranges.clone().enumerate() {
         // If the first range has arrived, the destination is the limit, and a second request would
         // not help.

@@ -212,8 +212,11 @@ mod tests {
 
     #[test]
     fn a_connection_joins_the_pool_when_none_of_its_feeds_has_a_backlog_any_more() {
-        let (source, cluster) = (&SourceKey::from("orders"), &cluster());
-        let (mut pool, mut conns, now) = (ReadPool::default(), Conns::default(), Millis(0));
+        let source = &SourceKey::from("orders");
+        let cluster = &cluster();
+        let mut pool = ReadPool::default();
+        let mut conns = Conns::default();
+        let now = Millis(0);
         let assigned = [0, 1, 2, 3, 4].map(FeedId).map(|feed| {
             pool.register_and_compute_quota(now, feed, 4, 32);
             let options = ConnOptions { feed, source, side: Side::Upstream, cluster, node: None };

@@ -4,7 +4,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use super::bad_record::BadRecordCause;
+use super::bad_record::{BadRecordCause, BadRecords};
 use super::read_back::AckedSample;
 use crate::fanout::dispatch::{Ack, SendLimits};
 use crate::iggy_wire::encode::send_frame_len;
@@ -92,7 +92,8 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
         Ok(Some(record)) => {
             parts.rtt.send_measures_delay = is_probe || is_first_distant_send(parts);
             let frame_len = overhead + record.len();
-            let (count, acked_at) = (record.count(), *ctx.source_last_acked_at);
+            let count = record.count();
+            let acked_at = *ctx.source_last_acked_at;
             let partition = parts.destination.begin_send(&parts.config, frame_len, count, acked_at);
             let (stream, topic) = (name.stream.clone(), name.topic.clone());
             let send = Request::Send { stream, topic, to: SendTo::Partition(partition), record };
@@ -100,14 +101,20 @@ pub(crate) fn turn(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow 
             parts.begin_paced_transfer(ctx, path, frame_len as u64, allowance);
         }
         Err(offset) => {
-            let detail =
-                format!("the message at upstream offset {offset} exceeds the maximum frame size");
             ctx.request_turn_at(Some(now));
-            let cause = BadRecordCause::TooLarge;
-            return parts.bad_records.reject_message(&parts.checkpoint, offset, cause, detail);
+            return reject_oversize_message(&mut parts.bad_records, &parts.checkpoint, offset);
         }
     }
     Continue(())
+}
+
+fn reject_oversize_message(
+    bad_records: &mut BadRecords,
+    checkpoint: &MirrorCheckpoint,
+    offset: u64,
+) -> Flow {
+    let detail = format!("the message at upstream offset {offset} exceeds the maximum frame size");
+    bad_records.reject_message(checkpoint, offset, BadRecordCause::TooLarge, detail)
 }
 
 fn is_first_distant_send(parts: &MirrorFeedComponents) -> bool {
@@ -207,8 +214,8 @@ fn record_acked_batch(
 ) -> Flow {
     check_batch_at_position(&parts.checkpoint, batch.first_offset())?;
     parts.checkpoint.advance(ctx, batch);
-    let (partition, len) =
-        (parts.destination.latest_partition(), last_message_len(&parts.checkpoint));
+    let partition = parts.destination.latest_partition();
+    let len = last_message_len(&parts.checkpoint);
     let offset = base_offset.saturating_add(u64::from(batch.count()).saturating_sub(1));
     let sample = AckedSample { partition, offset, len, misses: 0 };
     parts.destination.next_samples.insert(partition, sample);

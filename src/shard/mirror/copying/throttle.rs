@@ -212,7 +212,8 @@ mod tests {
         let mut bucket = ByteTokenBucket::default();
         bucket.set_rate(Millis(0), RATE);
         let feed = |size: &u64| (*size, Throttle::default(), 5000, None);
-        let (mut feeds, mut replies) = (sizes.iter().map(feed).collect::<Vec<_>>(), Vec::new());
+        let mut feeds = sizes.iter().map(feed).collect::<Vec<_>>();
+        let mut replies = Vec::new();
         for now in 5000..5000 + seconds * 1000 {
             for (index, (size, throttle, due, reply)) in feeds.iter_mut().enumerate() {
                 if *due > now {
@@ -231,7 +232,8 @@ mod tests {
                 match throttle.admit_poll(&mut bucket, Millis(now), demand) {
                     Ok(count) => {
                         throttle.handle_poll();
-                        (*due, *reply) = (now + 20, Some(count * *size));
+                        *due = now + 20;
+                        *reply = Some(count * *size);
                     }
                     Err(at) => *due = at.0,
                 }
@@ -278,10 +280,9 @@ mod tests {
 
     #[test]
     fn nothing_passes_without_a_rate_and_an_old_place_is_not_kept() {
-        let (mut bucket, demand) = (
-            ByteTokenBucket::default(),
-            PollByteDemand { max_reply_bytes: 900, known_backlog_bytes: 900, bytes_per_message: 9 },
-        );
+        let mut bucket = ByteTokenBucket::default();
+        let demand =
+            PollByteDemand { max_reply_bytes: 900, known_backlog_bytes: 900, bytes_per_message: 9 };
         let [mut one, mut other] = [(); 2].map(|()| Throttle::default());
         assert_eq!(one.admit_poll(&mut bucket, Millis(0), demand), Err(Millis(250)));
         assert!(one.has_delayed_recently(Millis(900)) && !one.has_delayed_recently(Millis(1100)));

@@ -118,7 +118,8 @@ impl SourceWatch {
         if self.watched_by_control_until.take_if(|until| *until <= cx.now).is_some() {
             self.feeds_by_topic.keys().for_each(|topic| self.own_watcher.watch(topic));
         }
-        let (now, is_on_duty) = (cx.now, self.watched_by_control_until.is_none());
+        let now = cx.now;
+        let is_on_duty = self.watched_by_control_until.is_none();
         self.own_watcher.handle_timeout(now, |topic| {
             let mut feeds = self.feeds_by_topic.get(topic).into_iter().flatten();
             is_on_duty && feeds.any(|id| cx.feed(*id).is_some_and(|feed| needs_watcher(&feed)))

@@ -70,7 +70,8 @@ pub(crate) fn open_conns(
     count: usize,
 ) -> Wake {
     let options = ConnOptions::upstream(feed.parts.config.id, &feed.parts.config.plan);
-    let (backoff, period) = (&feed.parts.backoff, now..now + MOVE_TIMEOUT);
+    let backoff = &feed.parts.backoff;
+    let period = now..now + MOVE_TIMEOUT;
     let is_dialling = conns.open_spare_slots(options, backoff, period, count, feed.max_connections);
     is_dialling.then(|| now + MOVE_CHECK_INTERVAL)
 }

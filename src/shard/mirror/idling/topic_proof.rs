@@ -81,9 +81,11 @@ impl TopicProofs {
         config: &FeedConfig,
         upstream: &mut Upstream,
     ) -> Millis {
-        let (topic, feed) = (&config.topic.upstream, config.id);
+        let topic = &config.topic.upstream;
+        let feed = config.id;
         let reader = &mut upstream.reader;
-        let (replied_at, usual) = (reader.replied_at(), reader.replied_at() + pace.poll());
+        let replied_at = reader.replied_at();
+        let usual = reader.replied_at() + pace.poll();
         let Some(confirmed_at) = reader.end_confirmed_at() else { return usual };
         // A purge cannot hide messages from the watcher in a partition that has never had any.
         let needed_since = if reader.cursor() == 0 { Millis::NEVER } else { confirmed_at };
@@ -101,7 +103,8 @@ impl TopicProofs {
         let shared_at = &mut upstream.proof_shared_at;
         if shared_at.is_none_or(|at| polled_at >= at + pace.poll() / 2) {
             *shared_at = Some(polled_at);
-            let (age, unbroken_for) = (now.since(polled_at), since.map(|at| now.since(at)));
+            let age = now.since(polled_at);
+            let unbroken_for = since.map(|at| now.since(at));
             self.unsent.push(TopicProof { topic: topic.clone(), feed, age, unbroken_for });
         }
         usual.min(shared_at.unwrap_or(polled_at) + pace.poll())

@@ -228,7 +228,8 @@ impl IdleLongPolls {
 
     fn start_long_poll(&mut self, cx: &mut IdleMonitorCtx<'_>, key: GroupKey) {
         let Some(group) = self.groups.get_mut(&key) else { return };
-        let (now, conn) = (cx.now, key.conn);
+        let now = cx.now;
+        let conn = key.conn;
         group.due_at = None;
         if let Some((id, bytes)) = group.in_flight.take() {
             self.groups_by_wait.remove(&id);
@@ -250,14 +251,17 @@ impl IdleLongPolls {
             return self.places.release(&key);
         };
         self.last_wait_id += 1;
-        let (id, targets) = (WaitId(self.last_wait_id), group.begin_long_poll(cx));
+        let id = WaitId(self.last_wait_id);
+        let targets = group.begin_long_poll(cx);
         let pause =
             LONG_POLL_PAUSE_PER_PARTITION * u32::try_from(targets.len()).unwrap_or(u32::MAX);
         group.next_start_at = now + pause.clamp(Duration::from_millis(1), IDLE_REQUEST_RETRY_DELAY);
         let reserved = if let WaitLimit::Keep(bytes) = limit { bytes.into() } else { 0 };
         group.in_flight = Some((id, reserved));
         group.started_at = now;
-        let (topic, primary, duration) = (key.topic.clone(), key.primary, group.pace.wait());
+        let topic = key.topic.clone();
+        let primary = key.primary;
+        let duration = group.pace.wait();
         let wait = Wait { id, topic, primary, targets, limit, duration };
         cx.out.push(Output::Wait(conn, WaitCommand::Start(wait)));
         self.groups_by_wait.insert(id, key);
@@ -268,7 +272,8 @@ impl IdleLongPolls {
     pub fn handle_reply(&mut self, cx: &mut IdleMonitorCtx<'_>, id: WaitId, waited: Waited) {
         let Some(key) = self.groups_by_wait.remove(&id) else { return };
         let Some(group) = self.groups.get_mut(&key) else { return };
-        let (now, asked_at) = (cx.now, group.started_at);
+        let now = cx.now;
+        let asked_at = group.started_at;
         let goes_on = group.count_outcome(now, &waited);
         let findings: BTreeMap<u32, Finding> = waited.into_iter().flatten().collect();
         // The next reply may be a whole wait away.
@@ -390,7 +395,8 @@ impl Group {
     /// its offset. The partition that has had no messages for the longest time comes first, so that
     /// a busy one cannot crowd it out of the reply.
     fn begin_long_poll(&self, cx: &mut IdleMonitorCtx<'_>) -> Vec<(u32, u64)> {
-        let (now, mut targets) = (cx.now, Vec::new());
+        let now = cx.now;
+        let mut targets = Vec::new();
         for &(partition, id) in &self.feeds {
             let Some(feed) = cx.feed(id) else { continue };
             let reader = &mut feed.parts.upstream.reader;

@@ -210,7 +210,8 @@ impl IdleTopicMonitors {
         // not be put off.
         let slot = conns.slot(feed.parts.upstream.conn());
         let is_queued = conns.paced_paths.is_queued(slot.pacing_path, feed.parts.config.id);
-        let (can_wait, is_idle) = (slot.capabilities.can_wait, feed.is_caught_up_and_idle());
+        let can_wait = slot.capabilities.can_wait;
+        let is_idle = feed.is_caught_up_and_idle();
         let may_join = can_wait && feed.can_await_messages(now);
         let is_suspended = feed.parts.upstream.reader.is_polling_suspended();
         let only_sends = !can_wait && !is_idle && feed.has_nothing_to_read();

@@ -73,7 +73,8 @@ impl AckCheck {
     ) -> Flow {
         let Some((partition, span)) = self.next_span(copy.checkpoint) else { return Continue(()) };
         let was_oldest = std::mem::take(&mut self.is_polling_oldest);
-        let (offset, row) = (span.last_offset, info.partition(partition));
+        let offset = span.last_offset;
+        let row = info.partition(partition);
         let acked_at = UnixMicros(span.acked_at.saturating_mul(1_000_000));
         let may_have_expired = info.may_have_removed_since(acked_at, ctx.now.wall);
         let records = records_of(polled)?;

@@ -328,7 +328,8 @@ impl LogTailComparison {
             return retry_later(reason::WAITING_UPSTREAM, detail);
         }
         let until = asked.unwrap_or(0) + self.destination_tail.len() as u64;
-        let (mut has_match, mut next) = (false, u64::MAX);
+        let mut has_match = false;
+        let mut next = u64::MAX;
         for message in records.iter().flat_map(Record::messages) {
             if next < message.offset.min(until) {
                 return Continue(self.outcome_for_missing_offset(checkpoint, records, next));
@@ -358,7 +359,8 @@ impl LogTailComparison {
             let last = self.destination_tail.last().map(|(_, seen)| *seen);
             return Continue(ComparisonOutcome::Equal(last));
         }
-        let (now, shown) = (ctx.now.mono, first.map_or(0, |first| log_end.saturating_sub(first)));
+        let now = ctx.now.mono;
+        let shown = first.map_or(0, |first| log_end.saturating_sub(first));
         if let Some(asked) = asked.filter(|_| history.message_count() > shown) {
             if history.is_short_within_grace(now) {
                 let detail =

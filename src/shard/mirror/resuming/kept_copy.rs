@@ -74,7 +74,8 @@ impl KeptCopyCheck {
 
     /// Begins a check. The feed looks up the copy, and has borrowed memory as for a resume.
     pub fn begin(&mut self, next_check_at: Millis) {
-        (self.step, self.due) = (KeptCopyStep::LookingUp, next_check_at);
+        self.step = KeptCopyStep::LookingUp;
+        self.due = next_check_at;
     }
 
     /// Makes the next attempt repeat the check, because a reply did not fit the borrowed memory.

@@ -64,7 +64,8 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
     if !ctx.conns.names_primaries(parts.destination.conn()) {
         return query_other_nodes_for_end(&mut parts.destination.leader);
     }
-    let (name, partition) = (parts.config.topic.downstream.clone(), parts.config.partition);
+    let name = parts.config.topic.downstream.clone();
+    let partition = parts.config.partition;
     let request = Request::Primary { stream: name.stream, topic: name.topic, partition };
     parts.request(ctx, request, RequestPurpose::Primary, parts.buffers.max_query_reply_bytes());
     Continue(LeaderSearch::AwaitingPrimary)
@@ -177,7 +178,8 @@ impl QuorumRead {
                 continue;
             }
             let conn = leader.connect_to_other_node(ctx, &address);
-            let (name, partition) = (&config.topic.downstream, config.partition);
+            let name = &config.topic.downstream;
+            let partition = config.partition;
             let query = EndOffsetQuery::new(name, partition, self.topic_created_at);
             let vote = NodeEndQuery { address, conn, query, is_in_flight: false, answer: None };
             self.node_queries.push(vote);

@@ -256,7 +256,8 @@ fn initial_offset(
 ) -> InitialOffset {
     let is_late =
         checkpoint.state_entry().first_count.is_some_and(|count| config.partition >= count);
-    let (start, created_at) = (history.fixed_start, history.topic_created_at());
+    let start = history.fixed_start;
+    let created_at = history.topic_created_at();
     let is_replaced = start.is_some_and(|start| start.topic_created_at < created_at);
     let is_ordered = start.is_some_and(|start| start.recopy.is_some());
     if is_late || is_replaced || is_ordered || history.new_copy_cause.is_some() {
@@ -284,7 +285,8 @@ fn start_of_empty_log(
     {
         return Continue(offset);
     }
-    let (now, counts_some) = (ctx.now.mono, history.message_count() > 0);
+    let now = ctx.now.mono;
+    let counts_some = history.message_count() > 0;
     if (log_end > 0 || counts_some) && !history.is_emptied_up_to(log_end) {
         let is_recent = history.is_short_within_grace(now);
         // After a crash, the reported end may follow lost messages. It is still right for `latest`,

@@ -462,7 +462,8 @@ impl Resume {
         ctx: &Ctx<'_>,
         lookup: &SharedTopicLookup,
     ) -> Flow<ResumeAction> {
-        let (name, info) = (&copy.config.topic.downstream, lookup.info.as_ref());
+        let name = &copy.config.topic.downstream;
+        let info = lookup.info.as_ref();
         let saved = copy.checkpoint.state_entry().downstream_created_at;
         let newest = saved.max(self.destination_created_at);
         let Some(info) = info else { return self.handle_missing_topic(copy, ctx, newest) };
@@ -530,7 +531,8 @@ impl Resume {
         if copy.checkpoint.entry_with_position().is_none() {
             return retry_later(reason::WAITING_DESTINATION, detail);
         }
-        let (now, detail) = (ctx.now.mono, detail + " any more");
+        let now = ctx.now.mono;
+        let detail = detail + " any more";
         let has_settled = now.since(*self.topic_missing_since.get_or_insert(now))
             >= copy.destination.settle_time(ctx);
         let nodes = ctx.conns.nodes(copy.destination.conn()).filter(|_| has_settled);
@@ -814,8 +816,8 @@ impl Resume {
         let LogTailComparison { tail, found_equal_messages: has_match, .. } = comparison;
         let position = comparison.upstream_end_offset;
         self.step = ResumeStep::Comparing(comparison);
-        let (end, expected_end) =
-            (tail.end, copy.checkpoint.expected_destination_end().unwrap_or(0));
+        let end = tail.end;
+        let expected_end = copy.checkpoint.expected_destination_end().unwrap_or(0);
         let stands = |stop: &UnresolvedStop| match outcome {
             ComparisonOutcome::Equal(last) => !stop.is_resolved_by(
                 has_match,

@@ -106,7 +106,8 @@ impl TailSearch {
     }
 
     pub fn handle_reply(&mut self, polled: &Polled) -> Flow {
-        let (records, end) = (records_of(polled)?, end_of_empty_reply(polled));
+        let records = records_of(polled)?;
+        let end = end_of_empty_reply(polled);
         if end < self.end {
             let detail = format!("the destination ended at offset {}, and now at {end}", self.end);
             return retry_later(reason::DESTINATION_NOT_READY, detail);

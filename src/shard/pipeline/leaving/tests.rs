@@ -72,7 +72,8 @@ impl Shard {
         let (generation, image) = self.saving.take().expect("a save in flight");
         let mut result = Err(SaveError::DiskFull { step: "write", path: "s".into() });
         if is_good {
-            (result, self.files) = (Ok(()), StateFiles::default());
+            result = Ok(());
+            self.files = StateFiles::default();
             self.files.add("r", 0, "r.0.state".into(), Ok(&image));
         }
         self.inputs.push(Input::Persisted { source: "r".into(), generation, result });
@@ -99,7 +100,9 @@ impl Shard {
 
 #[test]
 fn a_source_that_comes_and_goes_leaves_nothing_and_its_generations_grow() {
-    let (mut shard, mut generation, mut slots) = (Shard::new(), 0, None);
+    let mut shard = Shard::new();
+    let mut generation = 0;
+    let mut slots = None;
     for id in 0..50 {
         shard.add(id);
         shard.inputs.push(Input::Pause { source: "r".into(), paused: true });
@@ -137,10 +140,12 @@ fn a_failing_save_is_retried_until_the_deadline() {
     let mut shard = Shard::new();
     shard.add(0);
     shard.inputs.push(Input::Remove("r".into(), TIMEOUT));
-    let (mut removed, mut failures) = (shard.run(), 0);
+    let mut removed = shard.run();
+    let mut failures = 0;
     while removed.is_empty() {
         if shard.saving.is_some() {
-            (removed, failures) = (shard.end_save(false), failures + 1);
+            removed = shard.end_save(false);
+            failures += 1;
         } else {
             shard.now.mono = shard.wake.expect("a timer").max(Millis(shard.now.mono.0 + 1));
             removed = shard.run();

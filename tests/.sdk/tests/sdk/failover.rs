@@ -55,7 +55,8 @@ impl ConsumerApp {
         }
         let received = Arc::clone(&self.received);
         self.task = Some(runtime.spawn(async move {
-            let (_client, mut consumer) = (client, builder.build());
+            let _client = client;
+            let mut consumer = builder.build();
             consumer.init().await.expect("a membership");
             while let Some(next) = consumer.next().await {
                 // An error only reports a lost connection, which the client opens again.
@@ -63,7 +64,8 @@ impl ConsumerApp {
                 let number = u64::try_from(next.message.header.id - 1).expect("a small id");
                 received.lock().expect("no panic").push(number);
                 if stores_offsets {
-                    let (offset, partition) = (next.message.header.offset, next.partition_id);
+                    let offset = next.message.header.offset;
+                    let partition = next.partition_id;
                     consumer.store_offset(offset, Some(partition)).await.expect("a stored offset");
                 }
             }
@@ -114,7 +116,9 @@ fn end(cluster: &Server) -> u64 {
 
 impl Sites {
     fn start() -> Sites {
-        let (east, west, runtime) = (broker(), broker(), Runtime::new().expect("a runtime"));
+        let east = broker();
+        let west = broker();
+        let runtime = Runtime::new().expect("a runtime");
         let [front, link] = [(); 2].map(|()| Proxy::start(&east.address().to_string()));
         let producer = runtime.block_on(async {
             with_topic(&logged_in(&east).await, 1).await;

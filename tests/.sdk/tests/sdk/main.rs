@@ -264,12 +264,15 @@ async fn next_with_auto_commit_walks_the_log_once() {
 #[tokio::test]
 async fn group_members_share_the_partitions() {
     let server = broker();
-    let (one, two) = (logged_in(&server).await, logged_in(&server).await);
+    let one = logged_in(&server).await;
+    let two = logged_in(&server).await;
     with_topic(&one, 4).await;
     for partition in 0..4 {
         send(&one, Partitioning::partition_id(partition), u64::from(partition) * 10, 3).await;
     }
-    let (stream, topic, group) = (id(STREAM), id(TOPIC), id("workers"));
+    let stream = id(STREAM);
+    let topic = id(TOPIC);
+    let group = id("workers");
     one.create_consumer_group(&stream, &topic, "workers").await.expect("a group");
     for member in [&one, &two] {
         member.join_consumer_group(&stream, &topic, &group).await.expect("a membership");
@@ -365,7 +368,8 @@ async fn client_survives_58_and_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_sent_one_by_one_reads_the_same_behind_a_mirror() {
     let (up, down) = (broker(), broker());
-    let (writer, reader) = (logged_in(&up).await, logged_in(&down).await);
+    let writer = logged_in(&up).await;
+    let reader = logged_in(&down).await;
     with_topic(&writer, 1).await;
     for number in 0..300 {
         send(&writer, Partitioning::partition_id(0), number, 1).await;
@@ -401,7 +405,8 @@ async fn a_key_falls_on_the_partition_that_the_server_chooses() {
         let topic = support::unique_topic("keys");
         pair.down.create_topic(&topic, count);
         for n in 0..50u32 {
-            let (text, number) = ("ü".repeat(n as usize) + "k", n.wrapping_mul(87_654_321));
+            let text = "ü".repeat(n as usize) + "k";
+            let number = n.wrapping_mul(87_654_321);
             for (encoding, text, key) in [
                 (KeyEncoding::Bytes, &text, Partitioning::messages_key_str(&text).expect("a key")),
                 (KeyEncoding::KeyU32, &number.to_string(), Partitioning::messages_key_u32(number)),

@@ -29,7 +29,9 @@ const BEGIN: u64 = 0x3000;
 /// how much may stay in memory, and when the connection is lost.
 pub fn stream(data: &[u8]) {
     let mut choices = Choices::new(data);
-    let (lines, memory, lost) = (choices.flag(), choices.flag(), choices.number());
+    let lines = choices.flag();
+    let memory = choices.flag();
+    let lost = choices.number();
     let options = StreamOptions {
         decoder: if lines { Decoder::TestDecoding } else { Decoder::PgOutput },
         tables: Tables::All,
@@ -139,7 +141,8 @@ pub fn run(data: &[u8]) -> (u64, u64) {
     let mut choices = Choices::new(data);
     let plan = plan(choices.byte());
     let mut driver = Driver::new(plan.key.clone(), true);
-    let (saved, carried) = (None, Vec::new());
+    let saved = None;
+    let carried = Vec::new();
     let spec = CaptureSpec {
         id: FeedId(0),
         plan,
@@ -296,7 +299,8 @@ impl Database {
             PgEvent::Down(PgConnError::Dial { address, why: "no".into() })
         } else {
             self.up.insert(conn);
-            let (parameters, version_num) = (Default::default(), 150_018);
+            let parameters = Default::default();
+            let version_num = 150_018;
             PgEvent::Up(Box::new(ServerInfo {
                 parameters,
                 version_num,
@@ -314,7 +318,9 @@ impl Database {
         let (conn, sql) = self.questions.remove(0);
         let mood = choices.byte();
         if mood < 220 && sql.starts_with("START_REPLICATION") {
-            (self.streaming, self.granted, self.described) = (Some(conn), false, false);
+            self.streaming = Some(conn);
+            self.granted = false;
+            self.described = false;
             self.log.clear();
             let event = PgEvent::CopyStarted;
             return self.driver.events.push(Event::Pg { conn, event });
@@ -325,7 +331,8 @@ impl Database {
             236..=245 => Ok(damaged(self.rows(&sql), choices)),
             _ => {
                 let code = ["55006", "57P03", "42501", "42704", "XX000"][choices.below(5)];
-                let (code, message) = (code.to_owned(), "no".to_owned());
+                let code = code.to_owned();
+                let message = "no".to_owned();
                 let severity = "ERROR".to_owned();
                 Err(ServerError(Box::new(Notice { severity, code, message, ..Notice::default() })))
             }
@@ -348,7 +355,8 @@ impl Database {
                 \x01id\0\0\0\0\x17\xff\xff\xff\xff\0note\0\0\0\0\x19\xff\xff\xff\xff",
             ));
         }
-        let (at, end) = (self.next + 0x40, self.next + 0x60);
+        let at = self.next + 0x40;
+        let end = self.next + 0x60;
         let number = |number: u64| number.to_be_bytes();
         put(data(at, &[b"B", &number(at)[..], &[0; 8], &[0, 0, 0, 9]].concat()));
         for row in 0..choices.below(5) {
@@ -358,7 +366,8 @@ impl Database {
             put(data(0, &[&head[..], b"t", &length, &note].concat()));
         }
         put(data(at, &[b"C\0", &number(at)[..], &number(end), &[0; 8]].concat()));
-        (self.next, _) = (end, self.ends.insert(end));
+        self.ends.insert(end);
+        self.next = end;
     }
 
     /// Some of what was committed arrives, or a keepalive, or something damaged.

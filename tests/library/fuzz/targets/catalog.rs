@@ -8,7 +8,8 @@ const NULL: &str = "\0";
 
 /// The answer of a server whose slot is confirmed up to `slot` and whose log ends at `end`.
 pub fn answer(sql: &str, slot: u64, end: u64) -> Vec<Rows> {
-    let (slot, end) = (format!("0/{slot:X}"), format!("0/{end:X}"));
+    let slot = format!("0/{slot:X}");
+    let end = format!("0/{end:X}");
     let table: [(&str, &str); 12] = [
         ("oid", "16400"),
         ("root_schema", "public"),

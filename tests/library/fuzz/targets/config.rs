@@ -28,7 +28,8 @@ pub fn text(data: &[u8]) {
     {
         match plan {
             Ok(plan) => {
-                let (mirrors, captures) = (&plan.sources, &plan.captures);
+                let mirrors = &plan.sources;
+                let captures = &plan.captures;
                 let shown =
                     format!("{:?} {:?} {mirrors:?} {captures:?}", plan.admin, plan.clusters);
                 assert!(!names_a_credential(&text) || !shown.contains(SECRET), "{shown}");

@@ -78,7 +78,8 @@ fn merged(records: &[Record], as_is: &Bytes) {
     let records_of = Bytes::copy_from_slice(as_is);
     let mut polled = Polled { partition: 0, current_offset: 0, count, records: records_of };
     let Some(run) = polled.take_run(Verify::Full).expect("what scan accepts") else { return };
-    let (mut at, until) = (run.first_offset(), run.next_offset());
+    let mut at = run.first_offset();
+    let until = run.next_offset();
     let mut runs = Runs::default();
     runs.push(run);
     let limits = Limits { bytes: 1 << 20, merged: 1 << 20, messages: u32::MAX, large: 1 << 20 };
@@ -119,9 +120,12 @@ pub fn sent_as_they_lie(data: &[u8]) -> usize {
     };
     let verify = [Verify::Full, Verify::FramingOnly][choices.below(2)];
     let from = if choices.flag() { choices.below(16) } else { 0 };
-    let (mut runs, mut made, mut large) = (Runs::default(), Vec::new(), Vec::new());
+    let mut runs = Runs::default();
+    let mut made = Vec::new();
+    let mut large = Vec::new();
     for _ in 0..=choices.below(3) {
-        let (before, mut records) = (made.len(), Vec::new());
+        let before = made.len();
+        let mut records = Vec::new();
         for _ in 0..=choices.below(3) {
             let messages = messages(&mut choices);
             let built = build_record(&messages).expect("messages that are not too far apart");
@@ -138,7 +142,8 @@ pub fn sent_as_they_lie(data: &[u8]) -> usize {
             runs.push(run);
         }
     }
-    let (mut at, mut whole) = (from.min(made.len()), 0);
+    let mut at = from.min(made.len());
+    let mut whole = 0;
     while let Some(batch) = runs.take(&limits).expect("no message is too large") {
         let sent = bytes_of(batch.relay());
         let read = decode_batch_slice(&sent).expect("a relay");
@@ -189,11 +194,13 @@ pub fn checksum(data: &[u8]) {
 /// Those of one record. A large payload takes two bytes of the input.
 fn messages<'a>(choices: &mut Choices<'a>) -> Vec<Message<'a>> {
     static FILLER: [u8; SMALL_RECORD] = [7; SMALL_RECORD];
-    let (begin, count) = (choices.number().min(u64::MAX / 2), 1 + choices.below(12));
+    let begin = choices.number().min(u64::MAX / 2);
+    let count = 1 + choices.below(12);
     let message = |_| {
         let origin_timestamp = begin + choices.number() % u64::from(u32::MAX);
         let id = u128::from(choices.number()) << 64 | u128::from(choices.number());
-        let (payload, headers) = (choices.below(64), choices.below(16));
+        let payload = choices.below(64);
+        let headers = choices.below(16);
         let payload = match payload {
             ..56 => choices.bytes(payload),
             _ => &FILLER[choices.below(256)..],
@@ -212,7 +219,8 @@ fn walk(record: &Record) {
 /// The whole record and three cuts of it reach the other side.
 fn relayed(record: &Record) {
     walk(record);
-    let (first, count) = (record.first_offset(), record.count());
+    let first = record.first_offset();
+    let count = record.count();
     for (from, keep) in [(0, count), (0, 1), (count - 1, 1), (count / 2, count - count / 2)] {
         let cut = record.clone().from_offset(first + u64::from(from)).expect("an offset inside");
         let cut = cut.truncated(keep);

@@ -223,7 +223,8 @@ impl Driver {
                 assert!(generation > self.generation, "a generation that does not grow");
                 let state = format::decode(&image, "test.0.state").expect("a file that is read");
                 assert_eq!(state.generation, generation);
-                (self.saving, self.generation) = (Some(state), generation);
+                self.saving = Some(state);
+                self.generation = generation;
             }
             Command::Pg { conn, command } => self.postgres.push((conn, command)),
             Command::Spill { feed, op } => self.spills.push((feed, op)),
@@ -268,7 +269,8 @@ impl Driver {
         match choices.below(32) {
             0..=2 => self.now += [1, 50, 1_000, 10_000, 70_000][choices.below(5)],
             3 => {
-                let (count, flavour) = (choices.below(9), choices.number() % 3);
+                let count = choices.below(9);
+                let flavour = choices.number() % 3;
                 self.write(choices.below(PARTITIONS as usize), count, flavour);
             }
             4 => {

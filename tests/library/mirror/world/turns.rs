@@ -99,7 +99,8 @@ impl World {
                 }
                 let Some(asked) = link.tickets.remove(&number) else { return };
                 link.session.forget(number);
-                let (ticket, result) = (asked.ticket, Err(Failure::TimedOut));
+                let ticket = asked.ticket;
+                let result = Err(Failure::TimedOut);
                 self.events.push(Event::Replied { ticket, result });
                 if let Some(sends) = asked.sends {
                     link.dying = Some(sends);
@@ -124,7 +125,8 @@ impl World {
         let header: [u8; 256] = bytes[..256].try_into().unwrap();
         let incoming = link.session.on_header(&header).expect("header");
         if let Some(asked) = incoming.number.and_then(|n| link.tickets.get(&n)) {
-            let (ticket, limit) = (asked.ticket, asked.limit);
+            let ticket = asked.ticket;
+            let limit = asked.limit;
             if bytes.len() > limit as usize {
                 let size = u32::try_from(bytes.len()).unwrap();
                 let cause = ConnError::TooLarge { size, limit };
@@ -293,7 +295,8 @@ impl World {
             _ => None,
         };
         if let Request::Send { to: SendTo::Partition(partition), record, .. } = request {
-            let (partition, first) = (*partition, record.first_offset());
+            let partition = *partition;
+            let first = record.first_offset();
             assert!(!link.upstream, "sent to another cluster");
             if self.down.core.nodes().primary() == Some(link.node) {
                 self.assert_resumable(partition, first);
@@ -344,7 +347,8 @@ impl World {
     pub(super) fn submit(&mut self, conn: ConnId, bytes: &[u8]) {
         let wall = self.wall();
         let Some(link) = self.links.get(&conn) else { return };
-        let (upstream, transport) = (link.upstream, link.transport);
+        let upstream = link.upstream;
+        let transport = link.transport;
         let core = if upstream { &mut self.up.core } else { &mut self.down.core };
         for effect in core.handle(transport, inbound(bytes), wall) {
             match effect {

@@ -59,7 +59,8 @@ impl Proxy {
             requests: Arc::default(),
             cut_at_send_reply: Arc::default(),
         };
-        let (shared, target) = (proxy.clone(), broker.address.clone());
+        let shared = proxy.clone();
+        let target = broker.address.clone();
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let Ok(server) = TcpStream::connect(&target) else { return };
@@ -87,8 +88,11 @@ impl Proxy {
     }
 
     fn serve(&self, client: TcpStream, server: TcpStream) {
-        let (client, server) = (Arc::new(client), Arc::new(server));
-        let (from, to, requests) = (client.clone(), server.clone(), self.requests.clone());
+        let client = Arc::new(client);
+        let server = Arc::new(server);
+        let from = client.clone();
+        let to = server.clone();
+        let requests = self.requests.clone();
         thread::spawn(move || {
             forward(&from, &to, |frame| {
                 requests.lock().expect("no panic").push(frame.to_vec());

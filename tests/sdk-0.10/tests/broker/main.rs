@@ -73,7 +73,8 @@ fn numbers(polled: &PolledMessages) -> Vec<u64> {
 
 /// Sends to a partition and returns the confirmed offset.
 async fn send(client: &IggyClient, partition: u32, numbers: std::ops::Range<u64>) -> u64 {
-    let (to, mut messages) = (Partitioning::partition_id(partition), messages(numbers));
+    let to = Partitioning::partition_id(partition);
+    let mut messages = messages(numbers);
     let sent = client.send_messages(&id(STREAM), &id(TOPIC), &to, &mut messages).await;
     let sent = sent.expect("a confirmation").confirmations;
     assert_eq!((sent.len(), sent[0].partition_id), (1, partition));
@@ -81,7 +82,9 @@ async fn send(client: &IggyClient, partition: u32, numbers: std::ops::Range<u64>
 }
 
 async fn poll(client: &IggyClient, partition: u32, from: u64, options: PollOptions) -> Vec<u64> {
-    let (stream, topic, from) = (id(STREAM), id(TOPIC), PollingStrategy::offset(from));
+    let stream = id(STREAM);
+    let topic = id(TOPIC);
+    let from = PollingStrategy::offset(from);
     let polled =
         client.poll_messages(&stream, &topic, partition, &consumer(), &from, options).await;
     numbers(&polled.expect("messages"))
@@ -200,7 +203,8 @@ async fn polls_are_cut_by_count_and_by_bytes() {
 async fn a_deferred_poll_waits_for_its_messages_or_its_deadline() {
     let broker = Loopback::start("0.10", 1);
     let proxy = Proxy::start(&broker);
-    let (writer, reader) = (with_topic(&broker.address, 1).await, logged_in(&proxy.address).await);
+    let writer = with_topic(&broker.address, 1).await;
+    let reader = logged_in(&proxy.address).await;
     let patient = PollOptions { min_count: 3, ..PollOptions::wait(Duration::from_secs(30).into()) };
     let write = async {
         until("a deferred poll", || proxy.reads(codes::POLL_MESSAGES_DEFERRED_CODE) == 1).await;
@@ -250,7 +254,8 @@ async fn producer_sections_are_checked_stored_and_served() {
 async fn a_reader_fetches_many_partitions_at_once() {
     let broker = Loopback::start("0.10", 1);
     let proxy = Proxy::start(&broker);
-    let (writer, client) = (with_topic(&broker.address, 4).await, logged_in(&proxy.address).await);
+    let writer = with_topic(&broker.address, 4).await;
+    let client = logged_in(&proxy.address).await;
     send(&writer, 1, 0..3).await;
     send(&writer, 3, 0..2).await;
     let reader = client.reader(&id(STREAM), &id(TOPIC), &consumer()).partitions(0..4);
@@ -278,7 +283,8 @@ async fn each_partition_is_served_by_its_own_primary() {
     for partition in 0..3 {
         assert_eq!(send(&client, partition, 0..2).await, 0);
         assert_eq!(poll(&client, partition, 0, at_once(9)).await, [0, 1]);
-        let (consumer, partition) = (consumer(), Some(partition));
+        let consumer = consumer();
+        let partition = Some(partition);
         client
             .store_consumer_offset(&consumer, &stream, &topic, partition, 1)
             .await
@@ -293,7 +299,9 @@ async fn each_partition_is_served_by_its_own_primary() {
 async fn a_group_offset_needs_the_member_on_the_partitions_primary() {
     let broker = Loopback::start("0.10", 2);
     let client = with_topic(&broker.address, 2).await;
-    let (stream, topic, group) = (id(STREAM), id(TOPIC), Consumer::group(id("billing")));
+    let stream = id(STREAM);
+    let topic = id(TOPIC);
+    let group = Consumer::group(id("billing"));
     send(&client, 1, 0..4).await;
     client.create_consumer_group(&stream, &topic, "billing").await.expect("a group");
     client.join_consumer_group(&stream, &topic, &group.id).await.expect("a membership");
@@ -309,7 +317,9 @@ async fn a_group_offset_needs_the_member_on_the_partitions_primary() {
 async fn a_position_in_a_deleted_topic_is_refused_in_its_successor() {
     let broker = Loopback::start("0.10", 1);
     let client = with_topic(&broker.address, 1).await;
-    let (stream, topic, first) = (id(STREAM), id(TOPIC), PollingStrategy::first());
+    let stream = id(STREAM);
+    let topic = id(TOPIC);
+    let first = PollingStrategy::first();
     send(&client, 0, 0..2).await;
     let polled = client.poll_messages(&stream, &topic, 0, &consumer(), &first, at_once(1)).await;
     let next = polled.expect("a message").continuation();

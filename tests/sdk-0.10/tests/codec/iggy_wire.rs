@@ -107,7 +107,9 @@ fn logins_and_binds_are_those_of_the_sdk() {
         sdk_version: name("1.2.3"),
     };
     let secret = || users::login_register::BindSecret::new(Box::new(SECRET));
-    let (mut password, mut token, mut bind) = (prefixed(), prefixed(), prefixed());
+    let mut password = prefixed();
+    let mut token = prefixed();
+    let mut bind = prefixed();
     request::put_login(&mut password, &SECRET, Some("user"), "word").expect("a login");
     request::put_login(&mut token, &SECRET, None, "token").expect("a login");
     request::put_bind(&mut bind, &SECRET, (7 << 70, 8), 9);
@@ -168,7 +170,8 @@ fn codes_and_header_fields_are_those_of_the_sdk() {
 fn reads_are_those_of_the_sdk_and_stay_within_its_limits() {
     let mut route = BytesMut::new();
     request::put_route(&mut route, "s", "t", 3).expect("a query");
-    let (stream_id, topic_id) = (named("s"), named("t"));
+    let stream_id = named("s");
+    let topic_id = named("t");
     let theirs = messages::GetPartitionRouteRequest { stream_id, topic_id, partition_id: 3 };
     assert_eq!(route, theirs.to_bytes());
     // Wait and timeout in seconds, and the byte limit: as asked, and as sent.
@@ -243,7 +246,8 @@ fn streams_topics_and_options_are_those_of_the_vectors() {
     let vectors = vectors("resource_options.json");
     assert_eq!(request::PROTOCOL, vectors["constants"]["protocol_version"]["packed"]);
     for case in cases(&vectors["stream_responses"]) {
-        let (body, theirs) = (hex(&case["response_hex"]), &case["expected"]);
+        let body = hex(&case["response_hex"]);
+        let theirs = &case["expected"];
         let ours = reply::stream(&body).expect("a stream");
         assert!(ours.name == theirs["name"] && ours.created_at == theirs["created_at"]);
         assert_eq!(reply::streams(&body.repeat(2)).expect("streams"), [ours.clone(), ours]);
@@ -269,7 +273,9 @@ fn streams_topics_and_options_are_those_of_the_vectors() {
 
 #[test]
 fn routes_rosters_and_polls_of_the_sdk_decode() {
-    let (incarnation, metadata_op, view) = (11, 13, 2);
+    let incarnation = 11;
+    let metadata_op = 13;
+    let view = 2;
     let route = PartitionRouteResponse {
         incarnation,
         metadata_op,
@@ -291,7 +297,8 @@ fn routes_rosters_and_polls_of_the_sdk_decode() {
         status: 0,
     };
     let roster = ClusterMetadataResponse { name: "c".into(), nodes: vec![node; 2] };
-    let (name, ip) = ("n".into(), "10.0.0.1".into());
+    let name = "n".into();
+    let ip = "10.0.0.1".into();
     let node = command::Node { name, ip, tcp_port: 8090, leader: false, healthy: true };
     let expected = vec![reply::Replica { id: 7, node }; 2];
     assert_eq!(reply::roster(&roster.to_bytes()).expect("a roster"), expected);

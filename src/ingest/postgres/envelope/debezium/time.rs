@@ -64,7 +64,8 @@ pub(super) fn interval(text: &str) -> Option<i64> {
         "-infinity" => return Some(i64::MIN),
         _ => {}
     }
-    let (mut words, mut sum) = (text.split(' '), 0_i128);
+    let mut words = text.split(' ');
+    let mut sum = 0_i128;
     while let Some(word) = words.next() {
         let (sign, word) = match word.strip_prefix('-') {
             Some(word) => (-1, word),
@@ -93,7 +94,9 @@ fn era(text: &str) -> (&str, bool) {
 fn days((text, is_bc): (&str, bool)) -> Option<i64> {
     let (year, rest) = text.split_once('-')?;
     let (month, day) = rest.split_once('-')?;
-    let (year, month, day) = (number(year)?, number(month)?, number(day)?);
+    let year = number(year)?;
+    let month = number(month)?;
+    let day = number(day)?;
     let is_date = (1..=12).contains(&month) && (1..=31).contains(&day);
     is_date.then(|| days_from_civil(if is_bc { 1 - year } else { year }, month, day))
 }
@@ -113,14 +116,16 @@ fn clock(text: &str) -> Option<i64> {
 /// A time with its zone, as microseconds from midnight in UTC. It may lie on another day.
 fn in_utc(text: &str) -> Option<i64> {
     let (local, zone) = text.split_at(text.find(['+', '-'])?);
-    let (local, offset) = (clock(local)?, clock(&zone[1..])?);
+    let local = clock(local)?;
+    let offset = clock(&zone[1..])?;
     local.checked_add(if zone.starts_with('-') { offset } else { -offset })
 }
 
 /// The time of day with at least `digits` fractional digits.
 fn iso_time(micros: i64, digits: usize) -> String {
     let micros = micros.rem_euclid(DAY);
-    let (seconds, fraction) = (micros / SECOND, format!("{:06}", micros % SECOND));
+    let seconds = micros / SECOND;
+    let fraction = format!("{:06}", micros % SECOND);
     let fraction = &fraction[..fraction.trim_end_matches('0').len().max(digits.min(6))];
     let point = if fraction.is_empty() { "" } else { "." };
     format!("{:02}:{:02}:{:02}{point}{fraction}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)

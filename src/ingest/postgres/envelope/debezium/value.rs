@@ -254,7 +254,8 @@ fn hstore(mut text: &str) -> Option<Vec<u8>> {
 
 /// Appends the quoted string at the start of `text`, and returns the rest.
 fn put_quoted<'t>(out: &mut Vec<u8>, text: &'t str) -> Option<&'t str> {
-    let (mut chars, mut plain) = (text.strip_prefix('"')?.chars(), String::new());
+    let mut chars = text.strip_prefix('"')?.chars();
+    let mut plain = String::new();
     loop {
         match chars.next()? {
             '"' => break,

@@ -214,7 +214,8 @@ impl StandbyPair<'_> {
     }
 
     fn physical_slot(&self) -> Option<Finding> {
-        let (name, slots) = (self.node.primary_slot.as_str(), &self.primary.standby_slots);
+        let name = self.node.primary_slot.as_str();
+        let slots = &self.primary.standby_slots;
         let create = |name| {
             format!("on the primary, `SELECT pg_create_physical_replication_slot('{name}')`")
         };

@@ -119,7 +119,8 @@ fn accepted_gaps_are_recorded_and_streaming_goes_on_where_the_slot_is() {
     assert_eq!((gap.first, gap.last, done.start_at), (lsn("0/5000"), lsn("0/9000"), lsn("0/3000")));
 
     let mut forked = Fake::set_up();
-    (forked.timeline, forked.history) = (2, Ok("1\t0/3800\treason".to_owned()));
+    forked.timeline = 2;
+    forked.history = Ok("1\t0/3800\treason".to_owned());
     let done = ready(forked.run(accept("0/4000")));
     let gap = done.gap.unwrap();
     assert_eq!((gap.first, gap.last, done.start_at), (lsn("0/3800"), lsn("0/4000"), lsn("0/3800")));
@@ -130,7 +131,8 @@ fn accepted_gaps_are_recorded_and_streaming_goes_on_where_the_slot_is() {
 #[test]
 fn a_promotion_that_loses_both_the_position_and_the_slot_reports_both() {
     let mut promoted = Fake::set_up();
-    (promoted.timeline, promoted.history) = (2, Ok("1\t0/3800\treason".to_owned()));
+    promoted.timeline = 2;
+    promoted.history = Ok("1\t0/3800\treason".to_owned());
     promoted.slot = None;
     let done = ready(promoted.run(SetupOptions { accept_gap: true, ..saved("0/4000") }));
     for code in ["timeline_forked", "slot_missing"] {
@@ -153,7 +155,8 @@ fn a_table_without_identity_is_refused_before_the_application_is_hurt() {
     assert!(refusal.0.fix.contains("REPLICA IDENTITY FULL"));
     assert_eq!(keyless.changes(), [""; 0]);
     let mut inserts = options();
-    (inserts.operations.update, inserts.operations.delete) = (false, false);
+    inserts.operations.update = false;
+    inserts.operations.delete = false;
     let mut fake = Fake::healthy().with_table("has_key", "f");
     ready(fake.run(inserts));
     assert!(fake.changes()[0].contains("(publish = 'insert, truncate')"), "{:?}", fake.changes());

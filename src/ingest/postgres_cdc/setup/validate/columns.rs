@@ -107,7 +107,8 @@ fn without_payload(column: &str, place: &str) -> Finding {
 /// Reports the data that row filters and column lists exclude. They are deliberate, so this is
 /// informational unless the plan needs an excluded column.
 pub fn narrowed(published: &[Published], options: &SetupSettings) -> Vec<Finding> {
-    let (mut findings, mut narrowings) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut narrowings = Vec::new();
     for Published { table, has_filter, filter, unlisted, .. } in published {
         if !options.tables.includes(&table.schema, &table.name) {
             continue;

@@ -137,7 +137,8 @@ impl Identities<'_> {
     /// FULL, which writes more WAL. Capturing only inserts comes last, because it skips changes.
     pub fn identify(&self, table: &Table) -> Fix {
         let name = quoted(&table.table);
-        let (wider, inserts) = (self.widen(&table.table, &[]), self.inserts());
+        let wider = self.widen(&table.table, &[]);
+        let inserts = self.inserts();
         if table.has_key {
             let default = Fix::sql(format!("`ALTER TABLE {name} REPLICA IDENTITY DEFAULT`"));
             return default.or(wider).or(inserts);
@@ -179,7 +180,8 @@ impl Identities<'_> {
     }
 
     fn full_without_list(&self, published: &Published) -> Fix {
-        let (republish, full) = (self.republish(published, None), self.full(&published.table));
+        let republish = self.republish(published, None);
+        let full = self.full(&published.table);
         Fix::sql(format!("publish every column with {republish}, then {full}"))
     }
 
@@ -232,7 +234,8 @@ impl Identities<'_> {
 
     /// Publishes a table with another column list or none. `SET TABLE` would drop the other tables.
     fn republish(&self, published: &Published, list: Option<String>) -> String {
-        let (name, table) = (sql_name(&self.options.publication), quoted(&published.table));
+        let name = sql_name(&self.options.publication);
+        let table = quoted(&published.table);
         let list = list.map_or_else(String::new, |list| format!(" ({list})"));
         let add = format!("ALTER PUBLICATION {name} ADD TABLE ONLY {table}{list}");
         let add = match &published.filter {

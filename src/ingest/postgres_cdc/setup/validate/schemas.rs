@@ -89,8 +89,8 @@ pub fn contents(catalog: Identities<'_>, server: &Server) -> Vec<Finding> {
         inventory.is_listing || inventory.must_list(&options.tables) && publications.is_empty();
     for Schema { name, .. } in inventory.schemas.iter().filter(|it| it.oid.is_some()) {
         let is_it = |it: &&Surveyed| it.coverage == Coverage::Captured && it.name.schema == *name;
-        let (entry, now) =
-            (TableName::of_schema(name), shown(inventory.tables.iter().filter(is_it)));
+        let entry = TableName::of_schema(name);
+        let now = shown(inventory.tables.iter().filter(is_it));
         let now = if now.is_empty() { "no table yet".to_owned() } else { few(&now) };
         let which = if options.tables.is_filtered() { "matching table" } else { "table" };
         let found = format!("{entry} captures {now}, and every {which} that is created there");

@@ -151,7 +151,8 @@ impl Model {
         if window.awaited_writer().is_some() {
             return;
         }
-        let (cursor, rows) = (entry.cursor(), self.table.iter().map(|(id, it)| (*id, *it)));
+        let cursor = entry.cursor();
+        let rows = self.table.iter().map(|(id, it)| (*id, *it));
         let rows: VecDeque<_> = match cursor.rereads.is_empty() {
             true => rows.filter(|(id, _)| key(*id) > cursor.after).take(LIMIT).collect(),
             false => rows.filter(|(id, _)| cursor.rereads.contains(&key(*id))).collect(),
@@ -204,7 +205,9 @@ impl Model {
     }
 
     fn crash(&mut self) {
-        (self.window, self.chunk, self.position) = (None, None, self.saved.0);
+        self.window = None;
+        self.chunk = None;
+        self.position = self.saved.0;
         self.batches.clear();
         self.queue = Queue::new(self.saved.1.clone(), true, |_, _| true);
         self.id = self.queue.next(Millis(0)).map_or(0, |entry| entry.id);

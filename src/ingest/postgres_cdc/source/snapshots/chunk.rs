@@ -113,7 +113,8 @@ impl RowBuilder {
             let value = value.ok_or_else(|| protocol("a row has too few values"))?;
             self.tuple.column(value.map_or(Column::Null, Column::Text)).map_err(protocol)?;
         }
-        let (relation, new) = (&self.relation, Some(self.tuple.tuple()));
+        let relation = &self.relation;
+        let new = Some(self.tuple.tuple());
         let row = Row { relation, op: Op::Insert, new, old: None, tx, ordinal };
         encoder.append(batch, &row, oversized_bytes)
     }
@@ -261,7 +262,9 @@ impl SnapshotChunk {
     ) -> Result<(), SourceError> {
         // These rows may stand between those of a transaction, whose count they must not change.
         let last_change = encoder.appender.last_appended_row;
-        let (cursor, mut last_key, mut result) = (entry.advance(), None, Ok(()));
+        let cursor = entry.advance();
+        let mut last_key = None;
+        let mut result = Ok(());
         for body in bodies {
             let mut values = Values::new(body.get(2..).unwrap_or_default());
             let Some(key) = values.split_off(rows.key_columns) else {
@@ -295,7 +298,8 @@ impl SnapshotChunk {
                 }
                 Verdict::Reread => cursor.rereads.push(key.to_vec()),
             }
-            (self.count, last_key) = (self.count + 1, Some(key));
+            self.count += 1;
+            last_key = Some(key);
             if cx.batch.should_yield() {
                 break;
             }

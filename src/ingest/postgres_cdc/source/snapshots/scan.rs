@@ -337,7 +337,8 @@ impl SnapshotScan {
 
     pub fn handle_watermark(&mut self, answer: &[Rows]) -> Result<Lsn, ScanEnd> {
         let row = only_row(answer)?;
-        let (server, lsn) = (row.text("server")?, row.parsed("lsn")?);
+        let server = row.text("server")?;
+        let lsn = row.parsed("lsn")?;
         if self.chunk.as_mut().is_some_and(|chunk| !chunk.set_watermark(&server, lsn)) {
             let why = "snapshot_server: the snapshot's session has reached another server than the \
                        capture's; set target_session_attrs=primary in `connection`";
@@ -362,7 +363,8 @@ impl SnapshotScan {
                        read again; REPLICA IDENTITY FULL makes that unnecessary";
             return self.repeat(cx, links, why.to_owned());
         }
-        (links.entry.obstacle, self.repeating_since) = (None, None);
+        links.entry.obstacle = None;
+        self.repeating_since = None;
         if links.entry.cursor().is_done() {
             return Err(ScanEnd::Finished);
         }

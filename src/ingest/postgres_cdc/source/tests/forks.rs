@@ -16,7 +16,8 @@ fn what_was_read_behind_a_fork_is_read_anew_on_the_branch_that_was_promoted() {
         "the destination is away"
     );
     // The standby had not heard of the last commit.
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
+    world.db.timeline = 2;
+    world.db.history = Ok("1\t0/4000\tpromoted".to_owned());
     world.lose(0);
     world.pass(60_000);
     assert!(world.cdc(0).is_streaming());
@@ -43,7 +44,8 @@ fn what_was_read_behind_a_fork_is_read_anew_on_the_branch_that_was_promoted() {
 fn what_was_read_before_a_fork_is_not_read_again() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &transactions(&[0x3800, 0x3900]));
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
+    world.db.timeline = 2;
+    world.db.history = Ok("1\t0/4000\tpromoted".to_owned());
     world.lose(0);
     world.pass(60_000);
     assert_eq!(
@@ -75,7 +77,8 @@ fn a_restored_log_that_ends_before_what_was_read_has_it_read_anew() {
 fn an_ack_that_moves_the_position_behind_the_fork_has_set_up_look_again() {
     let mut world = World::streaming(&plan("shop", ""));
     world.bring(0, &transactions(&[0x4100]));
-    (world.db.timeline, world.db.history) = (2, Ok("1\t0/4000\tpromoted".to_owned()));
+    world.db.timeline = 2;
+    world.db.history = Ok("1\t0/4000\tpromoted".to_owned());
     world.lose(0);
     // Set-up has begun with the position before the fork.
     world.acked = Some(0x4120);

@@ -270,7 +270,8 @@ proptest! {
         let expected = Server { history: &history, piece: 0 }.expected();
         let mut stream = stream();
         let mut position = Position::default();
-        let (mut durable, mut once): (Vec<Seen>, Vec<Seen>) = (Vec::new(), Vec::new());
+        let mut durable: Vec<Seen> = Vec::new();
+        let mut once: Vec<Seen> = Vec::new();
         for (most, unsaved, older, piece) in stops {
             let server = Server { history: &history, piece };
             prop_assert!(stream.restart(position, HASH, false, Vec::new()).is_empty());

@@ -51,7 +51,8 @@ fn a_lost_entry_is_made_of_what_was_compared() {
 
 #[test]
 fn messages_that_were_skipped_after_the_last_copy_stay_skipped() {
-    let (mut saved, gap) = (saved(200), Gap { first: 200, last: 201, found_at: 1 });
+    let mut saved = saved(200);
+    let gap = Gap { first: 200, last: 201, found_at: 1 };
     saved.deltas.push(DeltaPiece { from_upstream: 202, delta: 98 });
     saved.record_gap(gap, 2);
     saved.position = 202;

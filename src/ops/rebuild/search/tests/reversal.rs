@@ -27,8 +27,11 @@ fn identity(entry: &FeedState) -> Identity {
 fn a_reversed_map_pairs_the_same_offsets_and_reverses_back() {
     for seed in 0..500 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let (mut position, mut end) = (rng.u64(..3), rng.u64(..3));
-        let (mut map, mut gaps, mut pairs) = (OffsetMap::starting(position, end), vec![], vec![]);
+        let mut position = rng.u64(..3);
+        let mut end = rng.u64(..3);
+        let mut map = OffsetMap::starting(position, end);
+        let mut gaps = vec![];
+        let mut pairs = vec![];
         for round in 0..rng.usize(1..8) {
             if round > 0 && rng.bool() {
                 end += 5;
@@ -44,7 +47,8 @@ fn a_reversed_map_pairs_the_same_offsets_and_reverses_back() {
             }
             let len = rng.u64(1..4);
             pairs.extend((0..len).map(|n| (position + n, end + n)));
-            (position, end) = (position + len, end + len);
+            position += len;
+            end += len;
         }
         let old = FeedState { gaps, ..saved(&map, position) };
         let new = reversed(&old, 9);

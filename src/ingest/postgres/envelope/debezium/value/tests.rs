@@ -82,8 +82,10 @@ fn the_placeholder_has_the_type_of_its_column() {
 fn any_instant_reads_back_from_its_text() {
     let mut rng = fastrand::Rng::with_seed(22);
     for _ in 0..5_000 {
-        let (days, micros) = (rng.i64(-2_400_000..100_000_000), rng.i64(0..86_400_000_000));
-        let ((year, month, day), second) = (civil_from_days(days), micros / 1_000_000);
+        let days = rng.i64(-2_400_000..100_000_000);
+        let micros = rng.i64(0..86_400_000_000);
+        let (year, month, day) = civil_from_days(days);
+        let second = micros / 1_000_000;
         let (year, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
         let clock = format!("{:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60);
         let text = format!("{year:04}-{month:02}-{day:02} {clock}.{:06}{era}", micros % 1_000_000);
@@ -94,12 +96,14 @@ fn any_instant_reads_back_from_its_text() {
 #[test]
 fn a_damaged_value_is_still_json() {
     const BYTES: &[u8] = b"0199:-+., \"\\{}()$\xc3\xa4";
-    let (mut rng, types) = (fastrand::Rng::with_seed(22), DebeziumTypes::new(false));
+    let mut rng = fastrand::Rng::with_seed(22);
+    let types = DebeziumTypes::new(false);
     for _ in 0..40_000 {
         let (of, modifier, text, _) = KNOWN[rng.usize(..KNOWN.len())];
         let mut text = text.as_bytes().to_vec();
         for _ in 0..rng.usize(1..4) {
-            let (at, byte) = (rng.usize(..=text.len()), BYTES[rng.usize(..BYTES.len())]);
+            let at = rng.usize(..=text.len());
+            let byte = BYTES[rng.usize(..BYTES.len())];
             let end = (at + rng.usize(..3)).min(text.len());
             text.splice(at..end, std::iter::repeat_n(byte, rng.usize(..9)));
         }
