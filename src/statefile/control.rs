@@ -441,6 +441,13 @@ mod tests {
         (TopicName::new("s", "a"), TopicName::new("copy", "b"))
     }
 
+    #[test]
+    fn a_refill_follows_only_the_remains_of_its_own_topic() {
+        assert!(Recopy::AfterRemains(7).may_append_to(7));
+        assert!(!Recopy::AfterRemains(7).may_append_to(8));
+        assert!(!Recopy::IntoEmpty.may_append_to(7));
+    }
+
     fn sample() -> ControlState {
         let start = TopicStart {
             seen_at: 1_000,

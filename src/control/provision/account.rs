@@ -1,6 +1,9 @@
 //! Counts the known messages of the logs that no feed would report as lost: those in which no feed
-//! has a position, and those that have taken the name of a retired topic. A feed may begin just
-//! after a purge, so it takes a log over only once it or a later lookup has seen the known end.
+//! has a position, and those that have taken the name of a retired topic.
+//!
+//! A log leaves the account when its feed has a position. If the feed has seen fewer messages than
+//! the account, the log may have been purged just before the feed began. It then stays until
+//! another lookup has shown whether that is so.
 //!
 //! However such a log ends, [`Account::close`] takes its backlog out of the account. Only lookups
 //! are compared, so a purge goes unnoticed if the log has regained its length by the next one.
@@ -130,7 +133,7 @@ impl Account {
             let logs: Vec<_> = self.logs.extract_if(.., |id, _| partitions.contains(id)).collect();
             let counts = logs.iter().map(|(id, log)| (*id, log.backlog())).collect();
             let first_logs = logs.iter().filter(|(id, _)| self.ended_partitions.insert(*id));
-            let ends = first_logs.map(|(id, log)| (*id, log.end.max(log.shown_end))).collect();
+            let ends = first_logs.map(|(id, log)| (*id, log.known_end())).collect();
             ended.push(EndedBacklog {
                 topic_created_at: self.topic_created_at,
                 ending,
@@ -183,16 +186,17 @@ impl Account {
         }
     }
 
-    /// Prepares for a lookup that begins now, which must show at least the ends that status has.
+    /// Prepares for a lookup that begins now. It is newer than every end that status has shown, so
+    /// a lower end in its reply means a purge.
     pub fn expect_shown_ends(&mut self) {
         for log in self.logs.values_mut() {
-            log.end = log.end.max(log.shown_end);
+            log.end = log.known_end();
         }
     }
 
     /// Whether the log of this partition is known to have gone beyond this end offset.
     pub fn exceeds(&self, partition: u32, end: u64) -> bool {
-        self.logs.get(&partition).is_some_and(|log| log.end.max(log.shown_end) > end)
+        self.logs.get(&partition).is_some_and(|log| log.known_end() > end)
     }
 
     /// Leaves the log of this partition to its feed.
@@ -202,8 +206,12 @@ impl Account {
 }
 
 impl UncopiedLog {
+    fn known_end(&self) -> u64 {
+        self.end.max(self.shown_end)
+    }
+
     fn backlog(&self) -> u64 {
-        self.start.map_or(0, |start| self.end.max(self.shown_end).saturating_sub(start))
+        self.start.map_or(0, |start| self.known_end().saturating_sub(start))
     }
 }
 

@@ -55,8 +55,9 @@ impl Endings {
         times.filter(|at| *at > now).min().unwrap_or(Millis::NEVER)
     }
 
-    /// Records that the feed of a partition has reported its first position. It accounts for an
-    /// ended log unless that log had more messages than the feed has `seen`.
+    /// Records that the feed of a partition has reported its first position. The feed reports the
+    /// loss of that partition itself, so the pending loss omits it. That does not hold for a purge
+    /// of more messages than the feed has `seen`, because the feed began after that purge.
     pub fn handle_position(&mut self, name: &TopicPlan, partition: u32, seen: u64) {
         for loss in self.pending.iter_mut().filter(|loss| loss.name == *name) {
             let is_purged = loss.backlog.ending == Ending::Purged;

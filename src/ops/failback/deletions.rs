@@ -211,7 +211,8 @@ impl DeletionSearch<'_> {
         Ok(all)
     }
 
-    /// The matching topics of the new primary that no saved position of any source is about.
+    /// The topics of the new primary that match a pattern, and for which no source has saved a
+    /// position.
     fn unpositioned_topics(&self) -> Vec<&TopicPlan> {
         let entries = self.files.usable().flat_map(|file| &file.feeds);
         let copies: BTreeSet<_> = entries.map(|entry| &entry.downstream).collect();

@@ -90,7 +90,8 @@ impl WatchedTable {
         self.truncate.take_if(|stage| *stage == TruncateStage::AwaitsWatermark);
     }
 
-    /// Whether a snapshot sends every row that a TRUNCATE would remove and consumers should have.
+    /// Whether a repair may begin with a TRUNCATE. It may not if consumers keep the rows of removed
+    /// partitions, because no snapshot could send those rows again.
     pub fn may_be_emptied(&self, may_remove_rows: bool) -> bool {
         may_remove_rows && !self.has_kept_rows
     }
