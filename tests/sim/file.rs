@@ -252,7 +252,8 @@ impl Logs {
             for (label, ..) in file.lines.iter().filter(|(.., is_late)| !is_late) {
                 let rank = self.arrived.get(label).map_or(usize::MAX, |(_, rank)| *rank);
                 let before = last.insert(file.log, rank).unwrap_or(0);
-                assert!(before <= rank, "line {} came early", label.escape_ascii());
+                let label = label.escape_ascii();
+                assert!(before <= rank, "line {label} of {} came early", file.name);
             }
         }
     }

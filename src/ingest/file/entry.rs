@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::io::{Found, Inode, Packing, Position, is_too_long};
+use super::io::{Found, HEAD_BYTES, Inode, Packing, Position, is_too_long};
 use super::lines::Cursor;
 use super::rotation::{around_index, file_name, unpacked};
 use crate::time::Millis;
@@ -137,7 +137,7 @@ pub(super) struct Entry {
     pub is_wanted: bool,
     /// Nothing will be appended, so the last line needs no newline.
     pub is_finished: bool,
-    /// The file had no bytes when new files were last examined.
+    /// The file [had no line](Entry::has_no_line) when new files were last examined.
     pub was_empty: bool,
     /// The file was seen shorter than it had been, as it is while it is overwritten.
     pub was_cut: bool,
@@ -167,7 +167,7 @@ impl Entry {
         let record = Record::new(found.inode, found.end);
         let mut entry = Entry::restore(record, Stage::Followed, found.path.clone(), name);
         entry.update(found, now);
-        entry.was_empty = found.head.is_empty();
+        entry.was_empty = entry.has_no_line();
         entry.cursor.is_verified = true;
         entry
     }
@@ -291,6 +291,13 @@ impl Entry {
         self.record.inode.number == found.inode.number
             && self.record.is_archive == found.is_archive()
             && (created[0] == created[1] || created.contains(&0))
+    }
+
+    /// The file is empty, or has only the beginning of its first line. So few bytes may well be
+    /// written again after a truncation.
+    pub fn has_no_line(&self) -> bool {
+        let is_whole_file = self.head.len() == self.record.head_len && self.head.len() < HEAD_BYTES;
+        is_whole_file && self.record.sent == 0 && !self.head.contains(&b'\n')
     }
 
     /// `head` begins with the bytes that the file began with.

@@ -78,7 +78,7 @@ pub(crate) struct Followed {
     pub path: Arc<Path>,
     pub name: Arc<Path>,
     pub is_rotated: bool,
-    /// It had no head by which a search could find its copy.
+    /// It had no line by which a search could find its copy.
     pub was_empty: bool,
 }
 

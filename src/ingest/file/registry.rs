@@ -442,12 +442,13 @@ impl Registry {
                 .is_some_and(|found| round.hold_original(found))
     }
 
-    /// An empty file has no first bytes by which its copy could be recognized. Its entry therefore
+    /// A file without a line has too few bytes for its copy to be recognized. Its entry therefore
     /// goes to the oldest new sibling, which keeps the order of the lines and their ids. If the
     /// file itself has been renamed since, it takes its place among the `siblings` by its age.
     fn reuse_empty_entries(&mut self, round: &mut Round<'_>, siblings: &mut Vec<Entry>) {
         for (serial, entry) in &mut self.entries {
-            let was_empty = std::mem::replace(&mut entry.was_empty, entry.record.head_len == 0);
+            let is_empty = entry.has_no_line();
+            let was_empty = std::mem::replace(&mut entry.was_empty, is_empty);
             let is_renamed = entry.place.is_sibling && entry.stage == Stage::Followed;
             let is_log = !entry.place.is_rotated || is_renamed;
             if !was_empty || !is_log || entry.cursor.next.offset > 0 {
