@@ -309,7 +309,8 @@ impl Daemon {
             Output::Request { conn, ticket, request, reply_limit, timeout } => {
                 // Another node refuses the send, and the end is read again.
                 if self.wires.leads(world, owner, conn) {
-                    self.check_send(world, shard, &request);
+                    let may_be_misled = self.wires.reaches_failed_node(world, owner, conn);
+                    self.check_send(world, shard, &request, may_be_misled);
                 }
                 world.blame.asked((shard, ticket), &request);
                 let to = (owner, conn);
@@ -343,7 +344,7 @@ impl Daemon {
 }
 
 impl Daemon {
-    fn check_send(&self, world: &mut World, shard: u16, request: &Request) {
+    fn check_send(&self, world: &mut World, shard: u16, request: &Request, may_be_misled: bool) {
         let Request::Send { stream, topic, to: SendTo::Partition(partition), record } = request
         else {
             return;
@@ -353,7 +354,13 @@ impl Daemon {
         let mirror = mirrors.find(|plan| plan.topics.iter().any(|t| is_it(&t.downstream)));
         if let Some(mirror) = mirror.filter(|_| !world.has_balanced_mirror) {
             let to = (&**stream, &**topic, *partition);
-            invariants::check_send(world, (&mirror.key, shard), to, record.first_offset());
+            invariants::check_send(
+                world,
+                (&mirror.key, shard),
+                to,
+                record.first_offset(),
+                may_be_misled,
+            );
         }
     }
 }

@@ -73,12 +73,14 @@ fn stops(topics: &[Topic], lines: &[Line], feed: &FeedSnapshot) {
 }
 
 /// What is on disk must lead to the message about to be sent, whether the send is applied or not:
-/// this is what makes a kill at this instant harmless.
+/// this is what makes a kill at this instant harmless. A feed `may_be_misled` if it reaches a
+/// failed node.
 pub fn check_send(
     world: &mut World,
     (source, shard): (&SourceKey, u16),
     (stream, topic, partition): (&str, &str, u32),
     first: u64,
+    may_be_misled: bool,
 ) {
     let Some(log) = world.clusters[WEST].log((stream, topic), partition) else { return };
     let end = log.stored_end();
@@ -104,6 +106,10 @@ pub fn check_send(
         return;
     }
     let leads_to = map.upstream(end);
+    if may_be_misled && leads_to < Some(first) {
+        // A node that has kept a lost tail shows the expected end, and then refuses the send.
+        return;
+    }
     assert_eq!(leads_to, Some(first), "I1: {which} at {end}, the disk leads elsewhere");
 }
 

@@ -178,6 +178,13 @@ fn seeds_that_have_found_faults_of_nodes_pass() {
     run(695);
     // During an election, a node that had kept a tail restarted the copy.
     run(1264);
+    // The tail that a destination node had kept was taken for the messages of another writer.
+    seeds::run_one(19_780);
+    // After a lost send, the end was read from a deposed primary.
+    seeds::run_one(21_159);
+    // A new copy began with the old log of a node that had missed the fork.
+    run(1610);
+    run(2236);
 }
 
 #[test]

@@ -106,6 +106,12 @@ fn every_seed_ends_with_nothing_lost_and_nothing_twice() {
     seeds::run_all();
 }
 
+/// A log with one byte was copied and truncated, and then began with the same byte again.
+#[test]
+fn the_copy_of_a_log_without_a_whole_line_is_sent_first() {
+    seeds::run_one(4513);
+}
+
 #[test]
 fn seeds_that_found_something_find_nothing_more() {
     for seed in REGRESSIONS {
@@ -118,6 +124,7 @@ fn seeds_that_found_something_find_nothing_more() {
 fn seeds_that_found_faults_around_ended_logs() {
     // A crash replaced only a skipped message, whose gap then covered the new one.
     seeds::run_one(4253);
+    seeds::run_one(15_671);
     // The check of a stopped feed's copy made a starting server pass for a purged one.
     seeds::run_one(9081);
     // A stop was forgotten after its feed had moved back to a lost tail.

@@ -7,7 +7,7 @@ use crate::batch::Gap;
 use crate::shard::snapshot::FeedSnapshot;
 use crate::status::{Status, reason};
 
-use crate::sim::policies::is_bad;
+use crate::sim::policies::{has_dead_letter, is_bad};
 use crate::sim::scenario::{EAST, Topic, WEST};
 use crate::sim::shadow::Line;
 use crate::sim::workload::{FOREIGN, number};
@@ -77,9 +77,11 @@ pub fn judge(world: &mut World, topics: &[Topic], line: &Line, feeds: &[FeedSnap
     let mut lost: Vec<u64> = up.iter().copied().filter(|number| !last.contains(number)).collect();
     if world.policies.is_some() && line.repeats > 0 && feed.counters.resets == 0 {
         // If a crash has replaced only skipped messages, the gap stands for the new ones too.
+        // The dead letter of such an offset has the old message.
         for found in world.clusters[EAST].read(place, line.partition) {
             if feed.gaps.iter().any(|gap| (gap.first..=gap.last).contains(&found.offset)) {
-                lost.retain(|it| is_bad(*it) || *it != number(&found));
+                let has_letter = has_dead_letter(world, (name, line.partition), found.offset);
+                lost.retain(|it| (is_bad(*it) && !has_letter) || *it != number(&found));
             }
         }
     }

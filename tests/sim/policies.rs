@@ -71,17 +71,39 @@ impl Policies {
         if self.on_bad_record == BadRecordPolicy::Skip {
             return;
         }
-        let mut place = Vec::new();
-        encode_header(&mut place, "tidegate.topic", &name.topic);
-        encode_header(&mut place, "tidegate.partition", &partition.to_string());
+        let place = place_headers(name, partition);
         let mut letters = world.clusters[WEST].read(DEAD_LETTERS, 0);
-        letters.retain(|letter| letter.headers.windows(place.len()).any(|it| it == place));
+        letters.retain(|letter| contains(&letter.headers, &place));
         let stored: BTreeSet<u64> =
             letters.iter().filter_map(|letter| number_of(&letter.payload)).collect();
         let described = letters.iter().filter(|it| number_of(&it.payload).is_none()).count();
         let missing: Vec<_> = lost.iter().filter(|number| !stored.contains(number)).collect();
         assert!(missing.len() <= described, "{name}/{partition}: no dead letter for {missing:?}");
     }
+}
+
+/// Whether some message of this upstream offset is in the dead-letter topic.
+pub fn has_dead_letter(
+    world: &mut World,
+    (name, partition): (&TopicName, u32),
+    offset: u64,
+) -> bool {
+    let place = place_headers(name, partition);
+    let mut at_offset = Vec::new();
+    encode_header(&mut at_offset, "tidegate.offset", &offset.to_string());
+    let letters = world.clusters[WEST].read(DEAD_LETTERS, 0);
+    letters.iter().any(|it| contains(&it.headers, &place) && contains(&it.headers, &at_offset))
+}
+
+fn place_headers(name: &TopicName, partition: u32) -> Vec<u8> {
+    let mut headers = Vec::new();
+    encode_header(&mut headers, "tidegate.topic", &name.topic);
+    encode_header(&mut headers, "tidegate.partition", &partition.to_string());
+    headers
+}
+
+fn contains(headers: &[u8], wanted: &[u8]) -> bool {
+    headers.windows(wanted.len()).any(|it| it == wanted)
 }
 
 fn number_of(payload: &[u8]) -> Option<u64> {

@@ -278,6 +278,14 @@ impl Wires {
         })
     }
 
+    /// Whether this connection has a socket to a node that does not follow its cluster.
+    pub fn reaches_failed_node(&self, world: &World, owner: Owner, conn: ConnId) -> bool {
+        self.find(owner, conn).map(|number| &self.links[&number]).is_some_and(|link| {
+            let failed = world.clusters[link.cluster].failed_nodes();
+            link.connected().any(|(_, socket)| failed.contains(&socket.node))
+        })
+    }
+
     fn find(&self, owner: Owner, conn: ConnId) -> Option<u64> {
         let is_it = |link: &&Link| link.owner == owner && link.conn == conn;
         self.links.values().find(is_it).map(|link| link.number)

@@ -279,16 +279,23 @@ impl UpstreamHistory {
         }
     }
 
-    /// Makes the policy `follow` check a log that was empty when its copy began, now that it has a
-    /// message. Another mirror may be refilling it with the old messages.
+    /// Checks the first messages of a log that follows an old copy, before they are sent.
+    ///
+    /// No anchor ties them to the new log, so a node that the majority does not support may have
+    /// returned the old one. The policy `follow` also checks a log that was empty when its copy
+    /// began, because another mirror may be refilling it with the old messages.
     pub fn check_start(&mut self, checkpoint: &MirrorCheckpoint, ctx: &mut Ctx<'_>) -> Flow {
-        if !self.follows_changes || std::mem::replace(&mut self.is_start_checked, true) {
-            return Continue(());
-        }
         let follows_old_copy = checkpoint.state_entry().epoch > 0
             && checkpoint.position() == 0
             && checkpoint.expected_destination_end() > Some(0);
-        if !follows_old_copy {
+        if follows_old_copy && self.may_node_keep_old_log(ctx) {
+            let detail = "the copy of a new upstream log has not begun".to_owned();
+            let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail);
+            return retry_later(reason, detail);
+        }
+        let is_checked =
+            !self.follows_changes || std::mem::replace(&mut self.is_start_checked, true);
+        if is_checked || !follows_old_copy {
             return Continue(());
         }
         ctx.request_turn_at(Some(ctx.now.mono));
@@ -527,17 +534,28 @@ impl UpstreamHistory {
         if matches!(evidence, Evidence::OneNode) || UnitSabotage::MinorityShowsFork.is_on() {
             return Continue(());
         }
-        let slot = ctx.conns.slot(self.conn);
-        let in_use = ctx.conns.clusters.view(&self.plan.from.key).and_then(|it| it.node_in_use());
-        let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
         let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed);
         let has_leader =
             evidence.majority().is_some_and(|it| it.is_current && it.steady_for.is_some());
-        if has_leader && is_agreed && (is_in_use || slot.capabilities.polls_primaries) {
+        if has_leader && is_agreed && self.reads_chosen_node(ctx) {
             return Continue(());
         }
         let (reason, detail) = self.describe_lagging_node(ctx, ctx.now.mono, detail.to_owned());
         retry_later(reason, detail)
+    }
+
+    /// Whether the feed polls the node that the comparison has chosen, or the partition's primary.
+    fn reads_chosen_node(&self, ctx: &Ctx<'_>) -> bool {
+        let slot = ctx.conns.slot(self.conn);
+        let in_use = ctx.conns.clusters.view(&self.plan.from.key).and_then(|it| it.node_in_use());
+        let is_in_use = in_use.zip(slot.place()).is_some_and(|(node, place)| node.is_at(place));
+        is_in_use || slot.capabilities.polls_primaries
+    }
+
+    /// Whether the cluster has had a majority, and no current one vouches for the feed's node.
+    fn may_node_keep_old_log(&self, ctx: &Ctx<'_>) -> bool {
+        let majority = self.evidence(&ctx.conns.clusters).majority();
+        majority.is_some_and(|it| !it.is_current || !self.reads_chosen_node(ctx))
     }
 
     fn settled_topic<'a>(&self, ctx: &'a Ctx<'_>, since: Millis) -> Option<&'a AgreedTopic> {

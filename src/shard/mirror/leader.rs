@@ -9,7 +9,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use super::checkpoint::MirrorCheckpoint;
-use super::parts::{FeedTransition, Flow};
+use super::parts::{FeedTransition, Flow, retry_later};
 use crate::batch::TopicName;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::cluster::dialer::Dialer;
@@ -17,6 +17,7 @@ use crate::shard::cluster::nodes::MOST_HOPS;
 use crate::shard::cluster::quarantine::NodeQuarantine;
 use crate::shard::cluster::quorum;
 use crate::shard::cluster::send_choice::{Candidate, NodeWalk, WriteKind};
+use crate::shard::cluster::view::Quorum;
 use crate::shard::event::{ConnFailure, ConnId, Place};
 use crate::shard::pipeline::conns::Side;
 use crate::shard::pipeline::context::Ctx;
@@ -241,6 +242,27 @@ impl DestinationLeader {
     pub fn keeps_lost_tail(&self, ctx: &Ctx<'_>, address: &str) -> bool {
         let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
         view.is_some_and(|view| view.keeps_lost_tail(address, &self.topic))
+    }
+
+    /// Makes the feed wait while its node has messages of the topic that the majority lacks. They
+    /// may be a tail that the cluster has lost, and would then look like those of another writer.
+    pub fn require_no_surplus(&self, ctx: &Ctx<'_>) -> Flow {
+        let node = ctx.conns.slot(self.conn).address();
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+        if !view.is_some_and(|view| view.has_surplus(node, &self.topic)) {
+            return Continue(());
+        }
+        if let Some(other) = self.node_without_lost_tail(ctx) {
+            return Break(FeedTransition::MoveToNode(other));
+        }
+        let detail = format!("{node} has messages of {} that the majority lacks", self.topic);
+        retry_later(reason::DESTINATION_NOT_READY, detail)
+    }
+
+    /// Whether a majority of the nodes can answer, as far as the latest comparison shows.
+    pub fn can_reach_majority(&self, ctx: &Ctx<'_>) -> bool {
+        let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
+        view.is_some_and(|view| view.quorum == Quorum::Reached)
     }
 
     /// The node to move to if the current one keeps a lost tail. An idle feed would otherwise learn

@@ -73,18 +73,19 @@ pub(crate) fn begin(parts: &mut MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow
 
 /// Handles the reply that names the partition's primary, and moves there if that node can be
 /// reached. A doubted node is not believed if it names itself, because it may have been deposed.
-/// Nor is a node whose log `seems_short`, because only a majority can confirm a loss.
+/// Nor is a node whose log `may_be_short`: only a majority can confirm that a tail is lost, or that
+/// no newer primary has appended a send whose reply was lost.
 pub(crate) fn handle_primary(
     leader: &mut DestinationLeader,
     ctx: &mut Ctx<'_>,
     node: &Node,
-    seems_short: bool,
+    may_be_short: bool,
 ) -> Flow<LeaderSearch> {
     let slot = ctx.conns.slot(leader.conn());
     let known = ctx.conns.nodes(leader.conn());
     match slot.place().and_then(|place| known.unwrap_or(&Nodes::default()).locate(node, place)) {
         Some(address) if slot.is_at(&address) => {
-            match seems_short || ctx.conns.is_doubted(leader.conn(), ctx.now.mono) {
+            match may_be_short || ctx.conns.is_doubted(leader.conn(), ctx.now.mono) {
                 true => query_other_nodes_for_end(leader),
                 false => Continue(LeaderSearch::Here(None)),
             }

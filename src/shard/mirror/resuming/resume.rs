@@ -256,6 +256,7 @@ impl Resume {
         if matches!(purpose, Primary | Vote) && new_topic::is_miss(&reply) {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
+        let may_lack_send = parts.checkpoint.may_have_unacked_copies;
         let leader = &mut parts.destination.leader;
         let action = match (purpose, &reply, &mut self.step) {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
@@ -263,13 +264,10 @@ impl Resume {
                 return self.turn(parts, ctx);
             }
             (Primary, Ok(Reply::Primary(node)), _) => {
-                let seems_short = self.end_check.is_in_doubt();
-                ResumeAction::Search(leader_discovery::handle_primary(
-                    leader,
-                    ctx,
-                    node,
-                    seems_short,
-                )?)
+                let may_be_short = self.end_check.is_in_doubt()
+                    || (may_lack_send && leader.can_reach_majority(ctx));
+                let search = leader_discovery::handle_primary(leader, ctx, node, may_be_short)?;
+                ResumeAction::Search(search)
             }
             (Primary, Err(Failure::Refused(ServerError::NOT_ACCEPTED)), _) => {
                 return Break(leader.handle_no_primary(ctx));
@@ -636,6 +634,9 @@ impl Resume {
         let end = tail.end;
         let saved_end = copy.checkpoint.expected_destination_end();
         let expected_end = saved_end.filter(|_| !copy.is_new_copy()).unwrap_or(0);
+        if end > expected_end {
+            copy.destination.leader.require_no_surplus(ctx)?;
+        }
         let is_foreign = end > expected_end
             && tail.hole.is_none()
             && copy.history.new_copy_cause != Some(NewCopyCause::Refill);
