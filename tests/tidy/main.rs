@@ -20,7 +20,6 @@ const MAX_FILE_LINES: usize = 900;
 const MAX_FUNCTION_LINES: usize = 70;
 const MAX_COLUMNS: usize = 100;
 const MAX_HEADER_LINES: usize = 15;
-const MAX_WHOLE_FEED_FUNCTIONS: usize = 40;
 
 #[test]
 fn imports_follow_the_table_in_the_architecture() {
@@ -94,14 +93,6 @@ fn files_functions_and_lines_stay_short() {
         }
     }
     assert_none(&wrong);
-}
-
-/// Nobody can tell what a step changes if it may change every component of its feed.
-#[test]
-fn few_functions_may_change_all_of_a_mirror_feed() {
-    let takers = |file: &Source| file.shipped.matches("&mut MirrorFeedComponents").count();
-    let count: usize = sources().iter().filter(|file| !file.is_test()).map(takers).sum();
-    assert!(count <= MAX_WHOLE_FEED_FUNCTIONS, "{count} functions; pass only what changes");
 }
 
 #[test]

@@ -71,9 +71,9 @@ pub(crate) struct MirrorCheckpoint {
     /// reported counter never falls.
     messages_lost_after_ack: u64,
     /// The losses without a gap record, until the shard reports them.
-    pub unreported_losses: Vec<Loss>,
+    unreported_losses: Vec<Loss>,
     /// Whether the destination may hold copies beyond the position, which nobody has counted yet.
-    pub may_have_unacked_copies: bool,
+    may_have_unacked_copies: bool,
     /// The destination offset from which the copies of earlier logs have been reported as lost.
     pub earlier_logs_end: u64,
     last_error: String,
@@ -234,6 +234,20 @@ impl MirrorCheckpoint {
     pub fn handle_unknown_outcome(&mut self, now: Millis) {
         self.lost_send_at = self.maps_offsets.then_some(now);
         self.may_have_unacked_copies = self.maps_offsets;
+    }
+
+    pub fn may_have_unacked_copies(&self) -> bool {
+        self.may_have_unacked_copies
+    }
+
+    /// Records that the copies beyond the position have been counted, or cannot be. Returns whether
+    /// there may have been any.
+    pub fn settle_unacked_copies(&mut self) -> bool {
+        std::mem::take(&mut self.may_have_unacked_copies)
+    }
+
+    pub fn take_unreported_losses(&mut self) -> Vec<Loss> {
+        std::mem::take(&mut self.unreported_losses)
     }
 
     /// Records that the feed pauses with no send in flight. `was_copying` means that a resume had

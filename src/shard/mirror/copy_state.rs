@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::checkpoint::MirrorCheckpoint;
 use super::destination::Destination;
-use super::history::{NewCopyCause, UpstreamHistory};
+use super::history::UpstreamHistory;
 use super::known_end::KnownEnd;
 use super::parts::{FeedConfig, FeedTransition, Flow, fail_with_cause};
 use super::resuming::locate::CopyStart;
@@ -40,7 +40,7 @@ pub(crate) struct CopyState<'a> {
 impl CopyState<'_> {
     /// Whether the next resume starts a new copy instead of continuing from a saved position.
     pub fn is_new_copy(&self) -> bool {
-        self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause.is_some()
+        self.checkpoint.entry_with_position().is_none() || self.history.new_copy_cause().is_some()
     }
 
     /// Checks that a lookup shows the upstream partition that the position belongs to.
@@ -73,7 +73,7 @@ impl CopyState<'_> {
         }
         let is_added_again =
             self.checkpoint.deleted_backlog().is_some_and(|gap| gap.found_at < row.created_at);
-        if is_added_again && self.history.follows_changes && !self.is_new_copy() {
+        if is_added_again && self.history.follows_changes() && !self.is_new_copy() {
             // A comparison would not show this if nothing was copied.
             let detail = "the upstream partition was removed and added again".to_owned();
             self.history.apply_loss_policy(self.checkpoint, detail)?;
@@ -99,9 +99,7 @@ impl CopyState<'_> {
             && self.checkpoint.deleted_backlog().is_none()
             && (at.offset, self.checkpoint.position()) == (0, 0)
             && self.checkpoint.expected_destination_end() == Some(end);
-        if self.history.new_copy_cause.take() == Some(NewCopyCause::Refill)
-            && !self.history.is_replaced(self.checkpoint)
-        {
+        if self.history.begin_new_copy(self.checkpoint) {
             self.checkpoint.restart_after_destination_loss(
                 ctx,
                 at.offset,
@@ -109,7 +107,6 @@ impl CopyState<'_> {
                 messages_appended_after_loss,
                 created_at,
             );
-            self.history.is_start_checked = true;
         } else if !is_begun {
             self.history.known_end = KnownEnd::default();
             self.checkpoint.mark_outdated_gaps(upstream);
@@ -145,8 +142,7 @@ impl CopyState<'_> {
             let reason = destination_lost_reason(&self.config.plan);
             return fail_with_cause(StopCause::DestinationLost, reason, detail);
         }
-        self.history.new_copy_cause = Some(NewCopyCause::Refill);
-        self.checkpoint.record_epoch_cause(detail);
+        self.history.require_refill(self.checkpoint, detail);
         Continue(())
     }
 }

@@ -95,7 +95,7 @@ impl Feed {
     }
 
     pub fn take_unreported_losses(&mut self) -> Vec<Loss> {
-        std::mem::take(&mut self.parts.checkpoint.unreported_losses)
+        self.parts.checkpoint.take_unreported_losses()
     }
 
     pub fn is_retired(&self) -> bool {
@@ -265,7 +265,7 @@ impl Feed {
         }
         let is_deleted = parts.upstream.history.absence.is_topic_deleted;
         let is_reported = self.resume.has_reported_copy(is_deleted);
-        if is_reported && std::mem::take(&mut parts.checkpoint.may_have_unacked_copies) {
+        if is_reported && parts.checkpoint.settle_unacked_copies() {
             ctx.request_turn_at(Some(ctx.now.mono));
         }
         let checks_copy = !is_reported && self.kept_copy.is_due(&parts.copy(), ctx);
@@ -342,7 +342,7 @@ impl Feed {
 
     /// Whether the log for which `on_history_changed` has stopped the feed is gone too.
     fn has_stopped_for_missing_log(&self) -> bool {
-        self.parts.upstream.history.is_stop_outdated
+        self.parts.upstream.history.is_stop_outdated()
             && self.parts.health.has_reason(reason::HISTORY_CHANGED)
     }
 
@@ -442,7 +442,7 @@ impl Feed {
         self.parts.report_error(ctx, reason, detail);
         self.leave_stage_for(ctx, FeedStage::Ended);
         self.parts.health.stop_cause = cause;
-        self.parts.upstream.history.is_stop_outdated = false;
+        self.parts.upstream.history.handle_stop();
         if self.entry().is_some() {
             // Save the checkpoint, so that the error count survives a restart of the
             // daemon.
@@ -726,7 +726,7 @@ impl Feed {
         match event {
             MirrorEvent::Recalled { start, stop } => {
                 let has_position = self.parts.checkpoint.entry_with_position().is_some();
-                history.fixed_start = start.filter(|_| !has_position);
+                history.set_fixed_start(start, has_position);
                 if matches!(stop, Some((StopCause::HistoryLost, _))) {
                     history.known_end = KnownEnd::closed();
                 }
@@ -747,10 +747,10 @@ impl Feed {
                 findings.empty_topic_partition_count = Some(partitions)
             }
             MirrorEvent::DestinationEnd(end) => findings.destination_end_offset = Some(end),
-            MirrorEvent::FollowsHistory => history.follows_changes = true,
+            MirrorEvent::FollowsHistory => history.follow_changes(),
             MirrorEvent::Renamed(created_at) => history.handle_renamed(created_at),
             MirrorEvent::EndAfterRename { created_at, end } => {
-                history.end_after_rename = Some((created_at, end))
+                history.handle_end_after_rename(created_at, end)
             }
             MirrorEvent::PartitionChanged => self.parts.upstream.reader.nudge(),
             MirrorEvent::Discovered => history.absence.is_discovered = true,
@@ -870,7 +870,7 @@ impl Feed {
             | FeedStage::Closing(_)
             | FeedStage::Ended => {
                 self.resume.doubts_copy()
-                    || history.new_copy_cause.is_some()
+                    || history.new_copy_cause().is_some()
                     || history.has_other_log(&self.parts.checkpoint)
             }
         };

@@ -66,39 +66,39 @@ pub(crate) struct UpstreamHistory {
     /// The connection over which the feed reads upstream.
     pub conn: ConnId,
     /// Set if the next resume must start a new copy.
-    pub new_copy_cause: Option<NewCopyCause>,
+    new_copy_cause: Option<NewCopyCause>,
     /// The start offset that the control thread chose and saved when it first saw this partition.
     /// It is cleared once the feed has a position.
-    pub fixed_start: Option<SavedStartOffset>,
+    fixed_start: Option<SavedStartOffset>,
     /// Whether the feed has tried to read the message before the start of the copy.
-    pub tried_message_before_start: bool,
+    tried_message_before_start: bool,
     /// Whether the source has `on_history_changed = "follow"`.
-    pub follows_changes: bool,
+    follows_changes: bool,
     /// The creation times of the latest topics that have left this name by a rename.
     renamed_topics: Vec<u64>,
     /// The creation time of the latest of them that was copied, and the backlog that it took along.
     renamed_backlog: Option<(u64, Range<u64>)>,
     /// The creation time of a renamed topic, and the partition's end under its new name.
-    pub end_after_rename: Option<(u64, u64)>,
+    end_after_rename: Option<(u64, u64)>,
     /// Whether the first message of the present log has been compared with the copy.
-    pub is_start_checked: bool,
+    is_start_checked: bool,
     pub absence: UpstreamAbsence,
     pub known_end: KnownEnd,
     later_logs: LaterLogs,
     /// Whether the log for which the feed has stopped has ended too, so that a resume may succeed.
-    pub is_stop_outdated: bool,
+    is_stop_outdated: bool,
     /// Whether the copied topic had lost this partition when it was last seen.
     was_partition_removed: bool,
     /// Since when resumes have found another topic, and have waited for the news of a rename.
     replaced_since: Option<Millis>,
     /// Whether the end that the reader knows no longer counts as a backlog.
-    pub has_dropped_backlog: bool,
+    has_dropped_backlog: bool,
     /// The topic's creation time at the latest lookup, in microseconds.
     topic_created_at: u64,
     /// The partition as the latest lookup has shown it.
     partition: Option<PartitionInfo>,
     /// Whether retention can have removed messages, according to the latest lookup.
-    pub retention_may_have_removed: bool,
+    retention_may_have_removed: bool,
     /// Since when the log is shorter than what was copied.
     log_too_short_since: Option<Millis>,
     /// Since when lookups show a topic that was created earlier than the one seen before.
@@ -137,6 +137,95 @@ impl UpstreamHistory {
 
     pub fn topic_created_at(&self) -> u64 {
         self.topic_created_at
+    }
+
+    pub fn retention_may_have_removed(&self) -> bool {
+        self.retention_may_have_removed
+    }
+
+    pub fn follows_changes(&self) -> bool {
+        self.follows_changes
+    }
+
+    /// Selects the policy `follow`, which lasts as long as the feed.
+    pub fn follow_changes(&mut self) {
+        self.follows_changes = true;
+    }
+
+    pub fn new_copy_cause(&self) -> Option<NewCopyCause> {
+        self.new_copy_cause
+    }
+
+    /// Whether the next resume copies everything again, because the destination was lost.
+    pub fn needs_refill(&self) -> bool {
+        self.new_copy_cause == Some(NewCopyCause::Refill)
+    }
+
+    /// Makes the next resume copy everything again. The new epoch records `detail` as its cause.
+    pub fn require_refill(&mut self, checkpoint: &mut MirrorCheckpoint, detail: String) {
+        self.new_copy_cause = Some(NewCopyCause::Refill);
+        checkpoint.record_epoch_cause(detail);
+    }
+
+    /// Withdraws a refill, because the destination topic was only unavailable.
+    pub fn cancel_refill(&mut self) {
+        self.new_copy_cause.take_if(|cause| *cause == NewCopyCause::Refill);
+    }
+
+    /// Records that a new copy begins, and returns whether it refills the copy of the same log.
+    pub fn begin_new_copy(&mut self, checkpoint: &MirrorCheckpoint) -> bool {
+        let is_refill = self.needs_refill() && !self.is_replaced(checkpoint);
+        self.new_copy_cause = None;
+        self.is_start_checked |= is_refill;
+        is_refill
+    }
+
+    /// Records the start of the comparison of a new log with the copy. A log that has no message
+    /// yet is compared again by [`UpstreamHistory::check_start`].
+    pub fn handle_overlap_check(&mut self, has_message: bool) {
+        self.is_start_checked = has_message;
+    }
+
+    pub fn fixed_start(&self) -> Option<SavedStartOffset> {
+        self.fixed_start
+    }
+
+    /// Takes the start that the control thread has chosen, unless the feed has a position.
+    pub fn set_fixed_start(&mut self, start: Option<SavedStartOffset>, has_position: bool) {
+        self.fixed_start = start.filter(|_| !has_position);
+    }
+
+    pub fn take_fixed_start(&mut self) -> Option<SavedStartOffset> {
+        self.fixed_start.take()
+    }
+
+    /// Whether to read the message before the start of the copy, which is tried only once.
+    pub fn try_message_before_start(&mut self) -> bool {
+        !std::mem::replace(&mut self.tried_message_before_start, true)
+    }
+
+    /// Allows another try, because that read has failed only for lack of memory.
+    pub fn retry_message_before_start(&mut self) {
+        self.tried_message_before_start = false;
+    }
+
+    pub fn is_stop_outdated(&self) -> bool {
+        self.is_stop_outdated
+    }
+
+    /// Records that the feed has stopped for the log that upstream has now.
+    pub fn handle_stop(&mut self) {
+        self.is_stop_outdated = false;
+    }
+
+    /// Whether the backlog was dropped since the last call. The reader must then forget its end.
+    pub fn take_dropped_backlog(&mut self) -> bool {
+        std::mem::take(&mut self.has_dropped_backlog)
+    }
+
+    /// Records where the partition of a renamed topic ends under its new name.
+    pub fn handle_end_after_rename(&mut self, created_at: u64, end: u64) {
+        self.end_after_rename = Some((created_at, end));
     }
 
     pub fn message_count(&self) -> u64 {
@@ -251,7 +340,7 @@ impl UpstreamHistory {
 
     /// Whether the account must stay open, because a part of its backlog may have been copied.
     pub fn awaits_count_of_copies(&self, checkpoint: &MirrorCheckpoint) -> bool {
-        checkpoint.may_have_unacked_copies && self.has_open_account(checkpoint)
+        checkpoint.may_have_unacked_copies() && self.has_open_account(checkpoint)
     }
 
     /// Forgets the known end, because nothing up to it is left to be copied under this name.

@@ -160,7 +160,7 @@ impl Upstream {
             self.history.hand_over_backlog(checkpoint);
             checkpoint.mark_changed(ctx);
         }
-        if std::mem::take(&mut self.history.has_dropped_backlog) {
+        if self.history.take_dropped_backlog() {
             self.reader.forget_end_above(checkpoint.position());
         }
         if !ctx.draining {

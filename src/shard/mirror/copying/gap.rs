@@ -243,7 +243,7 @@ impl GapDetector {
         }
         self.unconfirmed_gap_cursor = None;
         if cursor == 0 && is_first_after_crash(earliest) {
-            if upstream.history.retention_may_have_removed {
+            if upstream.history.retention_may_have_removed() {
                 checkpoint.record_error(format!(
                     "the upstream log begins at offset {earliest}, as an unused one does after a \
                      crash; retention is assumed to have removed nothing"
@@ -298,5 +298,5 @@ fn crash_lost_all_messages(
     has_read
         && earliest > upstream.reader.cursor()
         && is_first_after_crash(earliest)
-        && !upstream.history.retention_may_have_removed
+        && !upstream.history.retention_may_have_removed()
 }

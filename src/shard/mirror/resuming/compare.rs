@@ -227,7 +227,7 @@ impl LogTailComparison {
                 None => {
                     let outcome =
                         self.handle_upstream_messages(checkpoint, history, ctx, polled, &records)?;
-                    if history.follows_changes {
+                    if history.follows_changes() {
                         self.poll_anchor_if_diverged(checkpoint, outcome)
                     } else {
                         outcome

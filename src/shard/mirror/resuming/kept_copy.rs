@@ -64,7 +64,7 @@ impl KeptCopyCheck {
         let is_deleted = is_deleted && !copy.is_new_copy();
         let has_ended = is_deleted
             || history.known_end.is_closed() && !copy.is_new_copy()
-            || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
+            || history.new_copy_cause() == Some(NewCopyCause::HistoryChanged);
         let is_time =
             if history.absence.is_topic_deleted { !self.is_done } else { now >= self.due };
         let has_acks = copy.checkpoint.newest_ack_below(0, u64::MAX).is_some()
@@ -96,7 +96,7 @@ impl KeptCopyCheck {
             return Break(FeedTransition::Recheck);
         }
         let Some(info) = info.filter(|info| info.created_at == created_at) else {
-            copy.checkpoint.may_have_unacked_copies = false;
+            copy.checkpoint.settle_unacked_copies();
             return self.finish();
         };
         let end = info.partition(copy.config.partition).map_or(0, |row| row.end());
@@ -115,7 +115,7 @@ impl KeptCopyCheck {
 
     /// Lets the feed close its account, after which the acks are checked.
     fn finish_count(&mut self, checkpoint: &mut MirrorCheckpoint) -> Flow<PartitionQuery> {
-        checkpoint.may_have_unacked_copies = false;
+        checkpoint.settle_unacked_copies();
         self.due = Millis(0);
         Break(FeedTransition::ResumeAgain)
     }
@@ -221,7 +221,8 @@ impl KeptCopyCheck {
             self.gap_cause = Some(cause);
         }
         // A resume that follows at once must still allow for a server that is starting.
-        if copy.history.new_copy_cause.is_none() && copy.history.absence.has_lasted(ctx.now.mono) {
+        if copy.history.new_copy_cause().is_none() && copy.history.absence.has_lasted(ctx.now.mono)
+        {
             purge_detector.handle_resumed();
         }
         self.finish()

@@ -74,7 +74,7 @@ impl StartOffsetSearch {
         end: u64,
         may_append: bool,
     ) -> Flow<StartOffsetSearch> {
-        let is_known = may_append || history.new_copy_cause == Some(NewCopyCause::HistoryChanged);
+        let is_known = may_append || history.new_copy_cause() == Some(NewCopyCause::HistoryChanged);
         let is_foreign = end > 0 && !config.is_balanced() && !is_known;
         if is_foreign && config.plan.on_nonempty_destination == OnNonemptyDestination::Fail {
             let detail = format!(
@@ -161,7 +161,7 @@ impl StartOffsetSearch {
         found: u64,
     ) -> StartOffsetSearchStep {
         let fixed = history
-            .fixed_start
+            .fixed_start()
             .filter(|fixed| fixed.topic_created_at == history.topic_created_at());
         let offset = match fixed {
             Some(fixed) if fixed.is_from_iggy_connector && fixed.offset > 0 => fixed.offset,
@@ -185,10 +185,10 @@ impl StartOffsetSearch {
     ) -> StartOffsetSearchStep {
         // The message before the start is polled only once. It is not copied, so a failure to read
         // it must not keep the feed waiting.
-        let is_given = history.fixed_start.is_some_and(|start| start.is_from_iggy_connector);
+        let is_given = history.fixed_start().is_some_and(|start| start.is_from_iggy_connector);
         if offset > 0
             && (is_given || self.initial_offset != InitialOffset::Earliest)
-            && !std::mem::replace(&mut history.tried_message_before_start, true)
+            && history.try_message_before_start()
         {
             self.start_awaiting_prior_message = Some(offset);
             return StartOffsetSearchStep::Poll(PollFrom::Offset(offset - 1));
@@ -203,7 +203,7 @@ fn found_start(
     offset: u64,
     message_before_start: Option<LastMessage>,
 ) -> StartOffsetSearchStep {
-    let fixed = history.fixed_start.take();
+    let fixed = history.take_fixed_start();
     let fixed = fixed.filter(|fixed| fixed.topic_created_at == history.topic_created_at());
     let forgotten_position = fixed.and_then(|fixed| fixed.forgotten_position);
     StartOffsetSearchStep::Found(CopyStart { offset, message_before_start, forgotten_position })
@@ -256,11 +256,11 @@ fn initial_offset(
 ) -> InitialOffset {
     let is_late =
         checkpoint.state_entry().first_count.is_some_and(|count| config.partition >= count);
-    let start = history.fixed_start;
+    let start = history.fixed_start();
     let created_at = history.topic_created_at();
     let is_replaced = start.is_some_and(|start| start.topic_created_at < created_at);
     let is_ordered = start.is_some_and(|start| start.recopy.is_some());
-    if is_late || is_replaced || is_ordered || history.new_copy_cause.is_some() {
+    if is_late || is_replaced || is_ordered || history.new_copy_cause().is_some() {
         InitialOffset::Earliest
     } else if start
         .is_some_and(|start| start.is_from_timestamp && start.topic_created_at == created_at)

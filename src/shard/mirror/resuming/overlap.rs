@@ -82,7 +82,7 @@ impl OverlapCheck {
         destination_end: u64,
         reads_singly: bool,
     ) -> Option<(OverlapCheck, PartitionQuery)> {
-        let (map, unshared_from) = match copy.history.new_copy_cause {
+        let (map, unshared_from) = match copy.history.new_copy_cause() {
             Some(NewCopyCause::Refill) => return None,
             Some(NewCopyCause::HistoryChanged) => {
                 (copy.checkpoint.map().clone(), copy.checkpoint.position())
@@ -167,7 +167,7 @@ impl OverlapCheck {
         now: Millis,
         first: Option<LastMessage>,
     ) -> Flow<OverlapOutcome> {
-        copy.history.is_start_checked = first.is_some();
+        copy.history.handle_overlap_check(first.is_some());
         match first {
             Some(first) if self.destination_end == 0 => {
                 Continue(self.handle_newest_copy(copy, first, None))

@@ -256,7 +256,7 @@ impl Resume {
         if matches!(purpose, Primary | Vote) && new_topic::is_miss(&reply) {
             self.new_topic.handle_miss(ctx.now.mono, &parts.checkpoint)?;
         }
-        let may_lack_send = parts.checkpoint.may_have_unacked_copies;
+        let may_lack_send = parts.checkpoint.may_have_unacked_copies();
         let leader = &mut parts.destination.leader;
         let action = match (purpose, &reply, &mut self.step) {
             (Vote, _, ResumeStep::Searching(LeaderSearch::AwaitingVotes(read))) => {
@@ -446,8 +446,7 @@ impl Resume {
             && !is_lookup(purpose)
             && self.query_size.handle_too_large(size.into())
         {
-            // The poll for the message before the start has failed only for lack of memory.
-            copy.history.tried_message_before_start = false;
+            copy.history.retry_message_before_start();
             return Break(FeedTransition::ResumeAgain);
         }
         handle_failed_query(copy, purpose, why)
@@ -475,15 +474,9 @@ impl Resume {
         }
         self.destination_created_at = seen;
         self.topic_missing_since = None;
-        let is_refill =
-            |copy: &CopyState<'_>| copy.history.new_copy_cause == Some(NewCopyCause::Refill);
-        if seen == saved && is_refill(copy) {
-            // The topic was unavailable, not lost.
-            copy.history.new_copy_cause = None;
-        } else if seen != saved
-            && !is_refill(copy)
-            && copy.checkpoint.entry_with_position().is_some()
-        {
+        if seen == saved {
+            copy.history.cancel_refill();
+        } else if !copy.history.needs_refill() && copy.checkpoint.entry_with_position().is_some() {
             let detail = format!(
                 "destination topic {name} was created at {}, messages were copied to the \
                  one created at {}",
@@ -494,7 +487,8 @@ impl Resume {
         }
         // An ack below the expected offset is harmless only if the destination topic was replaced.
         // A replaced upstream topic does not explain it.
-        if let Some(detail) = self.destination_behind_detail.take().filter(|_| !is_refill(copy)) {
+        let behind = self.destination_behind_detail.take();
+        if let Some(detail) = behind.filter(|_| !copy.history.needs_refill()) {
             return fail_diverged(copy.config, Divergence::OtherMessages, detail);
         }
         if info.partitions_count <= copy.config.partition && !copy.config.is_balanced() {
@@ -637,15 +631,13 @@ impl Resume {
         if end > expected_end {
             copy.destination.leader.require_no_surplus(ctx)?;
         }
-        let is_foreign = end > expected_end
-            && tail.hole.is_none()
-            && copy.history.new_copy_cause != Some(NewCopyCause::Refill);
+        let is_foreign = end > expected_end && tail.hole.is_none() && !copy.history.needs_refill();
         if let Some(detail) = self.destination_ahead_detail.take_if(|_| is_foreign) {
             return fail_diverged(copy.config, Divergence::OtherMessages, detail);
         }
         // The copy of a new upstream history is appended to the old copy. Expect the old copy's
         // end, so that a server that is starting is not taken for an empty one.
-        let follows_copy = copy.history.new_copy_cause == Some(NewCopyCause::HistoryChanged)
+        let follows_copy = copy.history.new_copy_cause() == Some(NewCopyCause::HistoryChanged)
             && self.is_same_topic(copy);
         let acked = saved_end.filter(|_| follows_copy).unwrap_or(expected_end);
         self.await_stable_end(copy, ctx, end, acked)?;
@@ -762,7 +754,7 @@ impl Resume {
 
     fn begin_start_offset_search(&mut self, copy: &CopyState<'_>, end: u64) -> Flow<ResumeAction> {
         let CopyState { config, checkpoint, history, .. } = copy;
-        let order = history.fixed_start.and_then(|start| start.recopy);
+        let order = history.fixed_start().and_then(|start| start.recopy);
         let may_append = self.is_same_topic(copy)
             || order.is_some_and(|order| order.may_append_to(self.destination_created_at));
         let search = StartOffsetSearch::new(config, checkpoint, history, end, may_append)?;
