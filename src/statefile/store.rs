@@ -651,8 +651,7 @@ mod tests {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut disk = disk(DIRECTS[rng.usize(..3)], None, false);
             let mut durable = None;
-            let mut next = 1;
-            for _ in 0..30 {
+            for next in 1..=30 {
                 let fault = |rng: &mut fastrand::Rng, op: &Op| match (rng.u8(..20), op) {
                     (0, Op::Open { .. } | Op::Sync) => {
                         Some(Fault::Fails(*rng.choice(&ERRNOS).unwrap()))
@@ -692,7 +691,6 @@ mod tests {
                 }
                 let found = generation(&disk).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
                 assert!(found >= durable, "seed {seed}: {found:?} after {durable:?}");
-                next += 1;
             }
         }
     }
