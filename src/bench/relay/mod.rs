@@ -574,11 +574,12 @@ impl Bench {
         let path = options.link.path();
         let seconds = LINK_RUN.as_secs_f64() * if options.gateway { GATEWAY_GAIN } else { 1.0 };
         let carried = |rate: f64| ((rate * seconds) as u64 / stored_size).clamp(1, usual);
-        let messages = match args.duration {
-            Some(_) => AHEAD_BYTES / stored_size,
-            None => {
-                args.messages.or(path.and_then(Path::payload_rate).map(carried)).unwrap_or(usual)
-            }
+        let topics = options.topics.unwrap_or(1);
+        let messages = match (args.duration, args.messages) {
+            (Some(_), _) => AHEAD_BYTES / stored_size,
+            (None, Some(messages)) => messages,
+            (None, None) if configured.is_some() => in_whole_records(usual, args.record, topics)?,
+            (None, None) => path.and_then(Path::payload_rate).map_or(usual, carried),
         };
         let limit = wait_limit(messages)
             + own_link_allowance(configured.as_ref(), messages.saturating_mul(stored_size))
@@ -608,7 +609,7 @@ impl Bench {
             uses_gateway: options.gateway,
             cut_off: (has_unknown_rate && args.messages.is_none()).then_some(LINK_RUN),
             configured,
-            topics: options.topics.unwrap_or(1),
+            topics,
             rate: options.rate,
             duration: args.duration.map(Duration::from_secs),
             ..Bench::new(setting, messages, &ConditionWaiter::for_bench(limit)?)
@@ -734,6 +735,7 @@ impl Bench {
             }
             Ok(timeline.has_lasted(duration, elapsed))
         })?;
+        timeline.end(launched.elapsed());
         Ok(timeline)
     }
 
@@ -744,6 +746,19 @@ impl Bench {
         let pace = Pace { rate: self.rate.unwrap_or(RATE), seconds, size, partitions };
         pace.through(side.who, &upstream, &self.setting, self.overrides, &self.waiter)
     }
+}
+
+/// The largest backlog of at most `messages` that gives every topic the same whole records.
+fn in_whole_records(messages: u64, record: u32, topics: u32) -> Result<u64, BenchError> {
+    let least = u64::from(record) * u64::from(topics);
+    if least > messages {
+        let fitting = (messages / u64::from(topics)).max(1);
+        return Err(BenchError::Refused(format!(
+            "one record of {record} messages in each of {topics} topics exceeds the default backlog \
+             of {messages} messages; pass --record {fitting}, or choose the backlog with --messages"
+        )));
+    }
+    Ok(messages - messages % least)
 }
 
 fn machine(args: &RelayArgs, bench: &Bench, ours: Copier, peer: Option<Copier>) -> Value {
@@ -791,6 +806,13 @@ mod tests {
     use clap::FromArgMatches;
 
     use super::*;
+
+    #[test]
+    fn whole_records_never_exceed_the_default_backlog() {
+        assert_eq!(in_whole_records(500_000, 1000, 300).unwrap(), 300_000);
+        let refusal = in_whole_records(500_000, 1000, 4000).unwrap_err().to_string();
+        assert!(refusal.contains("pass --record 125,"), "{refusal}");
+    }
 
     fn parse(flags: &str) -> Result<ArgMatches, clap::Error> {
         let command = RelayOptions::augment_args(RelayArgs::augment_args(clap::Command::new("r")));

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// The part of a run across a link that is reported as its start.
 const START: Duration = Duration::from_secs(4);
+/// A run that ends this long after its last ack has stalled. A shorter pause is a send in flight.
+const STALL: Duration = Duration::from_secs(3);
 
 /// A number of acked messages, and the time that they took.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,6 +59,13 @@ impl AckTimeline {
         self.first.get_or_insert(self.last);
         if elapsed <= START {
             self.last_of_start = self.last;
+        }
+    }
+
+    /// Records the end of the run. The time of a stall before it counts, so that it lowers the rate.
+    pub fn end(&mut self, elapsed: Duration) {
+        if elapsed >= self.last.elapsed + STALL {
+            self.last.elapsed = elapsed;
         }
     }
 
@@ -110,6 +119,15 @@ mod tests {
         assert_eq!(timeline(true, &acks).timed(), count(2_100, 20));
         assert_eq!(timeline(false, &acks).timed(), count(1_700, 18));
         assert_eq!(timeline(false, &acks[..2]).timed(), count(400, 2));
+    }
+
+    #[test]
+    fn a_stall_at_the_end_of_a_run_lowers_its_rate() {
+        for (end, timed) in [(3, 2), (20, 20)] {
+            let mut timeline = timeline(true, &[(400, 2)]);
+            timeline.end(Duration::from_secs(end));
+            assert_eq!(timeline.timed(), count(400, timed));
+        }
     }
 
     #[test]
