@@ -754,8 +754,9 @@ fn in_whole_records(messages: u64, record: u32, topics: u32) -> Result<u64, Benc
     if least > messages {
         let fitting = (messages / u64::from(topics)).max(1);
         return Err(BenchError::Refused(format!(
-            "one record of {record} messages in each of {topics} topics exceeds the default backlog \
-             of {messages} messages; pass --record {fitting}, or choose the backlog with --messages"
+            "one record of {record} messages in each of {topics} topics exceeds the default \
+             backlog of {messages} messages; pass --record {fitting}, or choose the backlog with \
+             --messages"
         )));
     }
     Ok(messages - messages % least)

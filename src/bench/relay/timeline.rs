@@ -62,7 +62,7 @@ impl AckTimeline {
         }
     }
 
-    /// Records the end of the run. The time of a stall before it counts, so that it lowers the rate.
+    /// Records the end of the run. A stall before it is timed, so that it lowers the rate.
     pub fn end(&mut self, elapsed: Duration) {
         if elapsed >= self.last.elapsed + STALL {
             self.last.elapsed = elapsed;
