@@ -390,6 +390,26 @@ fn a_purged_backlog_is_reported_once_before_the_policy_stops_the_feed() {
 }
 
 #[test]
+fn a_log_between_two_purges_is_reported_although_upstream_was_reconnected() {
+    let mut trial = Trial::new(0, Policy::GoOn);
+    trial.write(10);
+    trial.sim.run_for(3 * GRACE);
+    trial.sim.pause(&"mirror".into(), true);
+    trial.sim.run_for(1000);
+    for count in [7, 0] {
+        trial.sim.world.clusters[EAST].log((STREAM, NAME), 0).expect("a log").clear();
+        trial.lives.push(Life::default());
+        trial.write(count);
+        trial.sim.run_for(LAG_SHOWN);
+        trial.sim.cut(EAST);
+        trial.sim.run_for(LAG_SHOWN);
+    }
+    trial.sim.pause(&"mirror".into(), false);
+    trial.sim.run_for(4 * GRACE);
+    assert_eq!(trial.reported(), (0, 7));
+}
+
+#[test]
 fn an_uncopied_backlog_that_is_purged_and_refilled_while_the_daemon_is_down_is_reported() {
     let mut trial = Trial::new(0, Policy::Stop);
     trial.show_backlog();

@@ -306,7 +306,11 @@ impl UpstreamHistory {
         if is_same_topic {
             self.was_partition_removed = row.is_none();
         }
-        let is_one_node = conns.nodes(self.conn).is_some_and(|nodes| !nodes.are_several());
+        // A new connection has no roster until a feed resumes, which needs the destination.
+        let is_one_node = match conns.nodes(self.conn) {
+            Some(nodes) => !nodes.are_several(),
+            None => !conns.clusters.has_several_nodes(&self.plan.from.key),
+        };
         let is_short =
             self.known_end.has_shrunk() || row.is_none_or(|row| row.end() < entry.position);
         let seems_purged = is_one_node && is_short && checkpoint.has_copied_messages();

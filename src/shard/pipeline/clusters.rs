@@ -38,6 +38,10 @@ impl KnownClusters {
         self.views.extend(view.map(|view| (cluster.clone(), view)));
     }
 
+    pub fn has_several_nodes(&self, cluster: &str) -> bool {
+        self.with_several_nodes.contains(cluster)
+    }
+
     pub fn view(&self, cluster: &str) -> Option<&ClusterView> {
         self.views.get(cluster)
     }
@@ -67,7 +71,7 @@ impl KnownClusters {
     pub fn evidence(&self, cluster: &str) -> &Evidence {
         match self.view(cluster) {
             Some(view) => &view.evidence,
-            None if self.with_several_nodes.contains(cluster) => &Evidence::Pending,
+            None if self.has_several_nodes(cluster) => &Evidence::Pending,
             None => &Evidence::OneNode,
         }
     }
