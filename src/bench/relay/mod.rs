@@ -433,7 +433,7 @@ fn perform(
     let other = peer.map(|peer| peer.brokers).filter(|brokers| *brokers != ours.brokers);
     let mut other = other.map(|brokers| bench.upstream(brokers)).transpose()?;
     let direct = Bench { uses_gateway: false, ..bench.clone() };
-    let mut watch = BottleneckWatch::new()?;
+    let mut watch = BottleneckWatch::new(bench.configured.as_ref())?;
     let watched = Bench { tables: watch.admin_table(), ..bench.clone() };
     for turn in 0..args.runs {
         for side in &sides {
@@ -465,7 +465,7 @@ fn perform(
     }
     if !args.json {
         let notes = unmeasured_lines(&unmeasured);
-        return Ok(format!("{}\n{notes}{}", figures.text(), watch.text("--messages")));
+        return Ok(format!("{}\n{notes}{}", figures.text(), watch.text(Some("--messages"))));
     }
     let mut report = figures.json(&machine);
     if !unmeasured.is_empty() {
@@ -473,6 +473,9 @@ fn perform(
     }
     if bench.is_real() || !watch.json().is_null() {
         report["bottleneck"] = watch.json();
+    }
+    if bench.is_real() {
+        report["mirror_errors"] = watch.errors().into();
     }
     Ok(report.to_string())
 }

@@ -103,12 +103,19 @@ impl LiveFigures {
         PERCENTILES.into_iter().enumerate().map(move |(index, (name, _))| (name, lag(index)))
     }
 
+    /// Whether the producer has sent about as fast as it was asked to.
+    pub fn has_reached_rate(&self) -> bool {
+        let rate = Spread::of(self.runs.iter().map(|run| run.messages_per_second)).median;
+        rate >= LEAST_RATE_SHARE * self.wanted_messages_per_second
+    }
+
     fn unmeasured(&self) -> Vec<String> {
         let mut figures = Vec::new();
-        let rate = Spread::of(self.runs.iter().map(|run| run.messages_per_second)).median;
-        if rate < LEAST_RATE_SHARE * self.wanted_messages_per_second {
-            let figure = "the full rate, because the sends took too long; raise --record";
-            figures.push(format!("{figure} at the same --rate"));
+        if !self.has_reached_rate() {
+            let figure = "the full rate, because the sends took too long; raise --record at the \
+                same --rate, or lower --rate if the way to upstream is full, which the producer \
+                shares with the mirror";
+            figures.push(figure.to_owned());
         }
         if self.half_round_trip_millis.is_none() {
             figures.push("bytes on the link, because only an emulated link counts them".to_owned());
@@ -151,6 +158,8 @@ impl LiveFigures {
             format!("{:.0}, the stored size", median(|run| Some(run.stored_bytes_per_message)));
         let wanted = format!("{:.0}, as asked for", self.wanted_messages_per_second);
         let alone = format!("{:.1} without the mirror", median(LiveRun::upstream_percent_alone));
+        // A producer that falls behind has another rate without the mirror.
+        let alone = or_dash(self.has_reached_rate().then_some(alone));
         let error = format!("taken out of the lag, to ±{:.1}", median(LiveRun::clock_error_millis));
         let digits = usize::from(self.half_round_trip_millis.is_none());
         let lags = self

@@ -69,6 +69,7 @@ How the figures are measured:
   upstream_cpu_percent      the same for all nodes of upstream; also ..._without_mirror
   upstream_load             the CPU time that the mirror adds there, over the time without it
   bottleneck                what `tidegate status` has named most often, if the mirror fell behind
+  mirror_errors             the mirror's failed operations in all runs, as in an outage
 All figures are medians of the runs. The lag and the rate leave out the messages of --busy.")]
 pub(crate) struct LiveArgs {
     #[command(flatten)]
@@ -218,7 +219,7 @@ fn perform(
         let volume = WriteVolume { upstream: 2 * destination, destination, held: 2 * bytes };
         clusters.announce(args.json, volume);
     }
-    let mut watch = BottleneckWatch::new()?;
+    let mut watch = BottleneckWatch::new(configured)?;
     let mut runs = Vec::new();
     for number in 1..=args.runs {
         let run = bench.run_once(&mut watch)?;
@@ -231,10 +232,12 @@ fn perform(
         wanted_messages_per_second: args.regular_rate() as f64,
     };
     if !args.json {
-        return Ok(figures.text() + &watch.text("--rate"));
+        let larger = figures.has_reached_rate().then_some("--rate");
+        return Ok(figures.text() + &watch.text(larger));
     }
     let mut report = figures.json(bench.machine());
     report["bottleneck"] = watch.json();
+    report["mirror_errors"] = watch.errors().into();
     Ok(report.to_string())
 }
 

@@ -128,6 +128,12 @@ impl ClusterPair {
         if json { report::complain(&line) } else { progress(json, line) }
     }
 
+    /// The `max_bytes_per_second` of the file's mirror, as it is written.
+    pub fn rate_limit(&self) -> Option<&toml::Value> {
+        let Origin::File(file) = &self.origin else { return None };
+        file.tuning.mirror.get("max_bytes_per_second")
+    }
+
     /// Puts what a configuration file decides into the `machine` object of a report.
     pub fn describe(&self, machine: &mut serde_json::Value) {
         let Origin::File(file) = &self.origin else { return };
