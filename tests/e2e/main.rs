@@ -38,6 +38,7 @@ mod pollers;
 mod polling;
 mod random;
 mod rebuild;
+mod released_state;
 mod reload;
 mod route;
 mod routed_mirror;
