@@ -35,6 +35,8 @@ pub struct Node {
     /// `host:port`, as configured or advertised.
     pub address: Arc<str>,
     pub up: bool,
+    /// Whether it hides its last messages while it is a follower.
+    pub lags: bool,
 }
 
 pub struct Cluster {
@@ -75,7 +77,7 @@ impl Cluster {
                 _ => drop(core.nodes().add(host, port)),
             }
         }
-        let node = |address: &&str| Node { address: (*address).into(), up: true };
+        let node = |address: &&str| Node { address: (*address).into(), up: true, lags: false };
         let nodes = addresses.iter().map(node).collect();
         Cluster {
             key: key.into(),

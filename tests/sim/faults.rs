@@ -187,7 +187,13 @@ pub fn mend(world: &mut World) {
     for cluster in &mut world.clusters {
         cluster.core.faults().clear_all();
         cluster.core.starting_until(0);
-        // Followers go on lagging.
+        // Only a minority goes on lagging, because a commit needs a majority.
+        let minority = cluster.nodes.len() / 2;
+        let lagging = cluster.nodes.iter_mut().enumerate().filter(|(_, node)| node.lags);
+        for (number, node) in lagging.skip(minority) {
+            node.lags = false;
+            cluster.core.nodes().set_lag(number, 0);
+        }
         (0..cluster.nodes.len()).for_each(|node| cluster.core.nodes().set_named(node, None));
         cluster.mute = false;
         cluster.nodes.iter_mut().for_each(|node| node.up = true);
@@ -510,6 +516,7 @@ impl Sim {
             Fault::NodeLags => {
                 let lag = self.rng.u64(0..40);
                 nodes.set_lag(follower, lag);
+                cluster.nodes[follower].lags = lag > 0;
                 count > 1 && lag > 0
             }
             Fault::NodeMisnames => {

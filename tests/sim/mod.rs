@@ -134,6 +134,13 @@ fn seeds_that_found_faults_around_ended_logs() {
     seeds::run_one(26_355);
 }
 
+/// While both followers lag, the primary's last messages look like a tail that they have lost.
+#[test]
+fn a_feed_that_waits_for_a_majority_of_the_destination_continues_once_it_has_caught_up() {
+    seeds::run_one(1201);
+    seeds::run_one(5237);
+}
+
 #[test]
 fn a_seed_decides_everything() {
     for seed in 0..20 {
