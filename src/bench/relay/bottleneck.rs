@@ -51,7 +51,7 @@ struct Totals {
 pub(super) struct BottleneckWatch {
     dir: Scratch,
     samples: Vec<Bottleneck>,
-    /// The mirror's `max_bytes_per_second`, under which status names no bottleneck.
+    /// The mirror's `max_bytes_per_second`. Status reports no bottleneck for a mirror that has one.
     rate_limit: Option<toml::Value>,
     /// The failed operations of the mirror that status has shown, in all runs together.
     errors: u64,
@@ -114,7 +114,8 @@ impl BottleneckWatch {
         self.errors
     }
 
-    /// The last lines of a report. `larger` names the flag that makes a backlog last, if one can.
+    /// Formats the last lines of a report. `larger` is the flag that the user can raise to cause a
+    /// longer backlog, or `None` if the producer could not send any faster.
     pub fn text(&self, larger: Option<&str>) -> String {
         let warning = match self.errors {
             0 => String::new(),

@@ -751,7 +751,8 @@ impl Bench {
     }
 }
 
-/// The largest backlog of at most `messages` that gives every topic the same whole records.
+/// Rounds `messages` down, so that each topic gets the same number of full batches of `record`
+/// messages. For example, 500,000 becomes 300,000 for 300 topics and batches of 1,000.
 fn in_whole_records(messages: u64, record: u32, topics: u32) -> Result<u64, BenchError> {
     let least = u64::from(record) * u64::from(topics);
     if least > messages {

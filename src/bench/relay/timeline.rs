@@ -8,7 +8,8 @@ use std::time::Duration;
 
 /// The part of a run across a link that is reported as its start.
 const START: Duration = Duration::from_secs(4);
-/// A run that ends this long after its last ack has stalled. A shorter pause is a send in flight.
+/// A run counts as stalled if it has had no ack for this long when it ends. A shorter silence is
+/// normal, because a send may still be in flight.
 const STALL: Duration = Duration::from_secs(3);
 
 /// A number of acked messages, and the time that they took.
@@ -62,7 +63,8 @@ impl AckTimeline {
         }
     }
 
-    /// Records the end of the run. A stall before it is timed, so that it lowers the rate.
+    /// Records the end of the run. The run is normally timed up to its last ack. If it has stalled,
+    /// it is timed up to its end instead, so that the stall lowers the reported rate.
     pub fn end(&mut self, elapsed: Duration) {
         if elapsed >= self.last.elapsed + STALL {
             self.last.elapsed = elapsed;

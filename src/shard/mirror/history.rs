@@ -306,7 +306,8 @@ impl UpstreamHistory {
         if is_same_topic {
             self.was_partition_removed = row.is_none();
         }
-        // A new connection has no roster until a feed resumes, which needs the destination.
+        // A new connection learns the cluster's nodes only when a feed resumes, and no feed can
+        // resume while the destination is down. Until then, the last known answer applies.
         let is_one_node = match conns.nodes(self.conn) {
             Some(nodes) => !nodes.are_several(),
             None => !conns.clusters.has_several_nodes(&self.plan.from.key),

@@ -158,7 +158,8 @@ impl LiveFigures {
             format!("{:.0}, the stored size", median(|run| Some(run.stored_bytes_per_message)));
         let wanted = format!("{:.0}, as asked for", self.wanted_messages_per_second);
         let alone = format!("{:.1} without the mirror", median(LiveRun::upstream_percent_alone));
-        // A producer that falls behind has another rate without the mirror.
+        // If the producer has missed its rate, the two phases may have had different rates, so
+        // their CPU percentages cannot be compared.
         let alone = or_dash(self.has_reached_rate().then_some(alone));
         let error = format!("taken out of the lag, to ±{:.1}", median(LiveRun::clock_error_millis));
         let digits = usize::from(self.half_round_trip_millis.is_none());
