@@ -259,10 +259,20 @@ impl DestinationLeader {
         retry_later(reason::DESTINATION_NOT_READY, detail)
     }
 
-    /// Whether a majority of the nodes can answer, as far as the latest comparison shows.
-    pub fn can_reach_majority(&self, ctx: &Ctx<'_>) -> bool {
+    /// Whether only a majority can tell where the partition ends after a lost reply.
+    ///
+    /// While no majority is known to answer, a primary of Iggy 0.9 is believed, because it refuses
+    /// the next send if it has been deposed. On Iggy 0.10 the client would take that send on to the
+    /// new primary, which may have its messages already.
+    pub fn needs_majority_after_lost_reply(&self, ctx: &Ctx<'_>) -> bool {
         let view = ctx.conns.clusters.view(&self.dialer.cluster.key);
-        view.is_some_and(|view| view.quorum == Quorum::Reached)
+        match view.map_or(Quorum::Unknown, |view| view.quorum) {
+            Quorum::Reached => true,
+            Quorum::Unknown | Quorum::Lost => {
+                ctx.conns.slot(self.conn).capabilities.polls_primaries
+            }
+            Quorum::OutOfReach => false,
+        }
     }
 
     /// The node to move to if the current one keeps a lost tail. An idle feed would otherwise learn

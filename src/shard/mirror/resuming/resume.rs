@@ -265,7 +265,7 @@ impl Resume {
             }
             (Primary, Ok(Reply::Primary(node)), _) => {
                 let may_be_short = self.end_check.is_in_doubt()
-                    || (may_lack_send && leader.can_reach_majority(ctx));
+                    || (may_lack_send && leader.needs_majority_after_lost_reply(ctx));
                 let search = leader_discovery::handle_primary(leader, ctx, node, may_be_short)?;
                 ResumeAction::Search(search)
             }
