@@ -182,6 +182,11 @@ fn seeds_that_have_found_faults_of_nodes_pass() {
     seeds::run_one(19_780);
     // After a lost send, the end was read from a deposed primary.
     seeds::run_one(21_159);
+    // The same on Iggy 0.10, just after the comparison of the nodes had lacked a majority.
+    seeds::run_one(26_598);
+    // While other nodes were silent, a lost tail passed for the cluster's log.
+    seeds::run_one(26_080);
+    run(1570);
     // A new copy began with the old log of a node that had missed the fork.
     run(1610);
     run(2236);

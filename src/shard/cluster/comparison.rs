@@ -169,6 +169,11 @@ impl NodeDeviation {
         topics + usize::from(self.has_other_leader)
     }
 
+    pub fn concerns(&self, topic: &TopicName) -> bool {
+        let lists = [&self.outdated_topics, &self.short_topics, &self.surplus_topics];
+        lists.iter().any(|topics| topics.contains(topic))
+    }
+
     /// Whether the node's lookups of topics cannot be believed.
     pub fn has_old_metadata(&self) -> bool {
         self.has_other_leader || !self.outdated_topics.is_empty()

@@ -628,7 +628,9 @@ impl UpstreamHistory {
         if matches!(evidence, Evidence::OneNode) || UnitSabotage::MinorityShowsFork.is_on() {
             return Continue(());
         }
-        let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed);
+        let view = ctx.conns.clusters.view(&self.plan.from.key);
+        let is_agreed = evidence.topic(&self.topic).is_some_and(|topic| !topic.is_disputed)
+            && view.is_some_and(|view| view.has_majority_in_step(&self.topic));
         let has_leader =
             evidence.majority().is_some_and(|it| it.is_current && it.steady_for.is_some());
         if has_leader && is_agreed && self.reads_chosen_node(ctx) {
