@@ -404,7 +404,8 @@ impl Sim {
         let partition = self.lines[line].partition;
         let log = self.world.clusters[EAST].log(place, partition)?;
         let before = log.next();
-        log.lose_tail(self.rng.u64(1..10));
+        // What retention has removed was on disk, so a crash does not give out its offsets again.
+        log.lose_tail(self.rng.u64(1..10).min(log.messages()));
         let end = log.next();
         self.world.story.tell(|| format!("{}/{partition} ends at {end} upstream", topic.name));
         self.lines[line].upstream_changed();
