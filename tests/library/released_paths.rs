@@ -219,3 +219,9 @@ released! {
     statefile::store: Errno MODE Op Save SaveError;
     time: Millis Now UnixMicros;
 }
+
+/// A private field decides whether a type is `Send`, so that promise is easily broken.
+const _: () = {
+    const fn require_send<T: Send>() {}
+    require_send::<tidegate::shard::driver::resolve::Resolver>();
+};

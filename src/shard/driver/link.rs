@@ -517,7 +517,7 @@ impl SharedLink {
         let order = self.resolver.dial_order(&self.cluster.key);
         let Some(order) = order.filter(|it| self.home.is_none() && !it.is_empty()) else { return };
         let state = &mut *self.state.borrow_mut();
-        if state.followed.replace(order.clone()).is_some_and(|known| Rc::ptr_eq(&known, &order)) {
+        if state.followed.replace(order.clone()).is_some_and(|known| Arc::ptr_eq(&known, &order)) {
             return;
         }
         let is_there = |node: &Arc<str>| state.place.as_ref().is_some_and(|place| place.is(node));

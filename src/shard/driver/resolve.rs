@@ -116,7 +116,7 @@ impl HeldTurn {
 }
 
 /// The nodes of a cluster that are fit for use, the best one first.
-pub(super) type DialOrder = Rc<[Arc<str>]>;
+pub(super) type DialOrder = Arc<[Arc<str>]>;
 
 /// One thread's access to the resolver.
 pub struct Resolver {
