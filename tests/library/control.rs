@@ -524,14 +524,18 @@ fn a_stop_waits_no_longer_than_the_drain_timeout_for_a_silent_destination() {
     let brokers = brokers();
     let dir = tempfile::tempdir().expect("a directory");
     brokers.up.create_topic("shop", "a", 1);
-    let mut plan = plan(dir.path(), vec![mirror(&brokers, &["a"])]);
+    let mut source = mirror(&brokers, &["a"]);
+    // A stop that waited for the send to time out would not end during the test.
+    Arc::make_mut(&mut source.to).request_timeout = Duration::from_secs(3600);
+    let mut plan = plan(dir.path(), vec![source]);
     plan.daemon.drain_timeout = Duration::from_millis(500);
     let daemon = Daemon::start(plan, 1, IoDriver::Uring);
     produce(&brokers.up, "a", 0, 0..10);
     assert_copied(&brokers, "a", 0, 10);
     brokers.down.fault_once(Fault::HoldReply, Scope::sends());
-    produce(&brokers.up, "a", 0, 10..20);
-    assert_copied(&brokers, "a", 0, 20);
+    // Several messages might take two sends, of which only the first is left unanswered.
+    produce(&brokers.up, "a", 0, 10..11);
+    assert_copied(&brokers, "a", 0, 11);
     let asked = Instant::now();
     let outcome = daemon.stop();
     assert!(asked.elapsed() < Duration::from_secs(4), "{:?}", asked.elapsed());
