@@ -102,7 +102,17 @@ impl Home {
 
     /// Runs another subcommand to its end: exit code, standard output, standard error.
     pub fn run(&self, arguments: &[&str]) -> (i32, String, String) {
+        self.run_with(arguments, &[])
+    }
+
+    /// Like [`Home::run`], with more variables in the environment.
+    pub fn run_with(
+        &self,
+        arguments: &[&str],
+        variables: &[(&str, &str)],
+    ) -> (i32, String, String) {
         let mut command = Command::new(PROGRAM);
+        command.envs(variables.iter().copied());
         let output = command.args(arguments).output().expect("the binary");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let code = output.status.code().unwrap_or(-1);

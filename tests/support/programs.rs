@@ -2,7 +2,8 @@
 //!
 //! A server is often started deep inside a rig, which cannot return early on behalf of its test.
 //! [`skip_test`] therefore unwinds to [`run_skippable`], with which the attribute `#[test]` of
-//! `tests/skippable` surrounds each test. Call these functions on the test's own thread.
+//! `tests/skippable` surrounds each test. Another thread that calls these functions needs a
+//! [`run_skippable`] of its own.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use crate::mqtt::broker::Broker;
 use crate::plugin::EXAMPLES;
 use crate::pollers::{self, mock::Mock};
 use crate::support::stage::limit;
-use crate::support::{Authority, eventually, when};
+use crate::support::{Authority, eventually, run_skippable, when};
 
 /// Provides what a page presumes, and returns the server that must outlive the daemon.
 type Prepare = fn(&mut Reader, &mut Page) -> Box<dyn Any>;
@@ -137,7 +137,8 @@ fn each_source_delivers_as_its_guide_shows() {
     thread::scope(|scope| {
         for (name, prepare, topics) in GUIDES {
             let thread = thread::Builder::new().name(name.to_owned());
-            thread.spawn_scoped(scope, move || follow(name, prepare, topics)).expect("a thread");
+            let body = move || run_skippable(|| follow(name, prepare, topics));
+            thread.spawn_scoped(scope, body).expect("a thread");
         }
     });
 }

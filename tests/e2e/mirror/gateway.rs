@@ -11,9 +11,14 @@ use crate::support::{
 };
 
 fn run(rig: &Rig, arguments: &[&str]) -> (i32, String) {
+    run_with(rig, arguments, &[])
+}
+
+fn run_with(rig: &Rig, arguments: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
     std::fs::write(rig.home.config_file(), rig.config.text(&rig.home)).expect("a file");
     let file = rig.home.config_file().display().to_string();
-    let (code, out, err) = rig.home.run(&[arguments, &["--config", &file]].concat());
+    let (code, out, err) =
+        rig.home.run_with(&[arguments, &["--config", &file]].concat(), variables);
     (code, out + &err)
 }
 
@@ -189,6 +194,8 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
     let leaf = of_gateway.issue(&["127.0.0.1"]);
     let node_leaf = of_node.issue(&["node.test"]);
     let gateway_ca = file("gateway-ca.pem", &of_gateway.certificate_pem());
+    // A host may have no public authorities, and then `check` would not connect at all.
+    let public_ca = file("public-ca.pem", &Authority::new("public").certificate_pem());
     let serving = [
         format!("--tls-cert={}", file("cert.pem", &leaf.certificate_pem)),
         format!("--tls-key={}", file("key.pem", &leaf.key_pem)),
@@ -209,7 +216,7 @@ fn both_hops_of_a_gateway_can_have_tls_and_a_mismatch_is_named() {
     assert!(run(&rig, &["check"]).1.contains("the port expects TLS"));
     logged(&good, "give the cluster a tls table");
     rig.set(|config| config.down("tls", toml::Table::new()));
-    assert!(run(&rig, &["check"]).1.contains("ca_file"));
+    assert!(run_with(&rig, &["check"], &[("SSL_CERT_FILE", &public_ca)]).1.contains("ca_file"));
     logged(&good, "link_tls");
     rig.set(|config| config.down("tls", tls).down("gateway", plain.address()));
     assert!(run(&rig, &["check"]).1.contains("start the gateway with --tls-cert"));

@@ -1,9 +1,10 @@
 //! A small run of `tidegate bench poll`.
 
-use crate::support::Home;
+use crate::support::{Home, Postgres};
 
 #[test]
 fn the_benchmark_reports_all_three_sides() {
+    Postgres::require();
     let arguments = ["bench", "poll", "--rows", "2000", "--runs", "1", "--sink", "null", "--json"];
     let (code, out, errors) = Home::new().run(&arguments);
     assert_eq!(code, 0, "{out}{errors}");

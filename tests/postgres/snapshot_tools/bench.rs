@@ -1,9 +1,10 @@
 //! A small run of `tidegate bench snapshot`.
 
-use crate::support::Home;
+use crate::support::{Home, Postgres};
 
 #[test]
 fn the_benchmark_reports_both_sides_and_starts_each_run_afresh() {
+    Postgres::require();
     let arguments = ["bench", "snapshot", "--rows", "2000", "--runs", "2", "--json"];
     let (code, out, errors) = Home::new().run(&arguments);
     assert_eq!(code, 0, "{out}{errors}");
