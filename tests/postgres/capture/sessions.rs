@@ -173,14 +173,9 @@ fn without_sslrootcert_the_default_file_is_used_or_a_finding_says_what_to_set() 
             (source["findings"].to_string().contains("tls_any_authority"), logged)
         };
         assert_eq!(findings(&mut stage, "verify-ca", &public), (true, true), "{kind}");
-        let checked = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"))
-            .args(["check", "--config"])
-            .arg(stage.home.config_file())
-            .envs(public)
-            .output()
-            .expect("the binary");
-        let said = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success() && said.contains("set sslrootcert"), "{said}");
+        let config = stage.home.config_file().display().to_string();
+        let (code, said, _) = stage.home.run_with(&["check", "--config", &config], &public);
+        assert!(code == 0 && said.contains("set sslrootcert"), "{said}");
 
         let file = stage.home.path().join(".postgresql/root.crt");
         fs::create_dir(file.parent().expect("a directory")).expect("a directory");
