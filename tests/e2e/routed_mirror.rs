@@ -243,19 +243,49 @@ fn the_advice_after_a_purge_or_a_recreation_applies_once() {
     let mut daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
     rig.write(0, 0..10);
     rig.wait_for(10);
-    for (is_purge, numbers) in [(true, 10..30), (false, 30..60)] {
-        if is_purge {
-            rig.pair.up.purge(&rig.topic);
-        } else {
-            rig.pair.up.delete_topic(&rig.topic);
-            rig.pair.up.create_topic(&rig.topic, 2);
-        }
-        rig.write(0, numbers.clone());
-        let advice = Advice::of(&source_with(&daemon, "history_changed"));
-        daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
-        rig.wait_for(numbers.end as usize);
-    }
+
+    rig.pair.up.purge(&rig.topic);
+    rig.write(0, 10..30);
+    let advice = Advice::of(&source_with(&daemon, "history_changed"));
+    daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.wait_for(30);
+
+    rig.pair.up.delete_topic(&rig.topic);
+    rig.pair.up.create_topic(&rig.topic, 2);
+    let advice = Advice::of(&source_with(&daemon, "history_changed"));
+    rig.write(0, 30..60);
+    daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.wait_for(60);
     daemon.stop();
+}
+
+/// A recreation is reported as a purge if a poll reaches the new messages before a lookup shows the
+/// new topic. That order cannot be forced, so the test gets the same report from a real purge.
+#[test]
+fn the_advice_for_a_purge_repeats_nothing_if_the_topic_was_recreated() {
+    let rig = Rig::new(&Pair::start());
+    let mut daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
+    rig.write(0, 0..10);
+    rig.wait_for(10);
+    rig.pair.up.purge(&rig.topic);
+    rig.write(0, 10..30);
+    let advice = Advice::of(&source_with(&daemon, "history_changed"));
+    rig.pair.up.delete_topic(&rig.topic);
+    rig.pair.up.create_topic(&rig.topic, 2);
+    rig.write(0, 10..30);
+
+    daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    let source = eventually(limit(), "the report of the recreation", || {
+        let source = daemon.status()?["sources"][0].clone();
+        source["detail"].to_string().contains("was created at").then_some(source)
+    });
+    daemon = Advice::of(&source).follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.wait_for(30);
+    daemon.stop();
+    for topic in ["even", "odd"] {
+        let topic = TopicName::new(&rig.topic.stream, topic);
+        assert_eq!(rig.pair.down.dump(&topic, 0, 0).len(), 15, "{topic}");
+    }
 }
 
 #[test]
