@@ -237,16 +237,22 @@ fn outages_holes_pauses_and_a_purge_over_tls() {
     daemon.stop();
 }
 
-#[test]
-fn the_advice_after_a_purge_or_a_recreation_applies_once() {
-    let rig = Rig::new(&Pair::start());
-    let mut daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
+/// Routes 10 messages, and replaces them upstream by the next 20. Returns the daemon, whose source
+/// has stopped, and its advice.
+fn start_and_purge(rig: &Rig) -> (Daemon, Advice) {
+    let daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
     rig.write(0, 0..10);
     rig.wait_for(10);
-
     rig.pair.up.purge(&rig.topic);
     rig.write(0, 10..30);
     let advice = Advice::of(&source_with(&daemon, "history_changed"));
+    (daemon, advice)
+}
+
+#[test]
+fn the_advice_after_a_purge_or_a_recreation_applies_once() {
+    let rig = Rig::new(&Pair::start());
+    let (mut daemon, advice) = start_and_purge(&rig);
     daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
     rig.wait_for(30);
 
@@ -260,16 +266,11 @@ fn the_advice_after_a_purge_or_a_recreation_applies_once() {
 }
 
 /// A recreation is reported as a purge if a poll reaches the new messages before a lookup shows the
-/// new topic. That order cannot be forced, so the test gets the same report from a real purge.
+/// new topic. That order is rare, so the test gets the same report from a real purge.
 #[test]
 fn the_advice_for_a_purge_repeats_nothing_if_the_topic_was_recreated() {
     let rig = Rig::new(&Pair::start());
-    let mut daemon = rig.start(&format!("{ROUTE}\nreset_grace = '1s'"));
-    rig.write(0, 0..10);
-    rig.wait_for(10);
-    rig.pair.up.purge(&rig.topic);
-    rig.write(0, 10..30);
-    let advice = Advice::of(&source_with(&daemon, "history_changed"));
+    let (mut daemon, advice) = start_and_purge(&rig);
     rig.pair.up.delete_topic(&rig.topic);
     rig.pair.up.create_topic(&rig.topic, 2);
     rig.write(0, 10..30);
@@ -284,7 +285,7 @@ fn the_advice_for_a_purge_repeats_nothing_if_the_topic_was_recreated() {
     daemon.stop();
     for topic in ["even", "odd"] {
         let topic = TopicName::new(&rig.topic.stream, topic);
-        assert_eq!(rig.pair.down.dump(&topic, 0, 0).len(), 15, "{topic}");
+        assert_eq!(rig.pair.down.total(&topic, 1), 15, "{topic}");
     }
 }
 
