@@ -54,7 +54,7 @@ const GAUGES: [Gauge; 4] = [
 /// A figure that is unknown or does not apply has no series.
 pub(super) fn encode(view: &Overview, now: Now, out: &mut MetricWriter<'_>) -> fmt::Result {
     let losses = view.sources.iter().filter_map(|source| {
-        let seconds = LossReport::of(source.failover_loss, now.wall).failover_loss_seconds?;
+        let seconds = LossReport::of(source.failover_loss, now.mono).failover_loss_seconds?;
         Some(([("source", &*source.info.key)], seconds))
     });
     let help = "The destination has every message that upstream appended longer ago than this";

@@ -66,16 +66,13 @@ pub(super) fn member_report(view: &Overview, now: Now) -> Option<(MemberReport, 
         }
         (source.info.key.to_string(), part)
     });
-    Some((
-        MemberReport { made_at: now.wall.0, sources: parts.collect(), max_lag_age_ms: None },
-        is_live,
-    ))
+    Some((MemberReport::new(parts.collect(), now), is_live))
 }
 
 /// `None` unless the daemon is a member, and so knows the others.
 pub(crate) fn group_view(view: &Overview, source: &SourceOverview, now: Now) -> Option<Value> {
     let group = view.group.as_ref().filter(|it| it.members.iter().any(|it| it.is_self))?;
-    combine(group, &source.info.key, Some(&part(group, source, now, 1)), now.wall)
+    combine(group, &source.info.key, Some(&part(group, source, now, 1)), now)
 }
 
 /// Only the newest gap and the newest repeat are reported, which keeps the report small.

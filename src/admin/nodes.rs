@@ -47,7 +47,7 @@ mod tests {
         feed.lag_messages = 0;
         let mut status = ShardStatus::from(shard(0, 1, vec![feed.clone()]));
         status.lags.insert(feed.id, LagFigures::CAUGHT_UP);
-        status.losses.push((feed.source, Some(FailoverLoss::since(at(0).wall))));
+        status.losses.push((feed.source, Some(FailoverLoss::since(at(0).mono))));
         status.nodes.insert("east".into(), cluster_nodes(majority));
         let mut aggregator = Aggregator::new(DaemonFacts::from(&info(1, &["orders"])));
         let view = aggregator.derive(at(60), vec![status], Vec::new());

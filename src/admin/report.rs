@@ -386,7 +386,7 @@ fn totals_report(source: &SourceOverview, now: Now) -> TotalsReport {
         lag,
         lag_as_of: source.lag_as_of.map(rfc3339),
         pending_topics_since: source.unstarted.pending_since.map(|since| rfc3339(since.0)),
-        loss: LossReport::of(source.failover_loss, now.wall),
+        loss: LossReport::of(source.failover_loss, now.mono),
         messages: totals.messages,
         bytes: totals.bytes,
         messages_per_second: tenths(per_second(|rates| rates.messages_per_second)),

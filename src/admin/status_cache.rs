@@ -30,13 +30,13 @@ struct CacheContent {
 
 impl StatusCache {
     /// An empty status cache: every source is `Starting`, every shard has [`super::STUCK_AFTER`] to
-    /// report.
-    pub(crate) fn of(info: DaemonFacts) -> StatusCache {
+    /// report. `started` is the zero of the shards' monotonic clock, or else the present.
+    pub(crate) fn of(info: DaemonFacts, started: Option<Instant>) -> StatusCache {
         let mut aggregator = Aggregator::new(info);
         let now = Now { mono: Millis(0), wall: wall_clock() };
         let view = Arc::new(aggregator.derive(now, Vec::new(), Vec::new()));
         StatusCache {
-            started: Instant::now(),
+            started: started.unwrap_or_else(Instant::now),
             state: Arc::new(Mutex::new(CacheContent { aggregator, view })),
         }
     }

@@ -28,11 +28,13 @@ use crate::ops::route_mapping;
 use crate::ops::statedir::{self, StateDir, StateDirError};
 use crate::shard::admin_command::{AdminRequest, SourceCommand};
 use crate::shard::driver::allocator::{self, IdleTrimmer};
+use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::FileFaults;
 use crate::shard::driver::runtime::Runtimes;
 use crate::shard::driver::{environment, limits, signals};
 use crate::shard::mailbox::{ChannelSender, Inbox, mailbox};
 use crate::statefile::StateFiles;
+use crate::time::Millis;
 use crate::workers::{Workers, mapping};
 
 /// The most admin commands that may wait for the control thread.
@@ -106,7 +108,7 @@ fn perform(
     let pinned_cpus = if sizing.is_pinned { &sizing.cpus[..] } else { &[] };
     let mut workers = Workers::new(info.requests.clone(), pinned_cpus);
     let failed = failed_sources(plan, unmapped, workers.listen(plan))?;
-    let cache = StatusCache::of(info);
+    let cache = StatusCache::of(info, Some(Clock::shared().instant(Millis(0))));
     let (orders, commands) = command_channel()?;
     let (requester, requested) = command_channel()?;
     let admin = admin_of(plan, &cache, orders, requester).map_err(usage)?;

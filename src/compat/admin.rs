@@ -145,7 +145,7 @@ pub struct CaptureView {
 impl StatusCache {
     /// An empty status cache, on which every source is `Starting`.
     pub fn new(info: DaemonInfo) -> StatusCache {
-        StatusCache::of((&info).into())
+        StatusCache::of((&info).into(), None)
     }
 
     /// Replaces what readers see with the latest snapshot of every shard and all findings.

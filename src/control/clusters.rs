@@ -147,8 +147,7 @@ fn publish(control: &Control, key: &Arc<str>, watch: &ClusterWatch, view: &Clust
         let why = left.and_then(|node| node.describe_trouble());
         tracing::info!(cluster = %key, %node, why, "this node of the cluster is used from now on");
     }
-    let now = control.clock.now();
-    control.broadcast(|| Input::ClusterView(key.clone(), Some(Box::new((view.clone(), now)))));
+    control.broadcast(|| Input::ClusterView(key.clone(), Some(Box::new(view.clone()))));
     for mirror in control.mirrors.borrow().iter().filter(|it| it.plan.from.key == *key) {
         mirror.update(|provisioner| provisioner.set_evidence(view.evidence.clone()));
     }

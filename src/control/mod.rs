@@ -193,7 +193,7 @@ pub(crate) fn run(
         let resolver = ResolverThread::for_clusters(&config.access)?;
         let state_dir = Arc::new(StateDir::new(config.daemon.state_dir.clone()));
         let shards = ShardSet::start(config, &options, &state_dir, &resolver, &sender)?;
-        let clock = Clock::start();
+        let clock = Clock::shared();
         let observer = (options.publish_group, options.make_report);
         let group = config.coordination.as_ref().map(|it| GroupTask::new(config, it, observer));
         let (group, replies) = group.transpose()?.unzip();

@@ -6,40 +6,40 @@
 
 use std::time::Duration;
 
-use crate::time::{Now, UnixMicros};
+use crate::time::Millis;
 
 #[derive(Debug, Default)]
 pub(crate) struct PartitionSearch {
     /// When the provisioner's latest lookups began whose partitions status shows.
-    found_at: Option<UnixMicros>,
+    found_at: Option<Millis>,
     /// When the watcher last saw a partition that has no feed.
-    unfound_at: Option<UnixMicros>,
+    unfound_at: Option<Millis>,
     /// The latest time at which the watcher has seen no partition that was not found.
-    watched_at: Option<UnixMicros>,
+    watched_at: Option<Millis>,
 }
 
 impl PartitionSearch {
-    pub fn handle_found(&mut self, at: Option<UnixMicros>) {
+    pub fn handle_found(&mut self, at: Option<Millis>) {
         self.found_at = at.or(self.found_at);
     }
 
-    pub fn handle_unfound(&mut self, now: Now) {
-        self.unfound_at = Some(now.wall);
+    pub fn handle_unfound(&mut self, now: Millis) {
+        self.unfound_at = Some(now);
     }
 
     /// Records that the watcher has reported every change that is older than `age`.
-    pub fn handle_watched(&mut self, now: Now, age: Duration) {
+    pub fn handle_watched(&mut self, now: Millis, age: Duration) {
         if self.found_at > self.unfound_at {
-            self.watched_at = Some(UnixMicros(now.wall.0.saturating_sub(age.as_micros() as u64)));
+            self.watched_at = Some(now.before(age));
         }
     }
 
-    pub fn found_at(&self) -> Option<UnixMicros> {
+    pub fn found_at(&self) -> Option<Millis> {
         self.found_at
     }
 
     /// Every partition that existed at this time has a feed.
-    pub fn complete_at(&self) -> Option<UnixMicros> {
+    pub fn complete_at(&self) -> Option<Millis> {
         self.found_at.max(self.watched_at)
     }
 }
@@ -47,20 +47,18 @@ impl PartitionSearch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::Millis;
 
     #[test]
     fn the_watcher_counts_only_while_the_provisioner_knows_its_partitions() {
-        let at = |millis: u64| Now { mono: Millis(millis), wall: UnixMicros(millis * 1000) };
         let mut search = PartitionSearch::default();
-        search.handle_found(Some(at(1_000).wall));
-        search.handle_watched(at(2_100), Duration::from_millis(100));
-        search.handle_unfound(at(2_200));
-        search.handle_watched(at(9_000), Duration::ZERO);
-        assert_eq!(search.complete_at(), Some(at(2_000).wall));
+        search.handle_found(Some(Millis(1_000)));
+        search.handle_watched(Millis(2_100), Duration::from_millis(100));
+        search.handle_unfound(Millis(2_200));
+        search.handle_watched(Millis(9_000), Duration::ZERO);
+        assert_eq!(search.complete_at(), Some(Millis(2_000)));
 
-        search.handle_found(Some(at(9_500).wall));
-        search.handle_watched(at(10_000), Duration::ZERO);
-        assert_eq!(search.complete_at(), Some(at(10_000).wall));
+        search.handle_found(Some(Millis(9_500)));
+        search.handle_watched(Millis(10_000), Duration::ZERO);
+        assert_eq!(search.complete_at(), Some(Millis(10_000)));
     }
 }

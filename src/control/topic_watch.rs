@@ -210,7 +210,7 @@ impl<'a> WatchSession<'a> {
         let now = self.now();
         let changes = watcher.take_changes();
         if changes.iter().any(|change| self.source.shows_unfound_partition(change)) {
-            self.source.partition_search.borrow_mut().handle_unfound(self.control.clock.now());
+            self.source.partition_search.borrow_mut().handle_unfound(self.control.clock.now().mono);
         }
         if !changes.is_empty() {
             tell_shards(self.control, self.source, &IdleEvent::Changed(changes.into()));
@@ -222,7 +222,10 @@ impl<'a> WatchSession<'a> {
         {
             self.reported.set(Some(now));
             let age = now.since(seen_at);
-            self.source.partition_search.borrow_mut().handle_watched(self.control.clock.now(), age);
+            self.source
+                .partition_search
+                .borrow_mut()
+                .handle_watched(self.control.clock.now().mono, age);
             tell_shards(self.control, self.source, &IdleEvent::Seen(node, age));
         }
     }

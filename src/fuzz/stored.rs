@@ -21,7 +21,7 @@ use crate::statefile::format;
 use crate::status::group::{GroupStatus, MemberStatus, Owned};
 use crate::status::losses::{Loss, LossLedger};
 use crate::status::member_report::{MemberReport, combine};
-use crate::time::UnixMicros;
+use crate::time::{Now, UnixMicros};
 
 /// The version of a record, its control file and its state file.
 type Parts = (u8, [Option<Vec<u8>>; 2]);
@@ -57,12 +57,12 @@ fn json<T: Serialize + DeserializeOwned>(data: &[u8]) -> bool {
 /// Whatever another owner reports, the source's status is an object that names a member.
 fn report(data: &[u8]) -> bool {
     let Ok(report) = serde_json::from_slice::<MemberReport>(data) else { return false };
-    let now = UnixMicros(1_767_225_603_000_000);
-    let mut report = report.received(now);
+    let now = Now { wall: UnixMicros(1_767_225_603_000_000), ..Now::default() };
+    let mut report = report.received(now, std::time::Duration::ZERO);
     let owns = vec![Owned { source: "orders".into(), ..Owned::default() }];
     let owner = MemberStatus { owns, sends_reports: true, ..MemberStatus::default() };
     for part in report.sources.values_mut() {
-        assert!(part.lag_as_of <= Some(now.0));
+        assert!(part.lag_as_of <= Some(now.wall.0));
         part.units_digest = owner.units_digest("orders");
     }
     let mut group = GroupStatus { has_lease: true, members: vec![owner], ..GroupStatus::default() };

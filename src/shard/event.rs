@@ -35,7 +35,7 @@ use crate::shard::wait::{ConnEvent, WaitCommand};
 pub use crate::statefile::store::SaveError;
 use crate::statefile::{CaptureState, FeedState};
 use crate::status::reason::{self, Reason};
-use crate::time::{Millis, Now};
+use crate::time::Millis;
 
 /// Something that the pipeline has to react to. Inputs are handled in the order of their arrival.
 #[derive(Debug)]
@@ -99,9 +99,8 @@ pub(crate) enum Input {
     /// News about the idle partitions of this mirror. It goes to the *watches*, which check a topic
     /// for new messages once for all its idle partitions.
     Idle(SourceKey, IdleEvent),
-    /// The new view of the cluster with this key, and the time by the sender's clock. `None`
-    /// withdraws the view.
-    ClusterView(Arc<str>, Option<Box<(ClusterView, Now)>>),
+    /// The new view of the cluster with this key. `None` withdraws the view.
+    ClusterView(Arc<str>, Option<Box<ClusterView>>),
     /// How many bytes this shard may now have in flight to or from one cluster.
     Grant(Box<(PathKey, Grant)>),
     /// An operator has paused or resumed a source. At start-up, a pause precedes the feeds.

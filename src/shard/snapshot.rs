@@ -38,7 +38,7 @@ pub use crate::status::slot::Watch;
 use crate::status::template::AdviceTemplate;
 use crate::status::traffic::TrafficByCluster;
 pub use crate::status::{Condition, Status};
-use crate::time::{Millis, UnixMicros};
+use crate::time::{Millis, Now};
 
 /// The status report of one shard, with every kind of feed.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ pub(crate) struct ShardStatus {
     pub clusters_awaiting_views: Vec<Arc<str>>,
     /// For each mirror feed that is copying, the last time at which upstream had no message beyond
     /// the feed's end offset.
-    pub ends_seen_at: HashMap<FeedId, UnixMicros>,
+    pub ends_seen_at: HashMap<FeedId, Millis>,
     /// The mirror feeds whose lag does not show what a failover would lose.
     pub copy_verdicts: BTreeMap<FeedId, CopyVerdict>,
     /// The parts of what a failover would lose. The control thread derives them from the above.
@@ -98,8 +98,8 @@ impl ShardStatus {
 
     /// Records that the feeds of `source` may lack topics or partitions that were created after
     /// the time `at`.
-    pub fn add_discovery_time(&mut self, source: &SourceKey, at: Option<UnixMicros>) {
-        self.lag_times.add(source.clone(), at.map(|at| at.0));
+    pub fn add_discovery_time(&mut self, source: &SourceKey, at: Option<Millis>, now: Now) {
+        self.lag_times.add(source.clone(), at.map(|at| now.wall_time_of(at).0));
         self.losses.push((source.clone(), at.map(FailoverLoss::since)));
     }
 }
@@ -112,7 +112,7 @@ pub(crate) enum CopyVerdict {
     InDoubt,
     /// Nothing would be lost, because upstream had no such partition at this time. That time must
     /// not date any message, since a server may have hidden the partition only for a while.
-    CompleteAt(UnixMicros),
+    CompleteAt(Millis),
     /// The lag applies, but the feed has no position yet, and so cannot record a gap.
     NotBegun,
 }

@@ -8,19 +8,21 @@ use std::time::Duration;
 use indicatif::HumanCount;
 use serde::{Deserialize, Serialize};
 
-use crate::time::UnixMicros;
+use crate::time::Millis;
 
 const MICROS_PER_HOUR: f64 = 3.6e9;
 
-/// One measurement, of a feed or of a whole source. Its times are Unix microseconds by the clock of
-/// the daemon that holds it. The members of a group exchange it in this form.
+/// One measurement, of a feed or of a whole source. Its times are microseconds of the daemon's
+/// monotonic clock, so that setting the wall clock cannot lower the bound. They are negative if
+/// another member has measured them before this daemon started. In a published
+/// [report](super::member_report::MemberReport) they are Unix times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailoverLoss {
     /// The destination has acked every message that upstream appended before this time.
-    pub copied_until: u64,
+    pub copied_until: i64,
     /// The destination lacked `messages` of those that upstream had at the time `counted_at`.
     pub messages: u64,
-    pub counted_at: u64,
+    pub counted_at: i64,
     /// The recent rate of writes upstream, which is assumed to have continued since `counted_at`.
     pub messages_per_hour: u64,
 }
@@ -33,10 +35,15 @@ pub(crate) struct LossReport {
     pub failover_loss_messages: Option<u64>,
 }
 
+/// A time of the monotonic clock in the unit of a [`FailoverLoss`].
+pub(crate) fn micros(time: Millis) -> i64 {
+    0_i64.saturating_add_unsigned(time.0.saturating_mul(1000))
+}
+
 impl FailoverLoss {
     /// The loss of a source of which only the time is known up to which no topic is overlooked.
-    pub fn since(copied_until: UnixMicros) -> FailoverLoss {
-        FailoverLoss { copied_until: copied_until.0, ..FailoverLoss::default() }
+    pub fn since(copied_until: Millis) -> FailoverLoss {
+        FailoverLoss { copied_until: micros(copied_until), ..FailoverLoss::default() }
     }
 
     /// Adds up the parts of a source. The sum is unknown if any part is, or if there is none.
@@ -53,19 +60,31 @@ impl FailoverLoss {
         })
     }
 
-    fn messages_at(self, time: u64) -> f64 {
-        let hours = time.saturating_sub(self.counted_at) as f64 / MICROS_PER_HOUR;
+    /// Converts the times from a clock that shows `from` to one that shows `to` at the same moment.
+    pub fn convert_clock(self, from: i64, to: i64) -> FailoverLoss {
+        let convert = |time| to.saturating_sub_unsigned(age(time, from));
+        let (copied_until, counted_at) = (convert(self.copied_until), convert(self.counted_at));
+        FailoverLoss { copied_until, counted_at, ..self }
+    }
+
+    fn messages_at(self, time: i64) -> f64 {
+        let hours = age(self.counted_at, time) as f64 / MICROS_PER_HOUR;
         self.messages as f64 + self.messages_per_hour as f64 * hours
     }
 }
 
+fn age(time: i64, now: i64) -> u64 {
+    now.saturating_sub(time).try_into().unwrap_or(0)
+}
+
 impl LossReport {
-    pub fn of(loss: Option<FailoverLoss>, now: UnixMicros) -> LossReport {
+    pub fn of(loss: Option<FailoverLoss>, now: Millis) -> LossReport {
+        let now = micros(now);
         // The time is rounded up to a tenth of a second, so that it remains an upper bound.
-        let tenths = |loss: FailoverLoss| now.0.saturating_sub(loss.copied_until).div_ceil(100_000);
+        let tenths = |loss: FailoverLoss| age(loss.copied_until, now).div_ceil(100_000);
         LossReport {
             failover_loss_seconds: loss.map(|loss| tenths(loss) as f64 / 10.0),
-            failover_loss_messages: loss.map(|loss| loss.messages_at(now.0).round() as u64),
+            failover_loss_messages: loss.map(|loss| loss.messages_at(now).round() as u64),
         }
     }
 
@@ -94,9 +113,9 @@ impl LossReport {
 mod tests {
     use super::*;
 
-    const SECOND: u64 = 1_000_000;
+    const SECOND: i64 = 1_000_000;
 
-    fn part(copied_until: u64, messages: u64, counted_at: u64, per_second: u64) -> FailoverLoss {
+    fn part(copied_until: i64, messages: u64, counted_at: i64, per_second: u64) -> FailoverLoss {
         let copied_until = copied_until * SECOND;
         let counted_at = counted_at * SECOND;
         FailoverLoss { copied_until, messages, counted_at, messages_per_hour: per_second * 3600 }
@@ -105,15 +124,15 @@ mod tests {
     #[test]
     fn the_oldest_part_gives_the_time_and_each_adds_its_unseen_writes() {
         let total = FailoverLoss::total([Some(part(7, 5, 8, 1000)), Some(part(9, 0, 9, 10))]);
-        let text = |now| LossReport::of(total, UnixMicros(now)).text();
-        assert!(text(10 * SECOND + 1).ends_with("the last 3.1s, about 2,015 messages"));
-        assert!(text(100 * SECOND).ends_with("the last 1m 33s, about 92,915 messages"));
+        let text = |now| LossReport::of(total, Millis(now)).text();
+        assert!(text(10_001).ends_with("the last 3.1s, about 2,016 messages"));
+        assert!(text(100_000).ends_with("the last 1m 33s, about 92,915 messages"));
     }
 
     #[test]
     fn an_unknown_part_makes_the_whole_unknown() {
         assert_eq!(FailoverLoss::total([Some(part(7, 5, 8, 1)), None]), None);
         assert_eq!(FailoverLoss::total([]), None);
-        assert!(LossReport::of(None, UnixMicros(1)).text().ends_with("unknown"));
+        assert!(LossReport::of(None, Millis(1)).text().ends_with("unknown"));
     }
 }

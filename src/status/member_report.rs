@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::failover::{FailoverLoss, LossReport};
+use super::failover::{FailoverLoss, LossReport, micros};
 use super::group::{GroupStatus, MemberStatus};
 use super::{Status, reason};
-use crate::time::UnixMicros;
+use crate::time::{Now, UnixMicros};
 
 /// The longest time that a report is assumed to take from one member to another.
 const TRANSIT: Duration = Duration::from_secs(1);
@@ -65,18 +65,46 @@ impl MemberReport {
         self.max_lag_age_ms.map(|age| Duration::from_millis(age).saturating_sub(TRANSIT * 2))
     }
 
-    /// Dates the lags by the receiver's clock, at the earliest. The clocks need not agree.
-    pub fn received(mut self, at: UnixMicros) -> MemberReport {
-        let made_at = at.0.saturating_sub(TRANSIT.as_micros() as u64);
+    /// The report to publish. Its times count back from `made_at`, which every release expects.
+    pub fn new(mut sources: BTreeMap<String, MemberPart>, now: Now) -> MemberReport {
+        for part in sources.values_mut() {
+            let to_wall =
+                |loss: FailoverLoss| loss.convert_clock(micros(now.mono), signed(now.wall.0));
+            part.failover_loss = part.failover_loss.map(to_wall);
+        }
+        MemberReport { made_at: now.wall.0, sources, max_lag_age_ms: None }
+    }
+
+    /// Dates a report that was written at most `age` ago by the receiver's clocks, at the earliest.
+    /// The members' clocks need not agree.
+    pub fn received(mut self, now: Now, age: Duration) -> MemberReport {
+        let age = (age + TRANSIT).as_micros() as u64;
+        let made_at = self.made_at;
+        let to_wall =
+            |time| now.wall.0.saturating_sub(made_at.saturating_sub(time).saturating_add(age));
+        let mono = micros(now.mono).saturating_sub_unsigned(age);
         for part in self.sources.values_mut() {
-            let loss = part.failover_loss.as_mut();
-            let loss_times = loss.map(|loss| [&mut loss.copied_until, &mut loss.counted_at]);
-            for time in loss_times.into_iter().flatten().chain(&mut part.lag_as_of) {
-                *time = made_at.saturating_sub(self.made_at.saturating_sub(*time));
-            }
+            part.lag_as_of = part.lag_as_of.map(to_wall);
+            part.failover_loss =
+                part.failover_loss.map(|it| it.convert_clock(signed(made_at), mono));
         }
         self
     }
+
+    /// Dates the losses for a command, which has not seen the report arrive. Only the wall clocks
+    /// tell its age, but no clock that is set makes a loss younger than the member has measured.
+    pub fn read_at(mut self, now: Now) -> MemberReport {
+        let wall = signed(now.wall.0.max(self.made_at.saturating_add(TRANSIT.as_micros() as u64)));
+        for part in self.sources.values_mut() {
+            part.failover_loss =
+                part.failover_loss.map(|it| it.convert_clock(wall, micros(now.mono)));
+        }
+        self
+    }
+}
+
+fn signed(micros: u64) -> i64 {
+    micros.try_into().unwrap_or(i64::MAX)
 }
 
 /// The members of an object that have these names.
@@ -97,11 +125,11 @@ pub(crate) fn combine(
     group: &GroupStatus,
     source: &str,
     own: Option<&MemberPart>,
-    now: UnixMicros,
+    now: Now,
 ) -> Option<Value> {
     let members = Members::of(group, source, own)?;
     let parts = members.owners.iter().map(|it| it.1);
-    let waiting = members.waiting(now);
+    let waiting = members.waiting(now.wall);
     let conditions = members.owners.iter().map(|(member, part)| (&*member.name, &part.status));
     let asked = (&*group.member, own.map_or(&Value::Null, |part| &part.status));
     // A member on standby says so, unless an owner has more to say.
@@ -267,12 +295,12 @@ fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// A lag of zero, and the time of any lag, need a figure for every unit.
-fn totals(parts: &[&MemberPart], is_complete: bool, now: UnixMicros) -> Value {
+fn totals(parts: &[&MemberPart], is_complete: bool, now: Now) -> Value {
     let all = |name: &'static str| parts.iter().map(move |part| &part.status["totals"][name]);
     let floats = |name| all(name).filter_map(Value::as_f64);
     let is_known = |name| is_complete && !parts.is_empty() && all(name).all(Value::is_number);
     let loss = FailoverLoss::total(parts.iter().map(|part| part.failover_loss));
-    let mut totals = json!(LossReport::of(loss.filter(|_| is_complete), now));
+    let mut totals = json!(LossReport::of(loss.filter(|_| is_complete), now.mono));
     for name in ["messages", "bytes", "errors", "gaps", "resets"] {
         totals[name] = sum(all(name).filter_map(Value::as_u64)).into();
     }
@@ -308,9 +336,13 @@ mod tests {
 
     use super::super::group::Owned;
     use super::*;
+    use crate::time::Millis;
 
     const GOLDEN: &str = include_str!("../../tests/golden/state/v1.report");
     const SECOND: u64 = 1_000_000;
+
+    /// The daemon has only just started, so the other member's times precede its clock.
+    const NOW: Now = Now { mono: Millis(500), wall: UnixMicros(60 * SECOND) };
 
     fn owner(name: &str, partition: u32) -> MemberStatus {
         let source = "orders".to_owned();
@@ -327,7 +359,7 @@ mod tests {
     fn whole(change: impl FnOnce(&mut GroupStatus, &mut MemberPart)) -> Option<Value> {
         let report: MemberReport = serde_json::from_str(GOLDEN).unwrap();
         assert_eq!(serde_json::to_value(&report).unwrap(), GOLDEN.parse::<Value>().unwrap());
-        let mut report = report.received(UnixMicros(60 * SECOND));
+        let mut report = report.received(NOW, Duration::ZERO);
         let members = vec![owner("a", 0), owner("b", 1)];
         let mut group = GroupStatus { member: "a".into(), members, ..GroupStatus::default() };
         change(&mut group, report.sources.get_mut("orders").unwrap());
@@ -337,9 +369,9 @@ mod tests {
             "totals": {"lag_messages": 0, "messages": 10},
         });
         let lag_as_of = Some(60 * SECOND);
-        let failover_loss = Some(FailoverLoss::since(UnixMicros(60 * SECOND)));
+        let failover_loss = Some(FailoverLoss::since(NOW.mono));
         let own = MemberPart { lag_as_of, failover_loss, status, ..MemberPart::default() };
-        combine(&group, "orders", Some(&own), UnixMicros(60 * SECOND))
+        combine(&group, "orders", Some(&own), NOW)
     }
 
     #[test]
@@ -369,8 +401,21 @@ mod tests {
         let loss: FailoverLoss = serde_json::from_str(LOSS).unwrap();
         assert_eq!(json!(loss), LOSS.parse::<Value>().unwrap());
         report.sources.get_mut("orders").unwrap().failover_loss = Some(loss);
-        let received = report.received(UnixMicros(60 * SECOND)).sources["orders"].clone();
+        let received = report.received(NOW, Duration::ZERO).sources["orders"].clone();
         assert_eq!(figures(whole(|_, part| *part = received).unwrap()), json!([4.0, 27]));
+    }
+
+    #[test]
+    fn a_loss_keeps_its_age_from_one_member_to_another_whatever_their_clocks_show() {
+        let sender = Now { mono: Millis(90_000), wall: UnixMicros(7_000 * SECOND) };
+        let failover_loss = Some(FailoverLoss::since(Millis(50_000)));
+        let part = MemberPart { failover_loss, ..MemberPart::default() };
+        let report = MemberReport::new([("orders".to_owned(), part)].into(), sender);
+        let seconds = |report: MemberReport| {
+            LossReport::of(report.sources["orders"].failover_loss, NOW.mono).failover_loss_seconds
+        };
+        assert_eq!(seconds(report.clone().received(NOW, Duration::from_secs(2))), Some(43.0));
+        assert_eq!(seconds(report.read_at(NOW)), Some(41.0));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub(crate) use self::timestamp::Timestamp;
 
-/// Milliseconds of a monotonic clock, counted from the start of the shard.
+/// Milliseconds of a monotonic clock, counted from the start of the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Millis(pub u64);
 
@@ -54,15 +54,10 @@ impl Now {
         fine.clamp(coarse.saturating_sub(tick), coarse.saturating_add(tick))
     }
 
-    /// Converts a past time of the monotonic clock to the wall clock. Each thread has a monotonic
-    /// clock of its own, so a time is passed to another thread in this form.
+    /// Converts a past time of the monotonic clock to the wall clock, to show it. The result must
+    /// not be used to measure an age, because the wall clock can be set.
     pub(crate) fn wall_time_of(self, past: Millis) -> UnixMicros {
         UnixMicros(self.wall.0.saturating_sub(self.mono.since(past).as_micros() as u64))
-    }
-
-    /// The reverse of [`Now::wall_time_of`].
-    pub(crate) fn mono_time_of(self, past: UnixMicros) -> Millis {
-        Millis(self.mono.0.saturating_sub(self.wall.0.saturating_sub(past.0).div_ceil(1000)))
     }
 }
 

@@ -84,7 +84,7 @@ impl Claims {
                 offset,
                 time,
             };
-            let copied_until = loss.map(|loss| loss.copied_until);
+            let copied_until = loss.map(|loss| EPOCH.saturating_add_signed(loss.copied_until));
             self.copied_until = self.copied_until.min(copied_until);
             claims.extend(copied_until.map(|time| claim("the bound", feed.position, time)));
             let counted_at = status.lag_times.of(SOURCE).filter(|_| feed.knows_end);
@@ -130,8 +130,8 @@ fn status_of(now: Now, shard: u16, pipeline: &Pipeline) -> ShardStatus {
     };
     ShardStatus {
         lag_times: pipeline.lag_times(now),
-        ends_seen_at: pipeline.ends_seen_at(now),
-        copy_verdicts: pipeline.copy_verdicts(now),
+        ends_seen_at: pipeline.ends_seen_at(),
+        copy_verdicts: pipeline.copy_verdicts(),
         ..ShardStatus::new(snapshot)
     }
 }

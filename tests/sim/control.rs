@@ -337,7 +337,7 @@ impl Control {
         let now = world.agenda.clock();
         let feeds = shard.snapshot(now);
         let causes = shard.feeds.stop_causes();
-        let verdicts = shard.copy_verdicts(now);
+        let verdicts = shard.copy_verdicts();
         let maps = shard.feeds.offset_maps();
         for source in &mut self.sources {
             let Some(machine) = &mut source.machine else { continue };

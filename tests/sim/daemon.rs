@@ -232,8 +232,8 @@ impl Daemon {
         self.wires.dial_orders.insert(cluster, view.dial_order());
         self.control.handle_view(cluster, view);
         for shard in &self.shards {
-            let dated = Box::new((view.clone(), world.agenda.clock()));
-            shard.push(world, Input::ClusterView(world.clusters[cluster].key.clone(), Some(dated)));
+            let view = Box::new(view.clone());
+            shard.push(world, Input::ClusterView(world.clusters[cluster].key.clone(), Some(view)));
         }
     }
 

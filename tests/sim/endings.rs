@@ -265,15 +265,15 @@ impl Trial {
         };
         let now = self.sim.world.agenda.clock();
         let shards = &self.sim.daemon.as_ref().expect("it runs").shards;
-        let verdict = shards.iter().find_map(|it| it.pipeline.copy_verdicts(now).remove(&feed.id));
-        let seen_at = shards.iter().find_map(|it| it.pipeline.ends_seen_at(now).remove(&feed.id));
+        let verdict = shards.iter().find_map(|it| it.pipeline.copy_verdicts().remove(&feed.id));
+        let seen_at = shards.iter().find_map(|it| it.pipeline.ends_seen_at().remove(&feed.id));
         let life = self.life();
         let is_other_log = copied < feed.position;
         life.has_had_equal_size |=
             is_other_log && life.written_at.len() as u64 == feed.upstream_end;
         let (date, end) = match verdict {
             // Discovery dates a topic that it has found deleted.
-            Some(CopyVerdict::CompleteAt(date)) if date < now.wall => (date, copied),
+            Some(CopyVerdict::CompleteAt(date)) if date < now.mono => (date, copied),
             None if !life.has_had_equal_size
                 && let Some(date) = seen_at =>
             {
@@ -281,6 +281,7 @@ impl Trial {
             }
             _ => return,
         };
+        let date = now.wall_time_of(date);
         let left_out = life.written_at.get(end as usize);
         assert!(left_out.is_none_or(|at| *at >= date.0), "{date} hides {left_out:?}: {feed:?}");
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::write_rate::WriteRate;
 use crate::iggy_wire::TopicInfo;
-use crate::status::failover::FailoverLoss;
+use crate::status::failover::{FailoverLoss, micros};
 use crate::status::lag::{LagFigures, MIN_RATE_SPAN};
 use crate::time::{Millis, Now, UnixMicros};
 
@@ -139,14 +139,14 @@ impl BacklogHistory {
     }
 
     /// Returns `None` until the destination has everything that upstream had at some known time.
-    pub fn failover_loss(&self, now: Now) -> Option<FailoverLoss> {
+    pub fn failover_loss(&self) -> Option<FailoverLoss> {
         let sample = self.latest?;
         let rate = self.write_rate?;
         let copied_until = self.arrivals.front().map_or(self.end_seen_at, |it| it.absent_at)?;
         Some(FailoverLoss {
-            copied_until: now.wall_time_of(copied_until).0,
+            copied_until: micros(copied_until),
             messages: sample.end.saturating_sub(sample.position),
-            counted_at: now.wall_time_of(rate.seen_at()).0,
+            counted_at: micros(rate.seen_at()),
             messages_per_hour: rate.messages_per_hour(),
         })
     }
@@ -273,7 +273,7 @@ mod tests {
     /// The seconds and the messages that a failover would lose.
     fn loss(backlog: &BacklogHistory, second: u64) -> Option<(f64, u64)> {
         let now = Now { mono: Millis(second * 1000), wall: wall(START + second) };
-        let report = LossReport::of(backlog.failover_loss(now), now.wall);
+        let report = LossReport::of(backlog.failover_loss(), now.mono);
         report.failover_loss_seconds.zip(report.failover_loss_messages)
     }
 

@@ -107,12 +107,12 @@ impl Backlogs {
             tracked.shard = shard;
             tracked.report = report;
             tracked.epoch = feed.epoch;
-            let end_seen_at = status.ends_seen_at.get(&feed.id).map(|at| now.mono_time_of(*at));
+            let end_seen_at = status.ends_seen_at.get(&feed.id).copied();
             tracked.backlog.handle_sample(now.mono, sample_of(feed, end_seen_at));
             let loss = match status.copy_verdicts.get(&feed.id) {
                 Some(CopyVerdict::InDoubt) => None,
                 Some(CopyVerdict::CompleteAt(time)) => Some(FailoverLoss::since(*time)),
-                Some(CopyVerdict::NotBegun) | None => tracked.backlog.failover_loss(now),
+                Some(CopyVerdict::NotBegun) | None => tracked.backlog.failover_loss(),
             };
             status.losses.push((feed.source.clone(), loss));
             let known = (feed.lag_messages > 0).then(|| self.topics.get(&feed.upstream));

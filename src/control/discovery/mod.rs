@@ -67,9 +67,9 @@ pub(crate) struct Discovery {
     /// A pass has ended, and its changes are not taken yet.
     has_changes: bool,
     /// When the first attempt at the current pass began, until its changes are taken.
-    began_at: Option<UnixMicros>,
+    began_at: Option<Now>,
     /// When the latest pass began that has listed every stream.
-    listed_at: Option<UnixMicros>,
+    listed_at: Option<Millis>,
     /// Why the current pass does not advance.
     failure: Option<Condition>,
     findings: Vec<SourceFinding>,
@@ -196,7 +196,7 @@ impl Discovery {
         self.is_listing = true;
         // Only a call of `hurry` during the listing sets it again.
         self.due = Millis::NEVER;
-        self.began_at.get_or_insert(now.wall);
+        self.began_at.get_or_insert(now);
         let mut listing = self.listing.clone();
         for stream in std::mem::take(&mut self.changed_streams) {
             listing.mark_changed(&stream);
@@ -231,8 +231,9 @@ impl Discovery {
     }
 
     /// Records that the current pass uses a listing that was requested at this earlier time.
-    pub fn antedate_pass(&mut self, asked_at: UnixMicros) {
-        self.began_at = self.began_at.min(Some(asked_at));
+    pub fn antedate_pass(&mut self, asked_at: Now) {
+        self.began_at =
+            self.began_at.map(|at| if at.mono <= asked_at.mono { at } else { asked_at });
     }
 
     pub fn handle_listed(&mut self, now: Now, ListingResult { listing, failure }: ListingResult) {
@@ -260,7 +261,7 @@ impl Discovery {
         let is_complete = self.listing.problems.is_empty();
         let mut changes = DiscoveryChanges::default();
         if is_complete || !shown.is_empty() {
-            changes.seen = Some((began_at, self.listing.newest()));
+            changes.seen = Some((began_at.wall, self.listing.newest()));
         }
         for (upstream, topic) in &mut self.topics {
             let is_deleted = if shown.contains(upstream) {
@@ -285,7 +286,7 @@ impl Discovery {
         let vanished = self.topics.values().find(|it| shown.is_empty() && !it.is_deleted);
         let vanished = vanished.filter(|_| is_complete).map(|it| it.name.upstream.clone());
         if is_complete && vanished.is_none() {
-            self.listed_at = Some(began_at);
+            self.listed_at = Some(began_at.mono);
         }
         self.index_names();
         self.refused.clear();
@@ -312,7 +313,7 @@ impl Discovery {
     }
 
     /// When the latest complete pass began.
-    pub fn listed_at(&self) -> Option<UnixMicros> {
+    pub fn listed_at(&self) -> Option<Millis> {
         self.listed_at
     }
 

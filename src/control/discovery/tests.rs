@@ -185,7 +185,7 @@ fn a_missing_grant_is_named_and_is_no_deletion() {
     assert!((0..3).all(|_| rig.pass(&mut upstream).deleted.is_empty()));
     let [("unauthorized", detail)] = rig.findings()[..] else { panic!("{:?}", rig.findings()) };
     assert!(detail.ends_with("read_topics on stream s"), "{detail}");
-    assert_eq!(rig.discovery.listed_at(), Some(at(40).wall));
+    assert_eq!(rig.discovery.listed_at(), Some(at(40).mono));
 }
 
 #[test]
@@ -321,10 +321,10 @@ fn a_listing_of_the_watcher_replaces_one_request_and_keeps_its_date() {
     let mut upstream = Upstream::of(&["s/a", "s/b"]);
     let mut listing = rig.discovery.poll_listing(at(2)).unwrap();
     listing.use_listed("s".into(), vec![info("a", 1)]);
-    rig.discovery.antedate_pass(at(1).wall);
+    rig.discovery.antedate_pass(at(1));
     rig.discovery.handle_listed(at(2), upstream.refresh(listing));
     let changes = rig.discovery.poll_changes(at(2), &mut rig.destinations).unwrap();
     assert_eq!((changes.added.len(), upstream.lists), (1, 0));
-    assert_eq!(rig.discovery.listed_at(), Some(at(1).wall));
+    assert_eq!(rig.discovery.listed_at(), Some(at(1).mono));
     assert_eq!(rig.added(&mut upstream), ["s/b"]);
 }

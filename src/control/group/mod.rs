@@ -400,8 +400,7 @@ impl GroupTask {
         // A read may show reports that are as old as their leases.
         let age = if update.is_complete { self.lease } else { Duration::ZERO };
         let units = view.apply(update);
-        let requested =
-            self.reports.borrow_mut().handle_update(&view, control.clock.now().wall, age);
+        let requested = self.reports.borrow_mut().handle_update(&view, control.clock.now(), age);
         if let Some(max_age) = requested {
             super::topic_watch::renew_lags(control, max_age);
         }

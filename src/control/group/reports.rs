@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::coordination::View;
 use crate::coordination::store::{LeaseId, MAX_BYTES, Revision};
 use crate::status::member_report::MemberReport;
-use crate::time::UnixMicros;
+use crate::time::Now;
 
 /// Makes the report from the published status, and tells whether every shard turns.
 pub(crate) type MakeReport = Box<dyn Fn() -> Option<(MemberReport, bool)>>;
@@ -22,18 +22,12 @@ pub(super) struct Reports(BTreeMap<LeaseId, (Revision, Arc<MemberReport>)>);
 impl Reports {
     /// Takes the reports that are new in the view, and were written at most `age` ago.
     /// Returns the lowest age of lags that they ask for.
-    pub fn handle_update(
-        &mut self,
-        view: &View,
-        now: UnixMicros,
-        age: Duration,
-    ) -> Option<Duration> {
-        let written_at = UnixMicros(now.0.saturating_sub(age.as_micros() as u64));
+    pub fn handle_update(&mut self, view: &View, now: Now, age: Duration) -> Option<Duration> {
         self.0.retain(|id, (known, _)| view.reports.get(id).is_some_and(|it| it.0 == *known));
         let mut requested = Vec::new();
         for (id, (revision, bytes)) in &view.reports {
             self.0.entry(*id).or_insert_with(|| {
-                let report = decode(bytes).received(written_at);
+                let report = decode(bytes).received(now, age);
                 requested.extend(report.requested_lag_age());
                 (*revision, Arc::new(report))
             });

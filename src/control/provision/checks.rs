@@ -66,7 +66,7 @@ impl TopicChecks {
 /// The wait of a new, empty topic for the mark that would show it to be a copy.
 struct MarkWait {
     since: UnixMicros,
-    seen_empty_at: UnixMicros,
+    seen_empty_at: Millis,
 }
 
 /// What the checks of all topics share.
@@ -112,7 +112,7 @@ impl Checks {
     }
 
     /// A message that was appended before this time is in no topic that waits for a mark.
-    pub fn held_as_of(&self) -> Option<UnixMicros> {
+    pub fn held_as_of(&self) -> Option<Millis> {
         self.held.values().map(|wait| wait.seen_empty_at).min()
     }
 
@@ -159,7 +159,7 @@ impl Checks {
         let next_round = now.mono + self.plan.discovery_interval;
         if let Some(until) = self.unmarked_until(now, topic) {
             let since = self.held.get(&topic.name).map_or(now.wall, |wait| wait.since);
-            self.held.insert(topic.name.clone(), MarkWait { since, seen_empty_at: now.wall });
+            self.held.insert(topic.name.clone(), MarkWait { since, seen_empty_at: now.mono });
             return CheckOutcome::Wait(until.min(next_round), reason::RUNNING, String::new());
         }
         let is_reversed = topic.is_reversed();

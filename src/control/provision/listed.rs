@@ -25,7 +25,7 @@ impl Provisioner {
             !self.rounds.follows_history && copies_of(&self.topics, name).next().is_some()
         };
         for (stream, valid_at, topics) in self.watched.current_listings(now, may_wait) {
-            self.discovery.as_mut()?.antedate_pass(valid_at.wall);
+            self.discovery.as_mut()?.antedate_pass(valid_at);
             listing.use_listed(stream, topics);
         }
         Some(listing)

@@ -289,7 +289,7 @@ impl Provisioner {
 
     /// The time up to which every partition of the running and the awaited topics has a feed. If
     /// all topics are deleted, only a listing can find a partition.
-    pub(crate) fn partitions_found_at(&self) -> Option<UnixMicros> {
+    pub(crate) fn partitions_found_at(&self) -> Option<Millis> {
         if self.deleted.len() == self.topics.len() {
             return self.listed_at();
         }
@@ -344,7 +344,7 @@ impl Provisioner {
     }
 
     /// When the latest listing began, once each of its topics has feeds or a finding.
-    pub(crate) fn listed_at(&self) -> Option<UnixMicros> {
+    pub(crate) fn listed_at(&self) -> Option<Millis> {
         let listed_at = self.discovery.as_ref()?.listed_at()?;
         if !self.fresh.is_empty() || self.deleted.may_hide_messages() {
             return None;
@@ -670,12 +670,12 @@ impl Provisioner {
         let watched = self.watched.current_lookup(now, (&key.upstream, known), topic.round_at);
         let Some((valid_at, info)) = watched else { return false };
         if has_same_counts(info, known) && now.mono < topic.round_at + self.watched.silent_pause() {
-            topic.found_at = topic.found_at.map(|at| at.max(valid_at.wall));
+            topic.found_at = topic.found_at.map(|at| at.max(valid_at.mono));
             topic.due = now.mono + self.plan.discovery_interval;
         } else {
             let info = info.clone();
             self.rounds.upstream(now, topic, &info);
-            topic.watched_at = Some(valid_at.wall);
+            topic.watched_at = Some(valid_at.mono);
         }
         true
     }

@@ -240,7 +240,7 @@ impl ProvisionRounds {
         let detail = format!("upstream topic {} does not exist", topic.name.upstream);
         topic.missing_at.get_or_insert(now.wall);
         topic.is_missing = true;
-        topic.found_at = Some(now.wall);
+        topic.found_at = Some(now.mono);
         self.checks.iter_mut().for_each(|checks| checks.handle_missing(&topic.name));
         let created = std::mem::take(&mut topic.changed);
         // An upstream topic that was already mirrored is never recreated, because its history is
@@ -418,7 +418,7 @@ impl ProvisionRounds {
         topic.supplied.extend(rows.map(|row| (row.id, row.created_at)));
         self.answer_feeds(topic, Ok(created_at));
         topic.downstream_created_at = created_at;
-        topic.found_at = topic.watched_at.or(Some(now.wall));
+        topic.found_at = topic.watched_at.or(Some(now.mono));
         topic.backoff.reset();
         topic.go(ProvisionStep::FindUpstream, now.mono + self.plan.discovery_interval);
         topic.condition.update(reason::RUNNING, String::new(), now);

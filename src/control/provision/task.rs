@@ -51,7 +51,7 @@ use crate::statefile::held_topics::{HeldTopics, TopicHold};
 use crate::status::failover::FailoverLoss;
 use crate::status::losses::LedgerChange;
 use crate::status::reason;
-use crate::time::{Millis, Now, UnixMicros};
+use crate::time::{Millis, Now};
 
 /// The most requests in flight that measure the lag. Each may fetch a message.
 const PROBES_AT_ONCE: usize = 8;
@@ -81,7 +81,7 @@ pub(crate) struct MirrorTask {
     shared: Option<(RefCell<OwnedPartitions>, u64)>,
     policies: Policies,
     /// When the latest listing began whose topics status shows.
-    listed_at: Cell<Option<UnixMicros>>,
+    listed_at: Cell<Option<Millis>>,
     /// See [`Provisioner::majority_covered_at`]. It waits until status shows the new feeds.
     majority_covered_at: Cell<Option<Millis>>,
     pub(in crate::control) partition_search: RefCell<PartitionSearch>,
@@ -462,7 +462,7 @@ impl MirrorTask {
         unstarted.is_unconfirmed = !self.check_against_majority(control, machine, &feeds, status);
         if self.has_copies_at_minority(control, status) {
             unstarted.has_copies_at_minority = true;
-            status.add_discovery_time(&self.plan.key, None);
+            status.add_discovery_time(&self.plan.key, None, control.clock.now());
         }
         unstarted.pending_since = machine.pending_topics_since();
         unstarted.awaited_topics = machine.awaited_topic_count();
@@ -483,16 +483,24 @@ impl MirrorTask {
         if machine.has_events() || machine.listing_due() < listing_due {
             self.poke();
         }
-        self.date_report(machine, &feeds, status);
+        self.date_report(control.clock.now(), machine, &feeds, status);
     }
 
     /// Dates a shard's report by the latest searches for new partitions and topics.
-    fn date_report(&self, machine: &Provisioner, feeds: &MirrorFeeds, status: &mut ShardStatus) {
+    fn date_report(
+        &self,
+        now: Now,
+        machine: &Provisioner,
+        feeds: &MirrorFeeds,
+        status: &mut ShardStatus,
+    ) {
         let mut search = self.partition_search.borrow_mut();
         search.handle_found(machine.partitions_found_at().filter(|_| feeds.are_reported()));
         if self.options.idle_pace.delays_discovery() {
             // A partition that was added minutes ago may have no feed yet, and so no lag.
-            status.lag_times.add(self.plan.key.clone(), search.found_at().map(|at| at.0));
+            status
+                .lag_times
+                .add(self.plan.key.clone(), search.found_at().map(|at| now.wall_time_of(at).0));
         }
         if feeds.count() > 0 {
             // The watcher does not cover a topic that does not exist yet.
@@ -504,7 +512,7 @@ impl MirrorTask {
         if !self.options.selection.patterns.is_empty() {
             let latest = machine.listed_at().filter(|_| feeds.are_reported());
             self.listed_at.set(latest.or(self.listed_at.get()));
-            status.add_discovery_time(&self.plan.key, self.listed_at.get());
+            status.add_discovery_time(&self.plan.key, self.listed_at.get(), now);
         }
     }
 
@@ -526,8 +534,8 @@ impl MirrorTask {
         if feeds.are_reported() {
             self.majority_covered_at.set(covered_at);
         }
-        let at = self.majority_covered_at.get().map(|at| control.clock.now().wall_time_of(at));
-        status.add_discovery_time(&self.plan.key, at);
+        let now = control.clock.now();
+        status.add_discovery_time(&self.plan.key, self.majority_covered_at.get(), now);
         evidence.majority().is_some_and(|it| it.is_current && it.as_of == covered_at)
     }
 

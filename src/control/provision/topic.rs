@@ -39,11 +39,11 @@ pub(super) struct ProvisionedTopic {
     pub step: ProvisionStep,
     pub due: Millis,
     /// When a round has last given each of its partitions a feed.
-    pub found_at: Option<UnixMicros>,
+    pub found_at: Option<Millis>,
     /// When the latest round had its lookup of upstream.
     pub round_at: Millis,
     /// The time for which the watcher vouches, if the current round uses its lookup of upstream.
-    pub watched_at: Option<UnixMicros>,
+    pub watched_at: Option<Millis>,
     /// No request is made before this time, because a change may still take effect.
     pub quiet_until: Millis,
     /// No partitions are added before this time, because a lookup may still show the count from

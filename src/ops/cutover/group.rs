@@ -16,7 +16,7 @@ use crate::coordination::{Header, Hold, members_of};
 use crate::ops::exit::Exit;
 use crate::ops::state::shared_source::EtcdSource;
 use crate::ops::statedir;
-use crate::shard::driver::clock::wall;
+use crate::shard::driver::clock::Clock;
 use crate::shard::driver::files::FileFaults;
 use crate::statefile::held_topics::HeldTopics;
 use crate::status::group::GroupStatus;
@@ -46,16 +46,17 @@ impl<'a> GroupMirror<'a> {
         let view = &self.source.view;
         let key = &self.source.key;
         let reports = view.reports.iter();
+        let now = Clock::shared().now();
         let group = GroupStatus {
             members: members_of(view, None),
             // A report from just before a `resume` is as good as a later one.
             paused: [key.to_string()].into(),
             reports: reports
-                .map(|(id, it)| (id.to_string(), reports::decode(&it.1).into()))
+                .map(|(id, it)| (id.to_string(), reports::decode(&it.1).read_at(now).into()))
                 .collect(),
             ..GroupStatus::default()
         };
-        let mut status = combine(&group, key, None, wall())?;
+        let mut status = combine(&group, key, None, now)?;
         if status["feeds_omitted_behind"] != 0 {
             status["totals"]["lag_as_of"] = Value::Null;
         }

@@ -10,7 +10,7 @@ use super::comparison::NodeDeviation;
 use crate::batch::TopicName;
 use crate::ingest::evidence::Evidence;
 use crate::shard::event::Place;
-use crate::time::{Millis, Now, UnixMicros};
+use crate::time::UnixMicros;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterView {
@@ -187,15 +187,5 @@ impl ClusterView {
         let silent = self.nodes.iter().filter(|node| !node.answers());
         let clauses = silent.filter_map(NodeView::describe_trouble);
         std::iter::once(head).chain(clauses).collect::<Vec<_>>().join("; ")
-    }
-
-    /// Converts the view to this thread's clock, which shows `now`. The clock of the thread that
-    /// has made the view showed `sent_at` a moment ago.
-    pub fn convert_clock(&mut self, sent_at: Now, now: Now) {
-        if let Evidence::Majority(majority) = &mut self.evidence {
-            let age = majority.as_of.map(|at| sent_at.mono.0.saturating_sub(at.0));
-            let sent_at = now.mono_time_of(sent_at.wall);
-            majority.as_of = age.and_then(|age| sent_at.0.checked_sub(age)).map(Millis);
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! The monotonic clock and the wall clock of a thread. The event loop reads them before each step
 //! and passes the time to the pipeline, which never reads a clock itself.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::time::{Millis, Now, UnixMicros};
@@ -15,6 +16,13 @@ impl Clock {
     /// Creates a clock whose monotonic time starts at zero.
     pub fn start() -> Clock {
         Clock { start: Instant::now() }
+    }
+
+    /// The clock that the shards, the control thread and status share, so that they can exchange
+    /// monotonic times. It starts at its first use in the process.
+    pub(crate) fn shared() -> Clock {
+        static SHARED: LazyLock<Clock> = LazyLock::new(Clock::start);
+        *SHARED
     }
 
     /// Reads both clocks.

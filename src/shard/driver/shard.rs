@@ -113,9 +113,9 @@ impl Decider for Pipeline {
         status.offsets.maps = self.feeds.offset_maps();
         status.stop_causes = self.feeds.stop_causes();
         status.lag_times = self.lag_times(now);
-        status.copy_verdicts = self.copy_verdicts(now);
+        status.copy_verdicts = self.copy_verdicts();
         status.clusters_awaiting_views = self.clusters().awaiting_views();
-        status.ends_seen_at = self.ends_seen_at(now);
+        status.ends_seen_at = self.ends_seen_at();
         status.bottlenecks = self.bottlenecks(now, &std::mem::take(&mut status.usage));
     }
 }
@@ -252,7 +252,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             pinned_cpu: cpu,
             driver,
             pipeline,
-            clock: Clock::start(),
+            clock: Clock::shared(),
             wakeup_timer: Alarm::start(events.clone())?,
             clusters: start.clusters,
             state_dir: start.state_dir,
@@ -279,7 +279,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
             iterations_without_sleep: 0,
             longest_iteration: Duration::ZERO,
             next_report_at: Millis(0),
-            last_cpu_sample: Default::default(),
+            last_cpu_sample: (Clock::shared().now().mono, Duration::ZERO),
         };
         Ok((shard, inbox))
     }
@@ -375,7 +375,7 @@ impl<D: Decider, Out: From<ShardMessage>> EventLoop<D, Out> {
                 }
                 Input::Remove(..) | Input::Release(_) => removes = true,
                 Input::ClusterView(cluster, view) => {
-                    let order = view.as_deref().map(|(view, _)| view.dial_order());
+                    let order = view.as_deref().map(|view| view.dial_order());
                     self.resolver.set_dial_order(cluster, order.unwrap_or_default());
                 }
                 _ => {}

@@ -28,14 +28,14 @@ pub(crate) struct FeedReport<'a> {
 
 impl<'a> FeedReport<'a> {
     /// Returns what a failover would lose of this partition, if its lag does not show that.
-    pub fn copy_verdict(self, now: Now, clusters: &KnownClusters) -> Option<(FeedId, CopyVerdict)> {
+    pub fn copy_verdict(self, clusters: &KnownClusters) -> Option<(FeedId, CopyVerdict)> {
         let MirrorFeedComponents { config, upstream, checkpoint, .. } = self.parts;
         if self.is_copy_in_doubt {
             return Some((config.id, CopyVerdict::InDoubt));
         }
         let absent_at = upstream.history.absent_at(clusters);
         match absent_at.filter(|_| self.known_end(clusters) == Some(checkpoint.position())) {
-            Some(at) => Some((config.id, CopyVerdict::CompleteAt(now.wall_time_of(at)))),
+            Some(at) => Some((config.id, CopyVerdict::CompleteAt(at))),
             None if checkpoint.entry_with_position().is_some() => None,
             None => Some((config.id, CopyVerdict::NotBegun)),
         }

@@ -65,7 +65,7 @@ use crate::shard::pipeline::context::Ctx;
 use crate::shard::routed::{RoutedFeed, RoutedFeedSpec};
 use crate::shard::snapshot::{CopyVerdict, LagTimes};
 use crate::status::bottleneck::Bottleneck;
-use crate::time::{Millis, Now, UnixMicros};
+use crate::time::{Millis, Now};
 
 /// The settings of a pipeline.
 #[derive(Clone, Copy, Debug)]
@@ -192,19 +192,19 @@ impl Pipeline {
     }
 
     /// Returns when upstream was last seen to end at the end offset of each mirror feed.
-    pub(crate) fn ends_seen_at(&self, now: Now) -> HashMap<FeedId, UnixMicros> {
+    pub(crate) fn ends_seen_at(&self) -> HashMap<FeedId, Millis> {
         let watched_at = |source: &SourceKey| self.idle_topic_watches.watched_at(source);
         let seen =
             self.feeds.reports().filter_map(|feed| feed.end_seen_at(watched_at, self.clusters()));
-        seen.map(|(id, at)| (id, now.wall_time_of(at))).collect()
+        seen.collect()
     }
 
     pub(crate) fn lag_times(&self, now: Now) -> LagTimes {
         self.feeds.lag_times(now, self.clusters())
     }
 
-    pub(crate) fn copy_verdicts(&self, now: Now) -> BTreeMap<FeedId, CopyVerdict> {
-        self.feeds.reports().filter_map(|feed| feed.copy_verdict(now, self.clusters())).collect()
+    pub(crate) fn copy_verdicts(&self) -> BTreeMap<FeedId, CopyVerdict> {
+        self.feeds.reports().filter_map(|feed| feed.copy_verdict(self.clusters())).collect()
     }
 
     pub(crate) fn clusters(&self) -> &KnownClusters {
@@ -333,14 +333,12 @@ impl Pipeline {
         &mut self,
         now: Now,
         cluster: &Arc<str>,
-        view: Option<(ClusterView, Now)>,
+        view: Option<ClusterView>,
         out: &mut Vec<Output>,
     ) {
-        let view = view.map(|(mut view, sent_at)| {
-            view.convert_clock(sent_at, now);
-            self.conns.follow_view(cluster, &view, out);
-            view
-        });
+        if let Some(view) = &view {
+            self.conns.follow_view(cluster, view, out);
+        }
         let mut nodes = view.iter().flat_map(|view| &view.nodes);
         let has_node_behind = nodes.any(|node| matches!(node.health, NodeHealth::Behind(_)));
         self.conns.clusters.set_view(cluster, view);

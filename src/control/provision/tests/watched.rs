@@ -25,7 +25,7 @@ fn an_unchanged_lookup_replaces_one_request_and_keeps_its_date() {
         world.mono = at;
         world.settle();
         assert_eq!(world.look_ups, look_ups);
-        assert_eq!(world.machine.partitions_found_at(), Some(UnixMicros(found_at * 1000)));
+        assert_eq!(world.machine.partitions_found_at(), Some(Millis(found_at)));
     }
 }
 
