@@ -1,5 +1,5 @@
 //! The steps by which the sync follows a consumer that upstream has rewound or deleted, under
-//! `on_history_changed = "follow"`.
+//! `on_history_changed = "follow"`, and leaves one alone that a client has used at the destination.
 //!
 //! An offset gets its receipt before it is stored, and the receipt of the previous offset is
 //! deleted afterwards. Wherever the daemon is killed, some receipt therefore lists the offset.
@@ -28,6 +28,27 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             return Ok(false);
         }
         self.is_only_synced().await
+    }
+
+    /// Whether a client has stored one of these offsets at the destination. An advance would move
+    /// that client past messages which it has not read.
+    pub fn has_client_offset(&self, compared: &[(WantedOffset, Option<u64>)]) -> bool {
+        let is_foreign =
+            |(wanted, stored): &(WantedOffset, _)| self.receipts.contradict(wanted.key(), *stored);
+        self.if_ahead != IfAhead::Rewind && compared.iter().any(is_foreign)
+    }
+
+    /// Whether the `moves` would advance a consumer that a client has used at the destination.
+    pub async fn would_overtake_client(
+        &self,
+        compared: &[(WantedOffset, Option<u64>)],
+        moves: &[(WantedOffset, Option<u64>)],
+    ) -> Result<bool, PassInterruption> {
+        if moves.is_empty() || self.has_members || !self.has_client_offset(compared) {
+            return Ok(false);
+        }
+        // The daemon may have stored the offset since a command has listed the receipts.
+        Ok(!self.is_only_synced().await?)
     }
 
     /// Whether upstream still lacks the offsets whose absence would rewind the consumer. A server

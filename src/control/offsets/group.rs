@@ -140,6 +140,10 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         }
         let mut differing = compared.clone();
         differing.retain(|(wanted, stored)| self.must_move(*wanted, *stored));
+        if self.would_overtake_client(&compared, &differing).await? {
+            self.record_skips(&compared, &[]).await?;
+            return Err(self.leave_to_client());
+        }
         self.record_skips(&compared, if self.has_members { &[] } else { &differing }).await?;
         if self.has_members && !differing.is_empty() {
             return Err(GroupStop::GaveUp(OffsetSyncOutcome::Active));
@@ -161,6 +165,14 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
             self.write_receipts(&[&announced]).await?;
         }
         moved
+    }
+
+    /// Ends the sync of a consumer that a client has used at the destination.
+    fn leave_to_client(&self) -> GroupStop {
+        GroupStop::GaveUp(match self.if_ahead {
+            IfAhead::Keep => OffsetSyncOutcome::Synced,
+            _ => OffsetSyncOutcome::Used,
+        })
     }
 
     /// Returns each offset with its value at the destination.
@@ -231,6 +243,9 @@ impl<A: ClusterAdmin> GroupSync<'_, A> {
         let _turn = pass.store_turns.acquire_many(part.len() as u32).await;
         let mut moves = self.compare(part).await?;
         moves.retain(|(wanted, stored)| self.must_move(*wanted, *stored));
+        if self.has_client_offset(&moves) {
+            return Err(self.leave_to_client());
+        }
         if moves.iter().any(|(wanted, _)| self.needs_membership(*wanted)) {
             match self.members().await? {
                 0 => {

@@ -6,8 +6,9 @@
 //! [`task`] repeats in the daemon.
 //!
 //! Under `on_history_changed = "follow"` a pass also rewinds and deletes groups ([`follow`]), if
-//! their [`receipts`] show that nobody else has written them. It reports the consumers that it
-//! moves past unread messages of an earlier upstream log ([`skips`]).
+//! their [`receipts`] show that nobody else has written them, and does not advance them otherwise.
+//! It reports the consumers that it moves past unread messages of an earlier upstream log
+//! ([`skips`]).
 
 mod copies;
 mod follow;

@@ -103,15 +103,20 @@ impl Receipts {
         stored.is_none() || self.listed(key).any(|offset| offset == stored)
     }
 
+    /// Whether somebody else has replaced an offset that has a receipt.
+    pub fn contradict(&self, key: OffsetKey, stored: Option<u64>) -> bool {
+        self.span(key).is_some() && !self.explain(key, stored)
+    }
+
     /// The offset to list while the destination has `stored` and should have `wanted`.
     ///
     /// An offset without any entry may have been synced before receipts were kept. It is adopted
-    /// if it is exactly what the sync would store.
+    /// unless it is ahead of what the sync would store.
     pub fn entry(&self, key: OffsetKey, stored: Option<u64>, wanted: Option<u64>) -> Option<u64> {
         if self.explain(key, stored) {
             return stored;
         }
-        self.listed(key).min().unwrap_or(stored.filter(|_| stored == wanted))
+        self.listed(key).min().unwrap_or(stored.filter(|_| stored <= wanted))
     }
 
     /// Makes the receipts list exactly these `versions` of some offsets. The entries of all other

@@ -77,6 +77,8 @@ pub(crate) enum OffsetSyncOutcome {
     Behind,
     /// The group must be moved, and was left alone: it has members at the destination.
     Active,
+    /// The same for an idle group, in which a client has stored an offset at the destination.
+    Used,
     /// The group is further at the destination, so it would skip messages.
     Ahead,
     Failed(String),
@@ -225,7 +227,7 @@ impl Report {
             *match group.outcome {
                 OffsetSyncOutcome::Synced => &mut counts.synced,
                 OffsetSyncOutcome::Behind => &mut counts.behind,
-                OffsetSyncOutcome::Active => &mut counts.active,
+                OffsetSyncOutcome::Active | OffsetSyncOutcome::Used => &mut counts.active,
                 OffsetSyncOutcome::Ahead => &mut counts.ahead,
                 OffsetSyncOutcome::Failed(_) => &mut counts.failed,
             } += 1;
@@ -243,7 +245,12 @@ impl Report {
         let advice = "stop its members there, or delete the group there if no member is running \
                       and upstream is still reachable to supply its offsets again";
         let active = with(OffsetSyncOutcome::Active).map(|it| format!("{it}; {advice}"));
-        let unsynced: Vec<String> = self.failed_groups().chain(active).collect();
+        let advice = "it stays where that client has left it. If no client needs that position \
+                      and upstream is still reachable, delete its offsets or the group at the \
+                      destination, and the next sync stores upstream's. Otherwise `tidegate \
+                      cutover --keep-group NAME` accepts it";
+        let used = with(OffsetSyncOutcome::Used).map(|it| format!("{it}; {advice}"));
+        let unsynced: Vec<String> = self.failed_groups().chain(active).chain(used).collect();
         for (causes, groups) in [(&self.problems, None), (&unsynced, Some(unsynced.len()))] {
             if !causes.is_empty() {
                 let detail = format!("offsets are not synced ({})", list(causes, "; "));
@@ -314,6 +321,7 @@ impl fmt::Display for GroupReport {
             OffsetSyncOutcome::Synced => "synced",
             OffsetSyncOutcome::Behind => "behind, because the mirror lags",
             OffsetSyncOutcome::Active => "active at the destination",
+            OffsetSyncOutcome::Used => "used by a client at the destination, and behind upstream",
             OffsetSyncOutcome::Ahead => "ahead at the destination",
             OffsetSyncOutcome::Failed(why) => why,
         })?;

@@ -69,6 +69,51 @@ fn an_offset_of_a_consumer_at_the_destination_is_neither_rewound_nor_deleted() {
 }
 
 #[test]
+fn a_group_that_a_client_has_used_is_not_advanced_until_the_operator_decides() {
+    for used in [11, 15] {
+        let mut servers = Servers::followed();
+        servers.g(Side::Downstream).offset = Some(used);
+        servers.g(Side::Upstream).offset = Some(8);
+        let obstacles = servers.follow().readiness().obstacles;
+        assert!(obstacles[0].detail.contains("used by a client"), "{obstacles:?}");
+
+        let kept = Rules { follows: true, kept: vec!["g".into()], ..Rules::default() };
+        let pass = async |scope: &SyncScope<'_, _>| sync_once(scope, &kept).await;
+        let report = servers.serve(&copies(1, 10), usize::MAX, pass, |_, _, _| None);
+        assert!(report.readiness().obstacles.is_empty());
+        assert_eq!(servers.g(Side::Downstream).offset, Some(used));
+
+        servers.groups[1].remove("g");
+        assert_eq!(servers.follow().counts().synced, 1);
+        assert_eq!(servers.g(Side::Downstream).offset, Some(18));
+    }
+}
+
+#[test]
+fn a_consumer_that_commits_just_before_the_join_is_not_advanced() {
+    let mut servers = Servers::followed();
+    servers.g(Side::Upstream).offset = Some(8);
+    let report = servers.follow_with(usize::MAX, |servers, _, call| {
+        if matches!(call, Call::JoinGroup { .. }) {
+            servers.g(Side::Downstream).offset = Some(15);
+        }
+        None
+    });
+    assert_eq!((report.counts().active, servers.g(Side::Downstream).offset), (1, Some(15)));
+}
+
+#[test]
+fn a_group_from_before_the_receipts_is_advanced_wherever_the_first_pass_has_ended() {
+    for moment in 0..20 {
+        let mut servers = Servers::new();
+        servers.g(Side::Downstream).offset = Some(11);
+        servers.follow_with(moment, |_, _, _| None);
+        assert_eq!(servers.follow().counts().synced, 1, "ended at call {moment}");
+        assert_eq!(servers.g(Side::Downstream).offset, Some(14));
+    }
+}
+
+#[test]
 fn a_consumer_that_commits_just_before_the_join_is_not_rewound() {
     let mut servers = Servers::followed();
     servers.g(Side::Upstream).offset = Some(1);
