@@ -308,6 +308,14 @@ impl MirrorCheckpoint {
         drop_single_message_repeats(&mut self.state_entry, end);
     }
 
+    /// Moves a copy that has just started past `last`, because the destination already has the
+    /// messages up to it.
+    pub fn continue_after_copies(&mut self, last: LastMessage) {
+        self.state_entry.position = last.offset + 1;
+        self.state_entry.last = Some(last);
+        self.needs_urgent_save = true;
+    }
+
     /// Records the offsets between the position that a reset has forgotten and the start of the new
     /// copy as a gap.
     pub fn record_gap_of_reset(&mut self, ctx: &Ctx<'_>, forgotten_position: Option<u64>) {

@@ -240,6 +240,7 @@ impl Feed {
                 }
                 if !self.parts.destination.writer.is_empty() {
                     self.parts.upstream.history.check_start(&self.parts.checkpoint, ctx)?;
+                    self.resume.overlap.check_queue(&self.parts, ctx)?;
                 }
                 self.read_back.turn(&mut self.parts, ctx)?;
                 send::turn(&mut self.parts, ctx)?;

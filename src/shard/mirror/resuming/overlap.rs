@@ -1,340 +1,313 @@
-//! Finds out whether a log that is about to be copied from its start shares messages with the copy.
+//! Finds out whether a log that is about to be copied shares messages with the copy.
 //!
-//! A log that has lost its tail in a crash has the old messages at the old offsets. Two polls show
-//! that, and a bisection finds where the logs part. The policies `restart` and `append` only count
-//! those messages as repeats.
+//! ```text
+//! first message ─▶ same_offsets ─┬─ `restart`, `append` ─▶ count the repeats
+//!                                └─ `follow` ─▶ search ─▶ copy it, continue it, or stop
+//! ```
 //!
-//! The policy `follow` must also rule out a log that has them at other offsets, such as another
-//! standby. It accepts a log whose first message was produced after the newest copy. For an older
-//! one, such as a topic that was renamed into place, it searches the copy for that first message,
-//! and upstream for the oldest and the newest copy.
+//! A log that has lost its tail in a crash has the old messages at the old offsets. Under `follow`,
+//! a [`search`] must also rule out that the copy has them anywhere else.
+
+mod same_offsets;
+mod search;
+mod stored;
+#[cfg(test)]
+mod tests;
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
 
-use super::compare::{MAX_COMPARED_BYTES, MESSAGE_OVERHEAD_BYTES};
+use self::same_offsets::SameOffsets;
+use self::search::{Continuation, CopySearch, SearchScope, SearchVerdict};
+use self::stored::{Page, StoredMessage};
+use super::locate::CopyStart;
 use crate::batch::OffsetMap;
-use crate::iggy_wire::{MessageView, PollFrom, Polled, Record, Verify};
-use crate::ingest::history::fingerprint;
+use crate::iggy_wire::{PollFrom, Polled, Verify};
 use crate::sabotage::UnitSabotage;
-use crate::shard::mirror::copy_state::CopyState;
+use crate::shard::mirror::copy_state::{CopyState, CopyTarget};
 use crate::shard::mirror::history::NewCopyCause;
 use crate::shard::mirror::parts::{
-    FeedTransition, Flow, PartitionQuery, records_of, report_and_recheck,
+    FeedTransition, Flow, MirrorFeedComponents, PartitionQuery, records_of, report_and_recheck,
 };
-use crate::shard::pipeline::waiter::RequestPurpose::{self, CompareDownstream, CompareUpstream};
-use crate::statefile::LastMessage;
+use crate::shard::pipeline::context::Ctx;
+use crate::shard::pipeline::waiter::RequestPurpose::CompareUpstream;
 use crate::status::reason;
 use crate::time::Millis;
 
-/// The most bytes of one log that a search reads (I5).
-const MAX_SEARCHED_BYTES: u64 = 1 << 30;
-
-/// The same for a log that already seems to be new, which only an earlier history could disprove.
-const MAX_SAMPLED_BYTES: u64 = 1 << 20;
+/// A refill may follow one send of the refilling mirror, which has at most so many messages.
+const MAX_MESSAGES_BEFORE_REFILL: u64 = 1 << 16;
 
 #[derive(Debug)]
 pub(super) enum OverlapOutcome {
     Poll(PartitionQuery),
     /// The new copy may start. It repeats these upstream offsets, which may be none.
     Repeats(Range<u64>),
-    /// The policy `follow` must not start it, for this reason.
-    Refused(String),
+    /// The copy already ended with the start of the log, and the checkpoint now continues it at
+    /// this destination offset.
+    Continued(u64),
 }
 
-const NO_REPEATS: OverlapOutcome = OverlapOutcome::Repeats(0..0);
+/// Whether a copy that has begun under `follow` is compared with upstream once more. Another mirror
+/// may refill the log with old messages after the first comparison.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Recheck {
+    /// It is due if an early message is older than its predecessor. A mirror learns of a purged
+    /// destination from its next send, so one batch of new messages usually precedes its refill.
+    #[default]
+    IfOutOfOrder,
+    /// It is due at the first message, because the log was empty.
+    AtFirstMessage,
+    Due,
+    Passed,
+}
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 enum OverlapStep {
-    /// The copy of this upstream offset, or else of a later one, is being read.
-    ReadingCopy(u64),
-    /// Upstream is being read at the offset of this copy, which was found for the first offset.
-    ReadingOriginal(u64, LastMessage),
-    ReadingNewestCopy,
-    /// The copy is being searched for upstream's first message, and so many bytes have been read.
-    Searching(u64),
-    /// The same for the search of upstream.
-    SearchingUpstream(u64),
+    #[default]
+    ReadingFirstMessage,
+    Comparing(StoredMessage, SameOffsets),
+    Searching,
 }
 
-#[derive(Debug)]
-pub(super) struct OverlapCheck {
-    /// Upstream's first message and the current step, once that message has been read.
-    progress: Option<(LastMessage, OverlapStep)>,
-    must_be_new: bool,
-    map: OffsetMap,
+/// One feed's comparison of a log with the copy. It outlasts a resume, so that a long search
+/// survives a lost connection and can give way to other feeds.
+#[derive(Debug, Default)]
+pub(crate) struct OverlapCheck {
+    step: Box<OverlapStep>,
     destination_end: u64,
-    /// The upstream offsets that are known to be in both logs.
-    shared: Range<u64>,
-    /// From this upstream offset on, the logs have no equal messages.
-    unshared_from: u64,
-    seems_new: bool,
-    /// The newest and the oldest message of the copy.
-    outer_copies: Vec<LastMessage>,
-    /// Whether a reply with several messages has been too large.
-    reads_singly: bool,
+    search: Option<Box<CopySearch>>,
+    recheck: Recheck,
 }
 
 impl OverlapCheck {
-    /// Returns the check and its first poll, unless the new copy cannot repeat anything.
-    pub fn begin(
-        copy: &CopyState<'_>,
-        destination_end: u64,
-        reads_singly: bool,
-    ) -> Option<(OverlapCheck, PartitionQuery)> {
-        let (map, unshared_from) = match copy.history.new_copy_cause() {
-            Some(NewCopyCause::Refill) => return None,
-            Some(NewCopyCause::HistoryChanged) => {
-                (copy.checkpoint.map().clone(), copy.checkpoint.position())
-            }
-            None => (OffsetMap::starting(0, 0), destination_end),
-        };
-        let must_be_new = copy.history.is_following_change() && !UnitSabotage::ForkFollowed.is_on();
-        let check = OverlapCheck {
-            progress: None,
-            must_be_new,
-            map,
-            destination_end,
-            shared: 0..0,
-            unshared_from,
-            seems_new: false,
-            outer_copies: Vec::new(),
-            reads_singly,
-        };
-        let query = PartitionQuery::single_message(CompareUpstream, PollFrom::First);
-        (must_be_new || destination_end > 0).then_some((check, query))
+    /// Returns the first poll for a new copy, unless that cannot repeat anything.
+    pub fn begin(&mut self, copy: &CopyState<'_>, destination_end: u64) -> Option<PartitionQuery> {
+        self.recheck = Recheck::default();
+        let is_refill = copy.history.new_copy_cause() == Some(NewCopyCause::Refill);
+        let is_needed = !is_refill && (must_be_new(copy) || destination_end > 0);
+        is_needed.then(|| self.read_first_message(PollFrom::First, destination_end))
     }
 
-    pub fn handle_reply(
+    /// Leaves the copy phase if the next queued messages may be old ones.
+    pub fn check_queue(&mut self, parts: &MirrorFeedComponents, ctx: &mut Ctx<'_>) -> Flow {
+        let MirrorFeedComponents { upstream, destination, checkpoint, .. } = parts;
+        let position = checkpoint.position();
+        let is_watched = upstream.history.follows_changes()
+            && position <= MAX_MESSAGES_BEFORE_REFILL
+            && checkpoint.state_entry().epoch > 0
+            && !destination.writer.is_waiting();
+        let Some(next) = is_watched.then(|| destination.writer.first_queued_message()).flatten()
+        else {
+            return Continue(());
+        };
+        let is_due = match self.recheck {
+            Recheck::IfOutOfOrder => {
+                let previous = checkpoint.previous_fingerprint();
+                previous.is_some_and(|it| next.origin_timestamp < it.origin_timestamp)
+                    && must_not_repeat_older_copy(parts)
+            }
+            Recheck::AtFirstMessage | Recheck::Due => true,
+            Recheck::Passed => false,
+        };
+        if !is_due {
+            return Continue(());
+        }
+        self.recheck = Recheck::Due;
+        ctx.request_turn_at(Some(ctx.now.mono));
+        Break(FeedTransition::ResumeAgain)
+    }
+
+    pub fn is_recheck_due(&self) -> bool {
+        self.recheck == Recheck::Due
+    }
+
+    /// Returns the first poll of the comparison that [`OverlapCheck::check_queue`] has asked for.
+    pub fn begin_recheck(&mut self, copy: &CopyState<'_>, end: u64) -> Option<PartitionQuery> {
+        let from = PollFrom::Offset(copy.checkpoint.position());
+        self.is_recheck_due().then(|| self.read_first_message(from, end))
+    }
+
+    fn read_first_message(&mut self, from: PollFrom, destination_end: u64) -> PartitionQuery {
+        *self.step = OverlapStep::ReadingFirstMessage;
+        if std::mem::replace(&mut self.destination_end, destination_end) != destination_end {
+            self.search = None;
+        }
+        PartitionQuery::single_message(CompareUpstream, from)
+    }
+
+    pub(super) fn handle_reply(
         &mut self,
         copy: &mut CopyState<'_>,
-        now: Millis,
+        ctx: &Ctx<'_>,
         polled: &Polled,
+        destination_created_at: u64,
     ) -> Flow<OverlapOutcome> {
-        let records = match self.must_be_new {
+        let now = ctx.now.mono;
+        let needs_proof = must_be_new(copy) || self.is_recheck_due();
+        let records = match needs_proof {
             true => records_of(polled)?,
             false => polled.scan(Verify::FramingOnly).unwrap_or_default(),
         };
-        let found = records.iter().flat_map(Record::messages).next().as_ref().map(identify);
-        let Some((first, step)) = self.progress else {
-            return self.handle_first_message(copy, now, found);
-        };
-        Continue(match step {
-            OverlapStep::ReadingCopy(from) => {
-                let found = found.and_then(|it| {
-                    Some(LastMessage { offset: self.map.upstream(it.offset)?, ..it })
-                });
-                match found.filter(|it| (from..self.unshared_from).contains(&it.offset)) {
-                    Some(found) => {
-                        let query = PartitionQuery::single_message(
-                            CompareUpstream,
-                            PollFrom::Offset(found.offset),
-                        );
-                        self.poll(first, OverlapStep::ReadingOriginal(from, found), query)
-                    }
-                    None => self.handle_difference(first, from),
+        let page = Page::new(&records, polled.current_offset);
+        let verdict = match (&mut *self.step, &mut self.search) {
+            (OverlapStep::Searching, Some(search)) => search.handle_page(&page, now),
+            (OverlapStep::Comparing(first, offsets), _) => {
+                if let Some(query) = offsets.handle_message(page.first()) {
+                    return Continue(OverlapOutcome::Poll(query));
+                }
+                let (first, shared) = (*first, offsets.shared());
+                match needs_proof {
+                    false => return Continue(OverlapOutcome::Repeats(shared)),
+                    true if shared.is_empty() => self.search(copy, first, now),
+                    true => SearchVerdict::Shared(shared.start),
                 }
             }
-            OverlapStep::ReadingOriginal(_, copied) if found == Some(copied) || first == copied => {
-                self.handle_equal(first, copied.offset)
+            _ => {
+                let Some(first) = page.first() else { return self.handle_empty_log(copy, now) };
+                copy.history.handle_overlap_check(true);
+                let mut offsets = self.same_offsets(copy, first);
+                match offsets.first_query().filter(|_| !self.is_recheck_due()) {
+                    Some(query) => {
+                        *self.step = OverlapStep::Comparing(first, offsets);
+                        SearchVerdict::Poll(query)
+                    }
+                    None if needs_proof => self.search(copy, first, now),
+                    None => SearchVerdict::Disjoint,
+                }
             }
-            OverlapStep::ReadingOriginal(from, copied) => {
-                // A crash would have left the first message of the same topic in its place.
-                self.seems_new =
-                    copied.offset == first.offset && !copy.history.is_replaced(copy.checkpoint);
-                self.handle_difference(first, from)
-            }
-            OverlapStep::ReadingNewestCopy => self.handle_newest_copy(copy, first, found),
-            OverlapStep::Searching(bytes) => {
-                self.outer_copies.extend(found.filter(|_| bytes == 0));
-                self.search_copy(first, &records, bytes + polled.body_len())
-            }
-            // The log was purged during the search.
-            OverlapStep::SearchingUpstream(_)
-                if found.is_none() && polled.current_offset + 1 < copy.history.looked_up_end() =>
-            {
-                return Break(FeedTransition::Recheck);
-            }
-            OverlapStep::SearchingUpstream(bytes) => {
-                self.search_upstream(copy, first, &records, bytes + polled.body_len())
-            }
-        })
-    }
-
-    fn handle_first_message(
-        &mut self,
-        copy: &mut CopyState<'_>,
-        now: Millis,
-        first: Option<LastMessage>,
-    ) -> Flow<OverlapOutcome> {
-        copy.history.handle_overlap_check(first.is_some());
-        match first {
-            Some(first) if self.destination_end == 0 => {
-                Continue(self.handle_newest_copy(copy, first, None))
-            }
-            Some(first) => Continue(self.compare_at(first, first.offset)),
-            None if copy.history.message_count() > 0 && copy.history.is_short_within_grace(now) => {
-                let detail = "the upstream log counts messages and returns none";
-                report_and_recheck(reason::WAITING_UPSTREAM, detail.into())
-            }
-            None => Continue(NO_REPEATS),
-        }
-    }
-
-    fn poll(
-        &mut self,
-        first: LastMessage,
-        step: OverlapStep,
-        query: PartitionQuery,
-    ) -> OverlapOutcome {
-        self.progress = Some((first, step));
-        OverlapOutcome::Poll(query)
-    }
-
-    /// Compares the logs at the first upstream offset from `from` on that was copied.
-    fn compare_at(&mut self, first: LastMessage, from: u64) -> OverlapOutcome {
-        let range = self.map.shared(self.unshared_from).find(|it| it.upstream + it.len > from);
-        let Some(range) = range else { return self.handle_difference(first, from) };
-        let offset = PollFrom::Offset(range.downstream + from.saturating_sub(range.upstream));
-        let query = PartitionQuery::single_message(CompareDownstream, offset);
-        self.poll(first, OverlapStep::ReadingCopy(from), query)
-    }
-
-    fn handle_equal(&mut self, first: LastMessage, offset: u64) -> OverlapOutcome {
-        if self.must_be_new {
-            return refuse_shared(offset);
-        }
-        let start = if self.shared.is_empty() { offset } else { self.shared.start };
-        self.shared = start..offset + 1;
-        self.bisect(first)
-    }
-
-    fn handle_difference(&mut self, first: LastMessage, from: u64) -> OverlapOutcome {
-        if self.must_be_new {
-            let query = PartitionQuery::single_message(CompareDownstream, PollFrom::Last);
-            return self.poll(first, OverlapStep::ReadingNewestCopy, query);
-        }
-        self.unshared_from = from;
-        self.bisect(first)
-    }
-
-    fn bisect(&mut self, first: LastMessage) -> OverlapOutcome {
-        if self.shared.is_empty() || self.shared.end >= self.unshared_from {
-            return OverlapOutcome::Repeats(self.shared.clone());
-        }
-        self.compare_at(first, self.shared.end.midpoint(self.unshared_from))
-    }
-
-    /// `newest` is `None` if the destination has no message left, or its partitions are balanced.
-    fn handle_newest_copy(
-        &mut self,
-        copy: &CopyState<'_>,
-        first: LastMessage,
-        newest: Option<LastMessage>,
-    ) -> OverlapOutcome {
-        self.seems_new |= match newest.or(copy.checkpoint.state_entry().last) {
-            Some(newest) => is_newer(first, newest),
-            None => !copy.checkpoint.has_copied_messages(),
         };
-        self.outer_copies.extend(newest);
-        // A topic that returns to its name is older than the one that had the name in between.
-        let entry = copy.checkpoint.state_entry();
-        let may_have_returned =
-            entry.epoch > 0 && copy.history.topic_created_at() < entry.upstream_created_at;
-        self.seems_new &= !may_have_returned || entry.counters.messages == 0;
-        let has_one_history = copy.checkpoint.first_destination_offset() == Some(0);
-        if newest.is_none() || (self.seems_new && has_one_history) {
-            return conclude(self.seems_new);
+        if let SearchVerdict::Continues(place) = verdict {
+            self.continue_copy(copy, ctx, place, polled, destination_created_at);
         }
-        let query = PartitionQuery::single_message(CompareDownstream, PollFrom::First);
-        self.poll(first, OverlapStep::Searching(0), query)
+        self.act_on(copy, verdict)
     }
 
-    fn search_copy(
-        &mut self,
-        first: LastMessage,
-        records: &[Record],
-        bytes: u64,
-    ) -> OverlapOutcome {
-        if find_any(records, &[first]).is_some() {
-            return refuse_shared(first.offset);
+    fn handle_empty_log(&mut self, copy: &mut CopyState<'_>, now: Millis) -> Flow<OverlapOutcome> {
+        self.search = None;
+        if self.is_recheck_due() {
+            // The queued messages are gone, and the rest of the resume finds out why.
+            let is_at_start = copy.checkpoint.position() == 0;
+            self.recheck = if is_at_start { Recheck::AtFirstMessage } else { Recheck::default() };
+            return Break(FeedTransition::Recheck);
         }
-        if records.last().is_none_or(|last| last.next_offset() < self.destination_end) {
-            return match self.next_page(CompareDownstream, records, bytes) {
-                Some(query) => self.poll(first, OverlapStep::Searching(bytes), query),
-                None => conclude(self.seems_new),
-            };
+        copy.history.handle_overlap_check(false);
+        if copy.history.message_count() > 0 && copy.history.is_short_within_grace(now) {
+            let detail = "the upstream log counts messages and returns none";
+            return report_and_recheck(reason::WAITING_UPSTREAM, detail.into());
         }
-        if self.seems_new {
-            return NO_REPEATS;
+        // The checkpoint of an exact copy shows by itself that its first message needs a check.
+        if must_be_new(copy) && copy.config.is_balanced() {
+            self.recheck = Recheck::AtFirstMessage;
         }
-        let query = PartitionQuery::single_message(CompareUpstream, PollFrom::First);
-        self.poll(first, OverlapStep::SearchingUpstream(0), query)
+        Continue(OverlapOutcome::Repeats(0..0))
     }
 
-    fn search_upstream(
-        &mut self,
-        copy: &CopyState<'_>,
-        first: LastMessage,
-        records: &[Record],
-        bytes: u64,
-    ) -> OverlapOutcome {
-        if let Some(offset) = find_any(records, &self.outer_copies) {
-            return refuse_shared(offset);
-        }
-        if records.last().is_some_and(|last| last.next_offset() >= copy.history.looked_up_end()) {
-            // A topic that was restored from a backup may have only messages whose copies expired.
-            let has_expired = self.outer_copies.last().is_some_and(|oldest| oldest.offset > 0);
-            return conclude(!has_expired || copy.history.is_replaced(copy.checkpoint));
-        }
-        match self.next_page(CompareUpstream, records, bytes) {
-            Some(query) => self.poll(first, OverlapStep::SearchingUpstream(bytes), query),
-            None => conclude(false),
+    fn same_offsets(&self, copy: &CopyState<'_>, first: StoredMessage) -> SameOffsets {
+        let (map, copied_end) = match copy.history.new_copy_cause() {
+            _ if self.destination_end == 0 => (OffsetMap::default(), 0),
+            Some(_) => (copy.checkpoint.map().clone(), copy.checkpoint.position()),
+            None => (OffsetMap::starting(0, 0), self.destination_end),
+        };
+        SameOffsets::new(first, map, copied_end)
+    }
+
+    /// Continues the search that an earlier resume has begun for this log, or begins one.
+    fn search(&mut self, copy: &CopyState<'_>, first: StoredMessage, now: Millis) -> SearchVerdict {
+        *self.step = OverlapStep::Searching;
+        let scope = self.scope(copy);
+        let begun = self.search.take().filter(|search| search.is_of_log(first));
+        let search = begun.unwrap_or_else(|| Box::new(CopySearch::new(scope, first)));
+        self.search.insert(search).resume(now)
+    }
+
+    fn scope(&self, copy: &CopyState<'_>) -> SearchScope {
+        let CopyState { config, checkpoint, destination, .. } = copy;
+        let is_balanced = config.is_balanced();
+        let has_begun = self.is_recheck_due() && checkpoint.position() > 0;
+        // A log that began earlier has been replaced once, which its return does not undo.
+        let after_start = checkpoint.first_destination_offset().map(|start| start + 1);
+        let continues_from = after_start.min(checkpoint.expected_destination_end());
+        SearchScope {
+            partitions: match is_balanced {
+                true => 0..destination.partition_count.max(1),
+                false => config.partition..config.partition + 1,
+            },
+            last_copied: checkpoint.state_entry().last.map(|last| last.fingerprint),
+            continues_from: continues_from.filter(|_| !is_balanced && !self.is_recheck_due()),
+            doubts_older_log: !has_begun,
         }
     }
 
-    /// The poll that follows `records`, unless the search has read too many `bytes`.
-    fn next_page(
+    /// Begins the copy of the log at the place where an earlier run has put its first messages.
+    fn continue_copy(
         &self,
-        side: RequestPurpose,
-        records: &[Record],
-        bytes: u64,
-    ) -> Option<PartitionQuery> {
-        let is_sample = self.seems_new || self.reads_singly;
-        let limit = if is_sample { MAX_SAMPLED_BYTES } else { MAX_SEARCHED_BYTES };
-        let next = records.last().filter(|_| bytes < limit)?.next_offset();
-        let messages = records.iter().flat_map(Record::messages);
-        let largest = messages.map(|it| it.payload.len() + it.user_headers.len()).max()?;
-        let fitting = MAX_COMPARED_BYTES / 4 / (largest as u64 + MESSAGE_OVERHEAD_BYTES);
-        let grown = 4 * records.iter().map(Record::count).sum::<u32>();
-        let count = if self.reads_singly { 1 } else { grown.min(fitting as u32).max(1) };
-        Some(PartitionQuery::new(side, PollFrom::Offset(next), count))
+        copy: &mut CopyState<'_>,
+        ctx: &Ctx<'_>,
+        place: Continuation,
+        polled: &Polled,
+        created_at: u64,
+    ) {
+        let Continuation { upstream_start, destination_start, last } = place;
+        let message_before_start = Some(last);
+        let start =
+            CopyStart { offset: upstream_start, message_before_start, forgotten_position: None };
+        let target = CopyTarget {
+            created_at,
+            end: destination_start,
+            messages_appended_after_loss: 0,
+            repeats: 0..0,
+        };
+        copy.start_copy(ctx, start, target, polled);
+        copy.checkpoint.continue_after_copies(last);
+    }
+
+    fn act_on(&mut self, copy: &mut CopyState<'_>, verdict: SearchVerdict) -> Flow<OverlapOutcome> {
+        if !matches!(verdict, SearchVerdict::Poll(_) | SearchVerdict::Pause) {
+            self.search = None;
+        }
+        let why = match verdict {
+            SearchVerdict::Poll(query) => return Continue(OverlapOutcome::Poll(query)),
+            SearchVerdict::Pause => {
+                let detail = "searching the copy for messages of the changed upstream log";
+                return report_and_recheck(reason::RESUMING, detail.into());
+            }
+            SearchVerdict::LogShrank => return Break(FeedTransition::Recheck),
+            SearchVerdict::Continues(_) => {
+                return Continue(OverlapOutcome::Continued(self.destination_end));
+            }
+            SearchVerdict::Disjoint => {
+                if self.is_recheck_due() {
+                    self.recheck = Recheck::Passed;
+                }
+                return Continue(OverlapOutcome::Repeats(0..0));
+            }
+            SearchVerdict::Shared(offset) => {
+                format!("the copy already has its message at offset {offset}")
+            }
+            SearchVerdict::MayHaveExpired => {
+                "its messages are so old that their copies may have expired".to_owned()
+            }
+            SearchVerdict::MayBeRefilling => {
+                "it is being filled with messages that are older than the copy".to_owned()
+            }
+        };
+        if self.is_recheck_due() && copy.checkpoint.position() > 0 {
+            // An operator's rebuild may move the position, so only the next queue can tell.
+            self.recheck = Recheck::default();
+        }
+        copy.history.refuse_change(copy.checkpoint, &why)
     }
 }
 
-/// The offset at which `records` have one of the `wanted` messages.
-fn find_any(records: &[Record], wanted: &[LastMessage]) -> Option<u64> {
-    let is_wanted = |message: &MessageView<'_>| {
-        wanted
-            .iter()
-            .any(|it| it.fingerprint.id == message.id && it.fingerprint == fingerprint(message))
-    };
-    records.iter().flat_map(Record::messages).find(is_wanted).map(|message| message.offset)
+/// Whether the destination has the copy of an earlier log, and no repeats are expected.
+fn must_not_repeat_older_copy(parts: &MirrorFeedComponents) -> bool {
+    let MirrorFeedComponents { config, checkpoint, .. } = parts;
+    let accepted = checkpoint.state_entry().repeats.last();
+    !config.is_balanced()
+        && checkpoint.first_destination_offset() > Some(0)
+        && accepted.is_none_or(|repeat| repeat.last < checkpoint.position())
 }
 
-fn identify(message: &MessageView<'_>) -> LastMessage {
-    LastMessage { offset: message.offset, fingerprint: fingerprint(message) }
-}
-
-fn is_newer(message: LastMessage, other: LastMessage) -> bool {
-    message.fingerprint.origin_timestamp > other.fingerprint.origin_timestamp
-}
-
-fn refuse_shared(offset: u64) -> OverlapOutcome {
-    OverlapOutcome::Refused(format!("the copy already has its message at offset {offset}"))
-}
-
-fn conclude(is_new: bool) -> OverlapOutcome {
-    let why = "its first message is not newer than the copy, and may have been copied before";
-    if is_new { NO_REPEATS } else { OverlapOutcome::Refused(why.into()) }
+fn must_be_new(copy: &CopyState<'_>) -> bool {
+    copy.history.is_following_change() && !UnitSabotage::ForkFollowed.is_on()
 }

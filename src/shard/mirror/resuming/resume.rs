@@ -62,7 +62,8 @@ enum ResumeStep {
     CheckingAcks(Arc<TopicInfo>),
     Searching(LeaderSearch),
     ReadingTail(TailSearch),
-    CheckingOverlap(Box<OverlapCheck>, StartOffsetSearch),
+    /// The search for the start follows, unless the copy has begun.
+    CheckingOverlap(Option<StartOffsetSearch>),
     /// The new copy will repeat the upstream offsets in the range.
     Locating(StartOffsetSearch, Range<u64>),
     Comparing(LogTailComparison),
@@ -114,6 +115,7 @@ pub(crate) struct Resume {
     /// Whether this resume checks the acks although the server cannot have crashed.
     suspects_purge: bool,
     ack_check: AckCheck,
+    pub overlap: OverlapCheck,
     pub purge_detector: PurgeDetector,
 }
 
@@ -132,7 +134,8 @@ impl Resume {
 
     /// The bytes to borrow for the replies of the next attempt.
     pub fn query_bytes(&self, parts: &MirrorFeedComponents) -> u64 {
-        let may_search = parts.upstream.history.is_following_change();
+        let may_search =
+            parts.upstream.history.is_following_change() || self.overlap.is_recheck_due();
         if may_search { u64::MAX } else { self.query_size.bytes_to_borrow(&parts.checkpoint) }
     }
 
@@ -362,20 +365,19 @@ impl Resume {
                 search.handle_reply(polled)?;
                 self.continue_tail_search(copy, ctx, search)
             }
-            ResumeStep::CheckingOverlap(mut check, search) => {
+            ResumeStep::CheckingOverlap(search) => {
                 if purpose == RequestPurpose::CompareUpstream {
                     copy.history.reject_reply_of_deleted_topic(ctx, polled)?;
                 }
-                match check.handle_reply(copy, ctx.now.mono, polled)? {
-                    OverlapOutcome::Poll(query) => {
-                        self.step = ResumeStep::CheckingOverlap(check, search);
-                        Continue(ResumeAction::Query(query))
-                    }
-                    OverlapOutcome::Repeats(repeats) => {
+                let created_at = self.destination_created_at;
+                match (self.overlap.handle_reply(copy, ctx, polled, created_at)?, search) {
+                    (OverlapOutcome::Poll(query), search) => self.check_overlap(query, search),
+                    (OverlapOutcome::Repeats(repeats), Some(search)) => {
                         self.locate(search.first_poll(), search, repeats)
                     }
-                    OverlapOutcome::Refused(why) => {
-                        copy.history.refuse_change(copy.checkpoint, &why)
+                    (OverlapOutcome::Repeats(_), None) => Break(FeedTransition::ResumeAgain),
+                    (OverlapOutcome::Continued(end), _) => {
+                        self.finish(end).map_break(|_| FeedTransition::CopyStarted(end))
                     }
                 }
             }
@@ -588,6 +590,9 @@ impl Resume {
             // The operator has chosen to go on without the copies.
             copy.checkpoint.balanced_acks = BalancedAcks::default();
         }
+        if let Some(query) = self.overlap.begin_recheck(copy, 0) {
+            return self.check_overlap(query, None);
+        }
         if !self.suspects_purge && !self.may_have_crashed(copy.destination, ctx) {
             return self.finish(0);
         }
@@ -684,6 +689,9 @@ impl Resume {
         if end > expected_end && copy.checkpoint.has_stopped_cleanly() {
             return self.fail_grown_since_shutdown(copy, end, expected_end);
         }
+        if let Some(query) = self.overlap.begin_recheck(copy, end) {
+            return self.check_overlap(query, None);
+        }
         self.begin_comparison(copy, ctx, tail)
     }
 
@@ -758,12 +766,18 @@ impl Resume {
         let may_append = self.is_same_topic(copy)
             || order.is_some_and(|order| order.may_append_to(self.destination_created_at));
         let search = StartOffsetSearch::new(config, checkpoint, history, end, may_append)?;
-        let Some((check, query)) =
-            OverlapCheck::begin(copy, end, self.query_size.exceeds_reserve())
-        else {
-            return self.locate(search.first_poll(), search, 0..0);
-        };
-        self.step = ResumeStep::CheckingOverlap(Box::new(check), search);
+        match self.overlap.begin(copy, end) {
+            Some(query) => self.check_overlap(query, Some(search)),
+            None => self.locate(search.first_poll(), search, 0..0),
+        }
+    }
+
+    fn check_overlap(
+        &mut self,
+        query: PartitionQuery,
+        search: Option<StartOffsetSearch>,
+    ) -> Flow<ResumeAction> {
+        self.step = ResumeStep::CheckingOverlap(search);
         Continue(ResumeAction::Query(query))
     }
 
