@@ -24,7 +24,7 @@ use crate::ops::state::reset::{ResetOutcome, ResetRequest, removed_text};
 use crate::ops::state::saved::{Location, SavedState};
 use crate::ops::state::{self, check_source, load};
 use crate::ops::text::{table, utc};
-use crate::statefile::control::{ControlState, TopicPair, is_remnant};
+use crate::statefile::control::{ControlState, TopicPair};
 use crate::statefile::inspect::{
     CaptureReport, FeedReport, FileReport, SourceReport, TopicReport, report as merge, topic_report,
 };
@@ -450,15 +450,13 @@ struct StopReport {
 
 impl ControlReport {
     pub fn new(state: &ControlState) -> ControlReport {
-        let starts = state.starts.iter().filter(|(topic, _)| !is_remnant(topic)).flat_map(
-            |(topic, start)| {
-                start.offsets.iter().map(|(partition, offset)| StartReport {
-                    place: TopicOrPartition::new(topic, Some(*partition)),
-                    position: *offset,
-                    seen_at_us: start.seen_at,
-                })
-            },
-        );
+        let starts = state.starts.iter().flat_map(|(topic, start)| {
+            start.offsets.iter().map(|(partition, offset)| StartReport {
+                place: TopicOrPartition::new(topic, Some(*partition)),
+                position: *offset,
+                seen_at_us: start.seen_at,
+            })
+        });
         let stops = state.stops.iter().map(|((topic, partition), stop)| StopReport {
             place: TopicOrPartition::new(topic, *partition),
             reason: stop.reason.clone(),

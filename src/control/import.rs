@@ -109,8 +109,8 @@ fn mirror_starts(plan: &MirrorPlan, offsets: BTreeMap<u32, u64>) -> (ImportedSta
     }
     let start = TopicStart::imported(offsets, wall().0);
     let topics = plan.topics.iter().map(|it| (it.upstream.clone(), it.downstream.clone()));
-    let starts = topics.map(|topic| (topic, start.clone())).collect();
-    (ImportedState::Starts(ControlState { starts, ..ControlState::default() }), position)
+    let starts = topics.map(|topic| (topic, start.clone()));
+    (ImportedState::Starts(ControlState::with_starts(starts)), position)
 }
 
 /// The bytes of the file, and none if it is absent.

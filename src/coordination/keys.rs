@@ -6,7 +6,7 @@ use twox_hash::XxHash3_64;
 
 use super::store::LeaseId;
 use crate::batch::{SourceKey, TopicName};
-use crate::statefile::control::TopicPair;
+use crate::statefile::control::{FactKey, TopicPair};
 use crate::statefile::inspect::is_source_key;
 
 /// What has a record in etcd: a routed source, a mirrored partition, or a mirrored topic. The
@@ -26,6 +26,16 @@ impl Unit {
 
     pub fn of_topic(source: &SourceKey, topic: TopicPair, partition: Option<u32>) -> Unit {
         Unit { source: source.clone(), topic: Some(topic), partition }
+    }
+
+    /// No member runs such a unit.
+    pub fn of_fact(source: &SourceKey, key: &FactKey) -> Unit {
+        Unit::of_topic(source, key.reserved_name(), None)
+    }
+
+    /// The key of the fact that the unit's record holds, if it holds one.
+    pub fn fact_key(&self) -> Option<FactKey> {
+        FactKey::from_reserved_name(self.topic.as_ref()?)
     }
 
     pub fn is_owned(&self) -> bool {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::{Key, Unit};
 use crate::batch::SourceKey;
 use crate::statefile::balanced_acks::SavedAcks;
-use crate::statefile::control::{self, ControlState, TopicPair, TopicStart, is_remnant};
+use crate::statefile::control::{self, ControlState, Fact, FactKey, TopicPair, TopicStart};
 use crate::statefile::format::Fault;
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
@@ -131,24 +131,25 @@ pub(crate) fn of_entry(source: &SourceKey, entry: &FeedState) -> Unit {
     Unit::of_topic(source, topic, Some(entry.partition))
 }
 
+/// Each fact has a record of its own.
+pub(crate) fn of_fact(source: &SourceKey, key: &FactKey, fact: &Fact) -> (Unit, Record) {
+    let mut record = Record::default();
+    record.control.set_fact(&key.topic, fact.clone());
+    (Unit::of_fact(source, key), record)
+}
+
 /// A record for each partition that has a start, or for the topic if none has.
 pub(crate) fn of_start(
     source: &SourceKey,
     topic: &TopicPair,
     start: &TopicStart,
 ) -> Vec<(Unit, Record)> {
-    // No member runs the partitions of such a name, so they are no units.
-    if is_remnant(topic) {
-        let starts = [(topic.clone(), start.clone())].into();
-        let control = ControlState { starts, ..ControlState::default() };
-        return vec![(Unit::of_topic(source, topic.clone(), None), Record { control, file: None })];
-    }
     let record = |offset: Option<(u32, u64)>| {
         let TopicStart { seen_at, found, .. } = *start;
         let initial_offset = start.initial_offset.clone();
         let offsets = offset.into_iter().collect();
         let starts = [(topic.clone(), TopicStart { seen_at, found, initial_offset, offsets })];
-        let control = ControlState { starts: starts.into(), ..ControlState::default() };
+        let control = ControlState::with_starts(starts);
         let unit = Unit::of_topic(source, topic.clone(), offset.map(|(partition, _)| partition));
         (unit, Record { control, file: None })
     };
@@ -171,7 +172,8 @@ pub(crate) fn split(
     let entries = newest_feeds(files.usable());
     let control = files.control(source).without_superseded(&entries);
     let starts = control.starts.iter().flat_map(|(topic, start)| of_start(source, topic, start));
-    let mut records: BTreeMap<Unit, Record> = starts.collect();
+    let facts = control.facts().map(|(key, fact)| of_fact(source, key, fact));
+    let mut records: BTreeMap<Unit, Record> = starts.chain(facts).collect();
     // Every member finds the stop of a whole topic by itself.
     for (key, stop) in control.stops.into_iter().filter(|((_, partition), _)| partition.is_some()) {
         let unit = Unit::of_topic(source, key.0.clone(), key.1);
@@ -203,12 +205,7 @@ pub(crate) fn join<'a>(
     let mut all = Record::default();
     for (unit, bytes) in records {
         let Record { control, file } = Record::decode(unit, bytes)?;
-        all.control.stops.extend(control.stops);
-        for (topic, mut start) in control.starts {
-            let earlier = all.control.starts.remove(&topic);
-            start.offsets.extend(earlier.into_iter().flat_map(|it| it.offsets));
-            all.control.starts.insert(topic, start);
-        }
+        all.control.append(control);
         match (&mut all.file, file) {
             (Some(StateFile { state, opaque_entries, .. }), Some(file)) => {
                 opaque_entries.extend(file.opaque_entries);

@@ -14,23 +14,22 @@ use super::view::UnitKeys;
 use super::{Key, Record, Unit, View};
 use crate::batch::{SourceKey, TopicName};
 use crate::statefile::FeedState;
-use crate::statefile::control::{self, TopicPair};
-
-/// The reserved name of a discarded topic's mark. That record is empty, so no export carries it.
-const DISCARDED: &str = "discarded";
+use crate::statefile::control::{FactKind, TopicPair};
 
 fn retirement_mark(source: &SourceKey, upstream: &TopicName) -> Unit {
-    Unit::of_topic(source, control::retirement(upstream), None)
+    Unit::of_fact(source, &FactKind::Retired.of(upstream))
 }
 
+/// This record is empty, so no export carries it.
 fn discard_mark(source: &SourceKey, upstream: &TopicName) -> Unit {
-    Unit::of_topic(source, (TopicName::new("", DISCARDED), upstream.clone()), None)
+    Unit::of_fact(source, &FactKind::Discarded.of(upstream))
 }
 
 /// The source and the upstream topic, if `key` is the mark of a discarded topic.
 pub(crate) fn discarded_by(key: &Key) -> Option<(&SourceKey, &TopicName)> {
-    let Key::State(Unit { source, topic: Some((name, upstream)), .. }) = key else { return None };
-    (name.stream.is_empty() && *name.topic == *DISCARDED).then_some((source, upstream))
+    let Key::State(unit) = key else { return None };
+    let (_, upstream) = unit.topic.as_ref()?;
+    (unit.fact_key()?.kind == FactKind::Discarded).then_some((&unit.source, upstream))
 }
 
 /// The marked topics of all sources.
@@ -43,10 +42,9 @@ pub(crate) struct TopicMarks<'a> {
 impl<'a> TopicMarks<'a> {
     pub fn of(view: &'a View) -> TopicMarks<'a> {
         let mut marks = TopicMarks::default();
-        let (retired, _) = control::retirement(&TopicName::new("", ""));
         for source in view.headers.keys() {
-            marks.retired.extend(marked(view, source, retired.clone()).map(|it| (source, it)));
-            let discarded = marked(view, source, TopicName::new("", DISCARDED));
+            marks.retired.extend(marked(view, source, FactKind::Retired).map(|it| (source, it)));
+            let discarded = marked(view, source, FactKind::Discarded);
             marks.discarded.extend(discarded.map(|it| (source, it)));
         }
         marks
@@ -63,13 +61,14 @@ impl<'a> TopicMarks<'a> {
     }
 }
 
-/// The upstream topics that have a mark under this reserved name.
+/// The upstream topics that have a mark of this kind.
 fn marked<'a>(
     view: &'a View,
     source: &'a SourceKey,
-    name: TopicName,
+    kind: FactKind,
 ) -> impl Iterator<Item = &'a TopicName> {
-    view.units_copied_from(source, name).filter_map(|(unit, _)| Some(&unit.topic.as_ref()?.1))
+    let units = view.units_copied_from(source, kind.reserved_upstream());
+    units.filter_map(|(unit, _)| Some(&unit.topic.as_ref()?.1))
 }
 
 /// A write of one record, which is given up if a record that it was decided from has changed.
@@ -172,14 +171,14 @@ impl SharedTopic<'_> {
 pub(super) fn poll_deletion(view: &View, source: &SourceKey) -> Option<Txn> {
     let units_of = |upstream: &TopicName| view.units_copied_from(source, upstream.clone());
     let is_free = |(_, keys): (&Unit, &UnitKeys)| keys.owner.is_none();
-    let mut discarded = marked(view, source, TopicName::new("", DISCARDED));
+    let mut discarded = marked(view, source, FactKind::Discarded);
     let upstream = discarded.find(|upstream| units_of(upstream).all(is_free))?;
     let mark = discard_mark(source, upstream);
     let is_marked = (Key::State(mark.clone()), view.record_revision(&mark));
     let mut txn =
         Txn { conditions: vec![view.header_condition(source), is_marked], writes: vec![] };
     let units = units_of(upstream).map(|(unit, _)| unit.clone());
-    let orders = Unit::of_topic(source, control::recopy_key(upstream), None);
+    let orders = Unit::of_fact(source, &FactKind::Recopy.of(upstream));
     let marks = [orders, retirement_mark(source, upstream), mark];
     for unit in units.chain(marks).take(MAX_OPERATIONS - 2) {
         txn.conditions.push((Key::Owner(unit.clone()), 0));

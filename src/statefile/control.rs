@@ -1,30 +1,21 @@
 //! A mirror's control file. It holds the start offsets of partitions that have no position yet, and
 //! the stops that need an operator. The control thread writes it, and removes it when it is empty.
 //!
-//! Other facts are stored as starts with special names. A source with patterns records when
-//! it first listed upstream, because topics created later start at their first message. After a
-//! reset or a rebuild, the former destination topics are recorded, so that a mirror in the opposite
-//! direction is recognized as a recovery. A reset also records the positions that it forgets, so
-//! that a later start beyond them becomes a gap. A deleted topic is marked once it is retired.
-//! A partition is marked while it waits for the new copy that an operator has ordered.
-//!
-//! It has the header of a state file with a version of its own, and a postcard body.
+//! It also holds the source's [`facts`], such as which topics are retired. [`stored`] defines the
+//! bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod facts;
+mod stored;
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::facts::{Fact, FactKey, FactKind};
 use super::FeedState;
-use super::format::{self, Fault, FormatError};
 use super::inspect::is_source_key;
 use super::markers::released_divergence;
 use crate::batch::TopicName;
-
-/// Any change to the types of this file is a new version.
-const VERSION: u32 = 1;
-
-/// How many former destinations are saved. One that upstream still has is enough.
-const MAX_DESTINATIONS: usize = 32;
 
 /// An upstream topic and its destination.
 pub(crate) type TopicPair = (TopicName, TopicName);
@@ -35,6 +26,7 @@ pub(crate) struct ControlState {
     pub starts: BTreeMap<TopicPair, TopicStart>,
     /// By topic and partition. A stop without a partition is that of the whole topic.
     pub stops: BTreeMap<(TopicPair, Option<u32>), Stop>,
+    facts: BTreeMap<FactKey, Fact>,
 }
 
 /// An upstream topic as it was first seen.
@@ -79,22 +71,6 @@ pub(crate) enum Recopy {
 impl Recopy {
     pub fn may_append_to(self, created_at: u64) -> bool {
         self == Recopy::AfterAnything || self == Recopy::AfterRemains(created_at)
-    }
-
-    fn encode(self) -> u64 {
-        match self {
-            Recopy::IntoEmpty => 0,
-            Recopy::AfterRemains(created_at) => created_at,
-            Recopy::AfterAnything => u64::MAX,
-        }
-    }
-
-    fn decode(stored: u64) -> Recopy {
-        match stored {
-            0 => Recopy::IntoEmpty,
-            u64::MAX => Recopy::AfterAnything,
-            created_at => Recopy::AfterRemains(created_at),
-        }
     }
 }
 
@@ -168,9 +144,6 @@ impl From<StoredStop> for Stop {
     }
 }
 
-type TopicPairNames = [String; 4];
-type ControlBody = (Vec<(TopicPairNames, TopicStart)>, Vec<(TopicPairNames, Option<u32>, Stop)>);
-
 /// `<source>.control`.
 pub(crate) fn file_name(source: &str) -> String {
     format!("{source}.control")
@@ -181,202 +154,48 @@ pub(crate) fn parse_file_name(name: &str) -> Option<&str> {
     name.strip_suffix(".control").filter(|source| is_source_key(source))
 }
 
-/// The key of the start that stands for the source's first listing. No topic has an empty name.
-pub(crate) fn whole_source() -> TopicPair {
-    (TopicName::new("", ""), TopicName::new("", ""))
-}
-
-/// Whether this entry records a former destination topic. Such an entry has no upstream name.
-pub(crate) fn is_destination((upstream, downstream): &TopicPair) -> bool {
-    upstream.stream.is_empty() && upstream.topic.is_empty() && !downstream.stream.is_empty()
-}
-
-/// The key of the start that holds the forgotten positions in an upstream topic. Its `seen_at` is
-/// the creation time of that topic.
-fn forgotten(upstream: &TopicName) -> TopicPair {
-    (TopicName::new("", "forgotten"), upstream.clone())
-}
-
-/// The key of the start that has a [`Recopy`] in place of each offset.
-pub(crate) fn recopy_key(upstream: &TopicName) -> TopicPair {
-    (TopicName::new("", "recopy"), upstream.clone())
-}
-
-/// The key of the start that has the known end offsets of partitions without a position.
-fn known_ends_key(upstream: &TopicName) -> TopicPair {
-    (TopicName::new("", "ends"), upstream.clone())
-}
-
-pub(crate) fn is_recopy(topic: &TopicPair) -> bool {
-    *topic == recopy_key(&topic.1)
-}
-
-/// A retired topic is saved as a start under this reserved key. The `seen_at` of that start is the
-/// time of the retirement.
-pub(crate) fn retirement(upstream: &TopicName) -> TopicPair {
-    (TopicName::new("", "retired"), upstream.clone())
-}
-
-pub(crate) fn is_retirement(topic: &TopicPair) -> bool {
-    *topic == retirement(&topic.1)
-}
-
-/// Whether this entry of `starts` is not a start, but what remains of a topic: the positions that
-/// a reset has forgotten, the orders to copy it again, the mark of a retired topic, or a leftover.
-pub(crate) fn is_remnant((upstream, _): &TopicPair) -> bool {
-    upstream.stream.is_empty() && !upstream.topic.is_empty()
-}
-
 impl ControlState {
+    pub fn with_starts(starts: impl IntoIterator<Item = (TopicPair, TopicStart)>) -> ControlState {
+        ControlState { starts: starts.into_iter().collect(), ..ControlState::default() }
+    }
+
     pub fn is_empty(&self) -> bool {
-        self.starts.is_empty() && self.stops.is_empty()
+        self.starts.is_empty() && self.stops.is_empty() && self.facts.is_empty()
     }
 
     /// Whether the file holds nothing but what a reset has left of the positions.
     pub fn has_only_forgotten_positions(&self) -> bool {
-        self.stops.is_empty() && self.starts.keys().all(is_remnant)
-    }
-
-    /// Records the position of `entry`, which a reset forgets.
-    pub fn add_forgotten_position(&mut self, entry: &FeedState) {
-        let key = forgotten(&entry.upstream);
-        let known = self.starts.remove(&key);
-        let known = known.filter(|start| start.seen_at == entry.upstream_created_at);
-        let mut offsets = known.map(|start| start.offsets).unwrap_or_default();
-        offsets.insert(entry.partition, entry.position);
-        let seen_at = entry.upstream_created_at;
-        let initial_offset = String::new();
-        self.starts.insert(key, TopicStart { seen_at, found: None, initial_offset, offsets });
-    }
-
-    /// Where a partition of the upstream topic with this creation time stood before a reset.
-    pub fn forgotten_position(
-        &self,
-        upstream: &TopicName,
-        created_at: u64,
-        partition: u32,
-    ) -> Option<u64> {
-        let start = self.starts.get(&forgotten(upstream))?;
-        start.offsets.get(&partition).copied().filter(|_| start.seen_at == created_at)
-    }
-
-    /// The saved end offsets in the upstream topic with this creation time.
-    pub fn known_ends(&self, upstream: &TopicName, created_at: u64) -> Option<&BTreeMap<u32, u64>> {
-        let ends = self.starts.get(&known_ends_key(upstream))?;
-        (ends.seen_at == created_at).then_some(&ends.offsets)
-    }
-
-    /// Replaces them, and returns whether that has changed anything.
-    pub fn set_known_ends(
-        &mut self,
-        upstream: &TopicName,
-        created_at: u64,
-        offsets: BTreeMap<u32, u64>,
-    ) -> bool {
-        if offsets.is_empty() {
-            return self.starts.remove(&known_ends_key(upstream)).is_some();
-        }
-        let ends = TopicStart { seen_at: created_at, offsets, ..TopicStart::default() };
-        self.starts.insert(known_ends_key(upstream), ends.clone()) != Some(ends)
-    }
-
-    pub fn recopy(&self, upstream: &TopicName, partition: u32) -> Option<Recopy> {
-        let orders = self.starts.get(&recopy_key(upstream))?;
-        orders.offsets.get(&partition).copied().map(Recopy::decode)
-    }
-
-    pub fn add_recopy(&mut self, upstream: &TopicName, partition: u32, order: Recopy) {
-        let orders = self.starts.entry(recopy_key(upstream)).or_default();
-        orders.offsets.insert(partition, order.encode());
-    }
-
-    /// Withdraws the orders for the selected upstream partitions.
-    pub fn cancel_recopies(&mut self, is_selected: impl Fn(&TopicName, u32) -> bool) {
-        self.starts.retain(|topic, orders| {
-            if !is_recopy(topic) {
-                return true;
-            }
-            orders.offsets.retain(|partition, _| !is_selected(&topic.1, *partition));
-            !orders.offsets.is_empty()
-        });
-    }
-
-    /// When a deleted upstream topic was retired.
-    pub fn retired_at(&self, upstream: &TopicName) -> Option<u64> {
-        self.starts.get(&retirement(upstream)).map(|start| start.seen_at)
-    }
-
-    /// Marks a topic as retired, or removes the mark. Returns whether that has changed anything.
-    pub fn set_retired(&mut self, upstream: &TopicName, since: Option<u64>) -> bool {
-        let Some(seen_at) = since else {
-            return self.starts.remove(&retirement(upstream)).is_some();
-        };
-        let (found, initial_offset, offsets) = Default::default();
-        self.starts
-            .insert(retirement(upstream), TopicStart { seen_at, found, initial_offset, offsets });
-        true
-    }
-
-    /// When a source with patterns first listed upstream. `initial_offset` does not apply to the
-    /// topics that were created later.
-    pub fn first_listing(&self) -> Option<u64> {
-        self.starts.get(&whole_source()).map(|start| start.seen_at)
-    }
-
-    pub fn set_first_listing(&mut self, seen_at: u64) {
-        let (found, initial_offset, offsets) = Default::default();
-        self.starts.insert(whole_source(), TopicStart { seen_at, found, initial_offset, offsets });
-    }
-
-    /// The creation time and the name of topics that the source has copied to.
-    pub fn destinations(&self) -> BTreeSet<(u64, TopicName)> {
-        let starts = self.starts.iter().filter(|(topic, _)| is_destination(topic));
-        starts.filter_map(|((_, name), start)| Some((start.found?.0, name.clone()))).collect()
-    }
-
-    /// Those and the destinations of `entries`, without the topics that `entries` are copied from.
-    pub fn destinations_with(&self, entries: &[FeedState]) -> BTreeSet<(u64, TopicName)> {
-        let mut all = self.destinations();
-        all.extend(entries.iter().map(|it| (it.downstream_created_at, it.downstream.clone())));
-        for entry in entries {
-            all.remove(&(entry.upstream_created_at, entry.upstream.clone()));
-        }
-        all
-    }
-
-    pub fn set_destinations(&mut self, destinations: impl Iterator<Item = (u64, TopicName)>) {
-        self.starts.retain(|topic, _| !is_destination(topic));
-        for (created_at, name) in destinations.take(MAX_DESTINATIONS) {
-            let (seen_at, initial_offset, offsets) = Default::default();
-            let start =
-                TopicStart { seen_at, found: Some((created_at, 0)), initial_offset, offsets };
-            self.starts.insert((whole_source().0, name), start);
-        }
+        self.starts.is_empty()
+            && self.stops.is_empty()
+            && self.facts.keys().all(|key| key.kind.is_remnant())
     }
 
     /// The topic of each start and each stop.
     pub fn topics(&self) -> impl Iterator<Item = &TopicPair> {
-        let topics = self.starts.keys().chain(self.stops.keys().map(|(topic, _)| topic));
-        topics.filter(|(upstream, _)| !upstream.stream.is_empty())
+        self.starts.keys().chain(self.stops.keys().map(|(topic, _)| topic))
+    }
+
+    /// Adds the content of `other`. The starts of one topic are joined.
+    pub fn append(&mut self, other: ControlState) {
+        for (topic, mut start) in other.starts {
+            start.offsets.extend(self.starts.remove(&topic).into_iter().flat_map(|it| it.offsets));
+            self.starts.insert(topic, start);
+        }
+        self.stops.extend(other.stops);
+        self.facts.extend(other.facts);
     }
 
     /// Forgets the start of a partition, and what a reset has left of it. Returns whether it had
     /// either.
     pub fn remove_start(&mut self, topic: &TopicPair, partition: u32) -> bool {
-        self.remove_offset(topic, partition)
-            | self.remove_offset(&forgotten(&topic.0), partition)
-            | self.remove_offset(&recopy_key(&topic.0), partition)
-            | self.remove_offset(&known_ends_key(&topic.0), partition)
-    }
-
-    fn remove_offset(&mut self, topic: &TopicPair, partition: u32) -> bool {
-        let Some(start) = self.starts.get_mut(topic) else { return false };
-        let had_one = start.offsets.remove(&partition).is_some();
+        let had_facts = self.remove_partition_facts(&topic.0, partition);
+        let Some(start) = self.starts.get_mut(topic) else { return had_facts };
+        let had_offset = start.offsets.remove(&partition).is_some();
         let is_last = start.offsets.is_empty();
         if is_last {
             self.starts.remove(topic);
         }
-        had_one || is_last
+        had_facts || had_offset || is_last
     }
 
     /// Removes what the newest entries of the state files have superseded: a start by any
@@ -389,8 +208,7 @@ impl ControlState {
             self.remove_start(&topic, entry.partition);
             reached.insert((topic, Some(entry.partition)), entry);
         }
-        let saved: BTreeSet<_> = entries.iter().map(|entry| &entry.upstream).collect();
-        self.starts.retain(|topic, _| !is_retirement(topic) || saved.contains(&topic.1));
+        self.remove_facts_without_position(entries);
         self.stops.retain(|key, stop| match reached.get(key) {
             // A stopped feed moves back to a new gap if it finds that its copy has lost a tail.
             Some(entry)
@@ -405,35 +223,13 @@ impl ControlState {
         });
         self
     }
-
-    pub fn encode(&self) -> Vec<u8> {
-        let names = |(up, down): &TopicPair| {
-            [&up.stream, &up.topic, &down.stream, &down.topic].map(ToString::to_string)
-        };
-        let starts = self.starts.iter().map(|(topic, start)| (names(topic), start.clone()));
-        let stops = self.stops.iter().map(|((topic, p), stop)| (names(topic), *p, stop.clone()));
-        let body: ControlBody = (starts.collect(), stops.collect());
-        let body = postcard::to_allocvec(&body).expect("serializing into memory does not fail");
-        format::add_header_and_padding(VERSION, 0, &body)
-    }
-
-    /// `file` names the file in errors.
-    pub fn decode(bytes: &[u8], file: &str) -> Result<ControlState, FormatError> {
-        let error = |fault| FormatError { file: file.to_owned(), fault };
-        let (_, body) = format::verify_and_split_file(bytes, VERSION).map_err(error)?;
-        let (starts, stops): ControlBody =
-            postcard::from_bytes(body).map_err(|why| error(Fault::BadBody(why.to_string())))?;
-        let pair = |[a, b, c, d]: TopicPairNames| (TopicName::new(&a, &b), TopicName::new(&c, &d));
-        Ok(ControlState {
-            starts: starts.into_iter().map(|(names, start)| (pair(names), start)).collect(),
-            stops: stops.into_iter().map(|(names, p, stop)| ((pair(names), p), stop)).collect(),
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::stored::VERSION;
     use super::*;
+    use crate::statefile::format::{self, Fault};
 
     const GOLDEN: &[u8] = include_bytes!("../../tests/golden/state/v1.control");
 
@@ -468,7 +264,7 @@ mod tests {
             let detail = "detail".into();
             ((topic(), partition), Stop { reason, detail, since: 5, epoch: 1, position: 10, cause })
         });
-        ControlState { starts: [(topic(), start)].into(), stops: stops.collect() }
+        ControlState { stops: stops.collect(), ..ControlState::with_starts([(topic(), start)]) }
     }
 
     #[test]
@@ -522,7 +318,7 @@ mod tests {
         let detail = detail.to_owned();
         let cause = Some(StopCause::Diverged(divergence));
         let stop = Stop { reason, detail, since: 5, epoch: 1, position: 10, cause };
-        ControlState { starts: BTreeMap::new(), stops: [((topic(), Some(0)), stop)].into() }
+        ControlState { stops: [((topic(), Some(0)), stop)].into(), ..ControlState::default() }
     }
 
     #[test]

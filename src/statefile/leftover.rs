@@ -7,11 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use super::control::{ControlState, TopicPair, TopicStart};
-use crate::batch::TopicName;
 use crate::time::UnixMicros;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LeftoverKind {
     /// The topic is in use, and only some of its messages were deleted.
     Messages,
@@ -22,17 +20,7 @@ pub(crate) enum LeftoverKind {
 }
 
 impl LeftoverKind {
-    const ALL: [LeftoverKind; 3] = [Self::Messages, Self::Topic, Self::MixedTopic];
-
-    /// A leftover is saved as a start under this reserved key.
-    fn key(self, copy: &TopicName) -> TopicPair {
-        let word = match self {
-            LeftoverKind::Messages => "leftover_messages",
-            LeftoverKind::Topic => "leftover_topic",
-            LeftoverKind::MixedTopic => "leftover_mixed_topic",
-        };
-        (TopicName::new("", word), copy.clone())
-    }
+    pub(super) const ALL: [LeftoverKind; 3] = [Self::Messages, Self::Topic, Self::MixedTopic];
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,44 +34,11 @@ pub(crate) struct Leftover {
     pub appended_before: UnixMicros,
 }
 
-impl ControlState {
-    /// The leftover in the former copy of this name.
-    pub fn leftover(&self, copy: &TopicName) -> Option<Leftover> {
-        LeftoverKind::ALL.into_iter().find_map(|kind| {
-            let start = self.starts.get(&kind.key(copy))?;
-            Some(Leftover {
-                kind,
-                created_at: start.found?.0,
-                ends: start.offsets.clone(),
-                appended_before: UnixMicros(start.seen_at),
-            })
-        })
-    }
-
-    pub fn leftovers(&self) -> BTreeMap<TopicName, Leftover> {
-        let names = self.starts.keys().map(|(_, name)| name);
-        names.filter_map(|name| Some((name.clone(), self.leftover(name)?))).collect()
-    }
-
-    /// Replaces the leftover of this name, or with `None` removes it.
-    pub fn set_leftover(&mut self, copy: &TopicName, leftover: Option<Leftover>) {
-        for kind in LeftoverKind::ALL {
-            self.starts.remove(&kind.key(copy));
-        }
-        let Some(leftover) = leftover else { return };
-        let start = TopicStart {
-            seen_at: leftover.appended_before.0,
-            found: Some((leftover.created_at, 0)),
-            initial_offset: String::new(),
-            offsets: leftover.ends,
-        };
-        self.starts.insert(leftover.kind.key(copy), start);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::batch::TopicName;
+    use crate::statefile::control::ControlState;
 
     #[test]
     fn the_records_are_frozen_and_need_no_position() {

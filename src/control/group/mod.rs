@@ -247,9 +247,15 @@ impl GroupTask {
     /// Shares where the copies of a topic's first `count` partitions begin. The first member to do
     /// so decides.
     pub fn register(&self, source: &SourceKey, topic: &TopicPair, start: &TopicStart, count: u32) {
-        let view = self.view.borrow();
         let records = record::of_start(source, topic, start).into_iter();
-        let records = records.filter(|(unit, _)| unit.partition.is_none_or(|id| id < count));
+        self.register_records(
+            records.filter(|(unit, _)| unit.partition.is_none_or(|id| id < count)),
+        );
+    }
+
+    /// Writes those of the records that no member has written yet.
+    pub fn register_records(&self, records: impl Iterator<Item = (Unit, Record)>) {
+        let view = self.view.borrow();
         for (unit, record) in records.filter(|(unit, _)| view.record_revision(unit) == 0) {
             self.update(|member| member.register(&view, unit, &record));
         }

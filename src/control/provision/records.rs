@@ -15,9 +15,7 @@ use crate::iggy_wire::{PartitionInfo, TopicInfo};
 use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
-use crate::statefile::control::{
-    ControlState, Stop, StopCause, TopicPair, TopicStart, is_retirement,
-};
+use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
@@ -49,9 +47,8 @@ impl ControlRecords {
     ) -> ControlRecords {
         let mut state = file.clone().without_superseded(entries);
         let setting = setting(initial, start_time);
-        let starts = state.starts.iter_mut().filter(|(topic, _)| !is_retirement(topic));
-        for (_, start) in starts.filter(|(_, it)| it.initial_offset != setting && !it.is_imported())
-        {
+        let starts = state.starts.values_mut();
+        for start in starts.filter(|it| it.initial_offset != setting && !it.is_imported()) {
             let first_count = start.found.map_or(0, |(_, count)| count);
             start.offsets.retain(|partition, _| *partition >= first_count);
             start.initial_offset.clone_from(&setting);

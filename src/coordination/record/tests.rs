@@ -50,7 +50,8 @@ fn control() -> ControlState {
         stop(1, (0, 11), None),
         stop(7, (3, 1_000), Some(StopCause::Diverged(Divergence::OtherMessages))),
     ];
-    let mut control = ControlState { starts: starts.into(), stops: stops.into() };
+    let mut control = ControlState::with_starts(starts);
+    control.stops = stops.into();
     control.set_first_listing(3);
     control
 }

@@ -20,7 +20,7 @@ use crate::iggy_wire::TopicInfo;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
 use crate::ops::rebuild::outcome::RebuildOutcome;
-use crate::statefile::control::{ControlState, is_retirement};
+use crate::statefile::control::{ControlState, FactKind};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::statefile::{FeedState, LastMessage, StateFiles};
 use crate::time::UnixMicros;
@@ -171,7 +171,7 @@ impl ReversedTopic<'_> {
 impl DeletionSearch<'_> {
     pub async fn run(&self) -> Result<Deletions, AdminError> {
         let mut all = self.review_leftovers().await?;
-        all.control.starts.retain(|topic, _| !is_retirement(topic));
+        all.control.remove_facts_of_kind(FactKind::Retired);
         let topics = self.reversed_topics().await?;
         // A cluster that has none of its topics left has lost its data.
         let survivors = topics.iter().filter(|topic| topic.has_survived());

@@ -16,7 +16,7 @@ use crate::coordination::{Key, Record, Unit, record};
 use crate::ingest::reset::ResetRecord;
 use crate::ops::exit::{CommandFailure, Exit};
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{ControlState, is_recopy, is_remnant};
+use crate::statefile::control::{ControlState, FactKey, FactKind};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::RESET_SHARD;
 use crate::statefile::{SourceState, StateFile, StateFiles};
@@ -60,8 +60,9 @@ pub(super) fn with_positions(
     selection: Option<EntrySelection<'_>>,
 ) -> ControlState {
     if config.mirrors.iter().any(|mirror| *mirror.key == *source) {
-        let earlier = files.control(source).starts.into_iter();
-        state.starts.extend(earlier.filter(|(topic, _)| is_remnant(topic)));
+        for (key, fact) in files.control(source).remnants() {
+            state.set_fact(&key.topic, fact.clone());
+        }
         state.cancel_recopies(|upstream, partition| {
             selection.is_none_or(|selection| selection.has_partition(upstream, partition))
         });
@@ -82,18 +83,17 @@ pub(super) fn write_shared(
     let key = source.key.clone();
     let files = source.files();
     let state = with_positions(ControlState::default(), config, &files, &key, selection);
-    let starts =
-        state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let facts = state.facts().map(|(fact_key, fact)| record::of_fact(&key, fact_key, fact));
     let file = record_file(config, &files, &key).filter(|_| selection.is_none());
     let routed =
         file.map(|file| (Unit::of_source(&key), Record { file: Some(file), ..Record::default() }));
-    let records: Vec<(Unit, Record)> = starts.chain(routed).collect();
+    let records: Vec<(Unit, Record)> = facts.chain(routed).collect();
     let put = |(unit, record): &(Unit, Record)| {
         Write::Put(Key::State(unit.clone()), record.encode(), None)
     };
-    let is_cancelled = |topic| is_recopy(topic) && !state.starts.contains_key(topic);
+    let is_cancelled = |it: FactKey| it.kind == FactKind::Recopy && state.fact(&it).is_none();
     let units = source.view.records_of(&key).map(|(unit, _)| unit);
-    let cancelled = units.filter(|unit| unit.topic.as_ref().is_some_and(is_cancelled));
+    let cancelled = units.filter(|unit| unit.fact_key().is_some_and(is_cancelled));
     let deletions = cancelled.map(|unit| Write::Delete(Key::State(unit.clone())));
     let writes = records.iter().map(put).chain(deletions).collect();
     source.write(writes)?;

@@ -26,7 +26,7 @@ use crate::ingest::iggy_routed;
 use crate::ops::exit::{CommandError, Exit};
 use crate::ops::statedir;
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{ControlState, Recopy, TopicPair, is_remnant, recopy_key};
+use crate::statefile::control::{ControlState, FactKind, Recopy, TopicPair};
 use crate::statefile::inspect::{file_name, newest_feeds};
 use crate::statefile::routed::{Checkpoint, RoutedState};
 use crate::statefile::{FeedState, SourceState, StateFile, StateFiles};
@@ -86,7 +86,7 @@ impl RecopyRequest<'_> {
         let entries = newest_feeds(files.usable());
         let mut recopy = TopicRecopy::new(topic, self.selection.partition, entries, &state);
         let is_refill = self.mode == RecopyMode::Refill;
-        let is_ordered = state.starts.contains_key(&recopy_key(&recopy.topic.0));
+        let is_ordered = state.fact(&FactKind::Recopy.of(&recopy.topic.0)).is_some();
         if recopy.orders.is_empty() && !(is_refill && is_ordered) {
             let topic = self.selection.topic;
             return Err(self.refusal(&format!("knows no partition of {topic}; add --partition")));
@@ -315,8 +315,8 @@ impl TopicRecopy {
             partitions.map(|id| Unit::of_topic(&key, self.topic.clone(), id)).collect();
         keep_copy(&config.daemon.state_dir, source, &units)?;
         remember(config, source)?;
-        let remnants = state.starts.iter().filter(|(it, _)| is_remnant(it) && it.1 == self.topic.0);
-        let records = remnants.flat_map(|(topic, start)| record::of_start(&key, topic, start));
+        let remnants = state.remnants().filter(|(it, _)| it.topic == self.topic.0);
+        let records = remnants.map(|(fact_key, fact)| record::of_fact(&key, fact_key, fact));
         let writes =
             records.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
         source.write(writes.collect())?;

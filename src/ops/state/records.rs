@@ -16,7 +16,7 @@ use crate::coordination::store::Write;
 use crate::coordination::{Key, Record, Unit, record};
 use crate::ops::exit::{CommandError, Exit};
 use crate::shard::driver::clock::wall;
-use crate::statefile::control::{self, ControlState};
+use crate::statefile::control::{self, ControlState, FactKey, FactKind};
 use crate::statefile::inspect::file_name;
 use crate::statefile::{FeedState, StateFile};
 
@@ -25,11 +25,12 @@ pub(crate) fn remember(plan: &Config, source: &mut EtcdSource<'_>) -> Result<(),
     let key = source.key.clone();
     let state = remembering(ControlState::default(), plan, &source.files(), &key);
     let old = source.view.records_of(&key).map(|(unit, _)| unit).filter(|unit| {
-        let is_stale = |topic| control::is_destination(topic) && !state.starts.contains_key(topic);
-        unit.topic.as_ref().is_some_and(is_stale)
+        let is_stale =
+            |it: FactKey| it.kind == FactKind::FormerDestination && state.fact(&it).is_none();
+        unit.fact_key().is_some_and(is_stale)
     });
     let old = old.map(|unit| Write::Delete(Key::State(unit.clone())));
-    let new = state.starts.iter().flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let new = state.facts().map(|(fact_key, fact)| record::of_fact(&key, fact_key, fact));
     let new = new.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
     let writes: Vec<_> = new.chain(old).collect();
     if !writes.is_empty() {
@@ -38,21 +39,18 @@ pub(crate) fn remember(plan: &Config, source: &mut EtcdSource<'_>) -> Result<(),
     Ok(())
 }
 
-/// Makes the source's [remnants](control::is_remnant) those of `new`.
+/// Makes the source's [remnants](FactKind::is_remnant) those of `new`.
 pub(crate) fn replace_remnants(
     source: &mut EtcdSource<'_>,
     new: &ControlState,
 ) -> Result<(), CommandError> {
     let key = source.key.clone();
     let old = source.files().control(&key);
-    let changed = new.starts.iter().filter(|(topic, start)| {
-        control::is_remnant(topic) && old.starts.get(topic) != Some(start)
-    });
-    let changed = changed.flat_map(|(topic, start)| record::of_start(&key, topic, start));
+    let changed = new.remnants().filter(|(fact_key, fact)| old.fact(fact_key) != Some(fact));
+    let changed = changed.map(|(fact_key, fact)| record::of_fact(&key, fact_key, fact));
     let puts = changed.map(|(unit, record)| Write::Put(Key::State(unit), record.encode(), None));
-    let gone =
-        old.starts.keys().filter(|it| control::is_remnant(it) && !new.starts.contains_key(it));
-    let deletes = gone.map(|it| Write::Delete(Key::State(Unit::of_topic(&key, it.clone(), None))));
+    let gone = old.remnants().filter(|(fact_key, _)| new.fact(fact_key).is_none());
+    let deletes = gone.map(|(it, _)| Write::Delete(Key::State(Unit::of_fact(&key, it))));
     Ok(source.write(puts.chain(deletes).collect())?)
 }
 
@@ -77,7 +75,7 @@ pub(crate) fn rebuild<'e>(
     let removed: Vec<&FeedState> = removed.collect();
     for old in &removed {
         // Only the position shows that an order to copy the partition again was carried out.
-        values.insert(Unit::of_topic(&source.key, control::recopy_key(&old.upstream), None), None);
+        values.insert(Unit::of_fact(&source.key, &FactKind::Recopy.of(&old.upstream)), None);
     }
     let writes = values.into_iter().map(|(unit, value)| match value {
         Some(value) => Write::Put(Key::State(unit), value, None),

@@ -22,7 +22,7 @@ use crate::ops::running_source::ConnectToDaemon;
 use crate::ops::statedir;
 use crate::shard::driver::clock::wall;
 use crate::statefile::StateFiles;
-use crate::statefile::control::{ControlState, is_destination};
+use crate::statefile::control::{ControlState, FactKind};
 use crate::statefile::inspect::{FoundFile, TopicReport, report as merge};
 use crate::statefile::routed::RESET_SHARD;
 
@@ -221,7 +221,9 @@ fn reset_shared<'a>(
     end_import(args, plan)?;
     remember(plan, &mut source)?;
     let kept = forgotten::write_shared(plan, &mut source, None)?;
-    units.retain(|unit| !unit.topic.as_ref().is_some_and(is_destination) && !kept.contains(unit));
+    let is_destination =
+        |unit: &Unit| unit.fact_key().is_some_and(|it| it.kind == FactKind::FormerDestination);
+    units.retain(|unit| !is_destination(unit) && !kept.contains(unit));
     delete(&mut source, units)?;
     Ok(ResetOutcome::Source { aside, next_start: next_start(plan, &files, &args.source) })
 }

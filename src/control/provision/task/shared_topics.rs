@@ -10,9 +10,9 @@ use crate::control::group::GroupTask;
 use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::provision::topic::ProvisionedTopic;
 use crate::control::provision::{Provisioner, copies_of};
-use crate::coordination::View;
 use crate::coordination::retirement::{self, SharedTopic};
-use crate::statefile::control::{TopicPair, whole_source};
+use crate::coordination::{View, record};
+use crate::statefile::control::{FactKind, TopicPair};
 use crate::time::Now;
 
 fn pair(name: &TopicPlan) -> TopicPair {
@@ -39,9 +39,9 @@ impl MirrorTask {
             let count = topic.upstream.as_ref().map_or(u32::MAX, |info| info.partitions_count);
             group.register(&self.plan.key, &pair(&name), start, count);
         }
-        if let Some(start) = machine.records().state().starts.get(&whole_source()) {
-            group.register(&self.plan.key, &whole_source(), start, 0);
-        }
+        let key = FactKind::FirstListing.of_source();
+        let first_listing = machine.records().state().fact(&key).into_iter();
+        group.register_records(first_listing.map(|it| record::of_fact(&self.plan.key, &key, it)));
     }
 
     /// The number of retired feeds that the group still counts as units.
