@@ -8,7 +8,8 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::setup::{WAL_END, read_all, result_set};
-use crate::batch::{CaptureStatus, KnownTable};
+use super::table_record::{self, TableRecord};
+use crate::batch::KnownTable;
 use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres::fix::Fix;
@@ -17,10 +18,6 @@ use crate::pg_wire::query::{Rows, quote_literal};
 use crate::statefile::LsnGap;
 use crate::status::advice::sql_name;
 
-/// Marks a member among the saved tables of a capture. No table is succeeded at this LSN.
-const MEMBER: CaptureStatus = CaptureStatus::Succeeded(u64::MAX);
-/// Marks the entry that holds the end of the latest gap of a member.
-const GAP_END: CaptureStatus = CaptureStatus::Succeeded(0xFFFF_FFF1 << 32);
 /// The members that are remembered (I5).
 const MAX_MEMBERS: usize = 4096;
 /// The OID of a member that a query has missed.
@@ -116,30 +113,26 @@ pub(crate) struct PublicationMembers {
 impl PublicationMembers {
     /// Takes the members out of the saved tables.
     pub fn take(saved: &mut Vec<KnownTable>) -> PublicationMembers {
-        let member = |KnownTable { oid, schema, name, since, .. }| PublicationMember {
-            oid,
-            scope: MemberScope { schema, name },
-            verified: Lsn(since),
-        };
-        PublicationMembers {
-            members: saved.extract_if(.., |it| it.custody == MEMBER).map(member).collect(),
-            gap_end: saved.extract_if(.., |it| it.custody == GAP_END).map(|it| Lsn(it.since)).max(),
-            is_listing: false,
-        }
+        let members = table_record::take(saved, |record| match record {
+            TableRecord::Member { oid, schema, name, verified } => {
+                Some(PublicationMember { oid, scope: MemberScope { schema, name }, verified })
+            }
+            _ => None,
+        });
+        let gap_ends = table_record::take(saved, |record| match record {
+            TableRecord::MemberGapEnd(end) => Some(end),
+            _ => None,
+        });
+        PublicationMembers { members, gap_end: gap_ends.into_iter().max(), is_listing: false }
     }
 
     /// The members as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        let entry = |oid: u32, scope: MemberScope, lsn: Lsn, custody: CaptureStatus| KnownTable {
-            oid,
-            schema: scope.schema,
-            name: scope.name,
-            since: lsn.0,
-            custody,
-        };
-        let gap_end = self.gap_end.map(|end| entry(ABSENT, MemberScope::default(), end, GAP_END));
-        let members = self.members.iter().cloned();
-        members.map(move |it| entry(it.oid, it.scope, it.verified, MEMBER)).chain(gap_end)
+        let members = self.members.iter().cloned().map(|member| {
+            let PublicationMember { oid, scope: MemberScope { schema, name }, verified } = member;
+            TableRecord::Member { oid, schema, name, verified }
+        });
+        members.chain(self.gap_end.map(TableRecord::MemberGapEnd)).map(TableRecord::encode)
     }
 
     pub fn forget_members(&mut self) {

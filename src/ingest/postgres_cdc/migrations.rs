@@ -28,6 +28,7 @@ pub(crate) use self::watched::Staleness;
 use self::watched::{TruncateStage, WatchedTable};
 use super::setup::{read_all, result_set};
 use super::snapshot::queue::RepairStep;
+use super::table_record::{self, TableRecord};
 use crate::batch::KnownTable;
 use crate::config::{ColumnFilter, TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
@@ -97,8 +98,11 @@ impl Migrations {
     /// Takes the entries out of the saved tables.
     pub fn take(saved: &mut Vec<KnownTable>) -> Migrations {
         let mut migrations = Migrations::default();
-        let entries = saved.extract_if(.., |it| it.custody == watched::MARK);
-        for (name, table) in entries.filter_map(|entry| WatchedTable::from_saved(&entry)) {
+        let entries = table_record::take(saved, |record| match record {
+            TableRecord::Watched(record) => Some(WatchedTable::from_saved(&record)),
+            _ => None,
+        });
+        for (name, table) in entries {
             match name {
                 Some(name) if table.is_excluded => _ = migrations.excluded.insert(name),
                 Some(name) => _ = migrations.tables.insert(name, table),

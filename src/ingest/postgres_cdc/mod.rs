@@ -34,6 +34,7 @@ pub(crate) mod source;
 pub mod spill;
 pub mod stream;
 mod subtransactions;
+pub(crate) mod table_record;
 pub(crate) mod test_decoding;
 mod unwritable;
 #[cfg(any(test, feature = "sabotage"))]

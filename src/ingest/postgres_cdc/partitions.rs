@@ -24,7 +24,8 @@ use super::migrations::SentRows;
 use super::setup::facts::{Record, records};
 use super::setup::{WAL_END, few, published_tables, read_all, result_set};
 use super::snapshot::window::Visibility;
-use crate::batch::{CaptureStatus, KnownTable};
+use super::table_record::{self, PartitionRecord, TableRecord};
+use crate::batch::KnownTable;
 use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::Finding;
 use crate::pg_wire::Lsn;
@@ -34,9 +35,6 @@ use crate::pg_wire::query::{Rows, quote_literal};
 pub(super) const MAX_PARTITIONS: usize = 4096;
 /// The most removed partitions that are remembered in order to recognize their replacements.
 const MAX_KEPT: usize = 256;
-/// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
-/// reaches. The lower half is the entry's `arrival`.
-const MARK: u64 = 0xFFFF_FFFD;
 /// The `arrival` of a partition that no catalog query has shown yet. If the next query lacks it, it
 /// becomes `MISSED`, because that query may have begun before the partition was created.
 /// No transaction has these ids.
@@ -201,39 +199,30 @@ pub(crate) struct TablePartitions {
 impl TablePartitions {
     /// Takes the entries out of the saved tables.
     pub fn take(saved: &mut Vec<KnownTable>) -> TablePartitions {
-        let arrival = |table: &KnownTable| match table.custody {
-            CaptureStatus::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
-            _ => None,
-        };
-        let entry = |table: KnownTable| {
-            let (name, contents) = Contents::split_from(&table.name);
-            let (schema, bounds) = table.schema.split_once('\0').unwrap_or((&table.schema, ""));
-            let partition = TablePartition {
-                name: TableName { schema: schema.to_owned(), name: name.to_owned() },
-                root: (table.since >> 32) as u32,
-                arrival: arrival(&table)?,
-                file: table.since as u32,
-                bounds: bounds.parse().unwrap_or(0),
-                contents,
-            };
-            Some((table.oid, partition))
-        };
-        let entries = saved.extract_if(.., |table| arrival(table).is_some());
-        let (kept, known) = entries.filter_map(entry).partition(|(_, it)| it.arrival == KEPT);
+        let entries = table_record::take(saved, |record| {
+            let TableRecord::Partition(record) = record else { return None };
+            let contents = Contents::from_saved(record.occupancy, record.first_writer);
+            let PartitionRecord { oid, name, root, arrival, file, bounds, .. } = record;
+            Some((oid, TablePartition { name, root, arrival, file, bounds, contents }))
+        });
+        let (kept, known) = entries.into_iter().partition(|(_, it)| it.arrival == KEPT);
         TablePartitions { known, kept, ..TablePartitions::default() }
     }
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
-        self.known.iter().chain(&self.kept).map(|(oid, partition)| KnownTable {
-            oid: *oid,
-            schema: match partition.bounds {
-                0 => partition.name.schema.clone(),
-                bounds => format!("{}\0{bounds}", partition.name.schema),
-            },
-            name: partition.contents.append_to(&partition.name.name),
-            since: (u64::from(partition.root) << 32) | u64::from(partition.file),
-            custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(partition.arrival)),
+        self.known.iter().chain(&self.kept).map(|(oid, partition)| {
+            let record = PartitionRecord {
+                oid: *oid,
+                name: partition.name.clone(),
+                root: partition.root,
+                arrival: partition.arrival,
+                file: partition.file,
+                bounds: partition.bounds,
+                occupancy: partition.contents.occupancy as u8,
+                first_writer: partition.contents.first_writer().unwrap_or(0),
+            };
+            TableRecord::Partition(record).encode()
         })
     }
 

@@ -36,9 +36,7 @@ use crate::control::import::{self, Import};
 use crate::control::saved::routed_start;
 use crate::ingest::poller::probe;
 use crate::ingest::postgres_cdc::membership::PublicationMembers;
-use crate::ingest::postgres_cdc::migrations::Migrations;
-use crate::ingest::postgres_cdc::partitions::TablePartitions;
-use crate::ingest::postgres_cdc::schemas::SchemaRoster;
+use crate::ingest::postgres_cdc::table_record;
 use crate::ingest::source::SourceError;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::finding::{Class, Finding};
@@ -140,13 +138,11 @@ fn saved_positions(
     let captures = plan.routed.iter().filter(|source| source.capture().is_some());
     let captures = captures.map(|plan| {
         let (mut saved, guarded) = saved_slot(plan, files).unzip();
-        saved.iter_mut().for_each(|it| drop(SchemaRoster::take(&mut it.tables)));
-        saved.iter_mut().for_each(|it| drop(TablePartitions::take(&mut it.tables)));
-        saved.iter_mut().for_each(|it| drop(Migrations::take(&mut it.tables)));
         let publication = plan.capture().map(|it| &it.publication);
         let members =
             saved.as_mut().map(|it| (PublicationMembers::take(&mut it.tables), &it.publication));
         let members = members.filter(|(_, of)| Some(*of) == publication).map(|(it, _)| it);
+        saved.iter_mut().for_each(|it| table_record::keep_only_names(&mut it.tables));
         ((saved.filter(|_| !running), members.unwrap_or_default()), guarded.unwrap_or_default())
     });
     let (captures, guarded) = captures.unzip();

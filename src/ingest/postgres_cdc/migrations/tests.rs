@@ -48,7 +48,8 @@ fn read(text: &str) -> Migrations {
         let since = since.parse().unwrap();
         let schema = schema.into();
         let name = name.into();
-        KnownTable { oid: 0, schema, name, since, custody: watched::MARK }
+        let custody = CaptureStatus::Succeeded(0xFFFF_FFF0 << 32);
+        KnownTable { oid: 0, schema, name, since, custody }
     };
     let mut saved: Vec<KnownTable> = text.lines().map(entry).collect();
     saved.push(KnownTable { name: "1 2 x".to_owned(), since: 7, ..saved[0].clone() });

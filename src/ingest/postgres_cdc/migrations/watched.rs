@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::fingerprint::{CatalogTable, Fingerprint, MigrationEffect};
-use crate::batch::{CaptureStatus, KnownTable};
+use crate::batch::KnownTable;
 use crate::config::TableName;
 use crate::ingest::postgres_cdc::snapshot::queue::RepairStep;
+use crate::ingest::postgres_cdc::table_record::{TableRecord, WatchedRecord};
 
-/// Marks an entry among the saved tables of a capture, with an LSN that no WAL reaches.
-pub(super) const MARK: CaptureStatus = CaptureStatus::Succeeded(0xFFFF_FFF0 << 32);
 /// Stands for the key of rows that release 0.5.0 has sent, or that a repair is removing.
 const UNKNOWN_KEY: u32 = 1;
 /// The bits of the saved flags.
@@ -204,10 +203,7 @@ impl WatchedTable {
         };
     }
 
-    /// The saved entry. Its field `oid` is 0, so that an older release does not take it for a
-    /// former name of the table.
     pub fn to_saved(&self, name: Option<&TableName>) -> KnownTable {
-        let name = name.map(TableName::to_string).unwrap_or_default();
         let flags = (u32::from(self.staleness == Some(Staleness::Rows)) * HAS_STALE_ROWS)
             | (u32::from(self.is_requested) * IS_REQUESTED)
             | (u32::from(self.is_in_doubt) * IS_IN_DOUBT)
@@ -215,26 +211,20 @@ impl WatchedTable {
             | (u32::from(self.is_excluded) * IS_EXCLUDED)
             | (u32::from(self.has_kept_rows) * HAS_KEPT_ROWS)
             | IS_VERSION_3;
-        let numbers = self.fingerprint.unwrap_or_default().to_numbers().into_iter();
-        let numbers = numbers.chain([self.sent_key.unwrap_or(0), flags]);
-        KnownTable {
-            oid: 0,
-            name: numbers.map(|number| format!("{number:x} ")).collect::<String>() + &name,
-            schema: self.staleness.map(|_| name).unwrap_or_default(),
-            since: (u64::from(self.first_xid.unwrap_or(0)) << 32) | u64::from(self.oid),
-            custody: MARK,
-        }
+        let record = WatchedRecord {
+            oid: self.oid,
+            name: name.map(TableName::to_string).unwrap_or_default(),
+            is_stale: self.staleness.is_some(),
+            first_xid: self.first_xid.unwrap_or(0),
+            fingerprint: self.fingerprint.unwrap_or_default().to_numbers(),
+            sent_key: self.sent_key.unwrap_or(0),
+            flags,
+        };
+        TableRecord::Watched(record).encode()
     }
 
-    /// Reads a saved entry. One of release 0.5.0 ends after eight numbers, names only a stale
-    /// table, and does not say whether that needs a TRUNCATE.
-    pub fn from_saved(entry: &KnownTable) -> Option<(Option<TableName>, WatchedTable)> {
-        let mut numbers = [0, 0, 0, 0, 0, 0, 0, 0, 0, UNKNOWN_KEY, HAS_STALE_ROWS];
-        let mut words = entry.name.splitn(numbers.len() + 1, ' ');
-        for (number, word) in numbers.iter_mut().zip(words.by_ref()) {
-            *number = u32::from_str_radix(word, 16).ok()?;
-        }
-        let [fingerprint @ .., sent_key, flags] = numbers;
+    pub fn from_saved(record: &WatchedRecord) -> (Option<TableName>, WatchedTable) {
+        let WatchedRecord { oid, is_stale, first_xid, fingerprint, sent_key, flags, .. } = *record;
         let staleness =
             if flags & HAS_STALE_ROWS == 0 { Staleness::Values } else { Staleness::Rows };
         let mut fingerprint = Fingerprint::from_numbers(fingerprint);
@@ -242,12 +232,12 @@ impl WatchedTable {
             fingerprint.key_definition = 0;
         }
         let table = WatchedTable {
-            oid: entry.since as u32,
+            oid,
             // Release 0.5.0 has saved 0 or 1 here. No transaction has these ids.
-            first_xid: Some((entry.since >> 32) as u32).filter(|xid| *xid > 1),
+            first_xid: Some(first_xid).filter(|xid| *xid > 1),
             fingerprint: Some(fingerprint).filter(|it| *it != Fingerprint::default()),
             sent_key: Some(sent_key).filter(|key| *key != 0),
-            staleness: Some(staleness).filter(|_| !entry.schema.is_empty()),
+            staleness: Some(staleness).filter(|_| is_stale),
             is_requested: flags & IS_REQUESTED != 0,
             is_in_doubt: flags & IS_IN_DOUBT != 0,
             // An older release does not say whether a TRUNCATE has preceded the snapshot.
@@ -256,6 +246,6 @@ impl WatchedTable {
             has_kept_rows: flags & HAS_KEPT_ROWS != 0,
             ..WatchedTable::default()
         };
-        Some((TableName::parse(words.next().unwrap_or(&entry.schema)).ok(), table))
+        (TableName::parse(&record.name).ok(), table)
     }
 }

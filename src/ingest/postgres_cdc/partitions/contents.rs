@@ -78,21 +78,9 @@ impl Contents {
         }
     }
 
-    /// The saved form, which follows the partition's name behind a NUL. Older releases use that
-    /// name only in messages.
-    pub fn append_to(self, name: &str) -> String {
-        if self == Contents::OCCUPIED {
-            return name.to_owned();
-        }
-        format!("{name}\0{} {}", self.occupancy as u8, self.first_writer().unwrap_or(0))
-    }
-
-    /// Splits a saved name into the partition's name and its contents.
-    pub fn split_from(saved: &str) -> (&str, Contents) {
-        let (name, numbers) = saved.split_once('\0').unwrap_or((saved, ""));
-        let (occupancy, writer) = numbers.split_once(' ').unwrap_or_default();
-        let occupancy = occupancy.parse().map_or(Occupancy::Occupied, Occupancy::from_number);
-        let writer = writer.parse::<u32>().ok().filter(|xid| *xid != 0);
-        (name, Contents { occupancy, writers: writer.zip(writer) })
+    /// `first_writer` is 0 if there is none.
+    pub fn from_saved(occupancy: u8, first_writer: u32) -> Contents {
+        let writers = (first_writer != 0).then_some((first_writer, first_writer));
+        Contents { occupancy: Occupancy::from_number(occupancy), writers }
     }
 }

@@ -1,6 +1,7 @@
 //! The orders in which the catalog and the stream can show an event, and the saved form.
 
 use super::*;
+use crate::batch::CaptureStatus;
 use crate::ingest::postgres_cdc::setup::fixture::{rows, table};
 
 /// The fields `oid`, `since`, `custody`, `name` and optionally `schema` of each entry. The first

@@ -5,17 +5,15 @@
 use hashbrown::HashMap;
 
 use super::{Coverage, SchemaInventory, Surveyed};
-use crate::batch::{CaptureStatus, KnownTable};
+use crate::batch::KnownTable;
 use crate::config::{TableName, TableSelection};
 use crate::ingest::postgres::finding::{Finding, Level};
 use crate::ingest::postgres_cdc::setup::few;
+use crate::ingest::postgres_cdc::table_record::{self, TableRecord};
 use crate::pg_wire::Lsn;
 
 /// The tables and schemas that are remembered (I5). Further tables are captured all the same.
 pub(crate) const MAX_TABLES: usize = 4096;
-/// Marks an entry among the saved tables of a capture, as the upper half of an LSN that no log
-/// reaches. The lower half is the entry's `arrival`.
-const MARK: u64 = 0xFFFF_FFFE;
 /// The `arrival` of an entry whose changes are not captured. No transaction has this id.
 const AWAY: u32 = 1;
 
@@ -63,30 +61,19 @@ struct RosterComparison {
 impl SchemaRoster {
     /// Takes the entries out of the saved tables.
     pub fn take(saved: &mut Vec<KnownTable>) -> SchemaRoster {
-        let arrival = |table: &KnownTable| match table.custody {
-            CaptureStatus::Succeeded(at) if at >> 32 == MARK => Some(at as u32),
+        let entries = table_record::take(saved, |record| match record {
+            TableRecord::SchemaTable { oid, name, arrival, verified } => {
+                Some((oid, RosterEntry { name, arrival, verified }))
+            }
             _ => None,
-        };
-        let entry = |table: KnownTable| {
-            let arrival = arrival(&table)?;
-            let verified = Lsn(table.since);
-            let name = TableName { schema: table.schema, name: table.name };
-            Some((table.oid, RosterEntry { name, arrival, verified }))
-        };
-        let entries = saved.extract_if(.., |table| arrival(table).is_some());
-        SchemaRoster { entries: entries.filter_map(entry).collect() }
+        });
+        SchemaRoster { entries }
     }
 
     /// The entries as they are saved.
     pub fn saved(&self) -> impl Iterator<Item = KnownTable> {
         self.entries.iter().cloned().map(|(oid, RosterEntry { name, arrival, verified })| {
-            KnownTable {
-                oid,
-                schema: name.schema,
-                name: name.name,
-                since: verified.0,
-                custody: CaptureStatus::Succeeded((MARK << 32) | u64::from(arrival)),
-            }
+            TableRecord::SchemaTable { oid, name, arrival, verified }.encode()
         })
     }
 
