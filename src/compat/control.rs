@@ -163,7 +163,7 @@ pub fn source_start(
     let placement = Placement { topics: usize::MAX, shards };
     let selection = Selection::default();
     let files = found.to_vec().into();
-    saved::mirror_start(plan, &selection, first_topic, &files, placement, now)
+    saved::copy_to_new_shards(plan, &selection, first_topic, &files, placement, now)
         .map_or_else(SourceStart::Broken, SourceStart::Ready)
 }
 

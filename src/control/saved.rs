@@ -3,7 +3,9 @@
 //! A shard's save replaces its file with the feeds that it runs and the entries that it carries.
 //! A mirror feed that moved to another shard would be in no file between the next save of its old
 //! shard and the first save of its new one. So moved feeds are written to their new shard's file
-//! before they start. Entries of topics that are not configured stay in the file that holds them.
+//! before they start. They are then removed from the old file, whose shard may never save again:
+//! an entry that stayed there would return after its topic was forgotten. Entries of topics that
+//! are not configured stay in the file that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,15 +31,31 @@ pub struct SavedSource {
     pub generation: u64,
     /// The entries that each shard's file must keep until their feeds run, by shard number.
     pub carried: Vec<(u16, Vec<FeedState>)>,
-    /// Files to write before the feeds start.
+    /// Files to write before the feeds start, in this order.
     pub moved: Vec<SourceState>,
     /// Unreadable files to set aside before the feeds start.
     pub set_aside: Vec<String>,
 }
 
-/// Reads the files of the mirror `plan`, whose first topic has the number `first_topic`. An error
-/// says why the mirror cannot start.
+/// Reads the files of the mirror `plan`, whose first topic has the number `first_topic`. Once the
+/// files in [`SavedSource::moved`] are written, each feed is in the file of its shard and in no
+/// other. An error says why the mirror cannot start.
 pub(crate) fn mirror_start(
+    plan: &MirrorPlan,
+    selection: &Selection,
+    first_topic: usize,
+    found: &StateFiles,
+    placement: Placement,
+    now: UnixMicros,
+) -> Result<SavedSource, String> {
+    let mut saved = copy_to_new_shards(plan, selection, first_topic, found, placement, now)?;
+    let files = found.usable().filter(|file| file.source == plan.key);
+    remove_from_old_shards(&mut saved, files, now);
+    Ok(saved)
+}
+
+/// The first half of [`mirror_start`], after which a moved feed is in two files.
+pub(crate) fn copy_to_new_shards(
     plan: &MirrorPlan,
     selection: &Selection,
     first_topic: usize,
@@ -59,7 +77,7 @@ pub(crate) fn mirror_start(
     let entries = EntriesByShard::of(&files);
     let home = |feed: &FeedState| match numbers.of(feed) {
         Some(number) => Some(placement.shard(number, feed.partition)),
-        // The file of a shard that no longer exists is never written and keeps its entries.
+        // An entry that only the file of a former shard holds stays there.
         None => {
             let mut running = files.iter().map(|it| it.shard).filter(|it| *it < placement.shards);
             running.find(|shard| entries.holds(*shard, feed))
@@ -80,7 +98,7 @@ pub(crate) fn mirror_start(
         }
     }
     // The process may be killed before the next shard's file is written, so the feeds that leave a
-    // shard stay in its file until its own first save.
+    // shard stay in its file for now.
     let kept = |shard| -> Vec<FeedState> {
         let stays = |feed: &&FeedState| home(feed) == Some(shard) || entries.holds(shard, feed);
         saved.feeds.iter().filter(stays).cloned().collect()
@@ -94,21 +112,32 @@ pub(crate) fn mirror_start(
     Ok(saved)
 }
 
-/// The discovered topics that have an entry in the file of another shard than their own. That
-/// shard may never save again, so such an entry cannot be removed while the source runs.
-pub(crate) fn misplaced_topics(
-    found: &StateFiles,
-    source: &SourceKey,
-    placement: Placement,
-) -> BTreeSet<TopicName> {
-    let files = found.usable().filter(|file| file.source == *source);
-    let entries = files.flat_map(|file| file.feeds.iter().map(|entry| (file.shard, entry)));
-    let home =
-        |entry: &FeedState| placement.shard(discovered_number(&entry.upstream), entry.partition);
-    entries
-        .filter(|(shard, entry)| home(entry) != *shard)
-        .map(|(_, it)| it.upstream.clone())
-        .collect()
+/// Adds a write for each of `files` that would still hold an entry which another shard carries.
+fn remove_from_old_shards<'a>(
+    saved: &mut SavedSource,
+    files: impl Iterator<Item = &'a SourceState>,
+    now: UnixMicros,
+) {
+    let key = |it: &FeedState| (it.upstream.clone(), it.downstream.clone(), it.partition);
+    let mut homes = BTreeMap::new();
+    for (shard, entries) in &saved.carried {
+        homes.extend(entries.iter().map(|entry| (key(entry), *shard)));
+    }
+    let generation = saved.generation + 1;
+    let mut cleared = Vec::new();
+    for file in files {
+        let file = saved.moved.iter().find(|it| it.shard == file.shard).unwrap_or(file);
+        let stays = |it: &&FeedState| homes.get(&key(it)).is_none_or(|home| *home == file.shard);
+        if !file.feeds.iter().all(|entry| stays(&entry)) {
+            let feeds = file.feeds.iter().filter(stays).cloned().collect();
+            let empty = SourceState::empty(file.source.clone(), file.shard, generation, now.0);
+            cleared.push(SourceState { feeds, ..empty });
+        }
+    }
+    if !cleared.is_empty() {
+        saved.generation = generation;
+        saved.moved.extend(cleared);
+    }
 }
 
 /// A mirror's saves would drop the entries of a routed source that had its key before.
@@ -431,6 +460,35 @@ mod tests {
             found.retain(|file| file.shard != moved.shard);
             found.push(file(moved.shard, moved.generation, moved.feeds));
             assert_eq!(ready(start(&plan, &found, 3)).feeds.len(), 4);
+        }
+    }
+
+    #[test]
+    fn after_any_change_of_shards_each_feed_is_in_one_file_and_a_kill_loses_none() {
+        let plan = plan(OnCorruptState::Fail);
+        let mut unconfigured = entry(0, 1);
+        unconfigured.upstream = TopicName::new("s", "left_out");
+        for (before, after) in [(3u16, 1), (3, 2), (2, 3), (1, 3)] {
+            let mut files: BTreeMap<u16, FoundFile> = BTreeMap::new();
+            for shard in 0..before {
+                let partitions = (0..6).filter(|id| id % before == shard);
+                let mut feeds = Vec::from_iter(partitions.map(|id| entry(u32::from(id), 1)));
+                feeds.extend((shard + 1 == before).then(|| unconfigured.clone()));
+                files.insert(shard, file(shard, 4, feeds));
+            }
+            let start = |files: &BTreeMap<u16, FoundFile>| {
+                let found = StateFiles::from(Vec::from_iter(files.values().cloned()));
+                let placement = Placement { topics: usize::MAX, shards: after };
+                mirror_start(&plan, &Selection::default(), 0, &found, placement, UnixMicros(9))
+                    .unwrap()
+            };
+            for written in start(&files).moved {
+                files.insert(written.shard, file(written.shard, written.generation, written.feeds));
+                assert_eq!(start(&files).feeds.len(), 7);
+            }
+            let entries = files.values().map(|file| file.state.as_ref().unwrap().feeds.len());
+            assert_eq!(entries.sum::<usize>(), 7, "from {before} to {after} shards");
+            assert!(start(&files).moved.is_empty());
         }
     }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::group::{SharedPlan, marker};
 use super::import::Imports;
 use super::placement::{Placement, first_routed, first_topics};
-use super::saved::{mirror_start, misplaced_topics, routed_start};
+use super::saved::{mirror_start, routed_start};
 use super::{Control, FeedHome, RoutedSource, provision, source_lock};
 use crate::batch::{FeedId, SourceKey};
 use crate::config::{Config, RoutedPlan};
@@ -100,7 +100,6 @@ impl SourceStartInputs {
         let saved = saved.map_err(unreadable)?;
         set_all_aside(&plan.key, &saved.set_aside).map_err(unreadable)?;
         source.saved_acks.replace(SavedAcks::read(&self.files, &plan.key));
-        source.misplaced_topics.replace(misplaced_topics(&self.files, &plan.key, source.placement));
         let file = self.files.control(&plan.key);
         monoio::spawn(provision::task::run(control.clone(), source.clone(), saved, file));
         Ok(())

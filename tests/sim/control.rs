@@ -15,7 +15,7 @@ use crate::control::mirror_feeds::MirrorFeeds;
 use crate::control::oversize_permit::OversizePermit;
 use crate::control::placement::{Placement, first_routed, first_topics};
 use crate::control::provision::{NewFeed, NextCall, Output, Provisioner, Side};
-use crate::control::saved::{SavedSource, mirror_start, misplaced_topics, routed_start};
+use crate::control::saved::{SavedSource, mirror_start, routed_start};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::shard::cluster::view::ClusterView;
 use crate::shard::event::{CallError, ConnId, Failure, Input, Place, Ticket};
@@ -62,7 +62,6 @@ struct Source {
     moved: Vec<SourceState>,
     saved: SavedSource,
     saved_acks: Option<SavedAcks>,
-    misplaced: BTreeSet<TopicName>,
     machine: Option<Provisioner>,
     lines: [Line; 2],
     /// The last node has refused a change or left a call unanswered: the next one is the leader.
@@ -183,7 +182,6 @@ impl Control {
                 moved: saved.moved.clone(),
                 saved,
                 saved_acks: SavedAcks::read(&found, &mirror.key),
-                misplaced: misplaced_topics(&found, &mirror.key, control.placement),
                 machine: None,
                 lines: [Line::Down; 2],
                 wants_leader: [false; 2],
@@ -244,7 +242,7 @@ impl Control {
         let file = world.controls.get(&source.plan.key).cloned().unwrap_or_default();
         let plan = (source.plan.clone(), &*source.options);
         let mut machine = Provisioner::with_checks(now, plan, &source.saved.feeds, &file, seed);
-        let known = (&source.saved.feeds[..], std::mem::take(&mut source.misplaced));
+        let known = &source.saved.feeds;
         machine.discover(now, &source.options.selection, known, &mut self.destinations, seed);
         if world.paused.contains(&source.plan.key) {
             machine.rest(now, true);

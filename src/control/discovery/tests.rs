@@ -263,7 +263,7 @@ impl Daemon {
         let mut machine = Provisioner::restore(now, config.mirrors[0].clone(), &[], file, 1);
         let options = config.mirror_options("m");
         let mut destinations = Destinations::default();
-        machine.discover(now, &options.selection, (&[], BTreeSet::new()), &mut destinations, 1);
+        machine.discover(now, &options.selection, &[], &mut destinations, 1);
         Daemon { machine, destinations }
     }
 

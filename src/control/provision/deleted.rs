@@ -15,7 +15,6 @@ use std::time::Duration;
 use super::round::ProvisionRounds;
 use super::topic::{ProvisionStep, ProvisionedTopic};
 use super::{Notice, Output, Side};
-use crate::batch::TopicName;
 use crate::config::TopicPlan;
 use crate::iggy_wire::TopicInfo;
 use crate::shard::mirror::event::MirrorEvent;
@@ -59,9 +58,6 @@ impl DeletionStage {
 #[derive(Default)]
 pub(super) struct DeletedTopics {
     stages: BTreeMap<TopicPlan, DeletionStage>,
-    /// The topics that have a position in a state file which their feed does not write. They are
-    /// never forgotten, because the next start would find that position again.
-    pub misplaced: BTreeSet<TopicName>,
 }
 
 impl DeletedTopics {
@@ -140,7 +136,7 @@ impl DeletedTopics {
         rounds.tell_feeds(topic, &MirrorEvent::UpstreamDeleted(true));
         self.stages.insert(topic.name.clone(), DeletionStage::Closing(BTreeSet::new()));
         topic.condition.update(reason::UPSTREAM_DELETED, detail, now);
-        if topic.added.is_empty() && self.may_forget(topic) {
+        if topic.added.is_empty() && !topic.is_held {
             self.forget(topic, rounds);
         }
     }
@@ -155,8 +151,7 @@ impl DeletedTopics {
         rounds: &mut ProvisionRounds,
     ) {
         let is_other = |copy: &TopicInfo| copy.created_at != topic.downstream_created_at;
-        let is_gone =
-            lookup.is_some_and(|copy| copy.is_none_or(is_other)) && self.may_forget(topic);
+        let is_gone = lookup.is_some_and(|copy| copy.is_none_or(is_other)) && !topic.is_held;
         let pause = match is_gone {
             true => rounds.plan.reset_grace.max(rounds.link(Side::Downstream).settle()),
             false => COPY_CHECK_INTERVAL.max(Duration::from_secs(self.stages.len() as u64)),
@@ -194,7 +189,7 @@ impl DeletedTopics {
         rounds: &mut ProvisionRounds,
     ) -> bool {
         let is_kept = copy.is_some_and(|it| it.created_at == topic.downstream_created_at);
-        let keeps_positions = is_kept || topic.is_reversed() || !self.may_forget(topic);
+        let keeps_positions = is_kept || topic.is_reversed() || topic.is_held;
         let Some(DeletionStage::Returned { copy_missing_since, .. }) =
             self.stages.get_mut(&topic.name)
         else {
@@ -258,7 +253,7 @@ impl DeletedTopics {
             partitions += topic.added.len();
             let is_old =
                 Duration::from_micros(now.wall.0.saturating_sub(since.0)) >= MIN_RETIRED_TIME;
-            if partitions > MAX_RETIRED_PARTITIONS && is_old && self.may_forget(topic) {
+            if partitions > MAX_RETIRED_PARTITIONS && is_old && !topic.is_held {
                 self.forget(topic, rounds);
             }
         }
@@ -269,10 +264,6 @@ impl DeletedTopics {
         let is_gone =
             |name: &TopicPlan, stage: &mut _| *stage == DeletionStage::Forgotten && is_unused(name);
         self.stages.extract_if(.., is_gone).map(|(name, _)| name).collect()
-    }
-
-    fn may_forget(&self, topic: &ProvisionedTopic) -> bool {
-        !topic.is_held && !self.misplaced.contains(&topic.name.upstream)
     }
 
     pub fn forget(&mut self, topic: &ProvisionedTopic, rounds: &mut ProvisionRounds) {

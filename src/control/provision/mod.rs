@@ -41,7 +41,7 @@ mod typos;
 mod watched;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use self::account::Account;
@@ -162,13 +162,12 @@ impl Provisioner {
     }
 
     /// Follows the patterns of `selection` from now on, and resumes the saved topics that they
-    /// match. `saved` is that of [`Provisioner::restore`], and `misplaced` is the result of
-    /// [`super::saved::misplaced_topics`].
+    /// match. `saved` is that of [`Provisioner::restore`].
     pub(crate) fn discover(
         &mut self,
         now: Now,
         selection: &Selection,
-        (saved, misplaced): (&[FeedState], BTreeSet<TopicName>),
+        saved: &[FeedState],
         destinations: &mut Destinations,
         seed: u64,
     ) {
@@ -181,7 +180,6 @@ impl Provisioner {
             retired_at.into_iter().for_each(|at| self.deleted.resume(name, UnixMicros(at)));
         }
         self.add_topics(now, &resumed, saved, true);
-        self.deleted.misplaced = misplaced;
         self.discovery = Some(discovery);
     }
 

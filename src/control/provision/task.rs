@@ -1,7 +1,7 @@
 //! The control thread's task for one mirror: it performs the I/O of the provisioner.
 //!
 //! It first writes the state files of feeds that moved to another shard. Until that succeeds, the
-//! source has no feeds and its old files are unchanged.
+//! source has no feeds.
 
 mod shared_topics;
 
@@ -69,8 +69,6 @@ pub(crate) struct MirrorTask {
     pub(crate) first_topic: usize,
     /// The acks and the ends of backlogs that the mirror's state files held at its start.
     pub(in crate::control) saved_acks: RefCell<Option<SavedAcks>>,
-    /// See [`crate::control::saved::misplaced_topics`].
-    pub(in crate::control) misplaced_topics: RefCell<BTreeSet<TopicName>>,
     machine: RefCell<Option<Provisioner>>,
     /// Why the source has no provisioner yet.
     findings: RefCell<Vec<SourceFinding>>,
@@ -119,7 +117,6 @@ impl MirrorTask {
             placement,
             first_topic,
             saved_acks: RefCell::default(),
-            misplaced_topics: RefCell::default(),
             machine: RefCell::default(),
             findings: RefCell::default(),
             save_problem: RefCell::default(),
@@ -603,8 +600,7 @@ pub(crate) async fn run(
     let mut machine =
         Provisioner::with_checks(now, (plan, &source.options), &saved.feeds, &file, seed);
     let selection = &source.options.selection;
-    let known = (&saved.feeds[..], source.misplaced_topics.take());
-    machine.discover(now, selection, known, &mut control.destinations.borrow_mut(), seed);
+    machine.discover(now, selection, &saved.feeds, &mut control.destinations.borrow_mut(), seed);
     machine.rest(now, source.paused.get());
     machine.hold(now, &source.held.borrow().0);
     *machine.sharing() = source.shared.is_some().then(Sharing::default);

@@ -60,7 +60,7 @@ impl Mirror {
         let plan = (config.mirrors[0].clone(), &*options);
         let mut machine = Provisioner::with_checks(now, plan, saved, control, 1);
         let mut destinations = Destinations::default();
-        machine.discover(now, &options.selection, (saved, BTreeSet::new()), &mut destinations, 1);
+        machine.discover(now, &options.selection, saved, &mut destinations, 1);
         let upstream = [("t".into(), topic(10, &[20, 10]))].into();
         Mirror { machine, destinations, upstream, copies: None, now, losses: Vec::new() }
     }
