@@ -82,6 +82,11 @@ pub(crate) trait ClusterAdmin {
         false
     }
 
+    /// A number that identifies the current connection, while there is one.
+    fn connection(&self) -> Option<u64> {
+        None
+    }
+
     /// How many times a request that got no reply is retried.
     fn resends(&self) -> usize {
         0
@@ -438,6 +443,10 @@ impl ClusterAdmin for AdminClient {
 
     fn serializes_changes(&self) -> bool {
         self.needs_logout()
+    }
+
+    fn connection(&self) -> Option<u64> {
+        self.link.is_connected().then(|| self.link.dial_count())
     }
 
     fn resends(&self) -> usize {

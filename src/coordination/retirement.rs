@@ -6,6 +6,9 @@
 //!
 //! The partitions of a discarded topic are released. Any member then deletes their records, and
 //! the marks last, so that no new copy begins beside an old position.
+//!
+//! The members also pool what they have seen of a topic's departure, so that the proof of one is
+//! enough.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +17,15 @@ use super::view::UnitKeys;
 use super::{Key, Record, Unit, View};
 use crate::batch::{SourceKey, TopicName};
 use crate::statefile::FeedState;
-use crate::statefile::control::{FactKind, TopicPair};
+use crate::statefile::control::{ControlState, FactKind, TopicPair};
+use crate::statefile::departures::{Departures, SeenTopics};
 
 fn retirement_mark(source: &SourceKey, upstream: &TopicName) -> Unit {
     Unit::of_fact(source, &FactKind::Retired.of(upstream))
+}
+
+fn departures_unit(source: &SourceKey, upstream: &TopicName) -> Unit {
+    Unit::of_fact(source, &FactKind::Departures.of(upstream))
 }
 
 /// This record is empty, so no export carries it.
@@ -97,6 +105,32 @@ impl Edit {
     }
 }
 
+/// What the record of a fact holds. It is empty if the record is absent or cannot be read.
+fn read_fact(view: &View, unit: &Unit) -> ControlState {
+    let record = view.slot(unit).and_then(|slot| slot.record.as_ref());
+    record.and_then(|(_, bytes)| Record::read(unit, bytes).ok()).unwrap_or_default().control
+}
+
+/// Replaces the record of a fact, or deletes it if `control` is empty.
+fn replace_fact(view: &View, unit: Unit, control: ControlState) -> Edit {
+    let decided_from = vec![(unit.clone(), view.record_revision(&unit))];
+    let record = (!control.is_empty()).then_some(Record { control, file: None });
+    Edit { unit, record, decided_from }
+}
+
+/// Writes a listing if etcd has other topics, or if it has another server run and `is_new_run`.
+pub(crate) fn share_seen_topics(
+    view: &View,
+    source: &SourceKey,
+    seen: &SeenTopics,
+    is_new_run: bool,
+) -> Option<Edit> {
+    let unit = Unit::of_fact(source, &FactKind::SeenTopics.of_source());
+    let mut shared = read_fact(view, &unit);
+    let is_due = is_new_run || shared.seen_topics().is_none_or(|it| it.topics != seen.topics);
+    (is_due && shared.set_seen_topics(seen.clone())).then(|| replace_fact(view, unit, shared))
+}
+
 /// What etcd has of one topic.
 pub(crate) struct SharedTopic<'a> {
     pub view: &'a View,
@@ -144,6 +178,20 @@ impl SharedTopic<'_> {
         self.is_retired().then(|| self.remove(retirement_mark(self.source, &self.topic.0)))
     }
 
+    /// Adds a member's `own` departures to those in etcd, and removes that of the `listed` topic.
+    pub fn share_departures(&self, own: &Departures, listed: Option<u64>) -> Option<Edit> {
+        let upstream = &self.topic.0;
+        let unit = departures_unit(self.source, upstream);
+        let mut shared = read_fact(self.view, &unit);
+        let mut departures = shared.departures(upstream);
+        departures.merge(own);
+        listed.into_iter().for_each(|present| departures.remove(present));
+        let is_due = shared.set_departures(upstream, departures)
+            && self.has_records()
+            && !self.is_discarded();
+        is_due.then(|| replace_fact(self.view, unit, shared))
+    }
+
     /// Begins to discard the topic's records, unless that has begun.
     pub fn discard(&self) -> Option<Edit> {
         let mark = discard_mark(self.source, &self.topic.0);
@@ -179,7 +227,8 @@ pub(super) fn poll_deletion(view: &View, source: &SourceKey) -> Option<Txn> {
         Txn { conditions: vec![view.header_condition(source), is_marked], writes: vec![] };
     let units = units_of(upstream).map(|(unit, _)| unit.clone());
     let orders = Unit::of_fact(source, &FactKind::Recopy.of(upstream));
-    let marks = [orders, retirement_mark(source, upstream), mark];
+    let marks =
+        [orders, departures_unit(source, upstream), retirement_mark(source, upstream), mark];
     for unit in units.chain(marks).take(MAX_OPERATIONS - 2) {
         txn.conditions.push((Key::Owner(unit.clone()), 0));
         txn.writes.push(Write::Delete(Key::State(unit)));

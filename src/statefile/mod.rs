@@ -8,6 +8,7 @@ mod archive;
 pub(crate) mod balanced_acks;
 mod capture;
 pub(crate) mod control;
+pub(crate) mod departures;
 mod files;
 pub mod format;
 pub(crate) mod guarded;

@@ -3,16 +3,21 @@
 //! A stream that a pattern names literally is listed in every pass. Other streams are listed when
 //! the list of streams shows that their number of topics has changed. A rename, or a deletion
 //! together with a creation, does not change that number, so each pass also lists a few streams
-//! that look unchanged.
+//! that look unchanged. A new connection may lead to another server, so every stream is listed
+//! again on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::join;
+
+use super::server_run::ServerRun;
 use crate::admin_client::{AdminError, AdminErrorCause, ClusterAdmin, each_side_by_side};
 use crate::batch::TopicName;
 use crate::config::selection::{Selection, TopicPattern};
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
+use crate::statefile::departures::SeenTopics;
 use crate::status::reason::{self, Reason};
 
 /// How many of the streams that look unchanged one pass lists, those with the oldest list first.
@@ -27,6 +32,9 @@ pub(crate) struct TopicListing {
     pub(super) selection: Selection,
     streams: BTreeMap<Arc<str>, ListedStream>,
     pass: u64,
+    /// The connection on which the latest pass has listed the streams, if it has.
+    streams_listed_on: Option<Option<u64>>,
+    server: Option<ServerRun>,
     /// The topics of the streams that the next pass need not list.
     listed: BTreeMap<Arc<str>, Vec<TopicInfo>>,
     /// What upstream has refused to list in the current pass.
@@ -66,6 +74,8 @@ struct ListedStream {
     /// The latest creation time of any of its topics.
     newest: u64,
     listed_in: u64,
+    /// The connection on which it was listed.
+    connection: Option<u64>,
 }
 
 impl TopicListing {
@@ -88,6 +98,37 @@ impl TopicListing {
         ListingResult { listing: self, failure }
     }
 
+    /// The same, and identifies the server once for each connection. `unique` is a random number.
+    pub async fn refresh_and_identify(
+        self,
+        upstream: &impl ClusterAdmin,
+        unique: u64,
+    ) -> ListingResult {
+        let known = self.server.filter(|it| Some(it.connection) == upstream.connection());
+        let identify = async {
+            if known.is_some() { known } else { ServerRun::identify(upstream, unique).await }
+        };
+        let (mut result, server) = join(self.refresh(upstream), identify).await;
+        result.listing.server = server;
+        result
+    }
+
+    /// The matching topics, if one identified server has shown all of them.
+    pub(super) fn seen_topics(&self) -> Option<SeenTopics> {
+        let server = self.server.filter(|_| self.problems.is_empty())?;
+        let connections = self.streams.values().map(|stream| stream.connection);
+        let mut connections = connections.chain(self.streams_listed_on);
+        let topics = self.streams.values().flat_map(|stream| stream.matching.values());
+        connections
+            .all(|connection| connection == Some(server.connection))
+            .then(|| SeenTopics::new(server.id, topics.map(|topic| topic.created_at)))
+    }
+
+    /// The connection to the identified server.
+    pub(super) fn connection(&self) -> Option<u64> {
+        self.server.map(|server| server.connection)
+    }
+
     async fn list(&mut self, upstream: &impl ClusterAdmin) -> Result<(), ListingProblem> {
         let unexpected = || AdminError::unexpected_reply(upstream.key());
         let listed = std::mem::take(&mut self.listed);
@@ -96,23 +137,28 @@ impl TopicListing {
         if self.selection.patterns.iter().any(|include| include.pattern.stream.literal().is_none())
         {
             match upstream.ask(Request::Streams).await {
-                Ok(Reply::Streams(streams)) => due.extend(self.handle_streams(&streams)),
+                Ok(Reply::Streams(streams)) => {
+                    due.extend(self.handle_streams(&streams, upstream.connection()));
+                }
                 other => self.handle_failure(None, &other.err().unwrap_or_else(unexpected))?,
             }
         }
         let lists = each_side_by_side(&due, async |stream| {
-            if let Some(topics) = listed.get(stream) {
-                return Ok(topics.clone());
+            let connection = self.streams.get(stream).and_then(|it| it.connection);
+            if let Some(topics) = listed.get(stream).filter(|_| connection == upstream.connection())
+            {
+                return Ok((topics.clone(), connection));
             }
             match upstream.ask(Request::Topics { stream: stream.clone() }).await? {
-                Reply::Topics(topics) => Ok(topics),
+                Reply::Topics(topics) => Ok((topics, upstream.connection())),
                 _ => Err(unexpected()),
             }
         });
+        let lists = lists.await;
         let mut outcome = Ok(());
-        for (stream, list) in due.iter().zip(lists.await) {
+        for (stream, list) in due.iter().zip(lists) {
             match list {
-                Ok(topics) => self.handle_topics(stream, &topics),
+                Ok((topics, connection)) => self.handle_topics(stream, &topics, connection),
                 Err(error) => outcome = outcome.and(self.handle_failure(Some(stream), &error)),
             }
         }
@@ -150,7 +196,8 @@ impl TopicListing {
     }
 
     /// Returns the streams to list in this pass, besides those that are named literally.
-    fn handle_streams(&mut self, shown: &[StreamInfo]) -> Vec<Arc<str>> {
+    fn handle_streams(&mut self, shown: &[StreamInfo], connection: Option<u64>) -> Vec<Arc<str>> {
+        self.streams_listed_on = Some(connection);
         let named = named_streams(&self.selection);
         let mut before = std::mem::take(&mut self.streams);
         self.streams.extend(named.iter().filter_map(|name| before.remove_entry(*name)));
@@ -163,7 +210,9 @@ impl TopicListing {
             }
             let name: Arc<str> = info.name.as_str().into();
             let mut stream = before.remove(&name).unwrap_or_default();
-            if (stream.created_at, stream.count) == (info.created_at, Some(info.topics as usize)) {
+            if (stream.created_at, stream.count) == (info.created_at, Some(info.topics as usize))
+                && stream.connection == connection
+            {
                 unchanged.push((stream.listed_in, name.clone()));
             } else {
                 stream.created_at = info.created_at;
@@ -178,7 +227,7 @@ impl TopicListing {
         due
     }
 
-    fn handle_topics(&mut self, name: &Arc<str>, topics: &[TopicInfo]) {
+    fn handle_topics(&mut self, name: &Arc<str>, topics: &[TopicInfo], connection: Option<u64>) {
         let stream = self.streams.entry(name.clone()).or_default();
         let full =
             |it: &TopicInfo| TopicName { stream: name.clone(), topic: it.name.as_str().into() };
@@ -188,6 +237,7 @@ impl TopicListing {
         stream.newest = topics.iter().map(|it| it.created_at).max().unwrap_or(0);
         stream.count = Some(topics.len());
         stream.listed_in = self.pass;
+        stream.connection = connection;
     }
 
     /// A lasting failure concerns one list only, so the pass goes on without it.

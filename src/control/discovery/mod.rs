@@ -16,6 +16,7 @@
 
 mod destinations;
 mod listing;
+mod server_run;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,7 @@ use crate::ingest::evidence::Evidence;
 use crate::shard::snapshot::SourceFinding;
 use crate::statefile::FeedState;
 use crate::statefile::control::ControlState;
+use crate::statefile::departures::SeenTopics;
 use crate::status::reason::{self, Reason};
 use crate::status::{Condition, condition};
 use crate::time::{Millis, Now, UnixMicros};
@@ -212,6 +214,16 @@ impl Discovery {
     /// What the latest pass has shown under this name.
     pub fn listed(&self, upstream: &TopicName) -> Option<ListedTopic> {
         self.listing.get(upstream)
+    }
+
+    /// All that the latest pass has shown, if it is complete and one server has answered it.
+    pub fn seen_topics(&self) -> Option<SeenTopics> {
+        self.listing.seen_topics()
+    }
+
+    /// The connection of the latest pass, if it is known.
+    pub fn connection(&self) -> Option<u64> {
+        self.listing.connection()
     }
 
     /// The added topic that the latest pass has shown with this creation time.

@@ -98,7 +98,12 @@ impl Provisioner {
     ) -> Vec<Loss> {
         self.drop_forgotten_topics(destinations);
         let Some(discovery) = self.discovery.as_mut() else { return Vec::new() };
+        let connection = discovery.connection();
         discovery.handle_listed(now, listed);
+        if discovery.connection() != connection {
+            // The watcher's listings may be those of another server.
+            self.watched.supersede_listings();
+        }
         let Some(changes) = discovery.poll_changes(now, destinations) else {
             // After a failure, the next connection may lead to another server.
             self.rounds.links[Side::Upstream as usize].several = None;
@@ -118,6 +123,9 @@ impl Provisioner {
         for name in self.topics.keys().cloned().collect::<Vec<_>>() {
             self.compare_listed(now, &name);
             self.find_renames(&name);
+        }
+        if let Some(seen_topics) = self.discovery.as_ref().and_then(Discovery::seen_topics) {
+            self.record_departures(seen_topics);
         }
         if let Some((began_at, _)) = seen {
             self.endings.handle_listed(began_at);

@@ -179,6 +179,15 @@ impl LoopGuard {
         mark::other_mirror(self.marks.as_ref()?, &own, self.origins.as_ref()?)
     }
 
+    /// The creation times in the destination's marks, if they were read for the upstream topic with
+    /// this creation time. A newer origin that upstream is no copy of is another mirror's.
+    pub fn own_marks(&self, created_at: u64) -> Option<BTreeSet<u64>> {
+        let marks = self.marks.as_ref().filter(|_| self.read_at.0 == created_at)?;
+        let is_inherited = |mark: &Origin| self.origins.as_ref().is_none_or(|it| it.contains(mark));
+        let own = marks.iter().filter(|mark| mark.created_at() <= created_at || is_inherited(mark));
+        Some(own.map(Origin::created_at).collect())
+    }
+
     /// The step, if there is an origin to take it for.
     fn ask_about(&mut self, step: LoopGuardStep, subject: Option<Origin>) -> LoopGuardDecision {
         self.subject = subject;

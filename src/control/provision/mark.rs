@@ -62,6 +62,10 @@ impl Origin {
         Some(Origin { created_at: created_at.parse().ok()?, group: group.to_owned() })
     }
 
+    pub fn created_at(&self) -> u64 {
+        self.created_at
+    }
+
     /// The name of the consumer group that marks a copy of this topic.
     pub fn group(&self) -> &str {
         &self.group

@@ -17,6 +17,7 @@
 mod account;
 mod checks;
 pub(crate) mod deleted;
+mod departures;
 mod endings;
 mod in_flight;
 mod leftover;

@@ -16,6 +16,7 @@ use crate::shard::mirror::event::{MirrorEvent, SavedStartOffset};
 use crate::shard::snapshot::{FeedSnapshot, StopCauses};
 use crate::statefile::FeedState;
 use crate::statefile::control::{ControlState, Stop, StopCause, TopicPair, TopicStart};
+use crate::statefile::departures::{Departures, SeenTopics};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::status::{Condition, Status};
 use crate::time::{Timestamp, UnixMicros};
@@ -27,8 +28,8 @@ pub(crate) struct ControlRecords {
     start_time: Option<Timestamp>,
     /// The file lacks a change of `state` that must precede the next request to the destination.
     is_unsaved: bool,
-    /// The file is outdated about a topic that is not copied, which does no harm.
-    has_leftovers: bool,
+    /// The file lacks a change that can wait for the next report of a shard.
+    is_outdated: bool,
     /// The topics that the source has copied to, by name and creation time.
     destinations: BTreeSet<(TopicName, u64)>,
     /// Upstream has shown one of them. The source then restores a former upstream, which must get
@@ -59,7 +60,7 @@ impl ControlRecords {
         let destinations = file.destinations_with(entries).into_iter();
         ControlRecords {
             is_unsaved: state != *file,
-            has_leftovers: false,
+            is_outdated: false,
             destinations: destinations.map(|(created_at, name)| (name, created_at)).collect(),
             is_recovery: entries.iter().any(was_destination),
             state,
@@ -85,7 +86,7 @@ impl ControlRecords {
 
     /// The content of the file, if that has to be written.
     pub fn unsaved(&self) -> Option<&ControlState> {
-        (self.is_unsaved || self.has_leftovers).then_some(&self.state)
+        (self.is_unsaved || self.is_outdated).then_some(&self.state)
     }
 
     /// Whether that write must precede the next request to the destination.
@@ -95,7 +96,7 @@ impl ControlRecords {
 
     pub fn handle_saved(&mut self) {
         self.is_unsaved = false;
-        self.has_leftovers = false;
+        self.is_outdated = false;
     }
 
     /// See [`ControlState::first_listing`].
@@ -295,13 +296,14 @@ impl ControlRecords {
 
     /// The topic is not copied.
     pub(super) fn forget_start(&mut self, name: &TopicPlan) {
-        self.has_leftovers |= self.state.starts.remove(&pair(name)).is_some();
+        self.is_outdated |= self.state.starts.remove(&pair(name)).is_some();
     }
 
     /// Drops all that is saved about a topic.
     pub(super) fn forget_topic(&mut self, name: &TopicPlan) {
         self.forget_start(name);
         self.set_retired(&name.upstream, None);
+        self.set_departures(&name.upstream, Departures::default());
         self.state.cancel_recopies(|upstream, _| *upstream == name.upstream);
         let key = pair(name);
         self.is_unsaved |= self.state.stops.extract_if(.., |(it, _), _| *it == key).count() > 0;
@@ -312,14 +314,23 @@ impl ControlRecords {
         let created_at = topic.account.topic_created_at();
         let upstream = &topic.name.upstream;
         if is_held_up || self.state.known_ends(upstream, created_at).is_some() {
-            self.has_leftovers |=
+            self.is_outdated |=
                 self.state.set_known_ends(upstream, created_at, topic.account.ends_to_save());
         }
     }
 
     /// Records since when a topic is retired, or with `None` that it is not.
     pub(super) fn set_retired(&mut self, upstream: &TopicName, since: Option<UnixMicros>) {
-        self.has_leftovers |= self.state.set_retired(upstream, since.map(|time| time.0));
+        self.is_outdated |= self.state.set_retired(upstream, since.map(|time| time.0));
+    }
+
+    /// An outdated listing in the file proves less, but nothing wrong, so this save can wait.
+    pub(super) fn set_seen_topics(&mut self, seen: SeenTopics) {
+        self.is_outdated |= self.state.set_seen_topics(seen);
+    }
+
+    pub(super) fn set_departures(&mut self, upstream: &TopicName, departures: Departures) {
+        self.is_outdated |= self.state.set_departures(upstream, departures);
     }
 
     fn start_mut(&mut self, name: &TopicPlan, now: UnixMicros) -> &mut TopicStart {

@@ -37,6 +37,10 @@ impl NameBearers {
         }
     }
 
+    pub fn creation_times(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().map(|bearer| bearer.created_at)
+    }
+
     pub fn set_renamed(&mut self, created_at: u64, is_renamed: bool) {
         if let Some(bearer) = self.0.iter_mut().find(|it| it.created_at == created_at) {
             bearer.is_renamed = is_renamed;

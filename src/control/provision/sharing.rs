@@ -21,6 +21,10 @@ pub(crate) struct Sharing {
     pub discarding: BTreeSet<TopicPlan>,
     /// The forgotten topics that the provisioner no longer has, until the host has dropped them.
     pub dropped: Vec<TopicPlan>,
+    /// Whether the saved listing of upstream was renewed, until the host has shared it.
+    pub has_new_listing: bool,
+    /// The server run of the listing that this member has shared last.
+    pub shared_server_run: Option<u64>,
 }
 
 impl Sharing {

@@ -682,7 +682,8 @@ async fn provision(
             let now = control.clock.now();
             machine.is_cut_over = control.commands.is_cut_over(&source.plan.key);
             if let Some(listing) = machine.poll_listing(now) {
-                let listed = listing.refresh(&clusters[Side::Upstream as usize]);
+                let upstream = &clusters[Side::Upstream as usize];
+                let listed = listing.refresh_and_identify(upstream, fastrand::u64(..));
                 in_flight.push(listed.map(Completion::Listed).boxed_local());
             }
             let missing = machine.typos().take_unasked();

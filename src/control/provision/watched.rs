@@ -114,6 +114,11 @@ impl WatchedReplies {
     /// wanted.
     pub fn renew(&mut self, now: Now) {
         self.renewed_at = Some(now.mono);
+        self.supersede_listings();
+    }
+
+    /// Keeps discovery from using the listings that have arrived so far.
+    pub(super) fn supersede_listings(&mut self) {
         self.listings.values_mut().for_each(|listing| listing.is_superseded = true);
     }
 

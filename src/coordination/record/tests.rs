@@ -95,6 +95,17 @@ fn a_mirror_keeps_its_newest_entries_its_starts_and_its_stops() {
 }
 
 #[test]
+fn each_tagged_fact_has_a_key_of_its_own() {
+    let golden = include_bytes!("../../../tests/golden/state/v1.control_tagged");
+    let control = ControlState::decode(golden, "x").unwrap();
+    let entry = FeedState { upstream: TopicName::new("s", "a"), ..entries().remove(0) };
+    let (units, joined) = through_etcd(&files_of(&[shard_file(0, vec![entry])], &control));
+    let keys = Vec::from_iter(units[..3].iter().map(Unit::to_string));
+    assert_eq!(keys, ["orders//departures/s/a", "orders//retired/s/a", "orders//seen_topics//"]);
+    assert_eq!(joined.control("orders"), control);
+}
+
+#[test]
 fn a_routed_source_keeps_its_slots_snapshots_and_checkpoints_in_one_record() {
     let mut file = full_file();
     file.state.feeds.clear();

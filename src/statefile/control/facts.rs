@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ControlState, Recopy};
 use crate::batch::TopicName;
 use crate::statefile::FeedState;
+use crate::statefile::departures::{Departures, SeenTopics, UNKNOWN_CREATION};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 
 /// How many former destinations are saved. One that upstream still has is enough.
@@ -31,6 +32,9 @@ pub(crate) enum Fact {
     /// When a deleted topic was retired.
     Retired(u64),
     Leftover(Leftover),
+    /// The latest complete listing of upstream.
+    SeenTopics(SeenTopics),
+    Departures(Departures),
 }
 
 /// Offsets by partition, in the upstream topic with this creation time.
@@ -49,6 +53,8 @@ pub(crate) enum FactKind {
     Recopy,
     Retired,
     Leftover(LeftoverKind),
+    SeenTopics,
+    Departures,
     /// A group is deleting the topic's records. Only etcd has this key, and it holds no fact.
     Discarded,
 }
@@ -71,6 +77,8 @@ impl Fact {
             Fact::Recopy(_) => FactKind::Recopy,
             Fact::Retired(_) => FactKind::Retired,
             Fact::Leftover(leftover) => FactKind::Leftover(leftover.kind),
+            Fact::SeenTopics(_) => FactKind::SeenTopics,
+            Fact::Departures(_) => FactKind::Departures,
         }
     }
 }
@@ -87,12 +95,13 @@ impl FactKind {
     /// Whether such a fact is a *remnant*: it is what remains of a topic, and outlasts a reset.
     pub fn is_remnant(self) -> bool {
         match self {
-            FactKind::FirstListing | FactKind::FormerDestination => false,
+            FactKind::FirstListing | FactKind::FormerDestination | FactKind::SeenTopics => false,
             FactKind::Forgotten
             | FactKind::KnownEnds
             | FactKind::Recopy
             | FactKind::Retired
             | FactKind::Leftover(_)
+            | FactKind::Departures
             | FactKind::Discarded => true,
         }
     }
@@ -228,6 +237,8 @@ impl ControlState {
         let saved: BTreeSet<_> = entries.iter().map(|entry| &entry.upstream).collect();
         self.facts.retain(|key, fact| match fact {
             Fact::Retired(_) => saved.contains(&key.topic),
+            // The original of a leftover has no position, and `prune` needs its departure.
+            Fact::Departures(it) => saved.contains(&key.topic) || it.explains(UNKNOWN_CREATION),
             _ => true,
         });
     }
@@ -259,6 +270,34 @@ impl ControlState {
 
     pub fn set_first_listing(&mut self, at: u64) {
         self.facts.insert(FactKind::FirstListing.of_source(), Fact::FirstListing(at));
+    }
+
+    pub fn seen_topics(&self) -> Option<&SeenTopics> {
+        match self.fact(&FactKind::SeenTopics.of_source())? {
+            Fact::SeenTopics(seen) => Some(seen),
+            _ => None,
+        }
+    }
+
+    /// Returns whether that has changed anything.
+    pub fn set_seen_topics(&mut self, seen: SeenTopics) -> bool {
+        self.set_fact(&FactKind::SeenTopics.of_source().topic, Fact::SeenTopics(seen))
+    }
+
+    /// The topics that have left this upstream name.
+    pub fn departures(&self, upstream: &TopicName) -> Departures {
+        match self.fact(&FactKind::Departures.of(upstream)) {
+            Some(Fact::Departures(departures)) => departures.clone(),
+            _ => Departures::default(),
+        }
+    }
+
+    /// Replaces them, and returns whether that has changed anything.
+    pub fn set_departures(&mut self, upstream: &TopicName, departures: Departures) -> bool {
+        if departures.is_empty() {
+            return self.remove_fact(&FactKind::Departures.of(upstream));
+        }
+        self.set_fact(upstream, Fact::Departures(departures))
     }
 
     /// The creation time and the name of topics that the source has copied to.

@@ -1,10 +1,17 @@
 //! The bytes of a control file: the header of a state file with a version of its own, and a
 //! postcard body.
 //!
-//! A [`Fact`] is stored as a start under a *reserved name*, whose upstream stream is empty. No
-//! topic has such a name. In etcd, the reserved name is also the key of the fact's record.
+//! ```text
+//! starts | stops | tagged records, unless there are none
+//! ```
+//! Each [`Fact`] has a *reserved name*, whose upstream stream is empty. No topic has such a name.
+//! In etcd, it is the key of the fact's record. In the file, the older kinds of fact are starts
+//! under that name. Every new kind is a tagged record, which a reader skips if it does not know the
+//! tag.
 
 use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 use super::facts::{Fact, FactKey, FactKind, TopicOffsets};
 use super::{ControlState, Recopy, Stop, TopicPair, TopicStart};
@@ -16,8 +23,9 @@ use crate::time::UnixMicros;
 /// Any change to the types of the starts and stops is a new version.
 pub(super) const VERSION: u32 = 1;
 
-/// The word of each kind in its reserved name. The two kinds that are missing here have none.
-const WORDS: [(FactKind, &str); 8] = [
+/// The word of each kind in its reserved name, which is also its tag. The two kinds that are
+/// missing here have none.
+const WORDS: [(FactKind, &str); 10] = [
     (FactKind::Forgotten, "forgotten"),
     (FactKind::KnownEnds, "ends"),
     (FactKind::Recopy, "recopy"),
@@ -26,10 +34,25 @@ const WORDS: [(FactKind, &str); 8] = [
     (FactKind::Leftover(LeftoverKind::Topic), "leftover_topic"),
     (FactKind::Leftover(LeftoverKind::MixedTopic), "leftover_mixed_topic"),
     (FactKind::Discarded, "discarded"),
+    (FactKind::SeenTopics, "seen_topics"),
+    (FactKind::Departures, "departures"),
 ];
 
 type TopicPairNames = [String; 4];
 type StartsAndStops = (Vec<(TopicPairNames, TopicStart)>, Vec<(TopicPairNames, Option<u32>, Stop)>);
+
+#[derive(Serialize, Deserialize)]
+struct TaggedRecord {
+    /// The reserved name, whose second part is the tag.
+    name: TopicPairNames,
+    /// A postcard value. A later release may append fields to it.
+    content: Vec<u8>,
+}
+
+enum StoredFact {
+    Start(TopicStart),
+    Tagged(Vec<u8>),
+}
 
 impl FactKind {
     /// The upstream half of the reserved names of this kind.
@@ -58,12 +81,10 @@ impl FactKey {
 }
 
 impl Fact {
-    fn to_start(&self) -> TopicStart {
-        let start = |seen_at, created_at: Option<u64>, offsets| TopicStart {
-            seen_at,
-            found: created_at.map(|created_at| (created_at, 0)),
-            initial_offset: String::new(),
-            offsets,
+    fn to_stored(&self) -> StoredFact {
+        let start = |seen_at, created_at: Option<u64>, offsets| {
+            let found = created_at.map(|created_at| (created_at, 0));
+            StoredFact::Start(TopicStart { seen_at, found, initial_offset: String::new(), offsets })
         };
         match self {
             Fact::FirstListing(at) | Fact::Retired(at) => start(*at, None, BTreeMap::new()),
@@ -77,7 +98,17 @@ impl Fact {
             Fact::Leftover(Leftover { created_at, ends, appended_before, .. }) => {
                 start(appended_before.0, Some(*created_at), ends.clone())
             }
+            Fact::SeenTopics(seen) => StoredFact::Tagged(to_bytes(seen)),
+            Fact::Departures(departures) => StoredFact::Tagged(to_bytes(departures)),
         }
+    }
+
+    fn from_tagged(kind: FactKind, content: &[u8]) -> postcard::Result<Option<Fact>> {
+        Ok(match kind {
+            FactKind::SeenTopics => Some(Fact::SeenTopics(postcard::from_bytes(content)?)),
+            FactKind::Departures => Some(Fact::Departures(postcard::from_bytes(content)?)),
+            _ => None,
+        })
     }
 
     fn from_start(kind: FactKind, start: TopicStart) -> Option<Fact> {
@@ -97,7 +128,7 @@ impl Fact {
                 ends: offsets,
                 appended_before: UnixMicros(seen_at),
             }),
-            FactKind::Discarded => return None,
+            FactKind::SeenTopics | FactKind::Departures | FactKind::Discarded => return None,
         })
     }
 }
@@ -123,11 +154,23 @@ impl Recopy {
 impl ControlState {
     pub fn encode(&self) -> Vec<u8> {
         let mut starts = self.starts.clone();
-        starts.extend(self.facts().map(|(key, fact)| (key.reserved_name(), fact.to_start())));
+        let mut tagged = Vec::new();
+        for (key, fact) in self.facts() {
+            let name = key.reserved_name();
+            match fact.to_stored() {
+                StoredFact::Start(start) => _ = starts.insert(name, start),
+                StoredFact::Tagged(content) => {
+                    tagged.push(TaggedRecord { name: names(&name), content });
+                }
+            }
+        }
         let starts = starts.into_iter().map(|(topic, start)| (names(&topic), start));
         let stops = self.stops.iter().map(|((topic, p), stop)| (names(topic), *p, stop.clone()));
         let body: StartsAndStops = (starts.collect(), stops.collect());
-        let body = postcard::to_allocvec(&body).expect("serializing into memory does not fail");
+        let mut body = to_bytes(&body);
+        if !tagged.is_empty() {
+            body.extend(to_bytes(&tagged));
+        }
         format::add_header_and_padding(VERSION, 0, &body)
     }
 
@@ -139,7 +182,9 @@ impl ControlState {
     }
 
     fn decode_body(body: &[u8]) -> postcard::Result<ControlState> {
-        let (starts, stops): StartsAndStops = postcard::from_bytes(body)?;
+        let ((starts, stops), rest): (StartsAndStops, _) = postcard::take_from_bytes(body)?;
+        let tagged: Vec<TaggedRecord> =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
         let stops = stops.into_iter().map(|(names, p, stop)| ((pair(names), p), stop));
         let mut state = ControlState { stops: stops.collect(), ..ControlState::default() };
         for (names, start) in starts {
@@ -152,8 +197,19 @@ impl ControlState {
                 state.facts.insert(key, fact);
             }
         }
+        for TaggedRecord { name, content } in tagged {
+            if let Some(key) = FactKey::from_reserved_name(&pair(name))
+                && let Some(fact) = Fact::from_tagged(key.kind, &content)?
+            {
+                state.facts.insert(key, fact);
+            }
+        }
         Ok(state)
     }
+}
+
+fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("serializing into memory does not fail")
 }
 
 fn names((up, down): &TopicPair) -> TopicPairNames {
@@ -162,4 +218,53 @@ fn names((up, down): &TopicPair) -> TopicPairNames {
 
 fn pair([up_stream, up_topic, down_stream, down_topic]: TopicPairNames) -> TopicPair {
     (TopicName::new(&up_stream, &up_topic), TopicName::new(&down_stream, &down_topic))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::statefile::departures::{Departure, Departures, SeenTopics};
+
+    const GOLDEN: &[u8] = include_bytes!("../../../tests/golden/state/v1.control_tagged");
+
+    fn sample() -> ControlState {
+        let name = TopicName::new("s", "a");
+        let mut departures = Departures::default();
+        departures.insert(10, Departure::RenamedUnwatched);
+        departures.insert(11, Departure::Renamed);
+        departures.insert(12, Departure::Unexplained);
+        departures.insert(13, Departure::Deleted);
+        departures.set_known_marks(Some([9, 13].into()));
+        let mut state = ControlState::default();
+        state.set_retired(&name, Some(77));
+        state.set_seen_topics(SeenTopics::new(5, [20, 30]));
+        state.set_departures(&name, departures);
+        state
+    }
+
+    fn golden_sections() -> (StartsAndStops, Vec<TaggedRecord>) {
+        postcard::from_bytes(format::verify_and_split_file(GOLDEN, VERSION).unwrap().1).unwrap()
+    }
+
+    #[test]
+    fn the_tagged_records_are_frozen() {
+        assert!(sample().encode() == GOLDEN, "{:?}", format::without_padding(&sample().encode()));
+        assert_eq!(ControlState::decode(GOLDEN, "x").unwrap(), sample());
+    }
+
+    #[test]
+    fn an_unknown_tag_and_appended_fields_are_skipped() {
+        let (first, mut tagged) = golden_sections();
+        tagged[0].content.push(7);
+        let name = ["", "from_a_later_release", "s", "a"].map(str::to_owned);
+        tagged.insert(0, TaggedRecord { name, content: vec![0xff; 3] });
+        assert_eq!(ControlState::decode_body(&to_bytes(&(first, tagged))).unwrap(), sample());
+    }
+
+    #[test]
+    fn a_known_tag_with_damaged_content_is_refused() {
+        let (first, mut tagged) = golden_sections();
+        tagged[0].content.pop();
+        assert!(ControlState::decode_body(&to_bytes(&(first, tagged))).is_err());
+    }
 }

@@ -102,7 +102,28 @@ impl MirrorTask {
                 group.edit(edit);
             }
         }
+        self.share_departures(group, machine);
         self.review_partitions(group, machine);
+    }
+
+    /// Shares the latest listing, and what it proves. Members may reach different servers, so each
+    /// writes its own server run only once, or they would take turns for ever.
+    fn share_departures(&self, group: &GroupTask, machine: &mut Provisioner) {
+        let Some(sharing) = &mut machine.rounds.sharing else { return };
+        let state = machine.rounds.records.state();
+        let has_new_listing = std::mem::take(&mut sharing.has_new_listing);
+        let Some(seen) = state.seen_topics().filter(|_| has_new_listing) else { return };
+        let is_new_run =
+            sharing.shared_server_run.replace(seen.server_run) != Some(seen.server_run);
+        let view = group.view();
+        let mut edits =
+            Vec::from_iter(retirement::share_seen_topics(&view, &self.plan.key, seen, is_new_run));
+        for name in machine.topics.keys().filter(|name| !machine.deleted.is_forgotten(name)) {
+            let listed = machine.listed(name).map(|it| it.created_at);
+            let own = state.departures(&name.upstream);
+            edits.extend(self.shared_topic(&view, name).share_departures(&own, listed));
+        }
+        edits.into_iter().for_each(|edit| group.edit(edit));
     }
 
     /// Drops what was found of forgotten topics, and resolves the claims of partitions that
