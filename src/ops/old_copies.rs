@@ -10,6 +10,7 @@ use crate::batch::{Fingerprint, TopicName, target};
 use crate::control::provision::mark::{self, Origin};
 use crate::iggy_wire::{PollFrom, Record, Reply, Request, TopicInfo};
 use crate::ingest::history::fingerprint;
+use crate::statefile::departures::Departures;
 use crate::statefile::leftover::Leftover;
 use crate::statefile::{FeedState, LastMessage};
 use crate::time::UnixMicros;
@@ -111,10 +112,27 @@ pub(crate) fn copy_end(entry: &FeedState) -> u64 {
 /// earlier histories, but the count of messages includes them.
 pub(crate) fn has_only_copies(entry: &FeedState) -> bool {
     let map = entry.map();
-    let is_all_mapped = map.pieces().first().is_some_and(|first| target(first) == 0);
     let is_all_counted = map.count(0, copy_end(entry)) <= entry.counters.messages;
     let has_unshared = map.unshared().next().is_some();
-    !has_unshared && (is_all_mapped || is_all_counted)
+    !has_unshared && (is_all_mapped(entry) || is_all_counted)
+}
+
+/// Whether the copy holds nothing before the messages of the current history.
+fn is_all_mapped(entry: &FeedState) -> bool {
+    entry.map().pieces().first().is_some_and(|first| target(first) == 0)
+}
+
+/// Whether the mirror has seen the deletion or the rename of every topic whose messages the copy
+/// with these `entries` may hold.
+pub(crate) fn is_departure_proven<'a>(
+    departures: &Departures,
+    mut entries: impl Iterator<Item = &'a FeedState>,
+) -> bool {
+    entries.all(|entry| {
+        let has_earlier_history = !is_all_mapped(entry) && copy_end(entry) > 0;
+        departures.explains(entry.upstream_created_at)
+            && !(has_earlier_history && departures.has_unexplained())
+    })
 }
 
 /// Whether the messages of `copy` from [`copy_end`] up to `end` are those that follow the position

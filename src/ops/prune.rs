@@ -8,10 +8,13 @@
 
 mod examine;
 mod renames;
+mod retry;
 mod summary;
+mod users;
 
 use self::examine::{Candidate, ExaminedCopy, PruneVerdict};
 use self::renames::LiveTopic;
+use self::retry::with_retries;
 use self::summary::PruneSummary;
 use super::clusters::{MirrorClusters, MirrorConnections};
 use super::exit::{CommandError, Exit};
@@ -40,8 +43,7 @@ pub(crate) fn prune(
 ) -> Result<PruneSummary, CommandError> {
     let source = verify::exact_mirror(config, request.source).map_err(|why| (Exit::Usage, why))?;
     let (files, saved) = verify::read_state(config, &source.key)?;
-    let options = config.mirror_options(&source.key);
-    let mut candidates = Candidate::all(&saved, &files.control(&source.key), &options.selection);
+    let mut candidates = Candidate::all(config, source, &files, &saved);
     candidates.retain(|it| !it.is_among(&source.topics));
     select(&mut candidates, request)?;
 
@@ -53,7 +55,7 @@ pub(crate) fn prune(
         }
         LiveTopic::all(config, source, both, &saved).await
     };
-    let copies = connections.run(async |both| {
+    let examine = async |both: &MirrorClusters| {
         let live = list_upstream(both).await?;
         let examined = try_side_by_side(&candidates, async |it| it.examine(both, &live).await);
         let mut copies: Vec<_> = examined.await?.into_iter().flatten().collect();
@@ -61,7 +63,9 @@ pub(crate) fn prune(
             keep_possibly_lost(both, &saved, &mut copies).await?;
         }
         Ok::<_, AdminError>(copies)
-    });
+    };
+    let copies = connections
+        .run(async |both| with_retries([&both.up, &both.down], async || examine(both).await).await);
     let mut summary = PruneSummary {
         source: source.key.clone(),
         is_dry_run: request.dry_run,
@@ -70,7 +74,7 @@ pub(crate) fn prune(
     };
     let table = summary.table();
     table.iter().for_each(|line| operator.inform(line));
-    let count = summary.count(PruneVerdict::Removable);
+    let count = summary.count(&PruneVerdict::Removable);
     if request.dry_run || count == 0 {
         return Ok(summary);
     }
@@ -79,13 +83,19 @@ pub(crate) fn prune(
     let removal = connections.run(async |both| {
         both.up.expire_view();
         both.down.expire_view();
-        let live = list_upstream(both).await?;
+        let clusters = [&both.up, &both.down];
+        let live = with_retries(clusters, async || list_upstream(both).await).await;
+        let live = live.map_err(|error| error.to_string())?;
         for copy in summary.copies.iter_mut().filter(|it| it.verdict == PruneVerdict::Removable) {
-            copy.verdict = copy.candidate.remove(both, &live).await?;
+            let candidate = &copy.candidate;
+            let verdict =
+                with_retries(clusters, async || candidate.remove(both, &live).await).await;
+            copy.verdict =
+                verdict.map_err(|error| format!("deleting {}: {error}", candidate.copy))?;
         }
-        Ok::<_, AdminError>(())
+        Ok::<_, String>(())
     });
-    summary.failure = removal.err().map(|error| (Exit::Peer, error.to_string()));
+    summary.failure = removal.err().map(|why| (Exit::Peer, why));
     Ok(summary)
 }
 

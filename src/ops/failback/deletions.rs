@@ -21,12 +21,10 @@ use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
 use crate::ops::rebuild::outcome::RebuildOutcome;
 use crate::statefile::control::{ControlState, FactKind};
+use crate::statefile::departures::{Departure, UNKNOWN_CREATION};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
 use crate::statefile::{FeedState, LastMessage, StateFiles};
 use crate::time::UnixMicros;
-
-/// The creation time for the original of a leftover. Every real topic is newer.
-const UNKNOWN_CREATION: u64 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeletionKind {
@@ -151,6 +149,20 @@ impl ReversedTopic<'_> {
         }
     }
 
+    /// Keeps the proof of the original's deletion for `prune`, if the copy becomes the leftover of
+    /// a whole topic. The positions that name the original are about to go.
+    fn pass_on_departure(&self, control: &mut ControlState, is_leftover: bool) {
+        let (_, old) = self.outcomes[0];
+        let mut departures = control.departures(&old.upstream);
+        let entries = self.outcomes.iter().map(|(_, old)| *old);
+        if is_leftover && old_copies::is_departure_proven(&departures, entries) {
+            departures.insert(UNKNOWN_CREATION, Departure::Deleted);
+        } else {
+            departures.remove(UNKNOWN_CREATION);
+        }
+        control.set_departures(&old.upstream, departures);
+    }
+
     /// The record for the partitions that get no position, if they need one.
     fn leftover(&self, deletions: &[Deletion], kind: LeftoverKind) -> Option<Leftover> {
         let count = self.original.as_ref().map_or(0, |info| info.partitions_count);
@@ -194,6 +206,9 @@ impl DeletionSearch<'_> {
         });
         for (topic, (leftover, deletions)) in topics.iter().zip(examined.await?) {
             let (_, old) = topic.outcomes[0];
+            let is_kept_out = !self.restores
+                && leftover.as_ref().is_some_and(|it| it.kind != LeftoverKind::Messages);
+            topic.pass_on_departure(&mut all.control, is_kept_out);
             all.control.set_leftover(&old.upstream, None);
             all.control.set_leftover(&old.downstream, leftover.filter(|_| !self.restores));
             let matters = |it: &Deletion| it.kind != DeletionKind::History || it.last.is_some();
@@ -205,6 +220,8 @@ impl DeletionSearch<'_> {
         });
         for (topic, found) in unpositioned.iter().zip(examined.await?) {
             let Some((leftover, deletions)) = found else { continue };
+            // What was proven of an earlier leftover under this name does not hold for this one.
+            all.control.remove_fact(&FactKind::Departures.of(&topic.downstream));
             all.control.set_leftover(&topic.upstream, (!self.restores).then_some(leftover));
             all.partitions.extend(deletions);
         }

@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::renames::{LiveTopic, has_incomplete_successor};
+use super::renames::{LiveTopic, are_renames_confirmed, has_incomplete_successor};
+use super::users;
 use crate::admin_client::{
     AdminClient, AdminError, ClusterAdmin, PartitionClient, try_side_by_side,
 };
-use crate::batch::TopicName;
-use crate::config::TopicPlan;
-use crate::config::selection::Selection;
+use crate::batch::{SourceKey, TopicName};
+use crate::config::{Config, MirrorPlan, TopicPlan};
 use crate::iggy_wire::TopicInfo;
 use crate::iggy_wire::grants::Right;
 use crate::iggy_wire::management::Call;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{self, OldCopyEnd, copy_end, has_only_copies};
 use crate::ops::verify::SavedEntries;
-use crate::statefile::FeedState;
-use crate::statefile::control::ControlState;
+use crate::statefile::departures::{Departures, UNKNOWN_CREATION};
 use crate::statefile::leftover::{Leftover, LeftoverKind};
+use crate::statefile::{FeedState, StateFiles};
 use crate::time::UnixMicros;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PruneVerdict {
     Removable,
     Removed,
@@ -31,6 +31,14 @@ pub(super) enum PruneVerdict {
     /// Nothing shows who has written some of the messages.
     UnknownWriter,
     RenameIncomplete,
+    /// The original may have been lost, or may be on another cluster.
+    DeletionUnproven,
+    /// With what shows that mirror.
+    OtherMirror(String),
+    /// These groups are connected to the copy.
+    InUse(Vec<String>),
+    /// The server refuses to list the copy's groups, with this error.
+    GroupsUnknown(String),
     AllVanished,
 }
 
@@ -40,6 +48,10 @@ pub(super) struct Candidate {
     pub original: TopicName,
     pub copy: TopicName,
     record: CopyRecord,
+    /// The topics that have left the original's name.
+    departures: Departures,
+    /// Another mirror of the configuration that writes to the copy.
+    other_source: Option<SourceKey>,
 }
 
 /// What the mirror has written to a copy.
@@ -61,22 +73,36 @@ pub(super) struct ExaminedCopy {
 }
 
 impl Candidate {
-    pub fn all(saved: &SavedEntries, control: &ControlState, selection: &Selection) -> Vec<Self> {
+    pub fn all(
+        config: &Config,
+        source: &MirrorPlan,
+        files: &StateFiles,
+        saved: &SavedEntries,
+    ) -> Vec<Self> {
+        let options = config.mirror_options(&source.key);
+        let selection = &options.selection;
+        let control = files.control(&source.key);
+        let candidate = |original: TopicName, copy: TopicName, record: CopyRecord| {
+            let holder = match record {
+                CopyRecord::Retired { .. } => &*source.to,
+                CopyRecord::Leftover(_) => &*source.from,
+            };
+            let other_source = users::other_source(config, files, &source.key, (holder, &copy));
+            let departures = control.departures(&original);
+            Candidate { original, copy, record, departures, other_source }
+        };
         let retired = saved.iter().filter_map(|(topic, entries)| {
             let since = UnixMicros(control.retired_at(&topic.upstream)?);
             // The nodes of a cluster are compared only by the topics that the source selects.
             selection.matching(&topic.upstream)?;
-            Some(Candidate {
-                original: topic.upstream.clone(),
-                copy: topic.downstream.clone(),
-                record: CopyRecord::Retired { since, entries: entries.clone() },
-            })
+            let record = CopyRecord::Retired { since, entries: entries.clone() };
+            Some(candidate(topic.upstream.clone(), topic.downstream.clone(), record))
         });
         let leftovers = control.leftovers().into_iter().filter_map(|(copy, leftover)| {
             let topic = selection.matching(&copy).filter(|topic| !saved.contains_key(topic))?;
             let is_deleted = leftover.kind != LeftoverKind::Messages;
             let record = CopyRecord::Leftover(leftover);
-            is_deleted.then_some(Candidate { original: topic.downstream, copy, record })
+            is_deleted.then(|| candidate(topic.downstream, copy, record))
         });
         retired.chain(leftovers).collect()
     }
@@ -114,10 +140,8 @@ impl Candidate {
         let Some(info) = info.filter(|info| self.is_copy(info)) else { return Ok(None) };
         let verdict = if has_original {
             PruneVerdict::OriginalExists
-        } else if self.awaits_new_copy(both, live).await? {
-            PruneVerdict::RenameIncomplete
         } else {
-            self.judge_messages(both, live, &info).await?
+            self.judge(both, live, &info).await?
         };
         Ok(Some(ExaminedCopy {
             candidate: self.clone(),
@@ -125,6 +149,47 @@ impl Candidate {
             info,
             verdict,
         }))
+    }
+
+    /// The verdict on a copy whose original is gone.
+    async fn judge(
+        &self,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
+        info: &TopicInfo,
+    ) -> Result<PruneVerdict, AdminError> {
+        if let Some(source) = &self.other_source {
+            return Ok(PruneVerdict::OtherMirror(format!("source {source} copies to it")));
+        }
+        if self.awaits_new_copy(both, live).await? {
+            return Ok(PruneVerdict::RenameIncomplete);
+        }
+        let verdict = self.judge_messages(both, live, info).await?;
+        if verdict != PruneVerdict::Removable {
+            return Ok(verdict);
+        }
+        if !self.is_deletion_proven(both, live).await? {
+            return Ok(PruneVerdict::DeletionUnproven);
+        }
+        let (_, holder) = self.sides(both);
+        let obstacle = users::judge_groups(holder, &self.copy, &self.departures).await?;
+        Ok(obstacle.unwrap_or(PruneVerdict::Removable))
+    }
+
+    async fn is_deletion_proven(
+        &self,
+        both: &MirrorClusters,
+        live: &[LiveTopic],
+    ) -> Result<bool, AdminError> {
+        match &self.record {
+            CopyRecord::Retired { entries, .. } => {
+                Ok(old_copies::is_departure_proven(&self.departures, entries.values())
+                    && are_renames_confirmed(both, live, &self.departures, entries).await?)
+            }
+            // A leftover that has never had a message is the only copy of nothing.
+            CopyRecord::Leftover(leftover) => Ok(self.departures.explains(UNKNOWN_CREATION)
+                || leftover.ends.values().all(|end| *end == 0)),
+        }
     }
 
     fn is_copy(&self, info: &TopicInfo) -> bool {
@@ -199,7 +264,7 @@ impl Candidate {
         }
         let (_, holder) = self.sides(both);
         let TopicName { stream, topic } = self.copy.clone();
-        // A retry could delete a new topic of this name.
+        // A retry could delete a new topic of this name, so it must follow another examination.
         let Err(cause) = holder.attempt(&Call::DeleteTopic { stream, topic }).await else {
             return Ok(PruneVerdict::Removed);
         };
@@ -207,11 +272,13 @@ impl Candidate {
             return Ok(PruneVerdict::Removed);
         }
         let error = AdminError::new(holder.key(), cause);
-        let why = match error.refusal().filter(|refusal| refusal.is_unauthorized()) {
-            Some(_) => Right::ManageTopic.lacking(&self.copy.stream, &self.copy.topic),
-            None => format!("{}; run the same command again", error.cause),
-        };
-        Err(AdminError::unavailable(holder.key(), format!("deleting {}: {why}", self.copy)))
+        if !error.refusal().is_some_and(|refusal| refusal.is_unauthorized()) {
+            return Err(error);
+        }
+        let TopicName { stream, topic } = &self.copy;
+        let (grant, detail) =
+            (Right::ManageTopic.grant(stream, topic), Right::ManageTopic.lacking(stream, topic));
+        Err(AdminError::missing_grant(holder.key(), &grant, &detail))
     }
 }
 

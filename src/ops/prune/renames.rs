@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 
 use crate::admin_client::{AdminError, ClusterAdmin, try_side_by_side};
 use crate::config::{Config, MirrorPlan, TopicPlan};
-use crate::iggy_wire::TopicInfo;
+use crate::iggy_wire::{PollFrom, Record, TopicInfo};
+use crate::ingest::history::fingerprint;
 use crate::ops::clusters::MirrorClusters;
 use crate::ops::old_copies::{copy_end, marks_of};
 use crate::ops::topics;
 use crate::ops::verify::SavedEntries;
 use crate::statefile::FeedState;
+use crate::statefile::departures::{Departure, Departures};
 use crate::time::UnixMicros;
 
 /// A topic that upstream has, and that the source selects.
@@ -43,6 +45,27 @@ impl LiveTopic {
             Ok(Some(LiveTopic { name, info, entries }))
         });
         Ok(topics.await?.into_iter().flatten().collect())
+    }
+
+    /// Whether this topic has had the last message that `entry` has copied.
+    async fn has_reached(
+        &self,
+        clusters: &MirrorClusters,
+        entry: &FeedState,
+    ) -> Result<bool, AdminError> {
+        let Some(last) = entry.last else { return Ok(true) };
+        if entry.partition >= self.info.partitions_count {
+            return Ok(false);
+        }
+        let log = clusters.up.partition(&self.name.upstream, entry.partition, &self.info).await?;
+        let record = log.message_at(PollFrom::Offset(last.offset)).await?;
+        let mut messages = record.iter().flat_map(Record::messages);
+        let found = messages.find(|it| it.offset == last.offset).map(|it| fingerprint(&it));
+        match found {
+            Some(found) => Ok(found == last.fingerprint),
+            // Retention may have removed it.
+            None => Ok(log.log_end().await? > last.offset),
+        }
     }
 
     /// Whether this topic's own copy holds all that upstream still has of the time before
@@ -100,6 +123,27 @@ pub(super) async fn has_incomplete_successor(
         }
     }
     Ok(false)
+}
+
+/// Whether each topic that the mirror has seen renamed is still among the `live` ones. One that was
+/// renamed unwatched must also have the last copied messages, which an older backup would lack.
+pub(super) async fn are_renames_confirmed(
+    clusters: &MirrorClusters,
+    live: &[LiveTopic],
+    departures: &Departures,
+    entries: &BTreeMap<u32, FeedState>,
+) -> Result<bool, AdminError> {
+    let confirmations = try_side_by_side(entries.values(), async |entry| {
+        let created_at = entry.upstream_created_at;
+        let Some(departure) = departures.of(created_at).filter(|it| it.is_rename()) else {
+            return Ok(true);
+        };
+        let Some(topic) = live.iter().find(|it| it.info.created_at == created_at) else {
+            return Ok(false);
+        };
+        Ok(departure == Departure::Renamed || topic.has_reached(clusters, entry).await?)
+    });
+    Ok(!confirmations.await?.contains(&false))
 }
 
 /// The upstream offset at which the copy of the current history begins.

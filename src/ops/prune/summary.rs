@@ -9,7 +9,7 @@ use crate::ops::text::table;
 use crate::ops::verify::outcome::topic_json;
 
 impl PruneVerdict {
-    fn as_str(self) -> &'static str {
+    fn as_str(&self) -> &'static str {
         match self {
             PruneVerdict::Removable => "removable",
             PruneVerdict::Removed => "removed",
@@ -17,32 +17,55 @@ impl PruneVerdict {
             PruneVerdict::OtherMessages => "other_messages",
             PruneVerdict::UnknownWriter => "unknown_writer",
             PruneVerdict::RenameIncomplete => "rename_incomplete",
+            PruneVerdict::DeletionUnproven => "deletion_unproven",
+            PruneVerdict::OtherMirror(_) => "other_mirror",
+            PruneVerdict::InUse(_) => "in_use",
+            PruneVerdict::GroupsUnknown(_) => "groups_unknown",
             PruneVerdict::AllVanished => "all_vanished",
         }
     }
 
-    fn why_kept(self) -> Option<&'static str> {
-        match self {
-            PruneVerdict::Removable | PruneVerdict::Removed => None,
-            PruneVerdict::OriginalExists => Some("a topic with its original's name exists again"),
+    fn why_kept(&self) -> Option<String> {
+        Some(match self {
+            PruneVerdict::Removable | PruneVerdict::Removed => return None,
+            PruneVerdict::OriginalExists => "a topic with its original's name exists again".into(),
             PruneVerdict::OtherMessages => {
-                Some("another producer has written to it since its original was deleted")
+                "another producer has written to it since its original was deleted".into()
             }
-            PruneVerdict::UnknownWriter => Some(
+            PruneVerdict::UnknownWriter => {
                 "the saved positions do not show who has written some of its messages, as after a \
                  kill of the daemon just before the deletion; read them with `tidegate tail`, and \
-                 delete the copy with an Iggy client if you do not need them",
-            ),
-            PruneVerdict::RenameIncomplete => Some(
+                 delete the copy with an Iggy client if you do not need them"
+                    .into()
+            }
+            PruneVerdict::RenameIncomplete => {
                 "its original was renamed, and the copy under the new name lacks some of its \
                  messages; run this command again when `tidegate status` shows that copy caught \
-                 up, or delete this one with an Iggy client if that copy has begun too late",
+                 up, or delete this one with an Iggy client if that copy has begun too late"
+                    .into()
+            }
+            PruneVerdict::DeletionUnproven => {
+                "the mirror has no proof that its original was deleted, and a topic is also \
+                 missing after a failover or a restore from a backup; this may be the only copy of \
+                 its messages, so read them with `tidegate tail`, and delete it with an Iggy \
+                 client only if you do not need them"
+                    .into()
+            }
+            PruneVerdict::OtherMirror(sign) => format!("another mirror may continue it: {sign}"),
+            PruneVerdict::InUse(groups) => format!(
+                "consumer groups are connected to it ({}); run this command again when they have \
+                 finished and left",
+                Vec::from_iter(groups.iter().map(|group| format!("{group:?}"))).join(", ")
             ),
-            PruneVerdict::AllVanished => Some(
+            PruneVerdict::GroupsUnknown(error) => {
+                format!("its consumer groups cannot be listed, so one may be reading it: {error}")
+            }
+            PruneVerdict::AllVanished => {
                 "upstream has no mirrored topic, or no stream of that time, so it may have lost \
-                 its data; if the topic was deleted on purpose, name it with --topic",
-            ),
-        }
+                 its data; if the topic was deleted on purpose, name it with --topic"
+                    .into()
+            }
+        })
     }
 }
 
@@ -55,8 +78,8 @@ pub(crate) struct PruneSummary {
 }
 
 impl PruneSummary {
-    pub(super) fn count(&self, verdict: PruneVerdict) -> usize {
-        self.copies.iter().filter(|copy| copy.verdict == verdict).count()
+    pub(super) fn count(&self, verdict: &PruneVerdict) -> usize {
+        self.copies.iter().filter(|copy| copy.verdict == *verdict).count()
     }
 
     /// The lines of the list of copies.
@@ -95,10 +118,10 @@ impl PruneSummary {
         let result = if total == 0 {
             "no copy of a retired topic is left".to_owned()
         } else if self.is_dry_run {
-            let count = self.count(PruneVerdict::Removable);
+            let count = self.count(&PruneVerdict::Removable);
             format!("{count} of {total} copies can be removed; nothing was changed")
         } else {
-            format!("removed {} of {total} copies", self.count(PruneVerdict::Removed))
+            format!("removed {} of {total} copies", self.count(&PruneVerdict::Removed))
         };
         let lines = kept.chain([result]).map(|line| format!("{}: {line}", self.source));
         Vec::from_iter(lines).join("\n")

@@ -7,13 +7,13 @@ use tidegate::batch::TopicName;
 use super::rig::{LIMIT, Rig};
 use crate::support::{Cluster, Daemon, Etcd, Groups, Pair, eventually, when};
 
-const CUTOVER: [&str; 4] = ["cutover", "mirror", "--quiet-period", "100ms"];
-const FAILBACK: [&str; 4] = ["failback", "mirror", "--quiet-period", "0s"];
+pub const CUTOVER: [&str; 4] = ["cutover", "mirror", "--quiet-period", "100ms"];
+pub const FAILBACK: [&str; 4] = ["failback", "mirror", "--quiet-period", "0s"];
 const CAUGHT_UP: [&str; 5] = ["status", "mirror", "--wait-caught-up", "--timeout", "1m"];
-const PRUNE: [&str; 3] = ["prune", "mirror", "--yes"];
+pub const PRUNE: [&str; 3] = ["prune", "mirror", "--yes"];
 
 /// A mirror of a whole stream, whose first topic has two partitions of 20 messages.
-fn standby(policy: &str) -> Rig {
+pub fn standby(policy: &str) -> Rig {
     let mut rig = Rig::new(&Pair::start(), 2, 20);
     rig.has_pattern = true;
     rig.config = rig.config.clone().up("settle", "100ms").source("on_history_changed", policy);
@@ -21,7 +21,7 @@ fn standby(policy: &str) -> Rig {
     rig
 }
 
-fn write(cluster: &dyn Cluster, topic: &TopicName, numbers: Range<u64>) {
+pub fn write(cluster: &dyn Cluster, topic: &TopicName, numbers: Range<u64>) {
     cluster.append(topic, 0, &Vec::from_iter(numbers.map(|number| Rig::message(0, number))));
 }
 
@@ -42,7 +42,7 @@ pub fn retire<const N: usize>(rig: &Rig, names: [&str; N]) -> (Daemon, [TopicNam
 }
 
 #[track_caller]
-fn await_list(rig: &Rig, phrase: &str) {
+pub fn await_list(rig: &Rig, phrase: &str) {
     eventually(LIMIT, phrase, || {
         when(rig.run(&["prune", "mirror", "--dry-run"]).1.contains(phrase))
     });
@@ -214,7 +214,7 @@ fn kill_before_a_save(rig: &mut Rig, name: &str) -> TopicName {
     topic
 }
 
-fn rename(cluster: &dyn Cluster, topic: &TopicName, name: &str) -> TopicName {
+pub fn rename(cluster: &dyn Cluster, topic: &TopicName, name: &str) -> TopicName {
     Groups::at(&cluster.address()).rename(topic, name);
     TopicName::new(&topic.stream, name)
 }

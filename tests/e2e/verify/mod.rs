@@ -6,6 +6,7 @@ mod distance;
 mod failback;
 mod group;
 mod majority;
+mod prune;
 mod readiness;
 mod recovery;
 mod rig;
