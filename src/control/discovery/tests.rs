@@ -1,12 +1,17 @@
 //! Discovery against a model of upstream's names, alone and inside the provisioner.
 
+use std::cell::RefCell;
+
+use futures_util::FutureExt;
+
 use super::*;
+use crate::admin_client::ClusterAdmin;
 use crate::admin_client::testing::{QueuedAdmin, run_by_round_trips};
 use crate::config::{Config, SystemSecrets};
 use crate::control::provision::{Next, Output, Provisioner, Side};
 use crate::iggy_wire::management::{Answer, Call};
 use crate::iggy_wire::{Reply, Request, ServerError, StreamInfo, TopicInfo};
-use crate::shard::event::{Failure, RequestError};
+use crate::shard::event::{CallError, Failure, RequestError};
 use crate::statefile::StateFiles;
 
 const ALL: &str = "include = [{ stream = \"*\", topic = \"*\" }]\n";
@@ -327,4 +332,39 @@ fn a_listing_of_the_watcher_replaces_one_request_and_keeps_its_date() {
     assert_eq!((changes.added.len(), upstream.lists), (1, 0));
     assert_eq!(rig.discovery.listed_at(), Some(at(1).mono));
     assert_eq!(rig.added(&mut upstream), ["s/b"]);
+}
+
+/// An upstream without statistics, behind a numbered connection.
+struct Connected(RefCell<Upstream>, u64, Arc<str>);
+
+impl ClusterAdmin for Connected {
+    fn key(&self) -> &Arc<str> {
+        &self.2
+    }
+
+    async fn attempt(&self, call: &Call) -> Result<Answer, CallError> {
+        let Call::Plain(request) = call else { return Ok(Answer::Done) };
+        self.0.borrow_mut().answer(request).map(Answer::Plain).map_err(Into::into)
+    }
+
+    async fn sleep(&self, _: std::time::Duration) {}
+
+    async fn close(&self) {}
+
+    fn connection(&self) -> Option<u64> {
+        Some(self.1)
+    }
+}
+
+#[test]
+fn a_new_connection_is_another_server_run_and_lists_even_the_streams_that_look_unchanged() {
+    let mut listing = TopicListing::new(config("b", ALL).mirror_options("m").selection.clone());
+    // The connection, a random number, the topics' first creation time and the expected run.
+    for (connection, unique, first, run) in [(1, 7, 100, 7), (1, 8, 100, 7), (2, 9, 200, 9)] {
+        let topics = (0..40).map(|number| (name(&format!("s{number}/t")), first + number));
+        let upstream = Upstream { topics: topics.collect(), ..Upstream::default() };
+        let admin = Connected(RefCell::new(upstream), connection, "a".into());
+        listing = listing.refresh_and_identify(&admin, unique).now_or_never().unwrap().listing;
+        assert_eq!(listing.seen_topics(), Some(SeenTopics::new(run, first..first + 40)));
+    }
 }
