@@ -20,6 +20,10 @@ use crate::sim::{oracle, seeds};
 /// The time in which the mirror must have caught up, in milliseconds. An idle feed may poll only
 /// after half of it.
 const FOLLOWING: u64 = 60_000;
+/// The further time for a failed node of the destination, whose idle nodes are compared only once
+/// a minute. The daemon compares them at once when a source becomes `Degraded`, but that rule is
+/// part of its status, which is not simulated.
+const DESTINATION_PAUSE: u64 = 60_000;
 const ACTS: usize = 16;
 
 fn run(seed: u64) {
@@ -129,8 +133,11 @@ fn hide_majority(sim: &mut Sim) {
 
 fn await_copy(sim: &mut Sim) {
     let began_at = sim.world.agenda.wall();
-    let deadline = sim.world.agenda.now() + FOLLOWING;
+    let is_destination_healthy = sim.world.clusters[WEST].failed_nodes().is_empty();
+    let patience = if is_destination_healthy { FOLLOWING } else { FOLLOWING + DESTINATION_PAUSE };
+    let deadline = sim.world.agenda.now() + patience;
     loop {
+        [EAST, WEST].into_iter().for_each(|side| restart_only_known_node(sim, side));
         sim.run_for(500);
         let feeds = sim.feeds();
         let is_copied = oracle::is_at_rest(&mut sim.world, &sim.topics, &sim.lines, &feeds);
@@ -144,6 +151,17 @@ fn await_copy(sim: &mut Sim) {
             if is_copied { "the bound keeps growing" } else { "the majority is not followed" };
         let states = feeds.iter().map(|it| (it.position, it.upstream_end, &it.condition.detail));
         assert!(sim.world.agenda.now() < deadline, "{what}: {:?}", Vec::from_iter(states));
+    }
+}
+
+/// A start needs a configured node, so one that has stopped before it named its peers returns.
+fn restart_only_known_node(sim: &mut Sim, side: usize) {
+    let Some(survey) = sim.daemon.as_ref().and_then(|it| it.surveys.get(&side)) else { return };
+    let [known] = &survey.view().nodes[..] else { return };
+    let mut nodes = sim.world.clusters[side].nodes.iter_mut();
+    if let Some(node) = nodes.find(|node| node.address == known.address && !node.up) {
+        sim.world.story.tell(|| format!("{} returns", node.address));
+        node.up = true;
     }
 }
 
@@ -190,6 +208,16 @@ fn seeds_that_have_found_faults_of_nodes_pass() {
     // A new copy began with the old log of a node that had missed the fork.
     run(1610);
     run(2236);
+}
+
+#[test]
+fn an_idle_partition_leaves_a_destination_node_that_has_missed_a_purge() {
+    run(932);
+}
+
+#[test]
+fn a_mirror_waits_for_its_only_configured_node_if_that_stops_during_the_start() {
+    run(2250);
 }
 
 #[test]
