@@ -200,7 +200,7 @@ impl ClusterUse {
         }
     }
 
-    fn add_source(&mut self, plan: &Arc<ClusterPlan>, idle_pause: Duration) {
+    pub(crate) fn add_source(&mut self, plan: &Arc<ClusterPlan>, idle_pause: Duration) {
         self.plan = Some(plan.clone());
         self.idle_pause = self.idle_pause.min(idle_pause);
     }

@@ -160,7 +160,7 @@ fn event(ticket: u64, answer: LinkAnswer) -> WorkerEvent {
     WorkerEvent::Link(ticket, Box::new(answer))
 }
 
-fn failed(error: CallError) -> LinkAnswer {
+pub(crate) fn failed(error: CallError) -> LinkAnswer {
     let failure = match error {
         CallError::Unreachable(cause) => {
             return LinkAnswer::Failed(

@@ -16,7 +16,7 @@
 pub(crate) mod etcd;
 pub(crate) mod file;
 pub(crate) mod http;
-mod link;
+pub(crate) mod link;
 pub(crate) mod mapping;
 pub(crate) mod mqtt;
 pub(crate) mod plugin;

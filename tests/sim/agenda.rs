@@ -26,6 +26,8 @@ pub enum Owner {
     Offsets,
     /// The comparison of the nodes of a cluster, by number.
     Survey(usize),
+    /// The worker of a routed mirror.
+    Link,
 }
 
 /// A scheduled event.

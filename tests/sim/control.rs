@@ -322,7 +322,7 @@ impl Control {
 
     /// See [`Provisioner::majority_covered_at`].
     pub fn majority_covered_at(&self) -> Option<Millis> {
-        self.sources[0].machine.as_ref()?.majority_covered_at(|_| false)
+        self.sources.first()?.machine.as_ref()?.majority_covered_at(|_| false)
     }
 
     /// Whether the mirror has made a feed for this upstream partition.
@@ -483,6 +483,10 @@ impl Control {
                     NextCall::Sleep(Millis(until)) => break until,
                 }
             };
+            for loss in machine.take_losses(now) {
+                world.story.tell(|| format!("{}: {loss:?}", source.plan.key));
+                world.losses.apply(&LedgerChange::Record(loss));
+            }
             let outputs = machine.take_outputs();
             for (key, event) in machine.take_events() {
                 if let Some((shard, id)) = source.feeds.address(key, &event) {

@@ -20,6 +20,7 @@ use crate::sim::agenda::{Due, NewSource, Owner};
 use crate::sim::control::{Control, tell};
 use crate::sim::faults::Fault;
 use crate::sim::invariants;
+use crate::sim::link::LinkWorker;
 use crate::sim::memory::Memory;
 use crate::sim::policies::{self, Policies};
 use crate::sim::poll::Table;
@@ -56,6 +57,8 @@ pub struct Daemon {
     pub wires: Wires,
     /// By cluster, once a connection has shown several nodes.
     pub surveys: BTreeMap<usize, SurveyTask>,
+    /// The worker of the routed mirror, once it has had a request.
+    link: Option<LinkWorker>,
     /// For the sync of consumer offsets, which takes them.
     pub offset_events: Vec<Input>,
     /// What sources have sent to their workers. The model of each worker takes its own.
@@ -90,6 +93,7 @@ impl Daemon {
             paths: PathControllers::new(shards),
             wires: Wires::default(),
             surveys: BTreeMap::new(),
+            link: None,
             offset_events: Vec::new(),
             worker_requests: Vec::new(),
         }
@@ -149,6 +153,9 @@ impl Daemon {
             Due::News(Owner::Offsets, event) => self.offset_events.push(event),
             Due::News(Owner::Survey(cluster), event) => {
                 self.surveys.get_mut(&cluster).expect("a survey").handle_event(event);
+            }
+            Due::News(Owner::Link, event) => {
+                self.link.as_mut().expect("a worker").handle_event(world, &mut self.wires, event);
             }
             Due::AddRouted(shard, source) => self.shards[usize::from(shard)].add_routed(source),
             Due::Conn(shard, event) => {
@@ -249,7 +256,7 @@ impl Daemon {
         match output {
             Output::Wait(conn, command) => self.wires.wait(world, (number, conn), command),
             Output::SkipOversizeReplies(conn) => {
-                self.wires.skip_oversize_replies(world, number, conn)
+                self.wires.skip_oversize_replies(world, Owner::Shard(number), conn)
             }
             Output::ScanPolls(_) | Output::IdlePing(..) => {}
             Output::ToControl(ShardMessage::Transfers(transfers)) => {
@@ -259,6 +266,11 @@ impl Daemon {
                 for (shard, grant) in grants {
                     self.shards[usize::from(shard)].push(world, grant);
                 }
+            }
+            Output::Worker(feed, WorkerRequest::Link(request)) => {
+                let link =
+                    self.link.get_or_insert_with(|| LinkWorker::new(&self.plan, number, feed));
+                link.handle_request(world, &mut self.wires, *request);
             }
             Output::Worker(_, request) => self.worker_requests.push(request),
             Output::Removed(removed) => {

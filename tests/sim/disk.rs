@@ -38,6 +38,9 @@ pub struct Trouble {
     pub fault: Fault,
 }
 
+/// The files of the state directory at an earlier time.
+pub struct Backup(model_disk::Disk);
+
 pub struct Disk {
     files: model_disk::Disk,
     saving: BTreeMap<SaveId, Saving>,
@@ -254,6 +257,26 @@ impl Disk {
         bad[at] ^= 1 << rng.u8(0..8);
         self.files.put(path, &bad);
         Some((path.display().to_string().into(), good))
+    }
+
+    /// Copies the directory as a snapshot of its file system would.
+    pub fn back_up(&self) -> Backup {
+        let mut files = self.files.clone();
+        files.close_all();
+        Backup(files)
+    }
+
+    /// Replaces the whole directory, which voids every promise. No daemon may run.
+    pub fn restore_backup(&mut self, Backup(files): Backup) {
+        self.files = files;
+        self.promised.clear();
+        self.checkpoints.clear();
+    }
+
+    /// Replaces a state file, as a command does while no daemon runs.
+    pub fn replace(&mut self, file: &StateFile) {
+        let path = Path::new(DIR).join(file_name(&file.state.source, file.state.shard));
+        self.files.put(&path, &file.encode());
     }
 
     /// Puts a file back from a backup.

@@ -297,7 +297,7 @@ impl Sim {
         is_used.then(|| users_of(cluster))
     }
 
-    fn away(&mut self, cluster: usize) -> Option<Reach> {
+    pub fn away(&mut self, cluster: usize) -> Option<Reach> {
         let nodes = &mut self.world.clusters[cluster].nodes;
         let was_there = nodes.iter().any(|node| node.up);
         nodes.iter_mut().for_each(|node| node.up = false);

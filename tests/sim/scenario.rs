@@ -24,6 +24,10 @@ pub const WEST: usize = 1;
 /// Of every mirrored topic, on both sides.
 pub const STREAM: &str = "shop";
 const STANDBY_KEYS: &str = "include = [{ stream = \"*\", topic = \"*\" }]\n";
+/// The copy has a stream of its own, because `memory` counts the requests for [`STREAM`] as those
+/// of a plain mirror.
+const ROUTED_KEYS: &str = "stream_prefix = \"routed-\"\npoll_interval = \"200ms\"\n\
+                           routing.topic_defaults = { partitions_count = 1 }\n";
 /// The addresses of the nodes, by cluster.
 const NODES: [[&str; 5]; 2] = [
     ["10.1.0.1:1", "10.1.0.2:1", "10.1.0.3:1", "10.1.0.4:1", "10.1.0.5:1"],
@@ -40,6 +44,9 @@ pub struct Layout {
 
 impl Layout {
     const SINGLE: Layout = Layout { count: 1, named: &[0] };
+
+    /// Three nodes, all of which the configuration names.
+    pub const THREE_NAMED: Layout = Layout { count: 3, named: &[0, 1, 2] };
 
     fn draw(rng: &mut fastrand::Rng, count: usize) -> Layout {
         let choices: [&[usize]; 4] = match count {
@@ -83,6 +90,12 @@ pub struct Scenario {
     /// Its patterns match every topic, from its first message.
     pub is_standby: bool,
     is_balanced: bool,
+    /// The mirror is a routed one, which writes each topic to a single partition.
+    pub is_routed: bool,
+    /// The mirror has `initial_offset = "latest"`.
+    pub starts_at_latest: bool,
+    /// In milliseconds.
+    pub reset_grace: u64,
     /// By cluster.
     pub layouts: [Layout; 2],
     pub has_node_faults: bool,
@@ -129,6 +142,9 @@ impl Scenario {
             has_patterns: false,
             is_standby: false,
             is_balanced: false,
+            is_routed: false,
+            starts_at_latest: false,
+            reset_grace: GRACE,
             layouts: [Layout::SINGLE, Layout::draw(rng, nodes)],
             has_node_faults: false,
             state_interval: [0, 50, 500][rng.usize(0..3)],
@@ -146,6 +162,9 @@ impl Scenario {
             has_patterns: false,
             is_standby: false,
             is_balanced,
+            is_routed: false,
+            starts_at_latest: false,
+            reset_grace: GRACE,
             layouts: [Layout::SINGLE; 2],
             has_node_faults: false,
             state_interval: 50,
@@ -220,6 +239,7 @@ impl Scenario {
         let policies = match policy {
             Policy::Stop => "",
             Policy::Follow => "on_history_changed = \"follow\"\n",
+            Policy::GoOn if self.is_routed => "on_history_changed = \"restart\"\n",
             Policy::GoOn => {
                 "on_history_changed = \"restart\"\non_destination_lost = \"refill\"\n\
                  on_nonempty_destination = \"append\"\n"
@@ -229,11 +249,16 @@ impl Scenario {
             text,
             "[sources.mirror]\nkind = \"iggy\"\nfrom = \"east\"\nto = \"west\"\n\
              retry_interval = \"50ms\"\nmax_retry_interval = \"1s\"\n\
-             reset_grace = \"{GRACE}ms\"\nstate_interval = \"{}ms\"\n\
-             discovery_interval = \"2s\"\n{policies}",
-            self.state_interval
+             reset_grace = \"{}ms\"\ndiscovery_interval = \"2s\"\n{policies}",
+            self.reset_grace
         );
         text.extend(self.is_far.then_some("max_batch_bytes = \"4KiB\"\n"));
+        if self.is_routed {
+            text.push_str(ROUTED_KEYS);
+        } else {
+            let _ = writeln!(text, "state_interval = \"{}ms\"", self.state_interval);
+        }
+        text.extend(self.starts_at_latest.then_some("initial_offset = \"latest\"\n"));
         text.extend(self.is_balanced.then_some("partitions = \"balanced\"\n"));
         text.extend(self.has_patterns.then_some(if self.is_standby {
             STANDBY_KEYS

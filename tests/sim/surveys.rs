@@ -12,7 +12,7 @@ use crate::admin_client::AdminError;
 use crate::admin_client::inspect::inspect;
 use crate::admin_client::testing::{QueuedAdmin, QueuedCall, run_until_stalled};
 use crate::batch::TopicName;
-use crate::config::{ClusterPlan, Config};
+use crate::config::{ClusterPlan, Config, IdlePace};
 use crate::control::clusters::ClusterUse;
 use crate::ingest::evidence::TopicScope;
 use crate::shard::cluster::inventory::{Inspection, NodeInventory};
@@ -91,7 +91,12 @@ impl SurveyTask {
         for mirror in &config.mirrors {
             usage.add_mirror(key, mirror, &config.mirror_options(&mirror.key));
         }
-        let plan = usage.plan.expect("the mirror uses both clusters");
+        let routed_mirrors = config.routed.iter().filter_map(|source| source.mirror());
+        for mirror in routed_mirrors.filter(|mirror| mirror.from.key == *key) {
+            usage.add_source(&mirror.from, IdlePace::default().node_comparison());
+            usage.scope.names.extend(mirror.topics.iter().map(|it| it.upstream.clone()));
+        }
+        let plan = usage.plan.expect("a mirror uses the cluster");
         let mut survey = ClusterSurvey::new(&plan.addresses);
         let mirrored = usage.scope;
         survey.set_scope(mirrored.clone());

@@ -182,8 +182,8 @@ impl Wires {
         }
     }
 
-    pub fn skip_oversize_replies(&mut self, world: &mut World, shard: u16, conn: ConnId) {
-        if let Some(number) = self.find(Owner::Shard(shard), conn) {
+    pub fn skip_oversize_replies(&mut self, world: &mut World, owner: Owner, conn: ConnId) {
+        if let Some(number) = self.find(owner, conn) {
             self.drive(world, number, |link, _| {
                 link.client.skip_oversize_replies(MAX_SKIPPED_REPLY_BYTES)
             });

@@ -1,0 +1,231 @@
+//! Combines the hazards of a log by chance. One seed and the engine decide everything.
+
+use crate::sim::faults::GRACE;
+use crate::sim::histories::engine::Engine;
+use crate::sim::histories::oracle::NOTICE;
+use crate::sim::histories::trial::{Setup, StateBackup, Trial};
+use crate::sim::scenario::{EAST, Policy};
+use crate::sim::seeds;
+
+const ACTS: usize = 10;
+/// A pause of this many milliseconds lets the mirror learn of every message.
+const LONG_PAUSE: u64 = NOTICE / 1000 + 1000;
+
+/// A hazard that suspends a rule of the oracle. A seed has at most one, so that most have none.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Disguise {
+    AnotherCluster,
+    OldState,
+    Refill,
+}
+
+struct Play {
+    trial: Trial,
+    rng: fastrand::Rng,
+    disguise: Option<Disguise>,
+    backup: Option<StateBackup>,
+}
+
+/// Runs one seed for one engine, and panics if a rule is broken. A planted bug applies if it is
+/// enabled on the calling thread.
+pub fn run_seed(engine: Engine, seed: u64) {
+    let mut play = Play::new(engine, seed);
+    play.open();
+    for _ in 0..ACTS {
+        play.act();
+        play.pause();
+    }
+    play.trial.finish();
+}
+
+fn draw_setup(engine: Engine, seed: u64, rng: &mut fastrand::Rng) -> Setup {
+    let is_plain = engine == Engine::Plain;
+    let starts_at_latest = rng.u8(0..3) == 0;
+    let policy = match rng.u8(0..4) {
+        0 => Policy::Stop,
+        1 => Policy::GoOn,
+        _ if is_plain => Policy::Follow,
+        2 => Policy::Stop,
+        _ => Policy::GoOn,
+    };
+    Setup {
+        // Only one upstream in six has Iggy 0.10, because it has no purge.
+        seed: 2 * seed + u64::from(rng.u8(0..6) == 0),
+        policy,
+        is_cluster: rng.bool(),
+        starts_at_latest,
+        // A pattern may take a topic that is as young as this one for a new one, and copy it whole.
+        has_patterns: rng.bool() && is_plain && !starts_at_latest,
+        is_far: rng.u8(0..4) == 0,
+        ..Setup::new(engine)
+    }
+}
+
+impl Play {
+    fn new(engine: Engine, seed: u64) -> Play {
+        let mut rng = fastrand::Rng::with_seed(!seed);
+        let mut trial = Trial::new(draw_setup(engine, seed, &mut rng));
+        trial.producer.filler_len = [10, 1500][rng.usize(0..2)];
+        let disguises = [Disguise::AnotherCluster, Disguise::OldState, Disguise::Refill];
+        let disguise = disguises.get(rng.usize(0..2 * disguises.len())).copied();
+        Play { trial, rng, disguise, backup: None }
+    }
+
+    /// Starts the mirror at a log that may be empty or trimmed, and may end that log at once.
+    fn open(&mut self) {
+        self.trial.write([0, 1, 30, 30][self.rng.usize(0..4)]);
+        match self.rng.u8(0..4) {
+            0 => self.trial.trim_all(),
+            1 => self.trial.trim(10),
+            _ => {}
+        }
+        self.trial.run_for([0, 3000][self.rng.usize(0..2)]);
+        if self.rng.u8(0..8) == 0 && !self.trial.setup.starts_at_latest {
+            self.trial.stop_destination();
+            self.trial.start();
+            return self.trial.run_for(GRACE);
+        }
+        self.trial.begin();
+        if self.rng.u8(0..4) == 0 {
+            self.trial.kill();
+        }
+        if self.rng.u8(0..3) == 0 {
+            self.replace_log();
+        }
+    }
+
+    fn pause(&mut self) {
+        let millis = match self.rng.u8(0..8) {
+            0 | 1 => self.rng.u64(0..4),
+            2 | 3 => self.rng.u64(0..200),
+            4 | 5 => self.rng.u64(0..2000),
+            6 => self.rng.u64(0..2 * GRACE),
+            _ => LONG_PAUSE,
+        };
+        self.trial.run_for(millis);
+    }
+
+    fn act(&mut self) {
+        let trial = &mut self.trial;
+        let has_nodes_and_purges = trial.setup.is_cluster && trial.can_purge();
+        match self.rng.u8(0..28) {
+            0..=2 => self.replace_log(),
+            3 => self.recreate_while_busy(),
+            4 => {
+                let end = trial.log().next();
+                trial.trim(self.rng.u64(0..=end));
+            }
+            5 => trial.trim_all(),
+            6 | 7 => trial.kill(),
+            8 => trial.stop_destination(),
+            9..=11 => {
+                trial.start();
+                trial.start_destination();
+            }
+            12 => {
+                trial.tell("the connections to upstream break");
+                trial.sim.cut(EAST);
+                trial.interrupt_watching();
+            }
+            13 => self.replace_two_logs_during_outage(),
+            14 if has_nodes_and_purges => self.purge_behind_a_node(),
+            15 if has_nodes_and_purges => self.purge_while_a_node_is_down(),
+            16 if trial.setup.is_cluster => trial.repair_nodes(),
+            17 => trial.finish(),
+            18..=21 if self.disguise.is_some() => self.disguise_log(),
+            _ => self.write_some(),
+        }
+    }
+
+    fn write_some(&mut self) {
+        self.trial.write(self.rng.usize(1..30));
+    }
+
+    /// Fills a new log at once, half of the time beyond every position.
+    fn fill(&mut self) {
+        let beyond = self.trial.oracle.longest_log() + 2;
+        self.trial.write([0, 3, beyond, beyond][self.rng.usize(0..4)]);
+    }
+
+    fn end_log(&mut self) {
+        if self.trial.can_purge() { self.trial.purge() } else { self.trial.recreate() }
+    }
+
+    fn replace_log(&mut self) {
+        self.end_log();
+        self.fill();
+    }
+
+    /// The next request of a busy mirror is more likely a poll than a lookup.
+    fn recreate_while_busy(&mut self) {
+        for _ in 0..self.rng.u8(0..20) {
+            self.trial.write(1);
+            self.trial.run_for(20);
+        }
+        self.trial.recreate();
+        self.fill();
+    }
+
+    fn replace_two_logs_during_outage(&mut self) {
+        self.trial.stop_destination();
+        for count in [20, 10] {
+            self.trial.write(count);
+            self.trial.run_for(LONG_PAUSE);
+            self.end_log();
+        }
+    }
+
+    fn purge_behind_a_node(&mut self) {
+        self.trial.cut_off(self.rng.usize(0..3));
+        self.replace_log();
+        self.pause();
+        if self.rng.bool() {
+            self.trial.hide_majority(self.rng.u64(0..3 * GRACE));
+        }
+    }
+
+    fn purge_while_a_node_is_down(&mut self) {
+        let node = self.rng.usize(0..3);
+        self.trial.stop_node(node);
+        self.replace_log();
+        self.write_some();
+        self.pause();
+        self.trial.return_without_head(node);
+        self.write_some();
+        self.pause();
+        self.trial.restart_leader(self.rng.u64(0..7000));
+    }
+
+    fn disguise_log(&mut self) {
+        let trial = &mut self.trial;
+        let longest = trial.oracle.longest_log();
+        match self.disguise {
+            // The policy `"restart"` copies whatever it finds, and so does a mirror that an
+            // operator has just reset.
+            Some(Disguise::AnotherCluster) if !trial.oracle.excuses.copies_any_log => {
+                let count = [0, 3, longest + 2][self.rng.usize(0..3)];
+                trial.lead_to_another_cluster(count, self.rng.u64(500..3 * GRACE));
+            }
+            Some(Disguise::OldState) => match self.backup.take() {
+                Some(backup) => trial.restore_state(backup),
+                None => self.backup = Some(trial.back_up_state()),
+            },
+            Some(Disguise::Refill) if trial.can_purge() => {
+                trial.refill(self.rng.usize(0..=longest))
+            }
+            _ => self.write_some(),
+        }
+    }
+}
+
+#[test]
+#[ignore = "fails until the judge decides"]
+fn a_plain_mirror_copies_or_reports_every_message() {
+    seeds::run_trials(300, |seed| run_seed(Engine::Plain, seed));
+}
+
+#[test]
+#[ignore = "fails until the judge decides"]
+fn a_routed_mirror_copies_or_reports_every_message() {
+    seeds::run_trials(300, |seed| run_seed(Engine::Routed, seed));
+}
