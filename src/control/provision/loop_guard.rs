@@ -94,6 +94,7 @@ pub(super) struct LoopGuard {
     marks_of: u64,
     /// The origin that the current step is about.
     subject: Option<Origin>,
+    has_added_own_mark: bool,
     has_withdrawn: bool,
     /// A server has refused a step, so the marks stay as they are.
     is_read_only: bool,
@@ -176,7 +177,10 @@ impl LoopGuard {
     /// Describes a mark that a mirror of another topic than `upstream` has left on the destination.
     pub fn other_mirror(&self, upstream: &TopicName) -> Option<String> {
         let own = Origin::of(upstream, self.read_at.0);
-        mark::other_mirror(self.marks.as_ref()?, &own, self.origins.as_ref()?)
+        let mut marks = self.marks.clone()?;
+        // A mark that was added just now does not show who has written the older messages.
+        marks.retain(|mark| !self.has_added_own_mark || *mark != own);
+        mark::other_mirror(&marks, &own, self.origins.as_ref()?)
     }
 
     /// The creation times in the destination's marks, if they were read for the upstream topic with
@@ -257,6 +261,7 @@ impl LoopGuard {
                 }
             }
             (LoopGuardStep::Mark, Answer::Done, Some(origin)) => {
+                self.has_added_own_mark |= origin.is(&name.upstream, self.read_at.0);
                 self.marks.get_or_insert_default().insert(origin);
                 self.origins = None;
             }

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::iter::once;
 
 use twox_hash::XxHash3_128;
 
@@ -37,14 +38,19 @@ pub(crate) fn origins<'a>(groups: impl IntoIterator<Item = &'a str>) -> BTreeSet
     groups.into_iter().filter_map(Origin::parse).collect()
 }
 
-/// Describes a mark among the destination's `marks` that a mirror of another topic has left. A
-/// mirror of the topic `own` leaves only that mark, and those of its `origins`.
+/// Describes a mark among the destination's `marks` that a mirror of another topic has left.
+///
+/// A mirror of the topic `own` leaves that mark and those of its `origins`. They stay when one of
+/// these topics is recreated. Beside the mark `own`, a mark with the name of one of them therefore
+/// counts as an older one of the same mirror. By itself it could as well be another site's.
 pub(crate) fn other_mirror(
     marks: &BTreeSet<Origin>,
     own: &Origin,
     origins: &BTreeSet<Origin>,
 ) -> Option<String> {
-    marks.difference(origins).filter(|mark| *mark != own).last().map(Origin::describe_mark)
+    let is_namesake = |mark: &Origin| once(own).chain(origins).any(|it| it.names() == mark.names());
+    let is_own = |mark: &Origin| marks.contains(own) && is_namesake(mark);
+    marks.difference(origins).filter(|mark| !is_own(mark)).last().map(Origin::describe_mark)
 }
 
 impl Origin {
@@ -79,11 +85,15 @@ impl Origin {
     /// The name to look the topic up by. A pattern skips a copy if the destination cluster has a
     /// topic of this name that [`Origin::is`] the origin, or if the name was too long to record.
     pub fn name(&self) -> Option<TopicName> {
-        let (_, names) = self.group.strip_prefix(PREFIX)?.split_once('.')?;
-        let (length, names) = names.split_once('.')?;
+        let (length, names) = self.names()?.split_once('.')?;
         let (stream, topic) = names.split_at_checked(length.parse().ok()?)?;
         let topic = topic.strip_prefix('/')?;
         (!stream.is_empty() && !topic.is_empty()).then(|| TopicName::new(stream, topic))
+    }
+
+    /// The part of the mark that does not depend on the creation time.
+    fn names(&self) -> Option<&str> {
+        Some(self.group.strip_prefix(PREFIX)?.split_once('.')?.1)
     }
 
     pub fn has_name(&self, name: &TopicName) -> bool {
@@ -117,6 +127,19 @@ mod tests {
         assert_eq!(origins(["billing", origin.group(), "tidegate.other"]), [origin.clone()].into());
         assert!(is_mark(origin.group()) && !is_mark("tidegate.copy-of.me"));
         assert!(origin.is(&name, 1_700_000_000_000_000) && !origin.is(&name, 1));
+    }
+
+    #[test]
+    fn the_mark_of_a_recreated_topic_is_not_blamed_on_another_mirror() {
+        let mark = |topic, created_at| Origin::of(&TopicName::new("orders", topic), created_at);
+        let own = mark("events", 9);
+        let origins = BTreeSet::from([mark("source", 5)]);
+        let blames_other = |marks: &[Origin]| {
+            other_mirror(&marks.iter().cloned().collect(), &own, &origins).is_some()
+        };
+        assert!(!blames_other(&[own.clone(), mark("events", 1), mark("source", 2)]));
+        assert!(blames_other(&[mark("events", 1)]));
+        assert!(blames_other(&[own.clone(), mark("other", 1)]));
     }
 
     #[test]

@@ -78,7 +78,9 @@ variants! {
          mirror with exactly_once, the other site's first (see docs/guides/topologies.md)",
         "give <topic> a copy of its own with to_topic or topic_prefix, and <reload>",
         "if the other mirror has ended and <from> holds the same messages, as after a failover, \
-         run `tidegate state rebuild --config <config> --source <source> --yes`<start>";
+         run `tidegate state rebuild --config <config> --source <source> --yes`<start>",
+        "if this mirror wrote them before <topic> was recreated, copy the new topic after them \
+         (see docs/guides/recovery.md#copy-a-topic-again)";
     /// [`HISTORY_CHANGED`] after `from` and `to` were swapped. No policy overrides this.
     REVERSED = HISTORY_CHANGED,
         "from and to were swapped, so the saved position is that of a copy from <to> to <from>" =>

@@ -1,9 +1,10 @@
 //! More than two sites: a standby that follows a new primary, and two sites that share a hub.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::saved_stops::copy;
 use super::{Rig, each, limit, ready, write};
-use crate::support::{Advice, Config, Loopbacks, Pair, eventually, when};
+use crate::support::{Advice, Config, Groups, Loopbacks, Pair, eventually, when};
 
 /// The exit code and the report of a command with `--json`.
 #[track_caller]
@@ -70,6 +71,29 @@ fn verify_lists_the_repeats_of_a_history_that_a_restart_has_doubled() {
     let repeats = verified["sources"][0]["partitions"][0]["repeats"].as_array().expect("a list");
     let ranges = repeats.iter().map(|repeat| (repeat["first"].as_u64(), repeat["last"].as_u64()));
     assert_eq!(Vec::from_iter(ranges), [(Some(0), Some(19))], "{verified}");
+}
+
+#[test]
+fn the_mark_of_an_earlier_topic_does_not_hide_the_rebuild_after_the_state_is_lost() {
+    let Some(brokers) = Loopbacks::start("an earlier topic") else { return };
+    let rig = Rig::new(&brokers.pair, 1).with(|it| it.source("on_history_changed", "follow"));
+    let mut daemon = copy(&rig, 20);
+    rig.pair.up.delete_topic(&rig.topic);
+    rig.pair.up.create_topic(&rig.topic, 1);
+    rig.write(0, 100..120);
+    rig.ends_at(&mut daemon, 0, 40);
+    let mut groups = Groups::at(&rig.pair.down.address());
+    eventually(limit(), "two marks", || when(groups.list(&rig.topic).len() == 2));
+    daemon.stop();
+    std::fs::remove_dir_all(rig.home.state_dir()).expect("the state");
+
+    let mut daemon = rig.start();
+    let shown = rig.source_reason(&mut daemon, "nonempty_destination");
+    assert!(!shown.to_string().contains("another mirror"), "{shown:#}");
+    let advice = Advice::of(&json!({ "advice": shown["remedies"][0] }));
+    let mut daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
+    rig.write(0, 120..125);
+    rig.ends_at(&mut daemon, 0, 45);
 }
 
 #[test]
