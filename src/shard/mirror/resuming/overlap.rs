@@ -36,6 +36,8 @@ use crate::time::Millis;
 
 /// A refill may follow one send of the refilling mirror, which has at most so many messages.
 const MAX_MESSAGES_BEFORE_REFILL: u64 = 1 << 16;
+/// Concurrent producers commonly put origin times out of order by so much.
+const ORDER_TOLERANCE_MICROS: u64 = 100_000;
 
 #[derive(Debug)]
 pub(super) enum OverlapOutcome {
@@ -103,7 +105,8 @@ impl OverlapCheck {
         let is_due = match self.recheck {
             Recheck::IfOutOfOrder => {
                 let previous = checkpoint.previous_fingerprint();
-                previous.is_some_and(|it| next.origin_timestamp < it.origin_timestamp)
+                let limit = next.origin_timestamp.saturating_add(ORDER_TOLERANCE_MICROS);
+                previous.is_some_and(|it| it.origin_timestamp > limit)
                     && must_not_repeat_older_copy(parts)
             }
             Recheck::AtFirstMessage | Recheck::Due => true,
