@@ -235,9 +235,8 @@ impl Report {
         counts
     }
 
-    /// What keeps consumers from continuing at the destination where they are upstream.
-    pub fn readiness(&self) -> CutoverReadiness {
-        let mut report = CutoverReadiness::default();
+    /// The groups that must be moved and were not, each with the cause and any advice.
+    fn unsynced_groups(&self) -> Vec<String> {
         let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
         // An active group counts, because its member may be a daemon's and no later run syncs it.
         // A server that has restarted can go on listing a member whose client is gone.
@@ -250,7 +249,14 @@ impl Report {
                       destination, and the next sync stores upstream's. Otherwise `tidegate \
                       cutover --keep-group NAME` accepts it";
         let used = with(OffsetSyncOutcome::Used).map(|it| format!("{it}; {advice}"));
-        let unsynced: Vec<String> = self.failed_groups().chain(active).chain(used).collect();
+        self.failed_groups().chain(active).chain(used).collect()
+    }
+
+    /// What keeps consumers from continuing at the destination where they are upstream.
+    pub fn readiness(&self) -> CutoverReadiness {
+        let mut report = CutoverReadiness::default();
+        let with = |outcome| self.groups.iter().filter(move |it| it.outcome == outcome);
+        let unsynced = self.unsynced_groups();
         for (causes, groups) in [(&self.problems, None), (&unsynced, Some(unsynced.len()))] {
             if !causes.is_empty() {
                 let detail = format!("offsets are not synced ({})", list(causes, "; "));
