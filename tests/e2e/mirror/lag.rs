@@ -1,12 +1,12 @@
 //! The lag in time and bytes, above all while the feeds do not poll.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tidegate::batch::TopicName;
 
 use super::{Rig, limit, number, ready, source, write};
-use crate::support::{Config, Daemon, Pair, Switches, eventually};
+use crate::support::{Clock, Config, Daemon, Pair, Switches, eventually, throughout};
 
 #[track_caller]
 fn totals(daemon: &Daemon, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
@@ -64,6 +64,28 @@ fn the_loss_of_a_failover_grows_during_a_pause_and_an_outage_and_is_unknown_afte
     let mut daemon = rig.start();
     rig.source_reason(&mut daemon, "upstream_unreachable");
     assert!(output(&["status"]).contains("mirror: what a failover now would lose is unknown"));
+    daemon.kill();
+}
+
+#[test]
+fn setting_the_clock_does_not_change_the_loss_of_a_failover() {
+    let both = Switches::start();
+    let rig = Rig::new(&both.pair, 2).with(|config| config.source("idle_interval", "20ms"));
+    let Some(clock) = Clock::new(rig.home.path()) else { return };
+    rig.write_all(0..20);
+    let daemon = Daemon::start_with(&rig.home, &rig.config, &clock.environment());
+    totals(&daemon, "a small loss", |it| loss(it).is_some_and(|seconds| seconds < 3.0));
+
+    both.up.stop();
+    let stopped_at = Instant::now();
+    for ahead in [-3_600, 86_400, 0] {
+        clock.step_to(ahead);
+        throughout(Duration::from_secs(1), "the loss covers the outage and little more", || {
+            let outage = stopped_at.elapsed().as_secs_f64();
+            let shown = loss(&totals(&daemon, "the totals", |_| true));
+            shown.is_some_and(|seconds| (outage..outage + 600.0).contains(&seconds))
+        });
+    }
     daemon.kill();
 }
 

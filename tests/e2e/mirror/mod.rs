@@ -26,6 +26,7 @@ mod node_status;
 mod nodes;
 mod offsets;
 mod outage;
+mod overlap;
 mod patterns;
 mod policies;
 mod read_ahead;

@@ -85,7 +85,9 @@ fn the_mark_of_an_earlier_topic_does_not_hide_the_rebuild_after_the_state_is_los
     let mut groups = Groups::at(&rig.pair.down.address());
     eventually(limit(), "two marks", || when(groups.list(&rig.topic).len() == 2));
     daemon.stop();
-    std::fs::remove_dir_all(rig.home.state_dir()).expect("the state");
+    for file in std::fs::read_dir(rig.home.state_dir()).expect("the state").flatten() {
+        std::fs::remove_file(file.path()).expect("a file");
+    }
 
     let mut daemon = rig.start();
     let shown = rig.source_reason(&mut daemon, "nonempty_destination");
