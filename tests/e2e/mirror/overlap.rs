@@ -3,10 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::json;
-
 use super::{Rig, THEN, each, limit, loopbacks, source};
-use crate::support::{Advice, Daemon, Pair, eventually, throughout, when};
+use crate::support::{Daemon, Pair, eventually, throughout, when};
 
 fn following(pair: &Pair) -> Rig {
     Rig::new(pair, 1).with(|config| config.source("on_history_changed", "follow"))
@@ -58,22 +56,10 @@ fn a_refilled_upstream_stops_the_copy_and_a_rebuild_continues_it() {
         write_old(&rig, first..210);
         let shown = rig.reason(&mut daemon, 0, "history_changed");
         assert_eq!(rig.down_end(0), 130 + strays);
-        if (first, strays) == (100, 0) {
-            let advice = Advice::of(&json!({ "advice": shown["remedies"][0] }));
-            daemon = advice.follow(&rig.home, Some(daemon), None).expect("a daemon");
-        } else {
-            let position = (strays + 200 + strays - first).to_string();
-            let topic = rig.topic.to_string();
-            rig.state(&[
-                "rebuild",
-                "--topic",
-                &topic,
-                "--partition",
-                "0",
-                "--accept-tail",
-                &position,
-            ]);
-        }
+        assert!(shown["remedies"][0].to_string().contains("state rebuild"), "{shown:#}");
+        let position = (strays + 200 + strays - first).to_string();
+        let topic = rig.topic.to_string();
+        rig.state(&["rebuild", "--topic", &topic, "--partition", "0", "--accept-tail", &position]);
         rig.ends_at(&mut daemon, 0, 140);
         rig.reason(&mut daemon, 0, "");
     });
