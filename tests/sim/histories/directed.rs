@@ -337,13 +337,9 @@ mod routed {
         an_emptied_log_is_purged_while_the_daemon_runs,
         #[ignore = "fails until the judge decides"]
         an_emptied_log_is_purged_while_the_daemon_is_down,
-        #[ignore = "fails until the judge decides"]
         a_log_is_purged_after_a_gap_up_to_its_end,
-        #[ignore = "fails until the judge decides"]
         a_log_is_purged_just_after_a_start_at_its_end,
-        #[ignore = "fails until the judge decides"]
         a_log_is_purged_just_after_a_start_without_a_destination,
-        #[ignore = "fails until the judge decides"]
         a_new_log_is_trimmed_beyond_the_position,
         #[ignore = "fails until the judge decides"]
         a_node_without_the_first_messages_leads,
